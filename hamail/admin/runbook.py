@@ -34,7 +34,8 @@ from hamail.system.text.markup import (
 from hamail.system.text.times import format_time
 
 DRILLS_SHOWN = 5
-STOP_ALL, START_ALL = "systemctl stop hamaild hamail-executor", "systemctl start hamail-executor hamaild"
+STOP_ALL = "systemctl stop hamaild hamail-executor"
+START_ALL = "systemctl start hamail-executor hamaild"
 SWITCH_OFF_BY_HAND = "pull its power cords, or switch it off in the hosting provider's console"
 UNITS = {name: service.units[0] for name, service in registry.MAIL_SERVERS.items() if service.units}
 UNITS["postfix"] = "postfix@-.service"
@@ -87,7 +88,8 @@ def build_runbook(
 
 
 def _overview_section(state: ClusterState) -> Iterator[Block]:
-    spec, machines = state.spec, []
+    spec = state.spec
+    machines = []
     for name, node in sorted(spec.nodes.items()):
         owned = _format_groups_active_on(state, name)
         role = "witness" if node.witness else (f"active for {owned}" if owned else "spare")
@@ -159,7 +161,8 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ProcedureStep("Work; reboot as often as needed. Then", f"hamailctl unstandby {node}", "it may take over again"),
         ProcedureStep("Is the pair redundant again?", "hamailctl status", f"{node} could take over"),
     )
-    unfenced, proof = copies.need_no_fence(spec, node), _describe_proof(spec, node, t)
+    unfenced = copies.need_no_fence(spec, node)
+    proof = _describe_proof(spec, node, t)
     yield from _procedure(
         "Scenario: the active server has died",
         Paragraph(
@@ -189,6 +192,10 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ProcedureStep("What failed, where", f"hamailctl why {group}", "the resource and its agent's message"),
         ProcedureStep("Fix the cause, then", f"hamailctl clear {group}", "it is tried again at once"),
     )
+    yield from _whole_cluster_procedures(spec)
+
+
+def _whole_cluster_procedures(spec: ClusterSpec) -> Iterator[Block]:
     quorum = f"At least {spec.majority()} of {len(spec.nodes)} machines"
     yield from _procedure(
         "Scenario: no majority",
@@ -268,7 +275,8 @@ def _sites_section(spec: ClusterSpec) -> Iterator[Block]:
 def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
     for group in spec.groups.values():
         for far in _resources_of(group, registry.FAR_AGENT):
-            server, which = far.parameters["server"], f" --group {group.name}" if len(spec.groups) > 1 else ""
+            server = far.parameters["server"]
+            which = f" --group {group.name}" if len(spec.groups) > 1 else ""
             yield from _procedure(
                 f"Scenario: the main site is lost, and {server} has a far copy of {group.name}",
                 Paragraph("Nothing moves automatically. The newest mail is missing there until the site returns."),
@@ -390,17 +398,20 @@ def _power_off_command(device: FenceDeviceSpec, plug: str) -> str:
 
 
 def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
-    p, kind = resource.parameters, resource.agent.rpartition(":")[2].lower()
+    p = resource.parameters
+    kind = resource.agent.rpartition(":")[2].lower()
     name = resource.name
     if kind == "filesystem":
-        device, directory = shlex.quote(p.get("device", "DEVICE")), shlex.quote(p.get("directory", "DIRECTORY"))
+        device = shlex.quote(p.get("device", "DEVICE"))
+        directory = shlex.quote(p.get("directory", "DIRECTORY"))
         fstype = f"-t {shlex.quote(p['fstype'])} " if p.get("fstype") else ""
         options = f"-o {shlex.quote(p['options'])} " if p.get("options") else ""
         yield ProcedureStep(
             f"{name}: mount", f"mount {fstype}{options}{device} {directory}", f"findmnt {directory} shows it"
         )
     elif kind == "vip":
-        interface, addresses = p.get("interface") or "$CARD", p.get("address", "").split()
+        interface = p.get("interface") or "$CARD"
+        addresses = p.get("address", "").split()
         if addresses and not p.get("interface"):
             yield ProcedureStep(
                 f"{name}: find the interface",
@@ -440,7 +451,9 @@ def _find_interface_command(address: str) -> str:
 
 
 def _stop_step(resource: ResourceSpec) -> ProcedureStep:
-    p, kind, name = resource.parameters, resource.agent.rpartition(":")[2].lower(), resource.name
+    p = resource.parameters
+    kind = resource.agent.rpartition(":")[2].lower()
+    name = resource.name
     if kind == "filesystem":
         directory = shlex.quote(p.get("directory", "DIRECTORY"))
         return ProcedureStep(f"{name}: unmount", f"umount {directory}", f"findmnt {directory} shows nothing")
@@ -466,7 +479,8 @@ def _stop_step(resource: ResourceSpec) -> ProcedureStep:
 
 def _systemd_unit(resource: ResourceSpec) -> str:
     """Return the systemd unit that runs a resource, or "" if there is none or its name is unknown."""
-    kind, unit = resource.agent.rpartition(":")[2].lower(), resource.parameters.get("unit", "")
+    kind = resource.agent.rpartition(":")[2].lower()
+    unit = resource.parameters.get("unit", "")
     if kind not in UNITS and kind != "systemd":
         return ""
     extra_instance = (
@@ -516,9 +530,18 @@ def _objectives_section(spec: ClusterSpec) -> Iterator[Block]:
 
 # The dimensions in pixels of the cluster's diagram, which shows clients, nodes, storage and fence devices.
 
-WIDTH, BOX_WIDTH, BOX_HEIGHT, GAP = 820, 200, 92, 30
-NODES_Y, STORAGE_Y, DEVICES_Y = 110, 252, 312
-INK, LINE, FILL, ACTIVE, WITNESS = "#202124", "#5f6368", "#f1f3f4", "#d7efe0", "#fdf1d8"
+WIDTH = 820
+BOX_WIDTH = 200
+BOX_HEIGHT = 92
+GAP = 30
+NODES_Y = 110
+STORAGE_Y = 252
+DEVICES_Y = 312
+INK = "#202124"
+LINE = "#5f6368"
+FILL = "#f1f3f4"
+ACTIVE = "#d7efe0"
+WITNESS = "#fdf1d8"
 
 
 def draw_topology(state: ClusterState) -> Html:
@@ -557,7 +580,8 @@ def draw_topology(state: ClusterState) -> Html:
 
 
 def _draw_node(state: ClusterState, name: str, x: float) -> Iterator[Html]:
-    node, owned = state.spec.nodes[name], _format_groups_active_on(state, name)
+    node = state.spec.nodes[name]
+    owned = _format_groups_active_on(state, name)
     yield _draw_box(x, NODES_Y, BOX_WIDTH, BOX_HEIGHT, WITNESS if node.witness else (ACTIVE if owned else FILL))
     yield _draw_text(x, NODES_Y + 24, name, bold=True)
     yield _draw_text(x, NODES_Y + 44, f"{node.address}, port {node.port}", colour=LINE)
@@ -569,7 +593,8 @@ def _draw_node(state: ClusterState, name: str, x: float) -> Iterator[Html]:
 
 
 def _draw_box(middle: float, y: float, width: float, height: float, fill: str, *, dashed: bool = False) -> Html:
-    x, dashes = middle - width / 2, "5 3" if dashed else None
+    x = middle - width / 2
+    dashes = "5 3" if dashed else None
     return tag("rect", x=x, y=y, width=width, height=height, rx=6, fill=fill, stroke=LINE, stroke_dasharray=dashes)
 
 

@@ -125,7 +125,9 @@ class Redactor:
 
 
 def _without_secret_settings(text: str) -> str:
-    pieces, copied, position = [], 0, 0
+    pieces = []
+    copied = 0
+    position = 0
     while setting := _SETTING.search(text, position):
         position = setting.end()
         name = setting["name"]
@@ -139,7 +141,8 @@ def _without_secret_settings(text: str) -> str:
         found = (_REST_OF_LINE if whole_line else _VALUE).match(text, position)
         if found is None:
             continue
-        value, position = found[0], found.end()
+        value = found[0]
+        position = found.end()
         mark = next((mark for mark in ('"', "'", '\\"') if value.startswith(mark) and value.endswith(mark)), "")
         bare = value.removeprefix(mark).removesuffix(mark)
         if bare.strip() not in _HARMLESS_VALUES and not all(map(_PATH.fullmatch, bare.replace(",", " ").split())):
@@ -457,5 +460,7 @@ def _table_of_contents(entries: list[ArchiveEntry]) -> bytes:
 
 def _add_to_tar(tar: tarfile.TarFile, name: str, data: bytes) -> None:
     info = tarfile.TarInfo(name)
-    info.size, info.mode, info.mtime = len(data), MODE, int(time.time())
+    info.size = len(data)
+    info.mode = MODE
+    info.mtime = int(time.time())
     tar.addfile(info, io.BytesIO(data))

@@ -113,7 +113,9 @@ class ControlError(HamailError):
         self, reason: str, reasons: tuple[str, ...] = (), request: RequestId = "", causes: tuple[Reason, ...] = ()
     ) -> None:
         super().__init__(reason)
-        self.reasons, self.request, self.causes = reasons, request, causes
+        self.reasons = reasons
+        self.request = request
+        self.causes = causes
 
 
 class BadAnswer(ControlError):

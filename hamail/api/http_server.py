@@ -139,7 +139,8 @@ class RouteDef:
 
     def match(self, raw_path: str) -> dict[str, str] | None:
         """Return the values of the path's {placeholders}, or None if `raw_path` does not match this route."""
-        wanted, given = self.path.split("/"), raw_path.split("/")
+        wanted = self.path.split("/")
+        given = raw_path.split("/")
         if len(wanted) != len(given):
             return None
         values = {}
@@ -317,7 +318,8 @@ class HttpConnection(asyncio.Protocol):
                 raise ConnectionResetError("the client has left")
             self._arrived.clear()
             await self._arrived.wait()
-        data, self._unread = bytes(self._unread), bytearray()
+        data = bytes(self._unread)
+        self._unread = bytearray()
         self.transport.resume_reading()
         return data
 

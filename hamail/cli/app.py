@@ -26,7 +26,8 @@ from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import clean_one_line, did_you_mean
 
 JSON_SCHEMA = 1  # The schema version that --json output reports for a document that has no `schema` field.
-EXAMPLE_HEADING, EXAMPLES_HEADING = "Example:", "Examples:"
+EXAMPLE_HEADING = "Example:"
+EXAMPLES_HEADING = "Examples:"
 # How long to wait for the cluster's state, which hamailctl needs to convert the times in messages to local time.
 STATE_TIMEOUT_MS = 2000
 

@@ -38,10 +38,12 @@ def progress_line(app: App) -> Iterator[Progress]:
 
     A step's name is its text up to the first colon or digit.
     """
-    began_s, printed_at = time.monotonic(), dict[str, float]()
+    began_s = time.monotonic()
+    printed_at = dict[str, float]()
 
     def show(text: str) -> None:
-        now_s, step = time.monotonic(), re.split(r"[:\d]", text)[0]
+        now_s = time.monotonic()
+        step = re.split(r"[:\d]", text)[0]
         if app.json:
             return
         if layout.can_redraw():

@@ -159,7 +159,8 @@ class _RootGroup(click.Group):
         return list(SUMMARIES)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        widest, show_all = max(map(len, SUMMARIES)), ctx.meta.get("all_commands")
+        widest = max(map(len, SUMMARIES))
+        show_all = ctx.meta.get("all_commands")
         for title, names in SECTIONS.items() if show_all else [("Everyday commands", EVERYDAY_COMMANDS)]:
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(widest), SUMMARIES[name]) for name in names])

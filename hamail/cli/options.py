@@ -132,7 +132,8 @@ def with_preflight_options(timeout_ms: int = MOVE_TIMEOUT_MS) -> Decorator:
 
 
 def timeout_option(default_ms: int = MOVE_TIMEOUT_MS) -> Decorator:
-    text, default = "Stop waiting after this long; the command still runs.", f"{default_ms // 1000}s"
+    text = "Stop waiting after this long; the command still runs."
+    default = f"{default_ms // 1000}s"
     return click.option("--timeout", "timeout_ms", type=DurationMs(), default=default, show_default=True, help=text)
 
 

@@ -110,7 +110,8 @@ class ProgressLine:
         self._now_ms = now_ms
         self._budget = {phase.phase: phase for phase in budget}
         self._begun_ms = self._phase_begun_ms = now_ms()
-        self._phase_name, self._description = "", "the command is accepted"
+        self._phase_name = ""
+        self._description = "the command is accepted"
 
     def set_phase(self, name: str, description: str) -> None:
         if (name, description) != (self._phase_name, self._description):
@@ -163,7 +164,8 @@ class ProgressLine:
 
 def current_phase(move: Move) -> tuple[str, str]:
     """Return the move's current phase as (key in the table of expected durations, description for the user)."""
-    source, target = move.source or "nobody", move.target or "nobody"
+    source = move.source or "nobody"
+    target = move.target or "nobody"
     stamps = move.stamps
     if move.result != "running":
         return "", "waiting for the first answer to a client"
@@ -200,7 +202,8 @@ def poll_events(
             time.sleep(RETRY_PAUSE_S)
             continue
         yield page.events
-        after, wait_ms = max(after, page.next), poll_ms()
+        after = max(after, page.next)
+        wait_ms = poll_ms()
 
 
 def follow_move(app: App, move_id: LogIndex, timeout_ms: int, budget: Sequence[PhaseBudget] = ()) -> Move | None:
@@ -239,7 +242,10 @@ def wait_for_clients(app: App, move: Move) -> tuple[Move, ClientView | None]:
 
     If hamail sends the group back, wait for that move too.
     """
-    client, began_ms, warned, unserved = app.client, boottime_ms(), False, None
+    client = app.client
+    began_ms = boottime_ms()
+    warned = False
+    unserved = None
     with suppress(BadAnswer, SurelyNotDone):
         while (waited_ms := boottime_ms() - began_ms) < VERDICT_MS:
             group = next((g for g in client.status().groups if g.name == move.group), None)

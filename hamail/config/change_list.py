@@ -52,12 +52,14 @@ def _comparable_resource(spec: ResourceSpec) -> dict[str, Any]:
 def _diff_tables(path: str, old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     lines = []
     for key in [*old, *(k for k in new if k not in old)]:
-        before, after = old.get(key), new.get(key)
+        before = old.get(key)
+        after = new.get(key)
         here = f"{path}.{key}" if path else key
         if before == after:
             continue
         if path.endswith(".targets"):
-            before, after = _format_plugs(before), _format_plugs(after)
+            before = _format_plugs(before)
+            after = _format_plugs(after)
         if key not in new:
             lines.append(f"{here}: removed" + _value_in_parentheses(key, before, "was "))
         elif key not in old:

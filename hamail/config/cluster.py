@@ -172,7 +172,8 @@ def _read_restarts(section: TomlSection) -> tuple[int, int]:
 
 
 def _read_resource(name: ResourceName, section: TomlSection, public_addresses: str) -> ResourceSpec:
-    agent, parameters = section.text("agent"), section.parameters("parameters")
+    agent = section.text("agent")
+    parameters = section.parameters("parameters")
     if agent == registry.DNS_AGENT:  # As a parameter, the addresses reach the agent through any executor.
         if dns_names.ADDRESSES in parameters:
             section.add_problem("parameters", f"remove `{dns_names.ADDRESSES}`: they are the nodes' public_address")

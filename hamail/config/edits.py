@@ -134,7 +134,8 @@ def with_database(source: str, group: GroupSpec, name: str, agent: str, paramete
 
     Postfix and Dovecot are set to start after the database. Raises TomlEditError.
     """
-    editor, resources = TomlEditor(source), ("groups", group.name, "resources")
+    editor = TomlEditor(source)
+    resources = ("groups", group.name, "resources")
     editor.put((*resources, name, "agent"), agent)
     for key, value in parameters.items():
         editor.put((*resources, name, "parameters", key), value)
@@ -146,7 +147,8 @@ def with_database(source: str, group: GroupSpec, name: str, agent: str, paramete
 
 def without_database(source: str, group: GroupSpec, name: str) -> str:
     """Remove a database resource, and its name from every `after` list. Raises TomlEditError."""
-    editor, resources = TomlEditor(source), ("groups", group.name, "resources")
+    editor = TomlEditor(source)
+    resources = ("groups", group.name, "resources")
     for service in group.resources:
         if name in service.after:
             editor.delete((*resources, service.name, "after", name))
@@ -156,7 +158,8 @@ def without_database(source: str, group: GroupSpec, name: str) -> str:
 
 def with_resource(source: str, group: str, name: str, keys: Mapping[str, Any], parameters: Mapping[str, Any]) -> str:
     """Set these keys and parameters of a resource, which may be new. Raises TomlEditError."""
-    editor, resource = TomlEditor(source), ("groups", group, "resources", name)
+    editor = TomlEditor(source)
+    resource = ("groups", group, "resources", name)
     for key, value in keys.items():
         editor.put((*resource, key), value)
     for key, value in parameters.items():

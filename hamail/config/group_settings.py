@@ -67,7 +67,8 @@ def _parse_window(text: str) -> FailbackWindow:
         raise ValueError(
             f'{text!r} is not a time window; write "never", "always", or a window such as {WINDOW_EXAMPLE}'
         )
-    begin, end = _minute_of_day(found[2], found[3]), _minute_of_day(found[4], found[5])
+    begin = _minute_of_day(found[2], found[3])
+    end = _minute_of_day(found[4], found[5])
     if begin in (end, DAY_MINUTES):
         raise ValueError(f"{text!r} has no clear length; write 00:00-24:00 for a whole day")
     if not found[6] or not _ZONE.fullmatch(found[6]):
@@ -86,7 +87,8 @@ def _parse_days(text: str) -> tuple[int, ...]:
     days: set[int] = set()
     for part in text.split(","):
         first, dash, last = part.partition("-")
-        begin, end = _parse_day(first), _parse_day(last if dash else first)
+        begin = _parse_day(first)
+        end = _parse_day(last if dash else first)
         days |= {(begin + step) % 7 for step in range((end - begin) % 7 + 1)}
     return tuple(sorted(days))
 
@@ -209,7 +211,8 @@ _LOSS_FORMS = 'write "none", a size such as "16MiB", a time such as "10s", or "a
 
 def read_replication(section: TomlSection, agent: str) -> Replication | None:
     replicated = section.boolean("replicated", agent in registry.REPLICATED_AGENTS)
-    loss, delays = section.text("loss", "none", free=True), section.string_table("delay", free=True)
+    loss = section.text("loss", "none", free=True)
+    delays = section.string_table("delay", free=True)
     if not replicated:
         if agent in registry.REPLICATED_AGENTS:
             section.add_problem("replicated", f"{agent} is always replicated")

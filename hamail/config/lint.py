@@ -265,7 +265,8 @@ def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem,
 
 
 def _parameter_problems(resource: ResourceSpec, declared: tuple[Parameter, ...]) -> Iterator[tuple[str, str]]:
-    given, names = resource.parameters, tuple(parameter.name for parameter in declared)
+    given = resource.parameters
+    names = tuple(parameter.name for parameter in declared)
     for key in given:
         if key not in names:
             yield key, f"is not a parameter of {resource.agent}{did_you_mean_hint(key, names)}"
@@ -276,7 +277,8 @@ def _parameter_problems(resource: ResourceSpec, declared: tuple[Parameter, ...])
             yield parameter.name, error.problem
     if resource.agent != FILESYSTEM:
         return
-    device, options = given.get("device", ""), given.get("options", "")
+    device = given.get("device", "")
+    options = given.get("options", "")
     if device.startswith(_BY_UUID) and not _UUID.fullmatch(uuid := device.removeprefix(_BY_UUID)):
         yield "device", f"{uuid!r} is not a UUID (8-4-4-4-12 characters of 0-9 and a-f); copy it from lsblk -f"
     if " " in re.sub(r'"[^"]*"', "", options):

@@ -44,7 +44,8 @@ def read_thresholds(root: TomlSection) -> dict[str, Threshold]:
 
 
 def _read_threshold(section: TomlSection, key: str, measure: Measure) -> Threshold:
-    value, default = section.peek(key), measure.default
+    value = section.peek(key)
+    default = measure.default
     if value == OFF:
         return Threshold()
     if not isinstance(value, dict):

@@ -124,7 +124,8 @@ def syntax_problem(text: str, place: str, message: str) -> Problem:
     if position is None:
         return Problem(place, f"is not TOML: {message}")
     lines = text.split("\n")
-    number, column = int(position[1] or len(lines)), int(position[2] or len(lines[-1]) + 1)
+    number = int(position[1] or len(lines))
+    column = int(position[2] or len(lines[-1]) + 1)
     detail = f"{_POSITION.sub('', message)}, " + (f"at column {column}" if position[1] else "at the end of the file")
     return Problem(f"{place}:{number}", f"is not TOML: {_explain_syntax_error(lines[number - 1], column, detail)}")
 

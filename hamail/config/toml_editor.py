@@ -114,7 +114,9 @@ class TomlEditor:
             self._load(f"{pair}\n".join(self._split(table, end, end)))
 
     def _without_key(self, entry: _Entry) -> str:
-        body, start, end = entry.container.body, entry.position, entry.position + 1
+        body = entry.container.body
+        start = entry.position
+        end = entry.position + 1
         keys = [position for position, (key, _) in enumerate(body) if key is not None]
         # In an inline table, also remove the comma that separates the key from its neighbour.
         if any(isinstance(item, Whitespace) and "," in item.s for _, item in body):

@@ -74,7 +74,8 @@ def with_log_changes(book: SavedAddresses, state: ClusterState, *, caught_up: bo
     A node that has not caught up with the log may be replaying old changes that were undone later. So until this node
     has caught up, new peers are added, but no peer is changed or removed.
     """
-    roster, nodes = state.roster, state.spec.nodes
+    roster = state.roster
+    nodes = state.spec.nodes
     newer = {name for name, index in roster.changed.items() if index > book.index}
     retired = book.retired | {name: n for name, n in roster.retired.items() if name in newer}
     if not caught_up:
@@ -131,7 +132,8 @@ class AddressBook(BackgroundLoop):
 
         `below` maps each node to its lowest certificate number that is still valid.
         """
-        self._revoked, retired = below, self._book.retired
+        self._revoked = below
+        retired = self._book.retired
         leaving = self._leaving.keys()
         ended = {name: max(number, below.get(name, 0)) for name, number in retired.items() if name not in leaving}
         self._transport.revoke({**below, **ended})
@@ -142,19 +144,22 @@ class AddressBook(BackgroundLoop):
         if progress == self._last_progress:
             return
         self._last_progress = progress
-        before, self._book = self._book, with_log_changes(self._book, engine.state, caught_up=engine.caught_up)
+        before = self._book
+        self._book = with_log_changes(self._book, engine.state, caught_up=engine.caught_up)
         if self._book != before:
             self._leaving |= {name: node for name, node in before.nodes.items() if name not in self._book.nodes}
             self._leaving = {name: node for name, node in self._leaving.items() if name not in self._book.nodes}
             self._update_transport()
             self._changed.set()
         for name in engine.state.roster.changed if engine.caught_up else ():
-            used, logged = _endpoint(self._book.nodes.get(name)), _endpoint(engine.state.spec.nodes.get(name))
+            used = _endpoint(self._book.nodes.get(name))
+            logged = _endpoint(engine.state.spec.nodes.get(name))
             if used != logged:
                 log.warning("an edit of cluster.toml overrules a node's address", node=name, used=used, cluster=logged)
 
     def _update_transport(self) -> None:
-        me, nodes = self._engine.me, self._leaving | self._book.nodes
+        me = self._engine.me
+        nodes = self._leaving | self._book.nodes
         others = {name: node for name, node in nodes.items() if name != me and me in nodes}
         self._transport.set_peers(
             {name: (node.address, node.port) for name, node in others.items()},

@@ -87,23 +87,23 @@ class DaemonBackend:
         return self._engine.timings
 
     def why(self, group: GroupName) -> tuple[Reason, ...]:
-        known, status = (
-            explain_why.explain_group(self.state(), self._engine.facts(), group),
-            self._status_without_alerts(),
-        )
+        known = explain_why.explain_group(self.state(), self._engine.facts(), group)
+        status = self._status_without_alerts()
         view = next((view for view in status.groups if view.name == group), None)
         return known if status.quorum or view is None else majority.why_without_majority(view, status, known)
 
     def explain_entry(self, number: LogIndex) -> Why | None:
         state = self.state()
-        move, events = explain_why.find_move(state, number), explain_why.events_of_entry(state, number)
+        move = explain_why.find_move(state, number)
+        events = explain_why.events_of_entry(state, number)
         if move is None and not events:
             return None
         shown_events = explain_why.events_of_move(state, move) if move is not None else events
         return Why(group="", sentences=explain_why.explain_entry(state, number), events=shown_events, move=move)
 
     def situation(self) -> Situation:
-        state, facts = self.state(), self._engine.facts()
+        state = self.state()
+        facts = self._engine.facts()
         config = replace(state.config, source="")
         return Situation(
             schema=SITUATION_SCHEMA,
@@ -211,7 +211,8 @@ class DaemonBackend:
         return replace(status, alerts=self._board.update(pending.pending_alerts(status), status.at_ms))
 
     def _status_without_alerts(self) -> Status:
-        engine, state = self._engine, self.state()
+        engine = self._engine
+        state = self.state()
         facts = engine.facts()
         health = self._shell.health()
         spec = state.spec if state.config.revision else engine.bootstrap
@@ -246,7 +247,8 @@ class DaemonBackend:
     def _node_view(
         self, spec: ClusterSpec, state: ClusterState, facts: Facts, name: NodeName, ends_ms: int
     ) -> NodeView:
-        n, heard = state.node(name), facts.node(name)
+        n = state.node(name)
+        heard = facts.node(name)
         heartbeat = peer.heartbeat if (peer := self._engine.members.peers.get(name)) else None
         devices, unchecked = _fence_readiness(spec, facts, name)
         distrust = {
@@ -304,9 +306,7 @@ class DaemonBackend:
             quarantine=n.quarantine,
             maintenance=n.maintenance,
             clock_ms=heard.clock_ms if heard.alive else 0,
-            returns=len(failure_policy.times_in_window(n.returns, facts.at_ms, spec.quarantine.window_ms))
-            if spec.quarantine
-            else 0,
+            returns=_recent_returns(spec, n.returns, facts.at_ms),
             version=__version__ if is_local else (heartbeat.version if heartbeat else ""),
             applied=state.applied if is_local else (heartbeat.applied if heartbeat else 0),
             certificate_expires_ms=ends_ms,
@@ -315,17 +315,14 @@ class DaemonBackend:
         )
 
     def _group_view(self, state: ClusterState, facts: Facts, name: GroupName) -> GroupView:
-        g, spec = state.group(name), state.spec.groups[name]
-        left_alone, owner = (
-            failover_blockers.why_no_failover(state, facts, name),
-            g.owner if g.phase in proof_of_stop.RUNNING_PHASES else None,
-        )
+        g = state.group(name)
+        spec = state.spec.groups[name]
+        left_alone = failover_blockers.why_no_failover(state, facts, name)
+        owner = g.owner if g.phase in proof_of_stop.RUNNING_PHASES else None
         unprovable = failover_check.why_off_is_unprovable(state, facts, name, owner) if owner else None
         no_failover = failover_check.failover_obstacle(state, facts, name, owner) if owner else None
-        protection, retry = (
-            explain_why.describe_protection(state, name),
-            start_retries.describe_next_retry(state, facts, name),
-        )
+        protection = explain_why.describe_protection(state, name)
+        retry = start_retries.describe_next_retry(state, facts, name)
         resources = self._resource_states(state, name)
         stranded = group_status.resources_without_storage(spec, resources)
         return GroupView(
@@ -389,7 +386,8 @@ class DaemonBackend:
         The report is ignored if that node's executor was restarted during maintenance, because the new executor does
         not know about the services that are still running.
         """
-        peer, joined = self._engine.members.peers.get(owner), state.node(owner).incarnation
+        peer = self._engine.members.peers.get(owner)
+        joined = state.node(owner).incarnation
         heartbeat = peer.heartbeat if peer is not None else None
         incarnation = (
             self._engine.local.incarnation
@@ -427,13 +425,20 @@ def node_reports_group_stopped(owner: NodeFacts, group: GroupName) -> bool:
     return owner.alive and owner.holds is not None and group not in owner.holds
 
 
+def _recent_returns(spec: ClusterSpec, returns: tuple[int, ...], at_ms: int) -> int:
+    if not spec.quarantine:
+        return 0
+    return len(failure_policy.times_in_window(returns, at_ms, spec.quarantine.window_ms))
+
+
 def _fence_readiness(spec: ClusterSpec, facts: Facts, node: NodeName) -> tuple[dict[str, str], list[str]]:
     """Return the state of the fence devices that can power off `node`.
 
     The dict maps each device to its problem, or to "" if the device is ready. The list names the devices that no node
     has checked yet.
     """
-    problems, unchecked = {}, []
+    problems = {}
+    unchecked = []
     for device in spec.fence_devices_for(node):
         reports = [facts.node(by).fence_ready.get(device.name) for by in spec.fence_executors(device, node)]
         known = [report for report in reports if report is not None]

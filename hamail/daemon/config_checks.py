@@ -85,7 +85,8 @@ class ConfigDryRun:
         if self._engine.local.connected and not self._engine.local.knows_outlets and (groups or devices):
             return DryRunResult(doubts=(OLD_EXECUTOR,))
         async with self._lock:
-            now_s, what = asyncio.get_running_loop().time(), (groups, devices)
+            now_s = asyncio.get_running_loop().time()
+            what = (groups, devices)
             if self._last_passed[0] == what and now_s - self._last_passed[1] < RESULT_VALID_S:
                 return DryRunResult()
             parts = await asyncio.gather(
@@ -110,7 +111,8 @@ class ConfigDryRun:
         found = {key: fault for key, fault in result.items() if key[1] in changed[key[0]]}
         before = await self._ask_executor(self._current_groups({group for group, _ in found}))
         known = {key: fault.detail for key, fault in before.items()} if isinstance(before, dict) else {}
-        problems, doubts = list[str](), list[str]()
+        problems = list[str]()
+        doubts = list[str]()
         for key, fault in found.items():
             message = f"groups.{key[0]}.resources.{key[1]}: {fault.detail}"
             (doubts if known.get(key) == fault.detail else problems).append(message)
@@ -142,7 +144,8 @@ class ConfigDryRun:
         """Have the executor test these groups on this node. Return the faults, or why the test is incomplete."""
         if not groups:
             return {}
-        clock, left_s = asyncio.get_running_loop().time, DRY_RUN_TIMEOUT_S
+        clock = asyncio.get_running_loop().time
+        left_s = DRY_RUN_TIMEOUT_S
         end_s = clock() + left_s
         while True:
             request = CheckSpare(id=self._executor.next_id(), groups=groups, proposed=True)
@@ -309,7 +312,8 @@ class ConfigChecks:
 
         Nodes that send no heartbeats are skipped, because connections to them cannot be tested.
         """
-        engine, before = self._engine, self._engine.spec.nodes
+        engine = self._engine
+        before = self._engine.spec.nodes
         peers = engine.members.peers
         heard = {engine.me, *(n for n in peers if peers[n].heartbeat)} - failure_detector.silent_nodes(
             engine.members, engine.now_ns, engine.timings
@@ -330,7 +334,8 @@ class ConfigChecks:
         Return the problems found, and the checks that could not be carried out. Each message names its node. The caller
         must already have run `local_problems`. So unless the list of nodes changes, this node only does a dry run.
         """
-        spec, new = self._engine.spec, await asyncio.to_thread(parse_in_child, source, GIVEN_CONFIG_LABEL)
+        spec = self._engine.spec
+        new = await asyncio.to_thread(parse_in_child, source, GIVEN_CONFIG_LABEL)
         everybody = new.nodes_without_location() != spec.nodes_without_location()
         peers = (n for n in self._engine.members.peers if n in spec.nodes)
         asked = sorted(n for n in peers if everybody or not spec.nodes[n].witness)
@@ -376,7 +381,8 @@ class ConfigChecks:
 def config_size_problem(spec: ClusterSpec, source: str) -> str:
     """Return why the configuration is too large for a log entry, or "" if it fits."""
     command = ApplyConfig(at_ms=0, spec=spec, source=source, expected_revision=0)
-    needed, room = len(msgspec.msgpack.encode(command)), MAX_COMMAND_BYTES - COMMAND_OVERHEAD_BYTES
+    needed = len(msgspec.msgpack.encode(command))
+    room = MAX_COMMAND_BYTES - COMMAND_OVERHEAD_BYTES
     if needed <= room:
         return ""
     return f"it needs {needed // 1024 + 1} KiB in the log, which takes {room // 1024} KiB: fewer resources or comments"

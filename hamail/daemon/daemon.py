@@ -68,9 +68,11 @@ class Daemon:
         revoked_epochs = RevokedEpochsFile(node.state_dir / "barred")
         book = address_book.load(node.state_dir, spec.nodes)
         try:
-            known, problem = revoked_epochs.load(), ""
+            known = revoked_epochs.load()
+            problem = ""
         except RevokedEpochsError as error:
-            known, problem = {}, error.reason
+            known = {}
+            problem = error.reason
         if node.node not in book.nodes:
             problem = removal_message(node.node, spec.name)
         spec = address_book.spec_with_saved_addresses(spec, book, node.node)
@@ -118,10 +120,8 @@ class Daemon:
         executor = ExecutorRpc(self.link.send) if self.shell.executor else None
         self.differences = DifferenceWatch(self.engine, self.rpc, node.executor_socket.parent)
         self.reports = ReportCollector(self.engine, self.rpc, executor, self.differences)
-        self.reports.links, self.reports.exposed_key = (
-            self.transport.links,
-            CertificateFiles.in_directory(node.certificates).exposed_key,
-        )
+        self.reports.links = self.transport.links
+        self.reports.exposed_key = CertificateFiles.in_directory(node.certificates).exposed_key
         self.shell.observe_notice = self.reports.on_notice
         agents, trials = (node.agent_dirs, ConfigDryRun(self.engine, executor)) if executor else ((), None)
         self.configs = ConfigChecks(self.engine, self.rpc, agents, Policy(**msgspec.structs.asdict(node.allow)), trials)
@@ -147,7 +147,8 @@ class Daemon:
         self.readings = ReadingsCollector(
             self.engine, self.transport.send, self.disk_space, node.executor_socket.parent
         )
-        self.backend.readings, self.backend.jobs = self.readings.current, self.readings.jobs
+        self.backend.readings = self.readings.current
+        self.backend.jobs = self.readings.jobs
         ports = PortProber(self.engine, self.rpc, self.reports, node.state_dir)
         self.clients = ClientWatch(self.shell, self.rpc, self.reports, ports, self.readings.current)
         self.reports.recheck_spares = self.clients.recheck_spares
@@ -266,7 +267,8 @@ class Daemon:
 
     def _revoked_nodes(self) -> frozenset[NodeName]:
         """Return the nodes that use a revoked certificate. The result may include this node."""
-        own, below = self.certificates.own, self.revocations.revoked_below
+        own = self.certificates.own
+        below = self.revocations.revoked_below
         mine = {own.node} if own is not None and own.number < below.get(own.node, 0) else set()
         links = self.transport.links()
         return frozenset(mine | {peer for peer, link in links.items() if link.revoked})

@@ -262,7 +262,8 @@ class EngineShell:
         self._timer = asyncio.get_running_loop().call_later(delay_ns / 1e9, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_ns = None, 0
+        self._timer = None
+        self._timer_ns = 0
         try:
             with self.links.batch() if self.links is not None else nullcontext():
                 self._run_log_and_engine()
@@ -275,10 +276,12 @@ class EngineShell:
 
     def _run_log_and_engine(self) -> None:
         """Run a Raft tick and then the engine, so that the engine can react to the entries that were just applied."""
-        engine, now_ns = self.engine, boottime_ns()
+        engine = self.engine
+        now_ns = boottime_ns()
         if now_ns >= self._log_due_ns or engine.pacer.should_run_raft_first:
             self._run_log()
-        news, self._log_progressed = self._log_progressed, False
+        news = self._log_progressed
+        self._log_progressed = False
         if news:
             self.on_log_progress()
         if now_ns >= engine.pacer.due_ns:

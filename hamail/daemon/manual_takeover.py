@@ -50,7 +50,9 @@ def replay_journal(folder: Path) -> tuple[ClusterState, int]:
     The running hamaild cannot supply this state, because it applies no entries without a majority. Return the state and
     the time of the last entry. If the journal is unreadable, return the empty state.
     """
-    state, at_ms, entries = empty_state(0), 0, dict[int, bytes]()
+    state = empty_state(0)
+    at_ms = 0
+    entries = dict[int, bytes]()
     try:
         for record in scan((folder / JOURNAL_FILE).read_bytes())[0]:
             if isinstance(record, Snapshot):
@@ -62,7 +64,8 @@ def replay_journal(folder: Path) -> tuple[ClusterState, int]:
         for index, entry in entries.items():
             if entry != codec.NO_OP:
                 command = codec.decode_command(entry).command
-                state, at_ms = apply(state, index, command)[0] if index > state.applied else state, command.at_ms
+                state = apply(state, index, command)[0] if index > state.applied else state
+                at_ms = command.at_ms
     except (OSError, CorruptJournal, codec.CodecError, msgspec.MsgspecError):
         return empty_state(0), 0
     return state, at_ms
@@ -91,14 +94,17 @@ class ManualTakeover:
 
         Raises ValueError if the file is damaged, because ignoring a takeover could let replication overwrite mail.
         """
-        self._shell, self._engine, self._duty = shell, shell.engine, shell.engine.local.takeover
+        self._shell = shell
+        self._engine = shell.engine
+        self._duty = shell.engine.local.takeover
         self._state_dir = state_dir
         self._numbers = itertools.count(FIRST_REQUEST_ID)
         self._held: dict[GroupName, Epoch] = {}
         # The executor's messages, which are queued here only while a group is being started.
         self._notices: asyncio.Queue[a.AnyNotice | None] = asyncio.Queue()
         self._problems: list[str] = []
-        self._tasks, self._changing = Supervisor(), asyncio.Lock()
+        self._tasks = Supervisor()
+        self._changing = asyncio.Lock()
         try:
             self._duty.groups = msgspec.json.decode(
                 (state_dir / RECORD_FILE).read_bytes(), type=dict[GroupName, TakeoverRecord]
@@ -171,13 +177,17 @@ class ManualTakeover:
                 return json_response(plan)
             if unconfirmed := sorted(set(plan.must_be_off) - set(body.off)):
                 raise http_server.refused(f"nobody has confirmed that {' and '.join(unconfirmed)} is off", ())
-            self._duty.starting, self._problems, self._notices = True, [], asyncio.Queue()
+            self._duty.starting = True
+            self._problems = []
+            self._notices = asyncio.Queue()
             self._tasks.report_on_failure("start of a takeover", self._begin(spec, plan, body.force))
             return await self._handle_progress(request)
 
     def _plan(self, body: TakeoverRequest, spec: ClusterSpec, state: ClusterState, at_ms: int) -> TakeoverPlan:
-        engine, taken = self._engine, self._duty.groups
-        me, facts = engine.me, engine.facts()
+        engine = self._engine
+        taken = self._duty.groups
+        me = engine.me
+        facts = engine.facts()
         own = [name for name, group in spec.groups.items() if me in group.nodes]
         names = body.groups or [name for name in own if state.group(name).stopped is None]
         others = sorted({node for name in names if name in own for node in spec.groups[name].nodes} - {me})
@@ -222,10 +232,12 @@ class ManualTakeover:
         first = not self._duty.groups
         try:
             if first:
-                self._diverted, self._held = True, {}
+                self._diverted = True
+                self._held = {}
                 self._shell.on_executor_lost()
             self._send(a.SetMaintenanceMode(id=next(self._numbers), on=False))
-            groups, detection_ms = tuple(spec.groups.values()), spec.detection_ms
+            groups = tuple(spec.groups.values())
+            detection_ms = spec.detection_ms
             self._send(a.Configure(id=next(self._numbers), cluster=spec.name, groups=groups, detection_ms=detection_ms))
             cleaned = (await self._ask_executor(a.CleanUp(id=next(self._numbers)), a.CleanUpResult))[-1]
             if isinstance(cleaned, a.CleanUpResult) and not cleaned.ok:
@@ -248,7 +260,8 @@ class ManualTakeover:
 
         In the opposite order, a crash could leave new mail on this node with no record of the takeover.
         """
-        name, before = group.name, self._duty.groups
+        name = group.name
+        before = self._duty.groups
         earlier = before.get(name, TakeoverRecord())
         forced = tuple(r for r, copy in copies.items() if force or not copy.current or r in earlier.forced)
         await self._save(before | {name: TakeoverRecord(promoted=tuple(copies), forced=forced)})
@@ -261,7 +274,8 @@ class ManualTakeover:
             )
             for resource, copy in copies.items()
         }
-        epoch, now_ns = max(wall_ms(), FIRST_MANUAL_EPOCH), boottime_ns()
+        epoch = max(wall_ms(), FIRST_MANUAL_EPOCH)
+        now_ns = boottime_ns()
         start = a.StartGroup(
             id=next(self._numbers),
             group=group,
@@ -307,11 +321,13 @@ class ManualTakeover:
                     if taken is not None and not taken.overruled and self._duty.runs_elsewhere(name):
                         await self._save(self._duty.groups | {name: replace(taken, overruled=True)})
             for name, epoch in self._held.items():
-                number, now_ns = next(self._numbers), boottime_ns()
+                number = next(self._numbers)
+                now_ns = boottime_ns()
                 if self._duty.groups.get(name, TakeoverRecord()).overruled:
                     self._send(a.StopGroup(id=number, group=name, epoch=epoch, why="it runs elsewhere", at_once=True))
                 else:
-                    soft_ns, hard_ns = now_ns + SOFT_DEADLINE_NS, now_ns + HARD_DEADLINE_NS
+                    soft_ns = now_ns + SOFT_DEADLINE_NS
+                    hard_ns = now_ns + HARD_DEADLINE_NS
                     self._send(a.ExtendDeadlines(id=number, group=name, epoch=epoch, soft_ns=soft_ns, hard_ns=hard_ns))
             await asyncio.sleep(POLL_S)
 
@@ -320,7 +336,8 @@ class ManualTakeover:
 
         hamailctl then restarts the executor. That restart stops the groups, and automatic failover resumes.
         """
-        engine, duty = self._engine, self._duty
+        engine = self._engine
+        duty = self._duty
         promoted = any(taken.promoted for taken in duty.groups.values())
         for _ in range(RECORD_POLLS):
             if not self._reaches_majority():

@@ -120,7 +120,8 @@ class ReportCollector:
         Return once the result has reached this node's engine. If the node does not reply, the engine keeps using the
         node's previous result.
         """
-        engine, now_s = self._engine, asyncio.get_running_loop().time
+        engine = self._engine
+        now_s = asyncio.get_running_loop().time
         if now_s() - self._refreshed_s.get(node, -math.inf) < age_s:
             return
         with contextlib.suppress(TimeoutError, PeerUnavailable):
@@ -177,7 +178,8 @@ class ReportCollector:
         gathered, links, held, _ = await asyncio.gather(
             self.gather_facts(), measuring, self._check_storage_and_addresses(), checking
         )
-        witness, differences = self._executor is None, await self._differences.compare()
+        witness = self._executor is None
+        differences = await self._differences.compare()
         return NodeReport(
             at_ms=time.time_ns() // 1_000_000,
             version=__version__,
@@ -252,7 +254,8 @@ class ReportCollector:
 
     async def _ping(self, peer: NodeName) -> tuple[int, int] | None:
         """Return the round-trip time and the clock offset in microseconds, or None if the peer does not answer."""
-        began_ns, sent_us = time.monotonic_ns(), time.time_ns() // 1000
+        began_ns = time.monotonic_ns()
+        sent_us = time.time_ns() // 1000
         try:
             pong = await self._rpc.ask(peer, Ping(nonce=0), Pong, PING_TIMEOUT_S)
         except PeerUnavailable:

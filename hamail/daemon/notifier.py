@@ -52,7 +52,8 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.tasks import Supervisor
 
 EARLY_POLL_S = 0.3
-RETRY_MS, RETRY_MS_MAX = 5000, 120_000
+RETRY_MS = 5000
+RETRY_MS_MAX = 120_000
 # The pause after a mail relay has refused the login. It is long because relays ban clients that keep trying.
 LOCKED_OUT_MS = 900_000
 # The most deliveries through one channel that may await confirmation at a time, or twice as many for an urgent message.
@@ -62,7 +63,8 @@ PENDING_MAX = 3
 OBJECTIONS = (SendFailureKind.RECEIVER, SendFailureKind.MESSAGE, SendFailureKind.RECIPIENT)
 # The intervals at which the notifier resends its state to the peers, in case a message was lost. SHARE_MS applies while
 # notifications are undelivered, and SHARE_IDLE_MS applies otherwise.
-SHARE_MS, SHARE_IDLE_MS = 10_000, 300_000
+SHARE_MS = 10_000
+SHARE_IDLE_MS = 300_000
 
 log = structlog.get_logger("hamail.notify")
 
@@ -102,10 +104,13 @@ class Notifier:
         state_dir: Path,
         socket_dir: Path,
     ) -> None:
-        self._engine, self._rpc, self._get_status = engine, rpc, status
+        self._engine = engine
+        self._rpc = rpc
+        self._get_status = status
         self._path = state_dir / "notifications"
         self._saved = load_saved_state(self._path)
-        self._revision, self.ledger = self._saved.revision, self._saved.ledger
+        self._revision = self._saved.revision
+        self.ledger = self._saved.ledger
         self._spec = self._saved.spec if self._revision else engine.bootstrap.notify or NotifySpec()
         self._incarnation = secrets.token_hex(8)
         self._decider = decide.NotificationDecider(_now_ms())
@@ -156,7 +161,8 @@ class Notifier:
             self._retry.clear()
         if self._decider.is_reporter:
             self._dispatch(status, peers)
-        waited, self._had_backlog = self._had_backlog, {name for name in self._spec.channels if self._has_backlog(name)}
+        waited = self._had_backlog
+        self._had_backlog = {name for name in self._spec.channels if self._has_backlog(name)}
         for name in waited - self._had_backlog:
             self._sender.on_peer_delivered(name)
         self._sender.check_due_channels(_now_ms(), self._has_backlog)
@@ -326,10 +332,12 @@ class Notifier:
     def _configure(self) -> None:
         state = self._engine.state
         if state.config.revision and state.config.revision >= self._revision:
-            spec, self._revision = state.spec.notify or NotifySpec(), state.config.revision
+            spec = state.spec.notify or NotifySpec()
+            self._revision = state.config.revision
             if spec != self._spec:
                 if self._spec.channels and not spec.channels:
-                    self.ledger, self._peers = NotificationLedger(), {}
+                    self.ledger = NotificationLedger()
+                    self._peers = {}
                 self._spec = spec
                 self._sender.configure(spec.channels)
                 self._retry.clear()
@@ -337,7 +345,8 @@ class Notifier:
                 self._refused.clear()
 
     def _share_state(self) -> None:
-        status, now_ms = self._status, _now_ms()
+        status = self._status
+        now_ms = _now_ms()
         if status is None:
             return
         # Send the peers each alert with its original text. Some texts contain a running count of seconds, so using the
@@ -378,7 +387,8 @@ class Notifier:
         except OSError as error:  # Keep notifying even if saving fails, since a full disk must be reported.
             log.warning("the record of notifications cannot be saved", why=error.strerror)
         finally:
-            self._saved, self._saving = saved, False
+            self._saved = saved
+            self._saving = False
         self._save()
 
     def _poll_soon(self) -> None:
@@ -400,7 +410,8 @@ SOCKET_NAME = "notify.sock"
 SERVICE_TIMEOUT_S = SEND_LIMIT_S + 5
 PEER_REQUESTS_MAX = 24  # The most notifications that this node sends on behalf of other nodes at a time.
 CHECK_MS = 3_600_000
-RECHECK_MS, RECHECK_MS_MAX = 15_000, 900_000
+RECHECK_MS = 15_000
+RECHECK_MS_MAX = 900_000
 UNDETECTABLE_OBSTACLES = (SendFailureKind.RECEIVER, SendFailureKind.ADDRESS, SendFailureKind.MESSAGE)
 # The notification channels are first tested this long after hamaild starts, so as not to delay the first lease renewal.
 FIRST_CHECK_MS = 3000
@@ -422,9 +433,12 @@ class NotificationSender:
         self.pending: set[tuple[ChannelName, str]] = set()  # The deliveries that await confirmation, by channel and id.
         # For each channel, the error of its last delivery or test, or "" if that succeeded.
         self.results: dict[ChannelName, str] = {}
-        self._me, self._rpc = me, rpc
+        self._me = me
+        self._rpc = rpc
         self._socket = folder / SOCKET_NAME
-        self._remaining_recipients, self._on_attempt, self._on_result = unserved, on_attempt, on_result
+        self._remaining_recipients = unserved
+        self._on_attempt = on_attempt
+        self._on_result = on_result
         # The channels whose last delivery failed for a reason that a connection test cannot detect, such as a rejected
         # URL or token. A successful connection test must not clear these failures.
         self._undetectable: dict[ChannelName, SendFailureKind] = {}
@@ -432,7 +446,8 @@ class NotificationSender:
         # For each channel: the time of its next connection test, and its last backoff in ms.
         self._checks: dict[ChannelName, tuple[int, int]] = {}
         self._first_check_ms = _now_ms() + FIRST_CHECK_MS
-        self._checking, self._sending = Supervisor(), Supervisor()
+        self._checking = Supervisor()
+        self._sending = Supervisor()
         busy = SendResult(error=f"{me} is busy with other notifications")
         rpc.serve(
             NotifyRequest, self._handle_peer_request, PEER_REQUESTS_MAX, busy=NotifyResponse(nonce=0, result=busy)
@@ -527,7 +542,8 @@ class NotificationSender:
     async def _attempt(
         self, name: ChannelName, channel: Channel, order: SendOrder, out: asyncio.Queue[SendResult]
     ) -> None:
-        notification, slow = order.notification, False
+        notification = order.notification
+        slow = False
         async for result in self._call_notify_service(order):
             out.put_nowait(result)
             if notification is not None:
@@ -556,7 +572,8 @@ class NotificationSender:
 
     async def _call_notify_service(self, order: SendOrder) -> AsyncIterator[SendResult]:
         """Yield the final result, and before it a pending one if the receiver is slow."""
-        result, limit_s = SendResult(), SERVICE_TIMEOUT_S
+        result = SendResult()
+        limit_s = SERVICE_TIMEOUT_S
         try:
             reader, writer = await asyncio.wait_for(asyncio.open_unix_connection(self._socket), limit_s)
             with contextlib.closing(writer):

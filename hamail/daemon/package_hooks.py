@@ -29,7 +29,8 @@ from hamail.system.errors import HamailError
 CONFIG = Path("/etc/hamail/node.toml")
 # The path of the newly installed hamaild. It is valid even before the installer moves the new files into place.
 PROGRAM = Path(sys.prefix, "bin/hamaild")
-HAMAILD, EXECUTOR = "hamaild.service", "hamail-executor.service"
+HAMAILD = "hamaild.service"
+EXECUTOR = "hamail-executor.service"
 # The socket unit for test mails. It normally starts with the executor, but version 0.1.0 did not have the unit, so an
 # upgrade starts it explicitly.
 MAIL_TEST_SOCKET = "hamail-mailtest.socket"

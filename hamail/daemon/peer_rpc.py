@@ -97,7 +97,8 @@ class PeerRpc:
         `edition` is the oldest protocol version that supports this request. With `while_online`, the wait ends early if
         the peer's heartbeats stop. `name` is used instead of the peer's name in error messages.
         """
-        name, known = name or peer, self._engine.members.peers.get(peer)
+        name = name or peer
+        known = self._engine.members.peers.get(peer)
         if while_online and not self.is_online(peer):
             raise PeerUnavailable(f"{name} does not answer")
         if known is None:

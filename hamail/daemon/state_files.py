@@ -96,7 +96,8 @@ def save_last_served(path: Path, served: dict[GroupName, int]) -> None:
 
 class LastServedWriter(BackgroundLoop):
     def __init__(self, served: LastServedTracker, path: Path) -> None:
-        self._served, self._path = served, path
+        self._served = served
+        self._path = path
         super().__init__("record of served groups")
 
     async def stop(self) -> None:

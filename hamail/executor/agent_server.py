@@ -190,7 +190,9 @@ def _import_agent(path: Path) -> LoadedAgent:
     if b"python" not in first_line:
         raise ImportError("not a Python script; it will be executed")
     name = f"hamail_agent_{path.name.replace('-', '_')}"
-    written, sys.dont_write_bytecode = sys.dont_write_bytecode, True  # Avoid a __pycache__ in the agents' folder.
+    # Avoid a __pycache__ in the agents' folder.
+    written = sys.dont_write_bytecode
+    sys.dont_write_bytecode = True
     try:
         loader = SourceFileLoader(name, str(path))
         module_spec = spec_from_loader(name, loader)

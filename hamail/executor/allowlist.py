@@ -62,7 +62,8 @@ class Policy:
         """Return why a resource's parameters are not allowed, or "". This inspects the folders above a mount point."""
         if short_agent_name(spec.agent) == DRILL_AGENT:
             return f"{DRILL_AGENT} is only for drills and cannot be a resource: see hamailctl drill"
-        given, mount = spec.parameters, mount_of(spec)
+        given = spec.parameters
+        mount = mount_of(spec)
         refused = self._refuse_mount_or_unit(spec)
         if not refused and mount is not None and EVERYTHING not in self.mounts:
             refused = _why_mount_point_unsafe(Path(os.path.normpath(mount.directory)))
@@ -110,7 +111,8 @@ class Policy:
         return next((why for name in secret_files.values() if (why := self._refuse_secret(name))), "")
 
     def _refuse_mount_or_unit(self, spec: ResourceSpec) -> str:
-        mount, unit = mount_of(spec), spec.parameters.get("unit", "")
+        mount = mount_of(spec)
+        unit = spec.parameters.get("unit", "")
         refused = self._refuse_mount(mount.device, mount.directory) if mount is not None else ""
         keyword = unit in _UNIT_KEYWORDS and short_agent_name(spec.agent) != "hamail:job"
         if refused or not is_hamail_agent(spec.agent) or not unit or keyword:

@@ -109,7 +109,8 @@ class DrillFaults:
 
     def end(self) -> str:
         """Undo the active fault at once."""
-        undo, self._undo = self._undo, None
+        undo = self._undo
+        self._undo = None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -73,7 +73,8 @@ class FactGatherer:
         except (OSError, msgspec.MsgspecError, ValueError) as error:
             log.warning("checking this machine failed: %r", error)
         finally:
-            self._last, self._last_s = notice, time.monotonic()
+            self._last = notice
+            self._last_s = time.monotonic()
             self._send_notice(notice)
 
     async def _run_child(self, question: bytes) -> bytes:

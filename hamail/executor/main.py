@@ -37,7 +37,9 @@ with (
     from hamail.system.errors import HamailError
     from hamail.system.tasks import Supervisor, set_stop_handler
 
-_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
+_MCL_CURRENT = 1
+_MCL_FUTURE = 2
+_MCL_ONFAULT = 4
 _NOTIFY_INTERVAL_MAX_S = 5.0
 _LOCK_WAIT_S = 1.0
 _RESET_MARGIN_S = 3.0

@@ -143,7 +143,8 @@ class ExecutorServer:
         if self._writer is not None:
             log.info("a newer connection replaces the previous one")
             self._writer.close()
-        self._writer, self._version = writer, hello.version
+        self._writer = writer
+        self._version = hello.version
         log.info("hamaild %s is connected", hello.version)
         self._write(writer, self._executor.welcome())
         while self._backlog:

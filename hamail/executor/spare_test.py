@@ -105,7 +105,8 @@ class SpareChecks:
 
     async def hold_senders(self, request: a.HoldSenders) -> None:
         """Run the drain's action for a group that is expected here. The move goes on whatever the result is."""
-        group, action = request.group, "hold" if request.on else "release"
+        group = request.group
+        action = "hold" if request.on else "release"
         for spec in (r for r in group.resources if r.agent == DRAIN_AGENT and NAME.fullmatch(group.name)):
             try:
                 async with self._holding:
@@ -132,7 +133,8 @@ class SpareChecks:
 
     def _cancel(self, why: str) -> None:
         """Cancel the running test. Its processes are killed at once, and are not waited for."""
-        request, task = self._request, self._task
+        request = self._request
+        task = self._task
         if request is not None and task is not None:
             self._request = self._task = None
             task.cancel()
@@ -161,14 +163,17 @@ class SpareChecks:
                     faults[group.name] = disks + tuple(f for f in found if isinstance(f, SpareFault))
                     flaws[group.name] = tuple(f for f in found if isinstance(f, SpareFlaw))
         except TimeoutError:
-            faults, flaws, unfinished = {}, {}, f"it took more than {CHECK_TIMEOUT_S:g} s"
+            faults = {}
+            flaws = {}
+            unfinished = f"it took more than {CHECK_TIMEOUT_S:g} s"
         self._request = self._task = None
         self._send_notice(a.SpareChecked(id=request.id, faults=faults, flaws=flaws, unfinished=unfinished))
 
     async def _test_group(self, group: GroupSpec, *, here: bool) -> tuple[SpareFault | SpareFlaw, ...]:
         """Test each resource of a group. `here` means that the group runs on this node, so its storage is mounted."""
         lacking_storage = frozenset[ResourceName]() if here else dependent_on_storage(group.resources)
-        found, proposed = [], self._request is not None and self._request.proposed
+        found = []
+        proposed = self._request is not None and self._request.proposed
         for spec in group.resources:
             if resource_kind(spec) is ResourceKind.JOB and not proposed and spec.agent != DNS_AGENT:
                 continue  # A fault would hold up a move, although the group can run without its jobs.
@@ -199,7 +204,8 @@ class SpareChecks:
 
         For hamail's own agents, `blind` is set only for a file system on a volume that another resource activates.
         """
-        action, name = "validate-all", _process_set_name(group, spec)
+        action = "validate-all"
+        name = _process_set_name(group, spec)
         if (hung := self._hung.pop(name, None)) is not None and list_pids(self._tools.sets.get(name)) != []:
             # The previous test of this resource still hangs on dead storage. Return that test's fault again, because a
             # new agent process would only hang as well.
@@ -309,7 +315,8 @@ def full_disks(table: str) -> tuple[SpareFault, ...]:
 
 def dependent_on_storage(resources: tuple[ResourceSpec, ...]) -> frozenset[ResourceName]:
     """Return the resources that depend on a storage resource of their group, directly or indirectly."""
-    needs, parts = {r.name: r.after for r in resources}, effective_kinds(resources)
+    needs = {r.name: r.after for r in resources}
+    parts = effective_kinds(resources)
     found = {name for name, part in parts.items() if part is ResourceKind.STORAGE}
     storage = frozenset(found)
     while more := {name for name, after in needs.items() if name not in found and found.intersection(after)}:

@@ -294,7 +294,8 @@ class TrailWriter:
         except Exception:
             self._lost += len(facts)
             raise
-        self._lost, self._problem = 0, ""
+        self._lost = 0
+        self._problem = ""
 
     def _append(self, facts: list[AuditEvent]) -> None:
         """Write the events durably.

@@ -256,7 +256,8 @@ class Agent:
                 print(CAUSE.format(cause=failure.cause), flush=True)  # noqa: T201 - this is the OCF protocol
             if failure.outage:
                 print(OUTAGE.format(outage=failure.outage), flush=True)  # noqa: T201 - this is the OCF protocol
-            reason, code = failure.reason, failure.code
+            reason = failure.reason
+            code = failure.code
         except Exception as error:
             # An unexpected error must never be reported as success or as "not running". If the node lacks resources or
             # a monitor has a bug, the service may still be healthy, so the result is "unknown".

@@ -51,4 +51,5 @@ class Failure(HamailError):
 
     def __init__(self, code: Code, reason: str, cause: str = "") -> None:
         super().__init__(reason)
-        self.code, self.cause = code, cause
+        self.code = code
+        self.cause = cause

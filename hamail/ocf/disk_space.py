@@ -7,15 +7,19 @@ from dataclasses import dataclass
 from hamail.system.mounts import mount_of
 from hamail.system.timed_probe import run_with_deadline
 
-MIB, GIB = 1 << 20, 1 << 30
+MIB = 1 << 20
+GIB = 1 << 30
 # A disk is nearly full if its free space is below both this percentage and this number of bytes. The percentage alone
 # would warn too early on a large disk, where 5 % can last for months.
-NEARLY_PERCENT, NEARLY_BYTES = 5, 20 * GIB
-FULL_PERCENT, FULL_BYTES = 1, 64 * MIB
+NEARLY_PERCENT = 5
+NEARLY_BYTES = 20 * GIB
+FULL_PERCENT = 1
+FULL_BYTES = 64 * MIB
 INODES_LEFT = 100
 # The local directories whose free space is checked. Services keep sockets, locks, logs, queues and temp files there.
 DISKS = ("/", "/run", "/tmp", "/var", "/var/log", "/var/spool", "/var/tmp")  # noqa: S108 - only measured
-DISK_BYTES_MIN, DISK_FILES_MIN = 16 * MIB, 200
+DISK_BYTES_MIN = 16 * MIB
+DISK_FILES_MIN = 200
 DISK_S = 1.0
 
 

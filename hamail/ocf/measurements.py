@@ -25,7 +25,8 @@ RESERVE_S = 2.0  # The seconds of an agent action's time limit that measuring mu
 PAUSE_FACTOR = 300
 PAUSE_S_MAX = 600.0
 CERTIFICATE_EVERY_S = 300.0
-DATABASE_EVERY_S, DATABASE_LIMIT_S = 30.0, 0.5
+DATABASE_EVERY_S = 30.0
+DATABASE_LIMIT_S = 0.5
 
 Values: TypeAlias = list[dict[str, str | float]]  # Each dict has the fields of `hamail.core.model.thresholds.Reading`.
 
@@ -39,7 +40,8 @@ def space_readings(prefix: str, space: FreeSpace, where: str) -> Values:
 
 def file_for_hamaild(call: Call, kind: str, *topic: str) -> Path | None:
     """Return the file in which this resource leaves data for hamaild, or None if the cluster manager is not hamail."""
-    group, resource = call.meta("hamail_group"), call.environ.get("OCF_RESOURCE_INSTANCE", "")
+    group = call.meta("hamail_group")
+    resource = call.environ.get("OCF_RESOURCE_INSTANCE", "")
     name = ".".join((kind, group, resource, *topic))
     return unit_inhibit.FOLDER / name if group and resource and "/" not in name else None
 

@@ -58,7 +58,8 @@ def create_authority(directory: Path, cluster: str, *, days: int = AUTHORITY_DAY
     Raises PkiError. An existing CA is never overwritten, because that would lock out all its nodes.
     """
     _require_name("cluster", cluster)
-    certificate_path, key_path = directory / CA_CERTIFICATE, directory / CA_KEY
+    certificate_path = directory / CA_CERTIFICATE
+    key_path = directory / CA_KEY
     _require_absent(certificate_path, key_path)
     key = new_key()
     name = _subject(cluster, f"{cluster} cluster authority")
@@ -163,7 +164,8 @@ def _sign(
 
 def load_authority(directory: Path) -> Authority:
     """Load the CA that `create_authority` has written. Raises PkiError, which names the faulty file."""
-    certificate_path, key_path = directory / CA_CERTIFICATE, directory / CA_KEY
+    certificate_path = directory / CA_CERTIFICATE
+    key_path = directory / CA_KEY
     certificate = load_certificate(certificate_path)
     try:
         key = serialization.load_pem_private_key(read(key_path), password=None)
@@ -364,7 +366,8 @@ class CertificateDescription(Struct, frozen=True, kw_only=True):
 def describe(source: Path | bytes | x509.Certificate, *, now: datetime | None = None) -> CertificateDescription:
     """Describe a file, PEM text or a loaded certificate. Raises PkiError if it is not a certificate."""
     certificate = source if isinstance(source, x509.Certificate) else load_certificate(source)
-    name, expires = _display_name(certificate), certificate.not_valid_after_utc
+    name = _display_name(certificate)
+    expires = certificate.not_valid_after_utc
     left = expires - (now or datetime.now(UTC))
     if left <= timedelta():
         ending = f"EXPIRED on {expires:%Y-%m-%d}"
@@ -372,7 +375,8 @@ def describe(source: Path | bytes | x509.Certificate, *, now: datetime | None = 
         ending = f"expires in {left.days} days, on {expires:%Y-%m-%d}: renew it"
     else:
         ending = f"valid until {expires:%Y-%m-%d}"
-    authority, sentence = _is_authority(certificate), f"{name}: {ending}"
+    authority = _is_authority(certificate)
+    sentence = f"{name}: {ending}"
     return CertificateDescription(
         name=name, authority=authority, expires_at=expires, days_left=left.days, sentence=sentence
     )

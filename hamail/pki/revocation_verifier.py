@@ -11,7 +11,8 @@ from hamail.system import memory_footprint
 REVOCATIONS_FILE = "revoked"
 STATEMENT_BYTES_MAX = 8192
 STATEMENTS_MAX = 4  # At most this many revocation statements are read from one text.
-BEGIN, END = "-----BEGIN HAMAIL REVOCATIONS-----", "-----END HAMAIL REVOCATIONS-----"
+BEGIN = "-----BEGIN HAMAIL REVOCATIONS-----"
+END = "-----END HAMAIL REVOCATIONS-----"
 
 # Maps the text of each verified revocation statement to its content: each node's lowest valid certificate number.
 VerifiedStatements = dict[str, dict[NodeName, int]]

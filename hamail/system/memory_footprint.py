@@ -72,7 +72,8 @@ def defer_package_init(name: str) -> None:
     spec = None if name in sys.modules else find_spec(name)
     if spec is None or spec.loader is None:
         return
-    package, loader = module_from_spec(spec), spec.loader
+    package = module_from_spec(spec)
+    loader = spec.loader
 
     def complete(attribute: str) -> Any:
         # If the requested name is not a submodule, run the package's __init__.py now to define it. For a submodule,

@@ -35,7 +35,8 @@ class Mount:
 def parse_line(line: str) -> Mount | None:
     left, separator, right = line.partition(" - ")
     # Split only at spaces, because other whitespace can be part of a path.
-    fields, tail = left.split(" "), right.split(" ")
+    fields = left.split(" ")
+    tail = right.split(" ")
     if not separator or len(fields) < 6 or len(tail) < 3:
         return None
     major, _, minor = fields[2].partition(":")
@@ -78,7 +79,8 @@ def read_mounts(pid: str, naming: Sequence[str]) -> list[Mount]:
 
     With `naming`, only entries that may contain one of those texts are returned.
     """
-    path, found = PROC / pid / "mountinfo", []
+    path = PROC / pid / "mountinfo"
+    found = []
     # Match the lines that contain one of the wanted names. Also match every line with a backslash, because the kernel
     # may have written a wanted name with octal escapes.
     wanted = re.compile("|".join(map(re.escape, ("\\", *naming))))
@@ -143,7 +145,8 @@ def _namespace(pid: int | str, kind: str) -> str:
 
 def mount_ancestry(mount: Mount, table: Sequence[Mount]) -> list[Mount]:
     """Return the mount, its parent mount, and so on up to the root."""
-    rest, found = {other.id: other for other in table if other.id != mount.id}, [mount]
+    rest = {other.id: other for other in table if other.id != mount.id}
+    found = [mount]
     while found[-1].parent in rest:
         found.append(rest.pop(found[-1].parent))
     return found

@@ -15,7 +15,8 @@ from hamail.system.timed_probe import run_with_deadline
 
 SOCKET = "socket:["
 AT_FDCWD = -100
-AT_NO_AUTOMOUNT, AT_STATX_DONT_SYNC = 0x800, 0x4000
+AT_NO_AUTOMOUNT = 0x800
+AT_STATX_DONT_SYNC = 0x4000
 STATX_DEVICE = struct.Struct("136xII112x")  # The fields stx_dev_major and stx_dev_minor of struct statx.
 _libc = ctypes.CDLL(None)
 

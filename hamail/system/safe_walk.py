@@ -107,7 +107,8 @@ def same_attributes(source: int, target: int) -> bool:
 
 def copy_attributes(source: int, target: int) -> None:
     """Copy the owner, the mode, the extended attributes (including ACLs) and the times."""
-    found, wanted = os.fstat(source), _extended_attributes(source)
+    found = os.fstat(source)
+    wanted = _extended_attributes(source)
     os.fchown(target, found.st_uid, found.st_gid)
     for name in _extended_attributes(target).keys() - wanted.keys():
         os.removexattr(target, name)
@@ -161,7 +162,8 @@ class FolderSurvey(Struct, kw_only=True):
 
 def survey(path: Path, queue: bool) -> FolderSurvey:
     """Summarise a folder's contents, read-only. Set `queue` if the folder is a Postfix queue. Raises OSError."""
-    top, total = resolve(path), FolderSurvey()
+    top = resolve(path)
+    total = FolderSurvey()
     hard_linked: set[int] = set()
     queues = tuple(f"{top}/{name}/" for name in QUEUES)
     for where, folder, name in _entries(top):

@@ -20,7 +20,10 @@ _OF_SERVICES = ("MainPID", "NRestarts", "Result", "ExecMainExitTimestampMonotoni
 # The D-Bus message header: byte order, type, flags, version, body length, serial, length of the header fields.
 _HEAD = struct.Struct("<cBBBIII")
 _ANSWER = 2
-_PATH, _INTERFACE, _MEMBER, _SIGNATURE = 1, 2, 3, 8
+_PATH = 1
+_INTERFACE = 2
+_MEMBER = 3
+_SIGNATURE = 8
 
 
 class SystemdError(Exception):

@@ -61,7 +61,8 @@ class OldMachine:
     """The files of a lost mail server, which lie unpacked below `root`."""
 
     def __init__(self, root: Path, manifest: Manifest) -> None:
-        self.root, self._manifest = root, manifest
+        self.root = root
+        self._manifest = manifest
         self.folders = joining_server.load_mail_folders(self._path(ETC))
         self._users, self._groups = self._table("passwd"), self._table("group")
         users = self._accounts(self._users, {one.uid for one in manifest.users.values()}, self.folders.users)
@@ -82,7 +83,9 @@ class OldMachine:
 
     def create_accounts(self, machine: Machine) -> None:
         """Give the owners of mail their old numbers and passwords. If a number is taken, the error has the remedy."""
-        groups, users, shadow = grp.getgrall(), pwd.getpwall(), self._table("shadow")
+        groups = grp.getgrall()
+        users = pwd.getpwall()
+        shadow = self._table("shadow")
         for name, number in self.owners.groups.items():
             if not any(name == one.gr_name or number == one.gr_gid for one in groups):
                 machine.run_checked("groupadd", "--gid", str(number), "--", name)
@@ -160,7 +163,8 @@ def old_and_new_disk(machine: Machine, group: GroupSpec, mount: str) -> tuple[St
 
 def init_command(spec: ClusterSpec, group: str, disk: Storage) -> str:
     """Return the `init` for the old cluster's nodes and addresses. The old cluster.toml later brings the rest."""
-    resources, words = spec.groups[group].resources, ["hamailctl", "init", "--cluster", spec.name]
+    resources = spec.groups[group].resources
+    words = ["hamailctl", "init", "--cluster", spec.name]
     for name in spec.groups[group].nodes[:2]:
         words += ["--node", f"{name}={spec.nodes[name].address}"]
     for node in [node for node in spec.nodes.values() if node.witness][:1]:

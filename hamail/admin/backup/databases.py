@@ -50,7 +50,9 @@ def dump_all(store: Store, manifest: Manifest, progress: Progress) -> list[Path]
 
     Return the databases' own folders, which must stay out of the backup.
     """
-    folder, live, known = store.mounts[0] / FOLDER / DUMPS, live_folders(store), []
+    folder = store.mounts[0] / FOLDER / DUMPS
+    live = live_folders(store)
+    known = []
     with safe_walk.open_folder(folder.parent) as parent:
         safe_walk.remove(parent, DUMPS)
     for one, place in needed_databases(store, live):
@@ -61,7 +63,8 @@ def dump_all(store: Store, manifest: Manifest, progress: Progress) -> list[Path]
         except (HamailError, OSError) as error:
             manifest.problems.append(f"{one.title} could not be dumped: {error}")
             continue
-        agent, parameters = f"hamail:{one.kind}", one.parameters
+        agent = f"hamail:{one.kind}"
+        parameters = one.parameters
         manifest.dumps.append(
             Dump(resource=one.name, agent=agent, file=file.name, sha256=sha256, parameters=parameters, place=place)
         )
@@ -72,7 +75,8 @@ def dump_all(store: Store, manifest: Manifest, progress: Progress) -> list[Path]
 
 def dump(kind: str, parameters: dict[str, str], file: Path, progress: Progress) -> str:
     """Write a dump durably, and return its SHA-256. A dump that fails leaves no file."""
-    draft, digest = file.with_suffix(".part"), hashlib.sha256()
+    draft = file.with_suffix(".part")
+    digest = hashlib.sha256()
     file.parent.mkdir(0o700, exist_ok=True)
     try:
         with open(draft, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as output:

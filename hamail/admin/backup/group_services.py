@@ -21,12 +21,14 @@ from hamail.system.errors import HamailError, SetupError
 
 REASON = "a restore is unfinished; to complete it: hamailctl restore --all"
 MAIL_SERVERS = ("hamail:postfix", "hamail:dovecot")
-WAIT_S, POLL_S = 600, 0.2
+WAIT_S = 600
+POLL_S = 0.2
 
 
 class GroupServices:
     def __init__(self, client: ControlClient, group: str) -> None:
-        self._client, self._group = client, group
+        self._client = client
+        self._group = group
 
     def are_held_by_restore(self) -> bool:
         maintenance = self._client.state().group(self._group).maintenance
@@ -110,7 +112,8 @@ class GroupServices:
 
     def _services(self) -> list[ResourceSpec]:
         """Return them in start order, as the executor has accepted them. hamaild must not choose what root runs."""
-        self._node, state = load_node(ETC / "node.toml"), self._client.state()
+        self._node = load_node(ETC / "node.toml")
+        state = self._client.state()
         checkpoint = msgspec.json.decode((self._node.executor_dir / "executor.held").read_bytes(), type=Checkpoint)
         held = next((one for one in checkpoint.groups if one.spec.name == self._group), None)
         if held is None or state.group(self._group).phase != "active":
@@ -118,7 +121,8 @@ class GroupServices:
         context = AgentContext(
             self._group, held.epoch, "", checkpoint.cluster, self._node.node, state.spec.detection_ms
         )
-        self._context, resources = context.with_mounts(held.spec), held.spec.resources
+        self._context = context.with_mounts(held.spec)
+        resources = held.spec.resources
         wanted = {r.name: r for r in resources if r.name in service_resources(resources) and not r.replication}
         ordered = (wanted[name] for batch in start_batches(resources) for name in batch if name in wanted)
         return [one for one in ordered if one.agent not in JOB_AGENTS]  # Maintenance ends their runs.

@@ -40,10 +40,16 @@ ATTACHMENT = re.compile(r"[0-9a-f]{32,}(-[0-9a-f]{32}|$)")
 MAIL_ROOT_SIGNS = (".imap", ".subscriptions", "dovecot-uidvalidity", "dovecot.list.index.log", "dovecot.mailbox.log")
 FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which the kernel takes the times of files.
 TICK_S = 0.02  # Two changes within this time can leave the same timestamp.
-LOCK_S, MBOX_LOCK_S = 15, 300  # Older lock files are taken to be abandoned.
-DEPTH_MAX, PATH_BYTES_MAX = 100, 3500  # restic needs paths below 4,096 bytes, even in the folder of a restore.
+# Older lock files are taken to be abandoned.
+LOCK_S = 15
+MBOX_LOCK_S = 300
+# restic needs paths below 4,096 bytes, even in the folder of a restore.
+DEPTH_MAX = 100
+PATH_BYTES_MAX = 3500
 CHUNK = 1 << 20
-RESERVE_SHARE, RESERVE_INODES = 20, 500_000  # A twentieth of the inodes is left for new mail, up to this limit.
+# A twentieth of the inodes is left for new mail, up to this limit.
+RESERVE_SHARE = 20
+RESERVE_INODES = 500_000
 
 
 def printable(path: str) -> str:
@@ -82,9 +88,14 @@ class LinkTree:
     """The tree of one mount point. Its methods raise OSError if the disk is too full."""
 
     def __init__(self, mount: str, manifest: Manifest, skip: Collection[str], progress: Progress) -> None:
-        self.mount, self._manifest, self._skip, self._progress = mount, manifest, skip, progress
-        self._real, self._device = os.path.realpath(mount), Path(mount).stat().st_dev
-        self._old_marks, self._marks = set[int](), set[int]()
+        self.mount = mount
+        self._manifest = manifest
+        self._skip = skip
+        self._progress = progress
+        self._real = os.path.realpath(mount)
+        self._device = Path(mount).stat().st_dev
+        self._old_marks = set[int]()
+        self._marks = set[int]()
         # For each folder that was listed: its stamp at that time, and its entries other than links.
         self.listed: dict[str, tuple[int | None, list[str]]] = {}
         self._changed = self._only_adding = False
@@ -107,7 +118,8 @@ class LinkTree:
 
     def sweep_common_part(self, users_paths: Collection[str]) -> list[str]:
         """Go once over everything but these paths. Return the other mail folders and busy mbox files, which it left."""
-        self._left_for_later, self._found = users_paths, []
+        self._left_for_later = users_paths
+        self._found = []
         with safe_walk.open_folder(Path(self.mount)) as source:
             self._sync_folder(source, self._folder, TREE, self._real)
         self._left_for_later = None
@@ -115,7 +127,8 @@ class LinkTree:
 
     def sweep(self, path: str, only_adding: bool = False) -> bool:
         """Go once over a real path. Return False if nothing in it has changed since the last sweep."""
-        self._changed, self._only_adding = False, only_adding
+        self._changed = False
+        self._only_adding = only_adding
         *parents, name = Path(path).relative_to(self._real).parts
         with ExitStack() as stack:
             source = stack.enter_context(safe_walk.open_folder(Path(self.mount)))
@@ -194,7 +207,8 @@ class LinkTree:
             os.mkdir(name, 0o700, dir_fd=parent)
             self.listed.pop(path, None)
         with open_descriptor(name, safe_walk.FOLDER, dir_fd=parent) as tree:
-            stamp, (before, others) = _stamp(os.fstat(source)), self.listed.pop(path, (None, []))
+            stamp = _stamp(os.fstat(source))
+            (before, others) = self.listed.pop(path, (None, []))
             if changed := stamp is None or stamp != before:
                 self._changed, others = True, self._sync_links(source, tree, LINKED.get(name, ATTACHMENT))
             self.listed[path] = stamp, others
@@ -208,7 +222,8 @@ class LinkTree:
         """Link a folder's new mail files, remove what has gone, and return the names of the other entries."""
         self._progress("Taking the snapshot")
         with os.scandir(tree) as entries:
-            inodes, others = {entry.name: entry.inode() for entry in entries}, []
+            inodes = {entry.name: entry.inode() for entry in entries}
+            others = []
         with os.scandir(source) as entries:
             for entry in entries:
                 inode = inodes.pop(entry.name, None)
@@ -229,7 +244,8 @@ class LinkTree:
         os.link(name, name, src_dir_fd=source, dst_dir_fd=tree, follow_symlinks=False)
 
     def _sync_file(self, source: int, tree: int, name: str, path: str, found: os.stat_result) -> None:
-        copy, stamp = safe_walk.stat_entry(tree, name), _stamp(found)
+        copy = safe_walk.stat_entry(tree, name)
+        stamp = _stamp(found)
         if copy and stamp is not None:
             mark = hash((stamp, copy.st_ino, copy.st_size, copy.st_ctime_ns))
             if mark in self._marks or mark in self._old_marks:
@@ -274,7 +290,8 @@ class LinkTree:
 
     def _copy(self, file: int, target: int) -> int | None:
         """Write the chunks that differ, and return the stamp that the original had before. Holes stay holes."""
-        found, copy = os.fstat(file), os.fstat(target)
+        found = os.fstat(file)
+        copy = os.fstat(target)
         stamp = _stamp(found)
         if found.st_blocks > copy.st_blocks:
             self._need_room((found.st_blocks - copy.st_blocks) * 512)

@@ -121,11 +121,13 @@ def first_error(log: str, code: int) -> str:
 
 def _records(stream: IO[bytes]) -> Iterator[tuple[Mail, bytes]]:
     """Split doveadm's output, which escapes nothing. A record ends with its folder's GUID, which no sender knows."""
-    data, searched = bytearray(), 0
+    data = bytearray()
+    searched = 0
     while piece := stream.read(1 << 20):
         data += piece
         while head := _RECORD.search(data):
-            mail, start = Mail(head[2].decode(errors="surrogateescape"), head[1].decode(), int(head[3])), head.end()
+            mail = Mail(head[2].decode(errors="surrogateescape"), head[1].decode(), int(head[3]))
+            start = head.end()
             if (end := data.find(mail.folder_id.encode(), max(start, searched))) < 0:
                 searched = len(data) - len(mail.folder_id)
                 break

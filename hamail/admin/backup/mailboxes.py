@@ -53,7 +53,8 @@ def describe_users(store: Store, manifest: Manifest) -> None:
 
 def users_of(dovecot: Dovecot, store: Store, *, strict: bool = False) -> dict[str, User]:
     """Return the users who have a mailbox. With `strict`, a user database that cannot list its users is an error."""
-    config, host = dovecot.config, dovecot.host
+    config = dovecot.config
+    host = dovecot.host
     earlier: dict[str, User] = {}
     with suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
         earlier = msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest).users
@@ -108,7 +109,8 @@ def read_all(
     This changes the unpacked files, so they must be thrown away afterwards. `root` should come from `scratch_folder`.
     Without a `store`, keys that have a password cannot be used.
     """
-    backup, reading = Unpacked(manifest, root, progress), Reading()
+    backup = Unpacked(manifest, root, progress)
+    reading = Reading()
     for name in names:
         progress(f"Reading the mail of {name}")
         user = manifest.users[name]

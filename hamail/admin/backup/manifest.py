@@ -9,7 +9,11 @@ from pathlib import Path
 
 from msgspec import Struct
 
-FOLDER, TREE, MANIFEST, CONFIGURATION, DUMPS = ".hamail-backup", "tree", "manifest.json", "cluster.toml", "databases"
+FOLDER = ".hamail-backup"
+TREE = "tree"
+MANIFEST = "manifest.json"
+CONFIGURATION = "cluster.toml"
+DUMPS = "databases"
 EDITION = 1  # This grows when an older hamail could no longer restore a backup.
 
 

@@ -24,10 +24,15 @@ from hamail.system.text.files import TextError, read_text
 from hamail.system.text.times import format_time
 
 CACHE = Path("/var/cache/hamail-backup")
-TAG, GOOD, INCOMPLETE, NAMED, INSTEAD_OF = "hamail", "good", "incomplete", "named", "instead-of="
+TAG = "hamail"
+GOOD = "good"
+INCOMPLETE = "incomplete"
+NAMED = "named"
+INSTEAD_OF = "instead-of="
 UNREADABLE_FILES = 3  # restic's exit code for a backup that lacks some files.
 # How long restic may do nothing, before and after the repository has answered for the first time.
-FIRST_ANSWER_S, STALLED_S = 45.0, 600.0
+FIRST_ANSWER_S = 45.0
+STALLED_S = 600.0
 LOCK_WAIT_S = 20.0  # Another group that shares the repository locks it for a moment when its backups expire.
 KEEP_ALL = "24h"  # Otherwise a backup made just after a deletion would replace the one from before it.
 KEEP_INCOMPLETE_MS = 7 * 86_400_000
@@ -91,7 +96,8 @@ class Repository:
     """Each method raises RepositoryError if restic fails. `address` can be shown, because it has no password."""
 
     def __init__(self, secret: Mapping[str, str], progress: Progress = lambda _: None) -> None:
-        self.address, self._progress = restic.without_password(secret["RESTIC_REPOSITORY"]), progress
+        self.address = restic.without_password(secret["RESTIC_REPOSITORY"])
+        self._progress = progress
         self._environment = {**CLEAN_ENVIRONMENT, "RESTIC_CACHE_DIR": str(CACHE), "RESTIC_PROGRESS_FPS": "2", **secret}
         self._patience_s = FIRST_ANSWER_S
         self._overruled: set[str] = set()  # The IDs of the backups that are tagged as good, but lack files.

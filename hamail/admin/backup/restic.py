@@ -102,7 +102,8 @@ def explain(address: str, outcome: Outcome) -> RepositoryError:
     pattern = ERRORS[kind][0] or "^Fatal"
     cause = next((line for line in lines if re.search(pattern, line, re.IGNORECASE)), "".join(lines[-1:]))
     if outcome.code is None and kind == "other":
-        kind, cause = "unreachable", cause or "it has stopped answering"
+        kind = "unreachable"
+        cause = cause or "it has stopped answering"
     cause = re.sub(r"^Fatal: |^.* retrying after \S+ ", "", without_password(cause))[:300]
     _, words, hint = ERRORS[kind]
     return RepositoryError(kind, f"the repository {address} {words} ({cause or f'exit code {outcome.code}'})", hint)
@@ -126,7 +127,8 @@ def _connection_options(secret: Mapping[str, str], files: ExitStack, ssh_log: st
     if address.startswith("sftp://"):
         login = urlsplit(address).netloc
         if port := re.search(r":(\d+)$", login):
-            login, words = login[: port.start()], [*words, "-p", port[1]]
+            login = login[: port.start()]
+            words = [*words, "-p", port[1]]
     else:
         login = address.split(":")[1]
     if key := secret.get("HAMAIL_SSH_KEY"):
@@ -171,8 +173,12 @@ def run(
 def _follow(
     child: "subprocess.Popen[bytes]", stdout: int, stderr: int, patience_s: float, step: str, progress: Progress
 ) -> Outcome:
-    received, pipes = {stdout: bytearray(), stderr: bytearray()}, [stdout, stderr]
-    printed, work, worked_at, share = 0, 0, time.monotonic(), ""
+    received = {stdout: bytearray(), stderr: bytearray()}
+    pipes = [stdout, stderr]
+    printed = 0
+    work = 0
+    worked_at = time.monotonic()
+    share = ""
     while True:
         ended = child.poll() is not None
         ready = select.select(pipes, [], [], 0 if ended else TICK_S if pipes else 0.01)[0]
@@ -188,7 +194,8 @@ def _follow(
         progress(step + share if step else "Reading the repository")
         counters = re.findall(r"(?m)^(?:rchar|wchar|read_bytes): (\d+)", read_head(Path(f"/proc/{child.pid}/io")))
         if (done := sum(map(int, counters)) - printed) > work + WORK_BYTES or not counters:
-            work, worked_at = done, time.monotonic()
+            work = done
+            worked_at = time.monotonic()
         retries = len(_HOPELESS.findall(received[stderr][-WORK_BYTES:]))
         if (ended and not ready) or time.monotonic() - worked_at > patience_s or retries > RETRIES_MAX:
             return Outcome(child.returncode, bytes(received[stdout]), received[stderr].decode(errors="replace"))

@@ -26,7 +26,9 @@ from hamail.system import programs, safe_walk
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
-WORK, JOURNAL, UNPACKED = ".hamail-restore", "journal.json", "unpacked"
+WORK = ".hamail-restore"
+JOURNAL = "journal.json"
+UNPACKED = "unpacked"
 FILES = Path("/var/backups/hamail-restore")  # The files from the old node's own disk are unpacked below this folder.
 OVERHEAD_BYTES = 3000  # What a file is taken to need beyond its contents, because its last block is partly empty.
 INODES_LEFT = 1000
@@ -69,7 +71,8 @@ def sync(path: Path) -> None:
 
 def require_room(folders: Sequence[Path], size: int, files: int, reclaimed: int = 0) -> None:
     """`reclaimed` is the number of bytes that will be freed first."""
-    needed, where = size + files * OVERHEAD_BYTES, " and ".join(map(str, folders))
+    needed = size + files * OVERHEAD_BYTES
+    where = " and ".join(map(str, folders))
     if needed > (free := max(0, sum(map(spare_bytes, folders)) + reclaimed)):
         reason = f"the backup needs {format_bytes(needed)}, and {where} has room for {format_bytes(free)}"
         raise RepositoryError("full", reason)
@@ -128,7 +131,8 @@ def dumps_in(root: Path, manifest: Manifest) -> Path:
 
 def unpack_files(repository: Repository, guard: RoomGuard, journal: Journal, *, everything: bool) -> Path:
     """Unpack /etc, cluster.toml and the dumps onto this node's own disk. `everything` adds keys and `also`."""
-    manifest, dumps = journal.manifest, dumps_in(Path("/"), journal.manifest)
+    manifest = journal.manifest
+    dumps = dumps_in(Path("/"), journal.manifest)
     paths = [dumps, dumps.parent / CONFIGURATION, *map(Path, manifest.files if everything else ["/etc"])]
     FILES.mkdir(0o700, parents=True, exist_ok=True)
     guard.unpack(repository, journal.backup, paths, FILES / journal.stamp)
@@ -145,7 +149,8 @@ class Restore:
     def __init__(self, journal: Journal) -> None:
         # The backup has each mount point under its name in cluster.toml, which may lead through a link.
         self._in_backup = {Path(mount).resolve(): Path(mount, FOLDER) for mount in journal.manifest.mounts}
-        self.journal, self.mounts = journal, list(self._in_backup)
+        self.journal = journal
+        self.mounts = list(self._in_backup)
         self.dumps = self.unpacked(self.mounts[0]) / DUMPS
         self._untouched = {Path(path) for path in journal.untouched}
         self._untouched |= {mount / name for mount in self.mounts for name in FILE_SYSTEMS_OWN}
@@ -252,7 +257,8 @@ class Restore:
         for queue in map(Path, self.journal.manifest.queues):
             if (mount := self._mount_of(queue)) is None or not (queue / "hold").is_dir():
                 continue
-            saved, owner = self.unpacked(mount) / TREE / queue.relative_to(mount), (queue / "hold").stat()
+            saved = self.unpacked(mount) / TREE / queue.relative_to(mount)
+            owner = (queue / "hold").stat()
             present = {file.name for name in safe_walk.QUEUES for file in (queue / name).rglob("*")}
             for file in [file for name in ("deferred", "hold") for file in (saved / name).rglob("*")]:
                 if stat.S_ISREG(file.lstat().st_mode) and file.name not in present:

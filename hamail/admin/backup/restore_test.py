@@ -47,7 +47,8 @@ def back_up_and_test(
 
     If the repository cannot be reached during the test, RepositoryError is raised and the last result stays.
     """
-    subjects, error = [], ""
+    subjects = []
+    error = ""
     try:
         subjects = _choose_users(store, record, progress)
     except (HamailError, OSError) as failure:
@@ -63,8 +64,10 @@ def back_up_and_test(
         if isinstance(failure, RepositoryError) and failure.kind in NO_VERDICT:
             raise
         error = str(failure)
-    record.tested_at, record.test_error = time.time(), error
-    record.test_users, record.test_mails = test.users, test.mails
+    record.tested_at = time.time()
+    record.test_error = error
+    record.test_users = test.users
+    record.test_mails = test.mails
     record.test_again = ([one.live.name for one in subjects] or record.test_again) if error else []
     record.tests_passed += not error
     return backup
@@ -96,11 +99,15 @@ class RestoreTest:
     """Each step raises HamailError for the first fault that it finds."""
 
     def __init__(self, store: Store, repository: Repository, backup: Backup, began: float, progress: Progress) -> None:
-        self._store, self._repository, self._backup, self._progress = store, repository, backup, progress
+        self._store = store
+        self._repository = repository
+        self._backup = backup
+        self._progress = progress
         self._began = began
         self.users = self.mails = 0
         self._opening_s = 0.0  # How long restic takes to open the repository and its index, whatever it then fetches.
-        self._fetching_s, self._fetched = 0.0, 0
+        self._fetching_s = 0.0
+        self._fetched = 0
 
     def run(self, subjects: list[Subject], turn: int) -> None:
         began = time.monotonic()
@@ -178,7 +185,8 @@ class RestoreTest:
                 if is_sample:
                     old.run("force-resync", "*")
                 old.read()
-                error, listed = old.error, old.guids()
+                error = old.error
+                listed = old.guids()
         if (error and not is_sample) or not old.contents:
             raise SetupError(f"the mail of {live.name} cannot be read from the backup: {error or 'there is none'}")
         _compare(subject, old, listed if is_sample else None, backup.links)
@@ -206,7 +214,8 @@ def _sample(files: dict[str, int], keys: list[str], room: int) -> dict[str, int]
 
 def _compare(subject: Subject, old: Mailbox, sample: dict[Mail, bytes] | None, links: set[str]) -> None:
     """Check that each mail that existed before and after the backup is in it, with the same content as the live one."""
-    live, space = subject.live, subject.live.user.namespaces[0]
+    live = subject.live
+    space = subject.live.user.namespaces[0]
     live.progress(f"Comparing the mail of {live.name}")
     live.read()
     after = live.guids()

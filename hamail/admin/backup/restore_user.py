@@ -32,7 +32,9 @@ from hamail.core.wording.render import format_bytes
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.names import did_you_mean
 
-BATCH_MAILS, BATCH_BYTES = 2000, 256 << 20  # The limits of one import, for the command line and the scratch folder.
+# The limits of one import, for the command line and the scratch folder.
+BATCH_MAILS = 2000
+BATCH_BYTES = 256 << 20
 AGAIN = "Fix the cause, and run the restore again. It adds no mail twice"
 OLDER = "See the other backups with hamailctl backup list, and choose one with --at TIME"
 
@@ -57,7 +59,8 @@ class Restore:
     """A comparison of a user's mail in a backup, `old`, with a mailbox on the storage, `live`."""
 
     def __init__(self, old: Mailbox, live: Mailbox, request: Request) -> None:
-        self.old, self.live = old, live
+        self.old = old
+        self.live = live
         self.parent = f"{live.user.namespaces[0].get('prefix', '')}Restored {datetime.now().astimezone():%Y-%m-%d}"
         self._separator = live.user.namespaces[0]["separator"]
         old.progress(f"Reading the backup of {old.name}")
@@ -151,7 +154,8 @@ class Restore:
 
     def _new_name(self, folder: str) -> list[str]:
         """Return the parts of a folder's name below `parent`, without what the live mailbox cannot store."""
-        old, new = self.old.user.namespaces[0], self.live.user.namespaces[0]
+        old = self.old.user.namespaces[0]
+        new = self.live.user.namespaces[0]
         dotted = new.get("mailbox_list_layout", new["mail_driver"]).lower().startswith("maildir")
         forbidden = re.escape("/" + self._separator + "." * dotted)
         parts = folder.removeprefix(old.get("prefix", "")).split(old["separator"])
@@ -185,7 +189,8 @@ class Restore:
         """Import what was missing and still is, check that it has arrived, and return the number of mails."""
         self._missing &= self._compare()[0]
         self.check_room()
-        done, cause = 0, ""
+        done = 0
+        cause = ""
         for batch in self._batches():
             self.live.progress(f"Restoring mail: {done:,} of {len(self._missing):,}")
             try:
@@ -208,7 +213,8 @@ class Restore:
         for mail in sorted(self._missing):
             if batch and (mail.folder != batch[0].folder or len(batch) == BATCH_MAILS or size > BATCH_BYTES):
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(mail)
             size += self.old.contents[mail].size
         yield from filter(None, [batch])
@@ -232,7 +238,8 @@ def prepare(
     store: Store, repository: Repository, backup: Backup, request: Request, progress: Progress
 ) -> Iterator[Restore]:
     """Unpack the user's mail for the duration of the block, and compare it. This changes nothing on the storage."""
-    manifest, configs = repository.manifest(backup), store.configs("dovecot")
+    manifest = repository.manifest(backup)
+    configs = store.configs("dovecot")
     if not configs:
         raise SetupError(f"{store.group.name} has no Dovecot, which a restore of one user needs")
     now = find_user(configs, request.user)

@@ -18,10 +18,14 @@ from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
 
-HOUR_S, DAY_S = 3600, 86_400
-TEST_S, RETEST_S, PRUNE_S = DAY_S, HOUR_S, 7 * DAY_S
+HOUR_S = 3600
+DAY_S = 86_400
+TEST_S = DAY_S
+RETEST_S = HOUR_S
+PRUNE_S = 7 * DAY_S
 LOCKED_S_MAX = 3 * DAY_S  # Until then, a lock that only keeps old backups from being removed is no failure.
-UNLOCK_WAIT_S, UNLOCK_POLL_S = 600, 10
+UNLOCK_WAIT_S = 600
+UNLOCK_POLL_S = 10
 
 
 @contextmanager
@@ -86,8 +90,11 @@ class Run:
     """One run for one repository. The record is saved after each step. The caller must hold the store's lock."""
 
     def __init__(self, store: Store, repository: Repository, resource: str, policy: Policy, progress: Progress) -> None:
-        self._store, self._repository, self._resource = store, repository, resource
-        self._policy, self._progress = policy, progress
+        self._store = store
+        self._repository = repository
+        self._resource = resource
+        self._policy = policy
+        self._progress = progress
         self.record = load_record(store.mounts[0], resource)
         self.problems: list[str] = []
         self.warnings: list[str] = []
@@ -95,7 +102,8 @@ class Run:
     def _save_record(self) -> None:
         good = [one for one in self._repository.listed if one.good]
         if self._repository.listed:
-            self.record.kept, self.record.oldest_at = len(good), good[0].at_ms / 1000 if good else 0
+            self.record.kept = len(good)
+            self.record.oldest_at = good[0].at_ms / 1000 if good else 0
         save_record(self._store.mounts[0], self._resource, self.record)
 
     def _is_due(self, done_at: float, interval_s: float) -> bool:
@@ -111,7 +119,8 @@ class Run:
         began_at = time.time()
         manifest = take_snapshot(self._store, self._policy.also, self._progress)
         backup = _save(self._repository, manifest, name)
-        self.problems, self.warnings = manifest.problems, warnings_of(manifest)
+        self.problems = manifest.problems
+        self.warnings = warnings_of(manifest)
         if backup.good:
             self.record.good_at = began_at
         self._save_record()
@@ -135,7 +144,8 @@ class Run:
         return backup, self._thin_out(backup, self._is_due(self.record.pruned_at, PRUNE_S))
 
     def _thin_out(self, newest: Backup, prune: bool) -> str:
-        record, failure = self.record, ""
+        record = self.record
+        failure = ""
         if not self._policy.expire or record.test_error:  # The old backups may be the only ones that can be restored.
             return ""
         try:

@@ -18,8 +18,11 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
 Secret: TypeAlias = dict[str, str]
-ADDRESS, PASSWORD = "RESTIC_REPOSITORY", "RESTIC_PASSWORD"
-SSH_KEY, SSH_HOSTS, CA = "HAMAIL_SSH_KEY", "HAMAIL_SSH_HOSTS", "HAMAIL_CA"
+ADDRESS = "RESTIC_REPOSITORY"
+PASSWORD = "RESTIC_PASSWORD"  # noqa: S105 - This is the name of a variable.
+SSH_KEY = "HAMAIL_SSH_KEY"
+SSH_HOSTS = "HAMAIL_SSH_HOSTS"
+CA = "HAMAIL_CA"
 S3_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 HEADING = "# Without this file, hamail's backups cannot be read. Keep a copy away from the mail servers.\n"
 FORMS = "Write /FOLDER, sftp:USER@HOST:/FOLDER, rest:https://USER@HOST:PORT/NAME or s3:https://HOST/BUCKET"
@@ -123,7 +126,8 @@ def host_keys(address: str) -> tuple[str, str]:
     found = _SFTP.fullmatch(address)
     if found is None:
         raise SetupError("the SFTP address must name a user and a host", FORMS)
-    host, port = (found[1] or found[3]).strip("[]"), found[2] or "22"
+    host = (found[1] or found[3]).strip("[]")
+    port = found[2] or "22"
     name = host if port == "22" else f"[{host}]:{port}"
     if known := re.sub(r"(?m)^#.*\n", "", programs.run(["ssh-keygen", "-F", name], SSH_S).stdout):
         return known, ""

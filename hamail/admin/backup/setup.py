@@ -110,7 +110,8 @@ def receive(spec: ClusterSpec, me: str, request: bytes) -> Answer:
         return Answer()
     if not re.fullmatch(NAME_PATTERN, given.name):
         raise SetupError("that is not the name of a resource")
-    file, address = secret_file(given.name), given.secret[ADDRESS]
+    file = secret_file(given.name)
+    address = given.secret[ADDRESS]
     if not given.replace:
         secret_files.require_replaceable(file, given.secret)
     require_usable_folder(spec, address, shared=False)
@@ -125,7 +126,8 @@ def receive(spec: ClusterSpec, me: str, request: bytes) -> Answer:
 
 def send(spec: ClusterSpec, me: str, handover: Handover) -> str:
     """Use the channel of `hamailctl sync` if it is set up, and otherwise root's own login. Return any error."""
-    address, request = spec.nodes[handover.node].address, PREFIX + msgspec.json.encode(handover)
+    address = spec.nodes[handover.node].address
+    request = PREFIX + msgspec.json.encode(handover)
     try:
         if peers.is_trusted(handover.node):
             answer = peers.ask(handover.node, address, request)

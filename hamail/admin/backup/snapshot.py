@@ -19,7 +19,9 @@ from hamail.admin.backup.store import Progress
 from hamail.admin.backup.users import ATTACHMENTS
 from hamail.system.errors import SetupError
 
-PATIENCE_S, PASSES_MIN = 20.0, 5  # A user is given up as restless only after both.
+# A user is given up as restless only after both.
+PATIENCE_S = 20.0
+PASSES_MIN = 5
 # These folder names do not show whose mail they hold.
 COMMON_NAMES = frozenset({"mail", "maildir", "mdbox", "sdbox", "dbox", "index", "indexes", "dovecot"})
 
@@ -29,7 +31,8 @@ def update(manifest: Manifest, skip: Sequence[Path], progress: Progress) -> None
 
     `skip` names the real paths that stay out of the tree, such as the folders of running databases.
     """
-    users, skipped = _listed_users(manifest), set(map(str, skip))
+    users = _listed_users(manifest)
+    skipped = set(map(str, skip))
     taken = {path for _, paths in users for path in paths}
     try:
         with ExitStack() as stack:

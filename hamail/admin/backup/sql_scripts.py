@@ -22,14 +22,16 @@ from hamail.system.programs import CLEAN_ENVIRONMENT
 
 SILENCE_S = 600  # A dump that prints nothing for this long has failed, for example because it waits for a lock.
 QUERY_S = 30
-CHUNK_BYTES, TAIL_BYTES = 1 << 20, 500
+CHUNK_BYTES = 1 << 20
+TAIL_BYTES = 500
 
 
 def _output(
     words: Sequence[str], options: Mapping[str, Any], end: bytes = b"", script: IO[bytes] | None = None
 ) -> Iterator[bytes]:
     """Yield a program's output. It must succeed, and print `end` in its last lines. `script` is its input."""
-    name, tail = Path(words[0]).name, b""
+    name = Path(words[0]).name
+    tail = b""
     with (
         os.fdopen(os.memfd_create("errors"), "w+b") as errors,
         subprocess.Popen(
@@ -59,7 +61,9 @@ class Postgresql:
         cluster = select_cluster(parameters.get("cluster", ""))
         if cluster is None or (running := find_server(cluster)) is None:
             raise SetupError(f"{cluster or 'PostgreSQL ' + parameters.get('cluster', '')} does not run on this machine")
-        self._cluster, self.folder, self.is_replicated = cluster, cluster.data, cluster.is_prepared
+        self._cluster = cluster
+        self.folder = cluster.data
+        self.is_replicated = cluster.is_prepared
         host, _, port = running.socket.rpartition("/.s.PGSQL.")
         self._environment = {**CLEAN_ENVIRONMENT, "HOME": "/", "PGHOST": host, "PGPORT": port}
         self._environment["PGOPTIONS"] = "-c statement_timeout=0 -c client_min_messages=warning"
@@ -67,7 +71,8 @@ class Postgresql:
     def _run(
         self, program: str, *words: str, database: str = "postgres", script: IO[bytes] | None = None
     ) -> Iterator[bytes]:
-        (user, group), environment = self._cluster.owner, self._environment | {"PGDATABASE": database}
+        (user, group) = self._cluster.owner
+        environment = self._environment | {"PGDATABASE": database}
         options = {"user": user, "group": group, "extra_groups": [], "env": environment}
         end = b"" if program == "psql" else b"dump complete"
         return _output([self._cluster.program(program), "--no-password", *words], options, end, script)
@@ -103,7 +108,9 @@ class Mariadb:
 
     def __init__(self, parameters: Mapping[str, str]) -> None:
         paths = paths_from(parameters)
-        self._socket, self.folder, self.is_replicated = paths.socket, paths.datadir.resolve(), OPTION_FILE.exists()
+        self._socket = paths.socket
+        self.folder = paths.datadir.resolve()
+        self.is_replicated = OPTION_FILE.exists()
 
     def _run(self, program: str, *words: str, script: IO[bytes] | None = None) -> Iterator[bytes]:
         with mariadb.Session(self._socket, QUERY_S) as session:
@@ -115,7 +122,9 @@ class Mariadb:
         return _output([program, *login, *words], {"env": CLEAN_ENVIRONMENT | password}, end, script)
 
     def script(self) -> Iterator[bytes]:
-        locks, accounts, grants = ["SET NAMES utf8mb4"], ["SET NAMES utf8mb4"], list[str]()
+        locks = ["SET NAMES utf8mb4"]
+        accounts = ["SET NAMES utf8mb4"]
+        grants = list[str]()
         with mariadb.Session(self._socket, QUERY_S) as session:
             names = {row["Database"] for row in session.query("SHOW DATABASES")} - BUILT_IN_DATABASES
             for row in session.query("SELECT User, Host, is_role FROM mysql.user ORDER BY 1, 2"):

@@ -82,13 +82,15 @@ def describe_store(state: ClusterState, group: str) -> Store:
     assert state.config is not None
     spec = state.spec.groups[group]
     others = (mount for other in state.spec.groups.values() if other.name != group for mount in _mount_points(other))
-    mounts, source = tuple(sorted(_mount_points(spec))), state.config.source
+    mounts = tuple(sorted(_mount_points(spec)))
+    source = state.config.source
     return Store(cluster=state.spec.name, group=spec, mounts=mounts, source=source, other_mounts=tuple(others))
 
 
 def open_store(state: ClusterState, group: str, node: str) -> Store:
     """Return the group's store. Raises SetupError unless `node` has it mounted: an empty folder is no backup."""
-    store, owner = describe_store(state, group), state.group(group).owner
+    store = describe_store(state, group)
+    owner = state.group(group).owner
     if not store.mounts:
         raise SetupError(f"{group} has no storage")
     if owner != node:

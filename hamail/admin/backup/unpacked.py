@@ -18,7 +18,8 @@ from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
 from hamail.system.safe_walk import BLOCK
 
-SCRATCH, ON_STORAGE = Path("/var/cache/hamail-restore"), ".hamail-scratch"
+SCRATCH = Path("/var/cache/hamail-restore")
+ON_STORAGE = ".hamail-scratch"
 RESERVE_MAX = 5 << 30
 OUTBOX = "hamail-outbox/"  # A namespace through which mails leave the backup, decrypted and with their attachments.
 
@@ -97,7 +98,9 @@ class Unpacked:
     """
 
     def __init__(self, manifest: Manifest, root: Path, progress: Progress) -> None:
-        self._manifest, self._root, self._progress = manifest, root.resolve(), progress
+        self._manifest = manifest
+        self._root = root.resolve()
+        self._progress = progress
         self.links: set[str] = set()  # The names of the symbolic links that led out of the backup.
         root.chmod(0o700)
         for where, folders, files in os.walk(self._root):
@@ -121,7 +124,8 @@ class Unpacked:
         """Open a user's mail during the block. `secrets` are the passwords and inline keys from the live settings."""
         with tempfile.TemporaryDirectory(prefix="reader-", dir=self._root) as work:
             Path(work).chmod(0o711)  # The user only passes through to the home.
-            home, config = Path(work, "home"), Path(work, "dovecot.conf")
+            home = Path(work, "home")
+            config = Path(work, "dovecot.conf")
             home.mkdir(0o700)
             os.chown(home, user.uid, user.gid)
             config.touch(0o600)
@@ -164,7 +168,8 @@ class Unpacked:
         if None in keys:
             raise SetupError(f"the key {user.keys[keys.index(None)]}, which decrypts the mail, is not in the backup")
         attributes = ATTRIBUTES in user.settings and self.find(user.settings[ATTRIBUTES])
-        encrypted, escape = keys or secrets, user.namespaces[0].get(ESCAPE)
+        encrypted = keys or secrets
+        escape = user.namespaces[0].get(ESCAPE)
         if is_2_3():
             yield f"mail_plugins = zlib {'mail_crypt' * bool(encrypted)} {'listescape' * bool(escape)}"
             yield from _lines({"mail_attribute_dict": f"file:{attributes}"} if attributes else {})

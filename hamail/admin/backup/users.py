@@ -29,7 +29,9 @@ NAMING = {
     "MAILBOXDIR": "mailbox_root_directory_name",
     "UTF-8": "mailbox_list_utf8",
 }
-ATTACHMENTS, ATTRIBUTES, ESCAPE = "mail_ext_attachment_path", "attributes", "mailbox_list_storage_escape_char"
+ATTACHMENTS = "mail_ext_attachment_path"
+ATTRIBUTES = "attributes"
+ESCAPE = "mailbox_list_storage_escape_char"
 USUAL_FOLDERS = {"mdbox": "mdbox", "sdbox": "sdbox", "Maildir": "maildir", "mail": "mbox", "Mail": "mbox"}
 
 
@@ -53,7 +55,8 @@ class Dovecot:
     """One Dovecot of the group. Its methods raise ProgramError if it does not answer."""
 
     def __init__(self, file: str) -> None:
-        self.file, self.host = file, Host(ask=_ask)
+        self.file = file
+        self.host = Host(ask=_ask)
         self.config = read_settings(_ask, file, "-nP")
         self._settings = self.config.global_settings() | next(self.config.walk("plugin"), ConfigBlock()).values
         self._known: dict[str, Fields] = {}
@@ -64,7 +67,8 @@ class Dovecot:
         return next(iter(known.values()), None)
 
     def describe(self, users: Mapping[str, Fields]) -> dict[str, User]:
-        self._known, self._expanded = dict(users), {}
+        self._known = dict(users)
+        self._expanded = {}
         return {name: self._describe(name, fields) for name, fields in users.items()}
 
     def secrets(self, fields: Fields) -> dict[str, str]:
@@ -123,7 +127,8 @@ class Dovecot:
         expunged = settings.get("lazy_expunge") or settings.get("lazy_expunge_mailbox", "")
         for values in sorted(blocks.values() or [{}], key=lambda values: values.get("inbox") != "yes"):
             block = ConfigBlock("namespace", values=values)
-            space, prefix = _storage(settings, block, home), block.get("prefix")
+            space = _storage(settings, block, home)
+            prefix = block.get("prefix")
             if block.get("disabled") == "yes":
                 continue
             is_own = block.get("type", "private") == "private" and space["mail_driver"] not in paths.WITHOUT_FILES
@@ -158,11 +163,13 @@ def _storage(settings: Fields, namespace: ConfigBlock, home: str) -> dict[str, s
     given = {key: value if sign else "yes" for key, sign, value in (option.partition("=") for option in options)}
     space = {key: given.get(old) or merged.get(key, "") for old, key in (PLACES | NAMING).items() if old in given}
     space = {key: merged.get(key, "") for key in (*PLACES.values(), *NAMING.values(), ESCAPE)} | space
-    driver, main = merged.get("mail_driver") or driver, space["mail_path"] or main
+    driver = merged.get("mail_driver") or driver
+    main = space["mail_path"] or main
     if not main:  # Dovecot then looks for the usual folders in the home.
         usual = [name for name, form in USUAL_FOLDERS.items() if driver in ("", "auto", form)]
         folder = next((name for name in usual if Path(home, name).is_dir()), "Maildir")
-        driver, main = USUAL_FOLDERS[folder] if usual else driver, f"~/{folder}"
+        driver = USUAL_FOLDERS[folder] if usual else driver
+        main = f"~/{folder}"
         space["mail_inbox_path"] = space["mail_inbox_path"] or ("/var/mail/%u" if driver == "mbox" else "")
     driver = {"dbox": "sdbox", "": "maildir", "auto": "maildir"}.get(driver, driver)
     dotted = (space["mailbox_list_layout"].lower() or driver).startswith("maildir")

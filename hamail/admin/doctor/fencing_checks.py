@@ -173,7 +173,8 @@ def check_shared_point_of_failure(f: Findings) -> CheckResults:
 
 
 def _check_device(f: Findings, device: FenceDeviceSpec, node: NodeName) -> CheckResults:
-    subject, address = f"{device.name} for {node}", device_address(device)
+    subject = f"{device.name} for {node}"
+    address = device_address(device)
     name = agent_basename(device.agent)
     if why := why_agent_does_not_fence(name):
         yield fail(subject, f"{name} {why}", "use the agent of a device that cuts the power")
@@ -218,8 +219,10 @@ def _check_device(f: Findings, device: FenceDeviceSpec, node: NodeName) -> Check
 
 
 def _undeclared_kind_result(f: Findings, device: FenceDeviceSpec, node: NodeName) -> CheckResult:
-    subject, remedy = f"{device.name} for {node}", f"add {KIND_EXAMPLE} under [fencing.{device.name}]"
-    kind, machine = device_kind(device, f.spec.nodes[node]), f.machines().get(node)
+    subject = f"{device.name} for {node}"
+    remedy = f"add {KIND_EXAMPLE} under [fencing.{device.name}]"
+    kind = device_kind(device, f.spec.nodes[node])
+    machine = f.machines().get(node)
     text = f"hamail does not know {agent_basename(device.agent)}, and takes the device for a {kind.replace('-', ' ')}"
     if kind == STRIP and machine is not None and machine.virtual not in ("", "none"):
         return fail(subject, f"{text}, but {node} is a virtual machine, which may count as off when suspended", remedy)

@@ -19,7 +19,8 @@ CONNECT_TIMEOUT_S = 2.0
 def inspect_machine(spec: ClusterSpec) -> NodeReport:
     """Collect this machine's facts for the doctor, without hamail's daemons. Without root, some may be missing."""
     request = msgspec.msgpack.encode(tuple(spec.groups.values()))
-    facts, problem = None, ""
+    facts = None
+    problem = ""
     try:
         done = run(
             [sys.executable, "-I", "-m", "hamail.admin.inspection", "--all"], INSPECTION_TIMEOUT_S, stdin=request

@@ -6,8 +6,10 @@ from hamail.core.model.client_access import describe_outages, describe_ports
 from hamail.core.model.node_report import LinkFacts
 from hamail.services.base.checks import CheckResults, Findings, fail, ok, unknown, warn
 
-RTT_WARN_US, RTT_FAIL_US = 50_000, 200_000
-CLOCK_WARN_US, CLOCK_FAIL_US = 100_000, 1_000_000
+RTT_WARN_US = 50_000
+RTT_FAIL_US = 200_000
+CLOCK_WARN_US = 100_000
+CLOCK_FAIL_US = 1_000_000
 OPEN_PORT_REMEDY = (
     "open TCP port {port} of {to} ({address}) for {of}, in both directions; then: hamailctl status on both"
 )

@@ -13,7 +13,8 @@ from hamail import registry
 from hamail.core.model.base import KEY_GROUP
 from hamail.services.base.checks import CheckResults, Findings, fail, format_by_node, ok, unknown, warn
 
-EXPIRY_WARN_DAYS, EXPIRY_FAIL_DAYS = 21, 2
+EXPIRY_WARN_DAYS = 21
+EXPIRY_FAIL_DAYS = 2
 FILES_SHOWN_MAX = 6
 # System users whose ids may differ between nodes if hamail does not manage their service (such as PostgreSQL), because
 # the service's files then never move to another node.

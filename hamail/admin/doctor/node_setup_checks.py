@@ -137,7 +137,8 @@ def check_automatic_upgrades(f: Findings) -> CheckResults:
     yield from f.check_each_machine(one)
     both = [(at, nodes) for at, nodes in restarts.items() if len(nodes) > 1]
     for at, nodes in both:
-        who, last = " and ".join(nodes), nodes[-1]
+        who = " and ".join(nodes)
+        last = nodes[-1]
         when = "right after an automatic upgrade" if at == "now" else f"at {at} after an automatic upgrade"
         remedy = (
             f'on {last}: Unattended-Upgrade::Automatic-Reboot-Time "{_other_reboot_time(at)}"; '
@@ -189,7 +190,8 @@ def check_watchdog(f: Findings) -> CheckResults:
             remedy = f"on {node}: wdctl {device}; another program may hold it (systemd's RuntimeWatchdogSec, watchdog)"
             yield fail(node, f"{device} is not armed: {why}", f"{remedy}; then restart hamail-executor")
         elif report.watchdog.timeout_s and report.watchdog.timeout_s != f.spec.watchdog_timeout_s:
-            real, wanted = report.watchdog.timeout_s, f.spec.watchdog_timeout_s
+            real = report.watchdog.timeout_s
+            wanted = f.spec.watchdog_timeout_s
             yield fail(
                 node,
                 f"{device} resets after {real} s, but the other nodes expect {wanted} s",

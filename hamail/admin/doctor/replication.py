@@ -16,7 +16,8 @@ UNPROTECTED = 'with requires = "copies", a lost server could go on writing there
 def check_replication_settings(f: Findings) -> CheckResults:
     for group, name, facts_by_node in f.replica_facts():
         for node in f.spec.groups[group].nodes:
-            subject, facts = f"{group}/{name} on {node}", facts_by_node.get(node)
+            subject = f"{group}/{name} on {node}"
+            facts = facts_by_node.get(node)
             if facts is None:
                 yield unknown(subject, f.why_no_machine_facts(node))
             elif facts.problem:
@@ -29,10 +30,8 @@ def check_replication_settings(f: Findings) -> CheckResults:
 
 def check_versions(f: Findings) -> CheckResults:
     for group, name, facts_by_node in f.replica_facts():
-        subject, known = (
-            f"{group}/{name}",
-            {node: facts.version for node, facts in facts_by_node.items() if facts.version},
-        )
+        subject = f"{group}/{name}"
+        known = {node: facts.version for node, facts in facts_by_node.items() if facts.version}
         if len(known) < 2:
             yield unknown(subject, "fewer than two nodes have reported their version")
         elif not values_differ(known):

@@ -117,5 +117,6 @@ def dns_names(certificate: x509.Certificate) -> list[str]:
 
 
 def _matches_host(pattern: str, host: str) -> bool:
-    pattern, host = pattern.lower(), host.lower()
+    pattern = pattern.lower()
+    host = host.lower()
     return pattern == host or (pattern.startswith("*.") and host.partition(".")[2] == pattern[2:])

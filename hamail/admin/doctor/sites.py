@@ -14,7 +14,8 @@ from hamail.services.dns import checks as dns_checks
 
 
 def check_layout(f: Findings) -> CheckResults:
-    spec, sites = f.spec, f.spec.sites()
+    spec = f.spec
+    sites = f.spec.sites()
     found = [warn("sites", what, remedy) for what, remedy in layout_problems(spec)]
     for name in (name for name, node in sorted(spec.nodes.items()) if sites and not node.site):
         found.append(unknown(name, "its site is not known", f"hamailctl node renumber {name} --site NAME"))

@@ -22,7 +22,8 @@ class NameWatch:
         resources = spec.groups[group].resources
         self._settings = [Settings.of(r.parameters) for r in resources if r.agent == registry.DNS_AGENT]
         self._addresses = {node: spec.nodes[node].public_addresses for node in spec.groups[group].nodes}
-        self._source, self._now_ms = source, now_ms
+        self._source = source
+        self._now_ms = now_ms
         self._servers: list[tuple[Settings, dict[str, list[str]]]] = []
         self._agreed_ms: dict[str, float] = {}
         self._problems: dict[str, str] = {}

@@ -14,8 +14,12 @@ from hamail.core.model.status import Status
 from hamail.core.state import placement_vetoes, proof_of_stop
 from hamail.core.wording import render_reason
 
-SWITCHOVER, SERVICE_KILL, NODE_LOSS = "switchover", "service-kill", "node-loss"
-NETWORK_LOSS, STORAGE_LOSS, SITE_LOSS = "network-loss", "storage-loss", "site-loss"
+SWITCHOVER = "switchover"
+SERVICE_KILL = "service-kill"
+NODE_LOSS = "node-loss"
+NETWORK_LOSS = "network-loss"
+STORAGE_LOSS = "storage-loss"
+SITE_LOSS = "site-loss"
 DRILL_NAMES = (SWITCHOVER, SERVICE_KILL, NODE_LOSS, NETWORK_LOSS, STORAGE_LOSS, SITE_LOSS)
 FAULTS = {
     SERVICE_KILL: Fault.SERVICE_KILL,
@@ -55,7 +59,8 @@ def plan_drill(
     state: ClusterState, t: Timings, name: str, group: str, duration_ms: int, resource: str, objective: int | None
 ) -> DrillPlan:
     """Plan the drill called `name`. The group must be configured and have an active node."""
-    spec, g = state.spec, state.group(group)
+    spec = state.spec
+    g = state.group(group)
     source = g.owner or ""
     site_nodes = spec.site_of(source) if name == SITE_LOSS else ()
     outside = (n for n in spec.groups[group].nodes if n not in (source, *site_nodes))
@@ -85,7 +90,8 @@ def with_postscreen_delay(plan: DrillPlan, delay_ms: int) -> DrillPlan:
     """
     if not delay_ms:
         return plan
-    e, total = plan.expected, plan.expected.rto_ms + delay_ms
+    e = plan.expected
+    total = plan.expected.rto_ms + delay_ms
     limit = e.limit_ms + (delay_ms if e.objective_ms is None else 0)
     basis = f"postscreen's wait {delay_ms} ms + {e.basis}"
     return replace(plan, expected=replace(e, rto_ms=total, limit_ms=limit, basis=basis))
@@ -103,7 +109,8 @@ def _choose_fence_device(state: ClusterState, target: str) -> tuple[str, str]:
 def _expected_outage(
     state: ClusterState, t: Timings, name: str, group: str, source: str, target: str, objective: int | None
 ) -> Expectation:
-    e, spec = sandbox.estimates_for(state, group), state.spec.groups[group]
+    e = sandbox.estimates_for(state, group)
+    spec = state.spec.groups[group]
     fenced = name != SITE_LOSS and (
         spec.requires is RequiredProof.FENCING
         or (spec.requires is RequiredProof.COPIES and bool(state.spec.fence_devices_for(source)))
@@ -228,7 +235,9 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
 
 def site_checks(state: ClusterState, status: Status, plan: DrillPlan, t: Timings) -> Iterator[Check]:
     """Yield the checks that show whether the other sites could take over automatically."""
-    spec, lost, needed_ms = state.spec, plan.site_nodes, 0
+    spec = state.spec
+    lost = plan.site_nodes
+    needed_ms = 0
     yield Check(name=f"{plan.source} names its site", ok=bool(lost), detail="set `site` for each node in cluster.toml")
     rest = [node for node in spec.voters() if node not in lost]
     detail = f"only {len(rest)} of {len(spec.voters())} nodes would be left"
@@ -238,7 +247,8 @@ def site_checks(state: ClusterState, status: Status, plan: DrillPlan, t: Timings
     yield Check(name="every node of the site can be cut off", ok=not witnesses, detail=detail)
     yield Check(name="this node is in another site", ok=status.node not in lost, detail="run the drill on the witness")
     for group in (group for group in status.groups if group.owner in lost):
-        g, wanted = state.group(group.name), spec.groups[group.name]
+        g = state.group(group.name)
+        wanted = spec.groups[group.name]
         why = proof_of_stop.why_lease_expiry_is_no_proof(
             wanted.requires, g, state.node(g.owner or ""), state.maintenance
         )

@@ -75,7 +75,8 @@ class LocalProbe:
 
     def check_mailbox(self) -> str | None:
         """Read the test mailbox (blocking). Return an error message, "" on success, or None without test mail."""
-        prober, account = self._prober, self._plan.account
+        prober = self._prober
+        account = self._plan.account
         if prober is None or account is None or not (prober.sends_mail and prober.reads_mail):
             return None
         service = next(s for s in self._plan.services if s.name in IMAP_PROTOCOLS)
@@ -190,7 +191,8 @@ def services_are_stable(lines: Sequence[AnyRecord], services: Sequence[str], now
 
 
 def wait_steady(probe: Probe, services: Sequence[str], seconds: float) -> bool:
-    end_s, since = time.monotonic() + seconds, probe.now_ms()
+    end_s = time.monotonic() + seconds
+    since = probe.now_ms()
     while time.monotonic() < end_s:
         if services_are_stable(probe.lines(), services, probe.now_ms(), since):
             return True

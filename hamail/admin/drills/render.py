@@ -124,14 +124,25 @@ def _mail_summary(report: DrillReport) -> str:
 
 # The timeline's dimensions in pixels. Its upper rows show what clients saw, and its lower rows what the cluster did.
 
-WIDTH, LEFT, RIGHT, ROW, TOP = 960, 150, 20, 26, 44
-BEFORE_MS, AFTER_MS = 1000.0, 1500.0
+WIDTH = 960
+LEFT = 150
+RIGHT = 20
+ROW = 26
+TOP = 44
+BEFORE_MS = 1000.0
+AFTER_MS = 1500.0
 TICKS_MAX = 12
 STEPS_MS = (100, 200, 500, 1000, 2000, 5000, 10_000, 20_000, 30_000, 60_000)
 DOTS_MAX = 1500  # The maximum number of dots in one row of the timeline.
 LABEL_WIDTH_MIN = 50.0
-INK, DIM, WHITE = "#202124", "#5f6368", "#ffffff"
-GREEN, RED, GREY, BLUE, AMBER = "#2e8b57", "#c0392b", "#9aa0a6", "#3367d6", "#e39e21"
+INK = "#202124"
+DIM = "#5f6368"
+WHITE = "#ffffff"
+GREEN = "#2e8b57"
+RED = "#c0392b"
+GREY = "#9aa0a6"
+BLUE = "#3367d6"
+AMBER = "#e39e21"
 PHASE_COLOURS = (BLUE, AMBER, "#7b4fb5", "#1f8a8a", "#b5476f", "#5d6d7e", "#8d6e3f", "#3f7f3f")
 MAIL_COLOURS = {"ok": GREEN, "fail": RED, "info": AMBER}
 
@@ -197,7 +208,8 @@ def _service_row(gap: Gap, checks: Sequence[ConnectionAttempt], pause_ms: int, x
             yield tag("rect", x=x(a), y=y + 8, width=max(0.6, x(b) - x(a)), height=8, fill=GREEN)
     to_ms = x.end_ms if gap.to_ms is None else gap.to_ms
     if to_ms - gap.from_ms >= pause_ms:
-        left, width = x(gap.from_ms), max(1.0, x(to_ms) - x(gap.from_ms))
+        left = x(gap.from_ms)
+        width = max(1.0, x(to_ms) - x(gap.from_ms))
         yield tag("rect", x=left, y=y + 4, width=width, height=16, fill=RED, opacity="0.18")
         if width >= LABEL_WIDTH_MIN:
             label = "never came back" if gap.to_ms is None else _format_ms(gap.ms)
@@ -207,9 +219,12 @@ def _service_row(gap: Gap, checks: Sequence[ConnectionAttempt], pause_ms: int, x
 
 
 def _phase_row(phase: Phase, colour: str, x: _TimeScale, y: int) -> Iterator[Html]:
-    left, right = x(phase.from_ms), x(phase.to_ms)
+    left = x(phase.from_ms)
+    right = x(phase.to_ms)
     if right - left > 60:  # The bar is wide enough to print the duration inside it.
-        at, anchor, fill = left + 6, "start", WHITE
+        at = left + 6
+        anchor = "start"
+        fill = WHITE
     else:
         at, anchor, fill = (left - 5, "end", DIM) if right > WIDTH - 80 else (right + 5, "start", DIM)
     yield _label(phase.name, y)

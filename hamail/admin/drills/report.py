@@ -3,7 +3,9 @@
 from msgspec import Struct
 
 DRILL_SCHEMA = 1
-PASSED, FAILED, ABORTED = "passed", "failed", "aborted"
+PASSED = "passed"
+FAILED = "failed"
+ABORTED = "aborted"
 # A drill without a recovery time objective passes if its outage is at most this many times the expected outage.
 TOLERANCE = 2.0
 # A drill without a recovery time objective also passes if its outage exceeds the expected outage by at most this much.
@@ -129,7 +131,8 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         if self.fault_ms is None:
             found.append("nothing was done: " + (self.fault or "the fault could not be injected"))
             return tuple(found)
-        rto, limit = self.rto_ms, self.expected.limit_ms
+        rto = self.rto_ms
+        limit = self.expected.limit_ms
         if rto is None:
             gone = ", ".join(g.service for g in self.gaps if g.to_ms is None) or "no service"
             found.append(f"service did not come back: {gone}")
@@ -158,7 +161,8 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     def deviations(self) -> tuple[str, ...]:
         """Return a message for each difference between the drill's plan and its result, even if the drill passed."""
         found = list(self.failures())
-        rto, expected = self.rto_ms, self.expected.rto_ms
+        rto = self.rto_ms
+        expected = self.expected.rto_ms
         if rto is not None and rto <= self.expected.limit_ms and rto > 1.5 * expected:
             found.append(f"the outage took {rto} ms, about {expected} ms were expected")
         if self.mails.sent and not self.mails.read and not self._mailbox_unreadable:

@@ -67,9 +67,12 @@ class Drill:
         say: Callable[[str], None],
         stop: Callable[[], bool],
     ) -> None:
-        self.client, self.plan, self.probe = client, plan, probe
+        self.client = client
+        self.plan = plan
+        self.probe = probe
         self.services = tuple(services)
-        self._say, self._stop = say, stop
+        self._say = say
+        self._stop = stop
         self.fault_ms: float | None = None
         self.fault = ""
         self.redundant_ms: float | None = None
@@ -112,7 +115,8 @@ class Drill:
             raise DrillAborted
 
     def _was_aborted_elsewhere(self) -> bool:
-        state, number = self._state, self._fault_order_id
+        state = self._state
+        number = self._fault_order_id
         if not number or state is None or state.applied < number:
             return False
         return state.drill is None or state.drill.id != number
@@ -202,7 +206,8 @@ class Drill:
             done = self.client.send_order(
                 MoveRequest(group=self.plan.group, to=self.plan.target or None, reason="drill switchover")
             )
-            self.fault_ms, self.fault = at_ms, f"move {done.move} was requested"
+            self.fault_ms = at_ms
+            self.fault = f"move {done.move} was requested"
             return
         # Record the time before the request, because the fault may be injected even if the request gets no reply.
         self.fault_ms = at_ms
@@ -336,7 +341,8 @@ class Drill:
 
     def complete_report(self, report: DrillReport) -> DrillReport:
         """Return `report` with the drill's measurements filled in. Call this after the probe has stopped."""
-        lines, state = self.probe.lines(), self.state()
+        lines = self.probe.lines()
+        state = self.state()
         moves = [m for m in state.moves if m.id > self.first_event and m.group == self.plan.group]
         if len(moves) > 1:
             self.notes.append(f"{self.plan.group} moved {len(moves)} times")

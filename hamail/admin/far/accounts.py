@@ -66,7 +66,8 @@ def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
 def make_plan(store: Store, server: str, addresses: str) -> Plan:
     if len(store.configs("dovecot")) != 1:
         raise SetupError(f"a far copy needs a group with one hamail:dovecot, and {store.group.name} is none")
-    users, wanted = changes.list_users(store), [*bare_machine.MORE_SETTINGS]
+    users = changes.list_users(store)
+    wanted = [*bare_machine.MORE_SETTINGS]
     if mbox := [name for name, user in users.items() for one in user.namespaces if one["mail_driver"] == "mbox"]:
         raise SetupError(f"{mbox[0]} has mail in the format mbox, and a far copy needs Maildir, mdbox or sdbox")
     for name in (Settings.of(one.parameters) for one in store.group.resources if one.agent == DNS_AGENT):
@@ -109,11 +110,13 @@ def addresses_of(server: str) -> str:
 
 def _send_databases(store: Store, link: Link) -> None:
     for one, _ in databases.needed_databases(store, databases.live_folders(store)):
-        offset, chunk = 0, b""
+        offset = 0
+        chunk = b""
         for part in sql_scripts.server(one.kind, one.parameters).script():
             if len(chunk := chunk + part) >= CHUNK_BYTES:
                 link.ask("write_dump", offset, chunk, None)
-                offset, chunk = offset + len(chunk), b""
+                offset = offset + len(chunk)
+                chunk = b""
         link.ask("write_dump", offset, chunk, one)
 
 

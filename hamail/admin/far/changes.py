@@ -20,8 +20,11 @@ from hamail.services.postfix.diagnose import arrival_time, queue_files
 from hamail.system import programs, safe_walk
 from hamail.system.processes import boottime_s
 
-MAILDIR, SDBOX = ("cur", "new"), "dbox-Mails"
-MOVING, RESTING = ("maildrop", "incoming", "active"), ("deferred", "hold")  # A mail passes them in this order.
+MAILDIR = ("cur", "new")
+SDBOX = "dbox-Mails"
+# A mail passes them in this order.
+MOVING = ("maildrop", "incoming", "active")
+RESTING = ("deferred", "hold")
 # Caches, locks, and the message files of dbox, whose changes the index log shows.
 _IRRELEVANT = re.compile(
     r"dovecot\.(list\.|map\.|index(?!\.log$)).*|\.dovecot\.lda-dupes|maildirsize|[um]\.\d+|.*\.lock"
@@ -56,7 +59,8 @@ def _walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
 
 
 def digest(paths: Iterable[str]) -> str:
-    found, now_ns = [], time.time_ns()
+    found = []
+    now_ns = time.time_ns()
     for path in sorted(paths):
         with suppress(FileNotFoundError, NotADirectoryError):
             status = os.lstat(path)
@@ -66,7 +70,9 @@ def digest(paths: Iterable[str]) -> str:
 
 
 def look_at(user: User) -> Look:
-    logs, files, sieve = list[str](), list[str](), [f"{user.home}/.dovecot.sieve"]
+    logs = list[str]()
+    files = list[str]()
+    sieve = [f"{user.home}/.dovecot.sieve"]
     for path in (path for top in user.paths for path in _walk(top)):
         (logs if path.endswith(LOG) else sieve if path.endswith(".sieve") else files).append(path)
     return Look(digest(logs), digest(files), digest(sieve))
@@ -106,7 +112,10 @@ def queue_folders(store: Store) -> list[str]:
 
 def look_at_queues(queues: list[str]) -> tuple[float, int]:
     """Return the boot time before which all mail was delivered, deferred or held, and the number of the last two."""
-    began_s, now, age_s, resting = boottime_s(), time.time(), 0.0, 0
+    began_s = boottime_s()
+    now = time.time()
+    age_s = 0.0
+    resting = 0
     for queue in queues:
         tried = {path.rpartition("/")[2] for path in queue_files(f"{queue}/defer")}
         for path in (path for name in MOVING for path in queue_files(f"{queue}/{name}")):

@@ -33,7 +33,11 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
 
-TURN_S, SAVE_S, RETRY_S, ACCOUNTS_S, COMPARE_S = 3, 30, 15, 300, 86_400
+TURN_S = 3
+SAVE_S = 30
+RETRY_S = 15
+ACCOUNTS_S = 300
+COMPARE_S = 86_400
 PAUSE_FACTOR = 10  # A look at all users is followed by a pause that is at least this many times as long.
 
 
@@ -54,8 +58,12 @@ class Copier:
     """Times ending in _s are boot times. `good_s` may also be 0 or INCOMPLETE, as `good_ms` in FarFacts."""
 
     def __init__(self, store: Store, server: str, parallel: int) -> None:
-        self.store, self.parallel, self.facts, self.record = store, parallel, FarFacts(server=server), Record()
-        self.folder, self.queues = own_folder(store), changes.queue_folders(store)
+        self.store = store
+        self.parallel = parallel
+        self.facts = FarFacts(server=server)
+        self.record = Record()
+        self.folder = own_folder(store)
+        self.queues = changes.queue_folders(store)
         with suppress(FileNotFoundError, ValueError):
             self.record = msgspec.json.decode((self.folder / "record.json").read_bytes(), type=Record)
         self.users: dict[str, User] = {}
@@ -63,15 +71,14 @@ class Copier:
         self.states: dict[str, str] = {}  # dsync's states are not saved, so each user's first sync is a full one.
         self.failed: dict[str, tuple[str, float]] = {}  # The error, and when to try again.
         self.running: dict[str, Future[tuple[Look, float, str, bool]]] = {}
-        self.pool, self.helper = ThreadPoolExecutor(parallel), ThreadPoolExecutor(1)
+        self.pool = ThreadPoolExecutor(parallel)
+        self.helper = ThreadPoolExecutor(1)
         self.refreshing: Future[tuple[str, float]] | None = None
-        self.began_at, self.saved_s, self.settled_s, self.listed_s, self.accounts_due_s = (
-            time.time(),
-            0.0,
-            0.0,
-            0.0,
-            0.0,
-        )
+        self.began_at = time.time()
+        self.saved_s = 0.0
+        self.settled_s = 0.0
+        self.listed_s = 0.0
+        self.accounts_due_s = 0.0
         self.new_since_s = 0.0  # A user who is not known yet had no mail at this time.
         self.listed_for = self.accounts_for = self.accounts_error = ""
         self.introduced: set[str] = set()  # The users for whom the accounts have been refreshed.
@@ -108,13 +115,20 @@ class Copier:
         standing = link.ask("report", there, self.record.turn, kind=Standing)
         self._note_far_clock(standing)
         if standing.facts.taken_over:
-            self.facts, self.states, self.failed, self.accounts_for = replace(self.facts, error=""), {}, {}, ""
+            self.facts = replace(self.facts, error="")
+            self.states = {}
+            self.failed = {}
+            self.accounts_for = ""
         elif standing.turn <= self.record.turn:  # The far store is older than the record says.
-            self.record, self.states, self.saved_s = Record(standing.turn), {}, 0
-            self.good_s, self.facts = dict.fromkeys(self.users, INCOMPLETE), replace(facts, good_ms=INCOMPLETE)
+            self.record = Record(standing.turn)
+            self.states = {}
+            self.saved_s = 0
+            self.good_s = dict.fromkeys(self.users, INCOMPLETE)
+            self.facts = replace(facts, good_ms=INCOMPLETE)
             self.cancel()
         else:
-            self.record.turn, self.facts = standing.turn, replace(facts, taken_over=False)
+            self.record.turn = standing.turn
+            self.facts = replace(facts, taken_over=False)
             self._refresh_accounts()
             self._launch(due, unchanged)
         if not self.saved_s or boottime_s() - self.saved_s > SAVE_S:
@@ -131,7 +145,9 @@ class Copier:
         found = changes.ownerless(self.store, self.users.values(), self.queues)
         if (look := changes.digest(found)) == self.listed_for and boottime_s() - self.listed_s < ACCOUNTS_S:
             return found, True
-        self.users, self.listed_for, self.listed_s = changes.list_users(self.store), look, boottime_s()
+        self.users = changes.list_users(self.store)
+        self.listed_for = look
+        self.listed_s = boottime_s()
         self.good_s = {name: self.good_s.get(name, self.new_since_s) for name in self.users}
         self.failed = {name: why for name, why in self.failed.items() if name in self.users}
         left = changes.ownerless(self.store, self.users.values(), self.queues)
@@ -141,7 +157,9 @@ class Copier:
         return left, set(left) <= set(found)
 
     def _find_changed(self) -> tuple[list[str], list[str]]:
-        due, unchanged, vanished = [], [], []
+        due = []
+        unchanged = []
+        vanished = []
         for name, user in self.users.items():
             copied = self.record.users.get(name, Copied())
             try:
@@ -165,7 +183,8 @@ class Copier:
 
     def _launch(self, due: list[str], unchanged: list[str]) -> None:
         """Queue the changed users. If workers are left over, add one whose turn has come for a full comparison."""
-        now_s, overdue = boottime_s(), max(self.began_at, time.time() - COMPARE_S)
+        now_s = boottime_s()
+        overdue = max(self.began_at, time.time() - COMPARE_S)
         ready = [name for name in due if name in self.introduced and self.failed.get(name, ("", 0))[1] < now_s]
         for name in (name for name in ready if name not in self.running):
             self.running[name] = self.pool.submit(self._copy, name, self.users[name], self.states.pop(name, ""))
@@ -175,14 +194,16 @@ class Copier:
             self.running[name] = self.pool.submit(self._copy, name, self.users[name], "")
 
     def _copy(self, name: str, user: User, state: str) -> tuple[Look, float, str, bool]:
-        good_s, look = self.settled_s, changes.look_at(user)
+        good_s = self.settled_s
+        look = changes.look_at(user)
         if look.sieve != self.record.users.get(name, Copied()).look.sieve:
             state = ""  # With a state, dsync would miss a script that was edited as a file.
         return look, good_s, self.dsync.copy(name, user, state), not state
 
     def _collect(self) -> None:
         for name in [name for name, future in self.running.items() if future.done()]:
-            old, self.facts = self.record.users.get(name, Copied()), replace(self.facts, syncs=self.facts.syncs + 1)
+            old = self.record.users.get(name, Copied())
+            self.facts = replace(self.facts, syncs=self.facts.syncs + 1)
             try:
                 look, good_s, self.states[name], is_full = self.running.pop(name).result()
             except (HamailError, OSError) as error:
@@ -200,14 +221,16 @@ class Copier:
     def _refresh_accounts(self) -> None:
         """Run `accounts` regularly, after a change of the settings, and before the first copy of a new user."""
         if self.refreshing and self.refreshing.done():
-            (self.accounts_error, self.accounts_due_s), self.refreshing = self.refreshing.result(), None
+            (self.accounts_error, self.accounts_due_s) = self.refreshing.result()
+            self.refreshing = None
         mounts = [str(mount) for mount in self.store.mounts]
         found = (f for kind, find in LISTS.items() for one in self.store.configs(kind) for f in find(one, mounts))
         look = changes.digest(str(file.resolve()) for file in found)
         self.introduced |= self.record.users.keys()
         is_due = look != self.accounts_for or self.users.keys() - self.introduced or boottime_s() > self.accounts_due_s
         if is_due and not self.refreshing:
-            self.accounts_for, self.refreshing = look, self.helper.submit(self._run_accounts, set(self.users))
+            self.accounts_for = look
+            self.refreshing = self.helper.submit(self._run_accounts, set(self.users))
 
     def _run_accounts(self, users: set[str]) -> tuple[str, float]:
         """Return the error, and when to run it again. It forks for its tests, which a process with threads must not."""
@@ -219,7 +242,10 @@ class Copier:
 
 
 def main(job: Job) -> None:
-    (server, parallel), copier, failing_s, said = job.command, None, 0.0, ""
+    (server, parallel) = job.command
+    copier = None
+    failing_s = 0.0
+    said = ""
 
     def tell(facts: FarFacts) -> None:
         nonlocal failing_s, said

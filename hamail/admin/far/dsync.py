@@ -22,7 +22,8 @@ from hamail.system.programs import ProgramError
 RUN = Path("/run/hamail-far")
 SESSIONS_MAX = 8  # By default, sshd allows ten sessions in one connection.
 STALL_S = "120"
-COPY_TRIES, MERGE_TRIES = 3, 8
+COPY_TRIES = 3
+MERGE_TRIES = 8
 CHANGED_MEANWHILE = 2  # An exit code of dsync.
 FOLDERS = ("guid", "*")
 LISTING = ("mailbox mailbox-guid guid uid flags", "all")
@@ -68,7 +69,8 @@ class Dsync:
     """Any number of threads may call its methods, which raise HamailError. Each takes one of `connections`."""
 
     def __init__(self, config: str, connections: list[list[str]]) -> None:
-        self._doveadm, self._free = doveadm(config), queue.SimpleQueue[list[str]]()
+        self._doveadm = doveadm(config)
+        self._free = queue.SimpleQueue[list[str]]()
         for command in connections:
             self._free.put(command)
 
@@ -133,7 +135,8 @@ class Dsync:
 
     def _prepare_folders(self, name: str, user: User, far: list[str], forget: Callable[[User], None]) -> None:
         """Keep dsync from deleting a folder, and from failing on one that both sides have created."""
-        ours, theirs = self._folders(name), self._folders(name, far)
+        ours = self._folders(name)
+        theirs = self._folders(name, far)
         if set(ours.values()) != set(theirs.values()):
             forget(user)
         for folder in ours.keys() & theirs.keys():

@@ -79,7 +79,8 @@ class Link:
     """A session with the module `server` on the far server."""
 
     def __init__(self, server: str, command: list[str]) -> None:
-        self.server, self._errors = server, os.fdopen(os.memfd_create("errors"), "w+b")
+        self.server = server
+        self._errors = os.fdopen(os.memfd_create("errors"), "w+b")
         pipe = subprocess.PIPE
         self._child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=self._errors, cwd="/")
 

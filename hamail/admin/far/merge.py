@@ -36,12 +36,15 @@ class Merge:
     """The methods raise HamailError or OSError. A merge can be repeated from the start at any point."""
 
     def __init__(self, store: Store, link: Link, progress: Progress) -> None:
-        self._store, self._link, self._progress = store, link, progress
+        self._store = store
+        self._link = link
+        self._progress = progress
         self._dsync = dsync.Dsync(
             store.configs("dovecot")[0], dsync.shared_connections(store, link.server, "merge", PARALLEL)
         )
         self.merged: dict[str, changes.Look] = {}  # Each user's files on the far server, before the last good merge.
-        self.queued, self._asking = 0, threading.Lock()
+        self.queued = 0
+        self._asking = threading.Lock()
 
     def _forget_deleted_folders(self, user: User) -> None:
         changes.forget_deleted_folders(user)
@@ -54,7 +57,8 @@ class Merge:
         found = self._link.ask("survey", kind=dict[str, tuple[User, changes.Look, bool]])
         if not may_empty:
             refuse_emptied([(changes.is_empty_maildir(user), is_empty) for user, _, is_empty in found.values()])
-        due, problems = [name for name, (_, look, _) in found.items() if self.merged.get(name) != look], []
+        due = [name for name, (_, look, _) in found.items() if self.merged.get(name) != look]
+        problems = []
         pool = ThreadPoolExecutor(PARALLEL)
         try:
             futures = {n: pool.submit(self._dsync.merge, n, found[n][0], self._forget_deleted_folders) for n in due}
@@ -86,7 +90,8 @@ class Merge:
                 write_atomically(RealDisk(), folder / Path(key).name, content, mode=0o700)
             self._link.ask("drop_queue", list(mails))
         for file in (file for queue in queues for file in queue.glob(f"{ARRIVING}/*") if file.suffix != ".new"):
-            kind, owner = file.name.split(".")[1], pwd.getpwnam("postfix")
+            kind = file.name.split(".")[1]
+            owner = pwd.getpwnam("postfix")
             os.chown(file, owner.pw_uid, owner.pw_gid)
             folder = file.parents[1] / (kind if kind in ("hold", "maildrop") else "incoming")
             file.rename(folder / f"{time.time_ns() // 1000 % 10**6:05X}{file.stat().st_ino:X}")  # As Postfix names it.

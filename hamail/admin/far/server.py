@@ -48,7 +48,9 @@ from hamail.system.errors import HamailError, SetupError
 from hamail.system.install_record import HOME
 
 STATE = PLAN.parent
-SERVING, CLOSED, SESSIONS = STATE / "serving", STATE / "closed", STATE / "sessions"
+SERVING = STATE / "serving"
+CLOSED = STATE / "closed"
+SESSIONS = STATE / "sessions"
 # This file is in each mount point, so it is missing if the store is emptied or unmounted.
 STANDING = ".hamail-far.json"
 USUAL_PLACES = ("/var/mail", "/var/vmail", "/home")
@@ -92,7 +94,8 @@ class _Files(Server):
         self.state = ClusterState(
             spec=ClusterSpec(name=plan.cluster, nodes={}, groups={group.name: group}), config=config
         )
-        self.name, self._mounts = plan.server, plan.mounts
+        self.name = plan.server
+        self._mounts = plan.mounts
 
     def _running_users_of(self, paths: Entries) -> list[str]:
         return []
@@ -133,7 +136,8 @@ class FarServer:
 
     def check(self, plan: Plan) -> bool:
         """Refuse a machine that is not fit for this plan. Return True if it has taken over that group."""
-        owner, version = f"{plan.cluster}/{plan.group.name}", self.machine.run(["dovecot", "--version"]).stdout
+        owner = f"{plan.cluster}/{plan.group.name}"
+        version = self.machine.run(["dovecot", "--version"]).stdout
         if peers.NODE_CONFIG.exists():
             raise SetupError("it is a node of a cluster, and a far server must be a machine of its own")
         if missing := sorted(set(plan.packages) - bare_machine.installed_packages()):
@@ -282,7 +286,8 @@ class FarServer:
 
     def serve(self, progress: Progress = lambda _: None) -> list[str]:
         """Take over, and return any warnings. The names in the DNS stay as they are."""
-        warnings, store = [], self.store
+        warnings = []
+        store = self.store
         with self._locked():
             if not SERVING.exists():
                 _write(CLOSED, "")
@@ -324,7 +329,8 @@ class FarServer:
     def close(self) -> None:
         """Stop accepting mail, deliver the queue, and end all logins. A delivery that was cut off would be repeated."""
         with self._locked():
-            folders, end_s = self.store.configs("postfix"), time.monotonic() + DRAIN_S
+            folders = self.store.configs("postfix")
+            end_s = time.monotonic() + DRAIN_S
             with suppress(FileNotFoundError):
                 SERVING.rename(CLOSED)
                 self._close_for_merge(self.serve)
@@ -355,14 +361,16 @@ class FarServer:
 
     def _queued(self) -> dict[str, Path]:
         """Return the mails in the queues by the number of their queue, their folder and their id."""
-        queues, names = enumerate(changes.queue_folders(self.store)), (*changes.MOVING, *changes.RESTING)
+        queues = enumerate(changes.queue_folders(self.store))
+        names = (*changes.MOVING, *changes.RESTING)
         found = (
             (n, name, Path(file)) for n, queue in queues for name in names for file in queue_files(f"{queue}/{name}")
         )
         return {f"{n}.{name}.{file.name}": file for n, name, file in found if file.stat().st_mode & 0o100}
 
     def give_queue(self) -> dict[str, bytes]:
-        found, size = {}, 0
+        found = {}
+        size = 0
         for key, file in self._queued().items() if CLOSED.exists() else ():
             found[key] = file.read_bytes()
             if (size := size + len(found[key])) > CHUNK_BYTES:
@@ -395,7 +403,8 @@ class FarServer:
 
     def undo_merge(self) -> None:
         """If this session has left a merge unfinished, serve again or be a copy again, as before it."""
-        undo, self._undo = self._undo, None
+        undo = self._undo
+        self._undo = None
         if undo and CLOSED.exists() and CLOSED.read_text() == str(os.getpid()):
             undo()
 

@@ -147,7 +147,8 @@ def replication_facts(groups: tuple[GroupSpec, ...], host: Host | None = None) -
 
 
 def _inspect_replica(host: Host, resource: ResourceSpec) -> CopyFacts:
-    kind, parameters = resource.agent.partition(":")[2], resource.parameters
+    kind = resource.agent.partition(":")[2]
+    parameters = resource.parameters
     program = "/sbin/drbdadm" if kind == "drbd" else services.part(kind, "settings").server_program(parameters)
     if not (host.path(program).exists() or host.path(f"/usr{program}").exists()):
         return CopyFacts(

@@ -108,7 +108,8 @@ def _pip_installed_files(name: str, seen: set[str]) -> Iterator[tuple[str, Path]
         raise metadata.PackageNotFoundError(name)
     yield from ((place, (folder / place).resolve()) for place in places)
     for requirement in found.requires or ():
-        needed, condition = re.split(r"[^\w.-]", requirement)[0], requirement.partition(";")[2]
+        needed = re.split(r"[^\w.-]", requirement)[0]
+        condition = requirement.partition(";")[2]
         # Include a conditional dependency only if it is installed, because pip has already evaluated its condition.
         if not condition or ("extra" not in condition and any(metadata.distributions(name=needed))):
             yield from _pip_installed_files(needed, seen)
@@ -150,7 +151,9 @@ def reinstall_commands() -> str:
     """Return the commands that install the same version of hamail in a usable environment."""
     pythons = (_interpreter(), *sorted(Path("/usr/bin").glob("python3.1[1-9]")))
     python = next((path for path in pythons if not any(interpreter_problems(path))), Path("/usr/bin/python3"))
-    origin, venv, pipx = _install_source(), _unused_folder("hamail-venv"), _unused_folder("hamail-pipx")
+    origin = _install_source()
+    venv = _unused_folder("hamail-venv")
+    pipx = _unused_folder("hamail-pipx")
     source = shlex.quote(origin)
     absent = origin.startswith(("/", "./")) and not os.path.lexists(origin)
     return (f"There is no {source}, so put the path of hamail's wheel in its place.\n" if absent else "") + (
@@ -169,7 +172,8 @@ def _unused_folder(name: str) -> Path:
         (path for path in parents if not (non_root_write_problems([path]) or unreadable_path_problems([path]))),
         Path("/usr/lib"),
     )
-    path, number = parent / name, 1
+    path = parent / name
+    number = 1
     while path.exists():
         number += 1
         path = parent / f"{name}-{number}"

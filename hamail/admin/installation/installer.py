@@ -227,7 +227,8 @@ class Installer:
         return FileChanges(removed=tuple(path for path in old.items if path not in kept), kept=kept, notes=notes)
 
     def uninstall(self, *, purge: bool) -> FileChanges:
-        changes, old = self.plan_removal(), install_record.read(self._root)
+        changes = self.plan_removal()
+        old = install_record.read(self._root)
         if old is None:
             return changes
         postrm = (self._rooted(SCRIPTS) / "postrm").read_text()

@@ -279,7 +279,8 @@ def _read_tree(root: Element) -> Cib:
     configuration = root if root.tag == "configuration" else root.find("configuration")
     if configuration is None:
         raise UnreadableCib(f"has no <configuration>: it begins with <{root.tag}>, and a whole CIB is needed")
-    cib, ledger = Cib(), TrackingReader(configuration)
+    cib = Cib()
+    ledger = TrackingReader(configuration)
     ledger.get(configuration, "id")
     for key in BOOKKEEPING:
         ledger.get(root, key)
@@ -357,7 +358,8 @@ def _read_resources(cib: Cib, ledger: TrackingReader, section: Element) -> None:
 
 
 def _read_primitive(cib: Cib, ledger: TrackingReader, element: Element, templates: dict[str, Element]) -> Primitive:
-    name, sources = ledger.get(element, "id"), [element]
+    name = ledger.get(element, "id")
+    sources = [element]
     if template := ledger.get(element, "template"):
         if template not in templates:
             raise UnreadableCib(f"does not contain the template {template}, which {name} is made from")
@@ -413,7 +415,8 @@ def _read_role(ledger: TrackingReader, element: Element, key: str = "role") -> s
 
 
 def _read_location(cib: Cib, ledger: TrackingReader, element: Element) -> None:
-    sets, rules = ledger.children(element, "resource_set"), ledger.children(element, "rule")
+    sets = ledger.children(element, "resource_set")
+    rules = ledger.children(element, "rule")
     if any(_read_role(ledger, one) for one in (element, *sets, *rules)):
         ledger.skip(element, "a location constraint for a role: hamail promotes where the group runs")
         return
@@ -433,7 +436,8 @@ def _read_location(cib: Cib, ledger: TrackingReader, element: Element) -> None:
     # The note is needed because hamail does not import the attribute's effect on Pacemaker's probes.
     exclusive = element.get("resource-discovery") == "exclusive"
     resources = tuple(m for one in sets for m in _read_members(ledger, one)) or (ledger.get(element, "rsc"),)
-    name, pattern = ledger.get(element, "id"), ledger.get(element, "rsc-pattern")
+    name = ledger.get(element, "id")
+    pattern = ledger.get(element, "rsc-pattern")
     cib.locations += [LocationConstraint(name, resources, pattern, *place, exclusive) for place in places]
 
 
@@ -453,7 +457,8 @@ def _read_order(cib: Cib, ledger: TrackingReader, element: Element) -> None:
     for one in ledger.children(element, "resource_set"):
         ledger.accept_if_equal(one, "require-all", "true")
         ledger.accept_if_equal(one, "role", "started")
-        sequential, action = ledger.get_boolean(one, "sequential", True), ledger.get(one, "action", "start")
+        sequential = ledger.get_boolean(one, "sequential", True)
+        action = ledger.get(one, "action", "start")
         sets.append(
             ResourceSet(_read_members(ledger, one), sequential, action=action, kind=ledger.get(one, "kind", kind))
         )
@@ -492,9 +497,11 @@ def _read_colocation(cib: Cib, ledger: TrackingReader, element: Element) -> None
 
 def _read_fencing_levels(cib: Cib, ledger: TrackingReader, section: Element) -> None:
     for element in ledger.children(section, "fencing-level"):
-        by, target = TargetKind.NAME, ledger.get(element, "target")
+        by = TargetKind.NAME
+        target = ledger.get(element, "target")
         if not target:
-            by, target = TargetKind.PATTERN, ledger.get(element, "target-pattern")
+            by = TargetKind.PATTERN
+            target = ledger.get(element, "target-pattern")
         if not target and "target-value" in element.attrib:
             by = TargetKind.ATTRIBUTE
             target = f"{ledger.get(element, 'target-attribute')}={ledger.get(element, 'target-value')}"

@@ -112,10 +112,12 @@ def unique_name(text: str, used: set[str]) -> str:
     """Convert `text` to a name of lowercase letters, digits and dashes that is not in `used`, and add it to `used`."""
     name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
     name = re.sub(r"^[^a-z]+", "", name)[:NAME_CHARS_MAX].strip("-") or "x"
-    candidate, count = name, 2
+    candidate = name
+    count = 2
     while candidate in used:
         ending = f"-{count}"
-        candidate, count = f"{name[: NAME_CHARS_MAX - len(ending)]}{ending}", count + 1
+        candidate = f"{name[: NAME_CHARS_MAX - len(ending)]}{ending}"
+        count = count + 1
     used.add(candidate)
     return candidate
 

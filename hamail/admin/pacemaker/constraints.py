@@ -142,7 +142,9 @@ class StartOrder:
     """Computes the start order of the primitives from Pacemaker's groups and order constraints."""
 
     def __init__(self, draft: ClusterDraft, cib: Cib, units: ColocationGrouping) -> None:
-        self._draft, self._cib, self._units = draft, cib, units
+        self._draft = draft
+        self._cib = cib
+        self._units = units
         self._after: dict[str, list[str]] = defaultdict(list)
         for group in filter(self._is_ordered, cib.groups):
             for before, after in pairwise(cib.services(group)):
@@ -159,8 +161,10 @@ class StartOrder:
 
     def _add_constraint(self, c: OrderConstraint, one: ConstraintSide, other: ConstraintSide) -> str:
         """Record the order of two resources. Return a message if the constraint is not fully imported, else ""."""
-        (first, of_first), (then, of_then) = one, other
-        kind, actions = of_first.kind if of_first is of_then else c.kind, (of_first.action, of_then.action)
+        (first, of_first) = one
+        (then, of_then) = other
+        kind = of_first.kind if of_first is of_then else c.kind
+        actions = (of_first.action, of_then.action)
         if kind.lower() in ("optional", "serialize"):
             return f"kind={kind}, and hamail has mandatory orders only"
         if actions == ("stop", "stop") and c.symmetrical:
@@ -169,7 +173,8 @@ class StartOrder:
             return f"{actions[0]}, then {actions[1]}; hamail only orders starts, and stops in reverse"
         if self._units.root(first) != self._units.root(then):
             return "they are in different groups, which start independently here; put them into one group"
-        before, after = self._cib.services(first), self._cib.services(then)
+        before = self._cib.services(first)
+        after = self._cib.services(then)
         if set(before) & set(after):
             return "a resource cannot wait for itself or for its own group"
         for member in after[:1] if self._is_ordered(then) else after:
@@ -181,7 +186,9 @@ class StartOrder:
 
         A prerequisite that was not imported is replaced by its own prerequisites.
         """
-        found, seen, todo = [], {primitive}, self._after[primitive][::-1]
+        found = []
+        seen = {primitive}
+        todo = self._after[primitive][::-1]
         while todo:
             name = todo.pop()
             if name in seen:
@@ -198,7 +205,10 @@ class GroupPlacement:
     """Computes the nodes on which each hamail group may run, from Pacemaker's location constraints."""
 
     def __init__(self, draft: ClusterDraft, cib: Cib, names: dict[str, str], units: ColocationGrouping) -> None:
-        self._draft, self._cib, self._names, self._follows = draft, cib, names, units.follows
+        self._draft = draft
+        self._cib = cib
+        self._names = names
+        self._follows = units.follows
         self._constraints_by_unit: dict[str, list[LocationConstraint]] = defaultdict(list)
         for c in cib.locations:
             if c.id.startswith(("cli-prefer-", "cli-ban-", "cli-standby-")):
@@ -238,7 +248,8 @@ class GroupPlacement:
 
     def assign_nodes(self, group: GroupDraft, units: list[str]) -> None:
         """Set the group's nodes, in order of preference."""
-        scores, barred = {}, {}
+        scores = {}
+        barred = {}
         for node, name in self._names.items():
             here = [c for unit in units for c in self._constraints_by_unit[unit] if c.covers(node)]
             if why := self._exclusion_reason(node, units, here):

@@ -127,7 +127,8 @@ def _note_resource_settings(draft: ClusterDraft, primitive: Primitive) -> None:
 
 def _plugs_by_node(draft: ClusterDraft, primitive: Primitive, names: dict[str, str]) -> dict[str, tuple[str, ...]]:
     """Map each node that the device can fence to its plugs. Pacemaker's "3,4" means that both plugs must be cut."""
-    given, known = primitive.parameters, {node.lower(): node for node in names}
+    given = primitive.parameters
+    known = {node.lower(): node for node in names}
     fixed = given.get("plug") or given.get("port") or ""
     plug = _parse_plugs(fixed) if fixed.lower() != "dynamic" else ()
     pairs: dict[str, tuple[str, ...]] = {}
@@ -319,7 +320,8 @@ def _group_jointly_cutting_devices(draft: ClusterDraft, sets: list[set[str]]) ->
             why = "they cut together, within one time limit: the longest of theirs"
             draft.add_note(NoteKind.CHANGED, " and ".join(d.name for d in devices), why)
         for device in devices:
-            device.together, device.timeout_ms = common, limit
+            device.together = common
+            device.timeout_ms = limit
 
 
 def _assign_levels(draft: ClusterDraft, sets: list[set[str]], ways: dict[str, list[tuple[str, ...]]]) -> None:

@@ -41,7 +41,8 @@ def duration_ms(text: str) -> int | None:
 
 def note_properties(draft: ClusterDraft, cib: Cib) -> None:
     for key, value in sorted(cib.properties.items()):
-        flag, what = parse_boolean(value), format_setting(key, value)
+        flag = parse_boolean(value)
+        what = format_setting(key, value)
         if key in (*BOOKKEEPING, "cluster-name") or (key == "symmetric-cluster" and flag is not None):
             continue
         if (key, flag) in (("stonith-enabled", True), ("fencing-enabled", True), ("maintenance-mode", False)):
@@ -70,7 +71,8 @@ def note_meta_attributes(draft: ClusterDraft, owner: str, values: dict[str, str]
     Call this only for the element that sets the attributes, not for the resources that inherit the attributes.
     """
     for key, value in values.items():
-        flag, what = parse_boolean(value), format_setting(key, value)
+        flag = parse_boolean(value)
+        what = format_setting(key, value)
         if key in ("migration-threshold", "failure-timeout") or (key in ("critical", "ordered") and flag is not None):
             continue  # These attributes need no note, because they become hamail's `restarts`, `critical` and `after`.
         if (key, flag) in (("is-managed", True), ("maintenance", False), ("collocated", True)):

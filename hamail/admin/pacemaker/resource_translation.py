@@ -37,7 +37,8 @@ def may_use_storage(primitive: Primitive) -> bool:
 
 def translate_resource(draft: ClusterDraft, primitive: Primitive, name: str) -> ResourceDraft | None:
     """Translate a primitive into a resource. If hamail cannot run it, add a note to the draft and return None."""
-    kind, heartbeat = primitive.type.lower(), (primitive.standard, primitive.provider) == ("ocf", "heartbeat")
+    kind = primitive.type.lower()
+    heartbeat = (primitive.standard, primitive.provider) == ("ocf", "heartbeat")
     if NEED_PACEMAKER.fullmatch(primitive.agent):
         draft.add_note(NoteKind.LEFT_OUT, primitive.id, f"{primitive.agent} works only while Pacemaker runs")
         return None
@@ -85,7 +86,8 @@ def _translate_systemd_unit(draft: ClusterDraft, primitive: Primitive, name: str
 def _translate_address(draft: ClusterDraft, primitive: Primitive, name: str) -> ResourceDraft:
     given = dict(primitive.parameters)
     ip = given.pop("ip", "")
-    mask, nic = given.pop("cidr_netmask", ""), given.pop("nic", "")
+    mask = given.pop("cidr_netmask", "")
+    nic = given.pop("nic", "")
     try:
         address = ipaddress.ip_address(ip)
     except ValueError:
@@ -129,7 +131,8 @@ def _translate_file_system(draft: ClusterDraft, primitive: Primitive, name: str)
     if found := _UUID_OR_LABEL.fullmatch(given.get("device", "")):
         given["device"] = f"/dev/disk/by-{'uuid' if 'U' in found[1] else 'label'}/{found[2]}"
     fstype = given.get("fstype", "")
-    device, directory = given.get("device", ""), given.get("directory", "")
+    device = given.get("device", "")
+    directory = given.get("directory", "")
     special = ",".join(option for option in given.get("options", "").split(",") if option in UNSUPPORTED_MOUNT_OPTIONS)
     if special or fstype not in OWN_FILE_SYSTEMS or not device.startswith("/") or not directory.startswith("/"):
         what = f"with the option {special} it" if special else fstype or "this"
@@ -185,7 +188,8 @@ def _note_dropped_parameters(draft: ClusterDraft, primitive: Primitive, rest: di
 # The functions below handle Pacemaker's promotable clones. A DRBD clone is imported into the group that must run with
 # the DRBD primary. A database clone is not imported, and the administrator gets advice instead.
 
-LINBIT_DRBD, HAMAIL_DRBD = "ocf:linbit:drbd", "hamail:drbd"
+LINBIT_DRBD = "ocf:linbit:drbd"
+HAMAIL_DRBD = "hamail:drbd"
 ACTIONS = {"promote": "start", "demote": "stop"}
 DATABASES = {"pgsql": "postgresql", "pgsqlms": "postgresql", "mysql": "mariadb", "mariadb": "mariadb"}
 CLONE_ATTRIBUTES = re.compile(r"(clone|master|promoted)(-node)?-max|promotable|notify|interleave|globally-unique")

@@ -80,7 +80,8 @@ def _translate_groups(draft: ClusterDraft, cib: Cib, names: dict[str, str]) -> N
         elif name not in cib.parents:
             options.note_meta_attributes(draft, name, found.meta)
     units = ColocationGrouping(draft, cib)
-    orders, locations = StartOrder(draft, cib, units), GroupPlacement(draft, cib, names, units)
+    orders = StartOrder(draft, cib, units)
+    locations = GroupPlacement(draft, cib, names, units)
     written: dict[str, ResourceDraft] = {}
     used: set[str] = set()
     for first, joined in units.units_by_root().items():
@@ -125,7 +126,8 @@ def _translate_resources(draft: ClusterDraft, cib: Cib, members: list[str]) -> d
         made.critical = parse_boolean(cib.meta(member).get("critical", "")) is not False
         options.note_meta_attributes(draft, member, primitive.meta)
         options.translate_operations(draft, cib, primitive, made)
-        draft.imported_names[member], found[member] = made.name, made
+        draft.imported_names[member] = made.name
+        found[member] = made
     return found
 
 

@@ -480,7 +480,8 @@ def machine_differences(
             given = _secret_or_empty(fence.secrets.get(key, ""))
             if given and _secret_or_empty(kept) not in (given, ""):
                 yield ("fencing", fence.name, "secret_files"), f"{fence.secrets[key]} has a different {key} from {kept}"
-    given, kept = _secret_or_empty(answers.probe_password_file), probe_account.parameter_in(spec, "probe_password_file")
+    given = _secret_or_empty(answers.probe_password_file)
+    kept = probe_account.parameter_in(spec, "probe_password_file")
     if given and _secret_or_empty(kept) not in (given, ""):
         yield ("probe_password_file",), f"{answers.probe_password_file} has a different password from {kept}"
     mirrors = [r for group in spec.groups.values() for r in group.resources if r.agent == setup.AGENT]

@@ -205,10 +205,12 @@ def validate_node(called: str, address: str, known: dict[str, str]) -> tuple[str
 
 def parse_node(text: str, known: dict[str, str], machine: Machine) -> tuple[str, str]:
     """Parse a node such as "n2=10.0.0.12". A bare address gets a default name. The first node must be this machine."""
-    number, here = len(known) + 1, machine.addresses()
+    number = len(known) + 1
+    here = machine.addresses()
     called, equals, address = (part.strip() for part in text.partition("="))
     if not equals:
-        called, address = f"n{number}", text
+        called = f"n{number}"
+        address = text
     ip = parse_ip(address)
     if ip is None:
         raise SetupError(f"{address!r} is not an IP address", f"Example: n{number}=10.0.0.1{number}")

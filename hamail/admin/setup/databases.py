@@ -95,10 +95,8 @@ class ReplicatedDatabase(Struct, frozen=True, kw_only=True):
 
     def stop_replicating(self) -> None:
         """Wait until a database that was removed from cluster.toml has stopped, then undo its replication set-up."""
-        checkpoint, end_s = (
-            load_node(ETC / "node.toml").executor_dir / "executor.held",
-            time.monotonic() + RELEASE_TIMEOUT_S,
-        )
+        checkpoint = load_node(ETC / "node.toml").executor_dir / "executor.held"
+        end_s = time.monotonic() + RELEASE_TIMEOUT_S
         while checkpoint.exists():
             copies = msgspec.json.decode(checkpoint.read_bytes(), type=Checkpoint).copies
             if not any(self.database.is_same(database_from_resource(copy.spec.resources[0])) for copy in copies):

@@ -115,7 +115,8 @@ def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedD
 
     Raises SetupError if a resource could not be started that way.
     """
-    boot, commands = BootPlan(), []
+    boot = BootPlan()
+    commands = []
     for group in groups:
         units = {r.name: _systemd_unit(r) for r in group.resources if _agent_name(r) not in WITHOUT_UNIT}
         for resource in group.resources:
@@ -171,7 +172,8 @@ def _prerequisites(group: GroupSpec, resource: ResourceSpec) -> list[ResourceSpe
 def _systemd_unit(resource: ResourceSpec) -> str:
     if database := database_from_resource(resource):
         return database.unit
-    agent, given = _agent_name(resource), resource.parameters
+    agent = _agent_name(resource)
+    given = resource.parameters
     unit = given.get("unit") or "auto"
     if unit == "auto" and agent == "hamail:postfix":
         try:
@@ -212,7 +214,9 @@ def _fstab_entry(resource: ResourceSpec, after: list[str], machine: Machine, cop
       wait for an ordinary service.
     """
     given = resource.parameters
-    device, directory, fstype = given["device"], given["directory"].rstrip("/"), given.get("fstype") or "ext4"
+    device = given["device"]
+    directory = given["directory"].rstrip("/")
+    fstype = given.get("fstype") or "ext4"
     if not machine.mount_point_of(device):
         raise SetupError(f"{device} is not mounted on this server", "See hamailctl status")
     _require_not_in_fstab(device, directory, machine)
@@ -503,7 +507,8 @@ def plan_erase(machine: Machine, spec: ClusterSpec, node: str) -> DissolveRecord
     for disk in (disk for group in spec.groups.values() for disk in group_storages(group)):
         if point := machine.mount_point_of(disk.device):
             raise SetupError(f"{disk.device} is mounted at {point}, so mail may be running here", "Nothing was changed")
-    replicated, watchdog = find_replicated_data(spec.groups.values(), node, machine), unstoppable_watchdog(machine)
+    replicated = find_replicated_data(spec.groups.values(), node, machine)
+    watchdog = unstoppable_watchdog(machine)
     return DissolveRecord(cluster=spec.name, node=node, keep="", boot=BootPlan(), copies=replicated, watchdog=watchdog)
 
 

@@ -91,7 +91,8 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     if not answers.vips and not (node in answers.sites and node in answers.public):
         raise SetupError(f"without --vip, {node} needs --site and --public-address; nothing was changed")
     require_vips_fit_interfaces(spec, machine, node)
-    secrets, mirrored = _fence_secrets(answers), _plan_drbd(answers, machine)
+    secrets = _fence_secrets(answers)
+    mirrored = _plan_drbd(answers, machine)
     if answers.probe:
         secrets[probe_account.PASSWORD_FILE] = f"{answers.probe.password}\n"
     blank = mirrored is not None and bool(mirrored.disk.new_uuid)
@@ -209,7 +210,8 @@ def create_certificates(spec: ClusterSpec, out: Path, layout: FileLayout, *, kee
 
     Raises SetupError, and has then changed nothing.
     """
-    ca_store, folders = CaStore(keep), {node: out.absolute() / node for node in spec.nodes}
+    ca_store = CaStore(keep)
+    folders = {node: out.absolute() / node for node in spec.nodes}
     if layout.certificate.exists():
         raise SetupError("this machine already has a certificate", "To see it: hamailctl pki status")
     if any(keep.glob("*")):

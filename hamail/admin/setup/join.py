@@ -125,7 +125,9 @@ class JoinSession:
             raise SetupError(error.reason, error.hint) from error
         spec = self._parse_configuration(offer.configuration)
         remarks: list[str] = []
-        disk, folders, mirror = None, MailFolders(), None
+        disk = None
+        folders = MailFolders()
+        mirror = None
         watchdog = spec.nodes[offer.node].watchdog_device
         if not offer.witness:
             remarks, disk = self._check_machine(spec, offer.node)
@@ -184,7 +186,8 @@ class JoinSession:
             # Confirm the join to the certificate issuer before hamaild first runs. After this confirmation, the cluster
             # assumes that the node may have voted. If the node later has an empty state file, it is treated as having
             # lost its state.
-            token, pair = self._token, CertificateAndKey(pem=key + welcome.certificate)
+            token = self._token
+            pair = CertificateAndKey(pem=key + welcome.certificate)
             as_node = IssuerClient((token.host, token.port), token.cluster, welcome.authorities, pair)
             _with_retries(lambda: as_node(Joined(), Acknowledged))
 
@@ -197,8 +200,10 @@ class JoinSession:
 
     def _check_machine(self, spec: ClusterSpec, node: NodeName) -> tuple[list[str], Storage | None]:
         require_vips_fit_interfaces(spec, self._machine, node)
-        disks, remarks = [], []
-        own, mail = [group for group in spec.groups.values() if node in group.nodes], mail_group(spec, node)
+        disks = []
+        remarks = []
+        own = [group for group in spec.groups.values() if node in group.nodes]
+        mail = mail_group(spec, node)
         for group in sorted(own, key=lambda group: group is not mail):
             for disk in group_storages(group):
                 disks.append(disk)

@@ -22,7 +22,9 @@ from hamail.system.errors import SetupError
 ETC = Path("/etc/hamail")
 STATE = Path("/var/lib/hamail")
 CA_FOLDER = Path("/var/lib/hamail-issuer")
-PUBLIC, GROUP_READS, SECRET = 0o644, 0o640, 0o600
+PUBLIC = 0o644
+GROUP_READS = 0o640
+SECRET = 0o600
 JOURNAL_TIMEOUT_S = 60
 START_TIMEOUT_S = 90
 RENEWAL_TIMER = "hamail-renew.timer"
@@ -42,7 +44,9 @@ class FileLayout:
     """The locations of a node's files. Tests use other folders."""
 
     def __init__(self, etc: Path = ETC, state: Path = STATE, group: str = KEY_GROUP) -> None:
-        self.etc, self.state, self.group = etc, state, group
+        self.etc = etc
+        self.state = state
+        self.group = group
 
     @property
     def group_id(self) -> int:
@@ -60,7 +64,8 @@ class FileLayout:
 
 
 def node_toml(node: NodeName, spec: ClusterSpec, command: str) -> str:
-    text, device = NODE_TEMPLATE.format(node=node, command=command), spec.nodes[node].watchdog_device
+    text = NODE_TEMPLATE.format(node=node, command=command)
+    device = spec.nodes[node].watchdog_device
     # Quote the path as a TOML string. json.dumps can do that, because its escapes are valid in TOML.
     quoted = json.dumps(device, ensure_ascii=False)
     return text + (NODE_WATCHDOG.format(device=quoted, timeout_s=spec.watchdog_timeout_s) if device else "")
@@ -82,7 +87,8 @@ def node_files(
     `spec` is the parsed `configuration`. `pair` is the certificate and its key in one PEM text. `secrets` maps a path
     to its content.
     """
-    group, rules = layout.group_id, layout.etc / RULES.name
+    group = layout.group_id
+    rules = layout.etc / RULES.name
     own_name = any(node in one.nodes and public_addresses(spec, one, *one.nodes) for one in spec.groups.values())
     return [
         *([NewFile(path=rules, content=SYNC_RULES, mode=PUBLIC)] if own_name and not rules.exists() else []),
@@ -147,7 +153,8 @@ def setup_transaction(
     The block receives a function `(files, rejoining)` that writes the node's files and creates its state file. hamaild
     must not run before the block ends.
     """
-    placement, journals = FileTransaction(layout.etc), []
+    placement = FileTransaction(layout.etc)
+    journals = []
 
     def settle(files: list[NewFile], rejoining: bool) -> None:
         placement.write_files(files)

@@ -37,7 +37,8 @@ Entries = dict[str, Entry]  # The keys are paths.
 
 
 def read(name: str) -> Entry:
-    path, content = Path(name), b""
+    path = Path(name)
+    content = b""
     with suppress(FileNotFoundError), safe_walk.open_folder(path.parent) as folder:
         found = os.lstat(path.name, dir_fd=folder)
         if stat.S_ISLNK(found.st_mode):
@@ -81,7 +82,8 @@ def write_drafts(entries: Entries) -> dict[str, bool]:
 
 
 def _write_draft(path: Path, entry: Entry) -> None:
-    draft, ids = DRAFT.format(path.name), ids_of(str(path), entry)
+    draft = DRAFT.format(path.name)
+    ids = ids_of(str(path), entry)
     safe_walk.make_folder(path.parent)
     with safe_walk.open_folder(path.parent) as folder:
         safe_walk.remove(folder, draft)
@@ -121,7 +123,8 @@ def put_in_place(steps: dict[str, bool]) -> None:
 
 def replace_all(entries: Entries, journal: Path) -> None:
     """Install all entries, or raise and leave the old files. After a power cut, `finish` completes the change."""
-    old, steps = {name: read(name) for name in entries}, write_drafts(entries)
+    old = {name: read(name) for name in entries}
+    steps = write_drafts(entries)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP, signal.SIGINT, signal.SIGTERM))
     try:
         write_atomically(RealDisk(), journal, msgspec.json.encode(steps))

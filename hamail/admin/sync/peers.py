@@ -21,7 +21,9 @@ from hamail.system.install_record import HOME
 from hamail.system.programs import read_head
 
 STATE = Path("/var/lib/hamail-sync")
-JOURNAL, KEY, KNOWN_HOSTS = STATE / "unfinished.json", STATE / "key", shared_files.KNOWN_HOSTS
+JOURNAL = STATE / "unfinished.json"
+KEY = STATE / "key"
+KNOWN_HOSTS = shared_files.KNOWN_HOSTS
 # hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
 RUN = Path("/run/hamail-sync")
 PENDING = Path("/run/hamail-executor/sync-pending")  # If this file stays, hamaild warns that automatic sync fails.
@@ -29,7 +31,8 @@ NODE_CONFIG = Path("/etc/hamail/node.toml")
 HOST_KEY = Path("/etc/ssh/ssh_host_ed25519_key.pub")
 AUTHORIZED_KEYS = "/root/.ssh/authorized_keys"
 HOOK = "/etc/letsencrypt/renewal-hooks/deploy/hamail-sync"
-TIMER, FINISH = "hamail-sync.timer", "hamail-sync-finish.service"
+TIMER = "hamail-sync.timer"
+FINISH = "hamail-sync-finish.service"
 CARD = re.compile(
     rf"hamail-sync:(?P<node>{NAME_PATTERN}):(?P<hostname>[\w.-]+):(?P<key>[A-Za-z0-9+/]{{68}}):(?P<host>[A-Za-z0-9+/]{{68}})"
 )

@@ -92,7 +92,9 @@ def digest(path: str, entry: Entry) -> str:
 
 class Server:
     def __init__(self, name: str, client: ControlClient) -> None:
-        self.name, self._client, self.state = name, client, client.state()
+        self.name = name
+        self._client = client
+        self.state = client.state()
         storage = (r for g in self.state.spec.groups.values() for r in g.resources)
         self._mounts = [r.parameters["directory"] for r in storage if r.agent.lower().endswith(":filesystem")]
 
@@ -124,7 +126,8 @@ class Server:
 
     def listed_files(self, groups: list[str], only: list[str], visited: set[str] | None = None) -> set[str]:
         """Return the real paths of the shared files, and the links that lead to them."""
-        search, services = shared_files.Search(self._mounts, visited), self._services(groups)
+        search = shared_files.Search(self._mounts, visited)
+        services = self._services(groups)
         named = {str(path) for one in services for path in LISTS[one.agent](one.config, self._mounts, visited)}
         for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
             named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
@@ -134,7 +137,8 @@ class Server:
     def _running_users_of(self, paths: Entries) -> list[str]:
         """Return the groups that run here and use one of these files, or would find it in one of their folders."""
         self.state = self._client.state()  # A group may have arrived in the meantime.
-        places, found = {*paths, *(str(Path(path).parent) for path in paths)}, []
+        places = {*paths, *(str(Path(path).parent) for path in paths)}
+        found = []
         for group in self.state.spec.groups:
             if self.state.group(group).owner == self.name:
                 self.listed_files([group], [], visited := set[str]())
@@ -167,11 +171,13 @@ class Server:
         files.replace_all(entries | {str(STATE / "versions.json"): record}, JOURNAL)
 
     def _describe(self, request: Request) -> Answer:
-        recorded, versions = self._recorded(), {}
+        recorded = self._recorded()
+        versions = {}
         # A reinstalled node has a new key. Its files must not seem to follow those of the node that it replaces.
         author = f"{self.name} {zlib.crc32(read_head(STATE / 'key.pub').encode())}"
         for path, entry in self._entries(self.listed_files(request.groups, request.only) | {*request.digests}).items():
-            old, now = recorded.get(path, Version()), digest(path, entry)
+            old = recorded.get(path, Version())
+            now = digest(path, entry)
             # The time is used as the counter, so that a node that was restored from a backup repeats no number.
             mine = {author: max(old.seen.get(author, 0) + 1, time.time_ns() // 1000)}
             versions[path] = old if now == old.digest else Version(now, old.seen | mine, entry.mtime_s)
@@ -218,7 +224,8 @@ class Server:
         old = self._unchanged(request.digests)
         new = {path: entry for path, entry in request.entries.items() if stat.S_ISDIR(entry.mode)}
         new = {path: new[path] for path in new if any(is_below(file, path) for file in old) and not Path(path).exists()}
-        versions, keep = dict(request.versions), request.keep + shared_files.read_rules().keep
+        versions = dict(request.versions)
+        keep = request.keep + shared_files.read_rules().keep
         for path, present in old.items():
             entry = replace(request.entries[path], mtime_s=min(request.entries[path].mtime_s, time.time() - SETTLED_S))
             if stat.S_ISREG(entry.mode) and stat.S_ISREG(present.mode):

@@ -67,7 +67,8 @@ class Pair:
     """Carries out one Transfer. Either node, or both, may be reached over SSH. The methods raise HamailError."""
 
     def __init__(self, here: Server, transfer: Transfer) -> None:
-        self._here, self.transfer = here, transfer
+        self._here = here
+        self.transfer = transfer
         self.ours: dict[str, Version] = {}
         self._theirs: dict[str, Version] = {}
 
@@ -92,14 +93,18 @@ class Pair:
 
     def compare(self, only: list[str], *, trust_times: bool) -> None:
         """Find the changes. Both nodes also record which files are equal, so that they later know who changed one."""
-        source, target = self.transfer.source, self.transfer.target
+        source = self.transfer.source
+        target = self.transfer.target
         ours = self._ask(source, "describe", only=only)
         theirs = self._ask(target, "describe", only=only, digests=dict.fromkeys(ours.versions, ""))
         if theirs.versions.keys() - ours.versions.keys():
             ours = self._ask(source, "describe", only=only, digests=dict.fromkeys(theirs.versions, ""))
-        self.ours, self._theirs, equal = ours.versions, theirs.versions, []
+        self.ours = ours.versions
+        self._theirs = theirs.versions
+        equal = []
         for path in sorted(self.ours.keys() & self._theirs.keys()):
-            new, old = self.ours[path], self._theirs[path]
+            new = self.ours[path]
+            old = self._theirs[path]
             if new.digest != old.digest:
                 action: Any = "replace" if new.digest and old.digest else "add" if new.digest else "delete"
                 conflict = find_conflict(new, old, trust_times=trust_times)
@@ -150,12 +155,14 @@ class Pair:
             change.diff = render_diff(path, old[path], new[path])
 
     def copy(self, changes: list[Change], *, despite_outage: bool) -> None:
-        source, target = self.transfer.source, self.transfer.target
+        source = self.transfer.source
+        target = self.transfer.target
         paths = [change.path for change in changes if change.action != "compile"]
         new, old = ({path: versions[path].digest for path in paths} for versions in (self.ours, self._theirs))
         read = self._ask(source, "test and read", digests=new, despite_outage=despite_outage) if paths else Answer()
         content = {"entries": read.entries, "keep": read.keep, "versions": self._agreed(paths)}
         answer = self._ask(target, "install", digests=old, compile=True, **content)
-        self.transfer.copied, self.transfer.backup = True, answer.backup
+        self.transfer.copied = True
+        self.transfer.backup = answer.backup
         self.transfer.error = answer.error and f"{target}: {answer.error}"
         self._ask(source, "install", versions=self._agreed(paths))

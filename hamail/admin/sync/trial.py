@@ -54,11 +54,13 @@ def tables_to_compile(services: list[Service], mounts: list[str], changed: Entri
 
     An outdated table of a running service is left alone, because the administrator may still be editing its source.
     """
-    found, search = dict[str, tuple[str, ...]](), shared_files.Search(mounts)
+    found = dict[str, tuple[str, ...]]()
+    search = shared_files.Search(mounts)
     for folder, running in ((s.config, s.running) for s in services if s.agent == "postfix"):
         for name, value in shared_files.postfix_settings(folder):
             for kind, source in re.findall(rf"\b({'|'.join(COMPILED_TABLE_SUFFIXES)}):(/[^\s,{{}}]+)", value):
-                table, has_keys = source + COMPILED_TABLE_SUFFIXES[kind], name == "tls_server_sni_maps"
+                table = source + COMPILED_TABLE_SUFFIXES[kind]
+                has_keys = name == "tls_server_sni_maps"
                 program = ("postalias",) if name.startswith("alias_") else ("postmap", *["-F"] * has_keys)
                 if search.add(source) and search.trace(table):
                     outdated = not Path(table).exists() or (

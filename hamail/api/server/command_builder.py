@@ -74,8 +74,10 @@ class CommandBuilder:
 
     def build(self, body: r.AnyOrder) -> AnyCommand:  # noqa: C901 - Each kind of request has one case.
         """Return the command, or raise ApiError to refuse it. mypy reports any request type that has no case here."""
-        head, state = self._head, self._state
-        group, node = partial(require_group, state), partial(require_node, state)
+        head = self._head
+        state = self._state
+        group = partial(require_group, state)
+        node = partial(require_node, state)
         match body:
             case r.MoveRequest() | r.FailoverRequest():
                 return self._build_move(body)
@@ -89,7 +91,8 @@ class CommandBuilder:
             case r.StopRequest() | r.StartRequest() | r.ActivateRequest():
                 return self._build_group_command(body)
             case r.ScheduleRequest():
-                name, target = group(body.group), None if body.to is None else node(body.to)
+                name = group(body.group)
+                target = None if body.to is None else node(body.to)
                 due_ms = body.at_ms or head["at_ms"] + body.in_ms
                 return c.ScheduleMove(**head, group=name, target=target, due_ms=due_ms, force=body.force)
             case r.CancelRequest():
@@ -149,7 +152,8 @@ class CommandBuilder:
         return http_server.refused(error, reasons, self._head["request"])
 
     def _build_move(self, body: r.MoveRequest | r.FailoverRequest) -> AnyCommand:
-        group, planned = require_group(self._state, body.group), isinstance(body, r.MoveRequest)
+        group = require_group(self._state, body.group)
+        planned = isinstance(body, r.MoveRequest)
         found = self._preflight(body, group=group, to=body.to)
         error = (
             reason("order.no_move", group=group)
@@ -162,7 +166,8 @@ class CommandBuilder:
         return command(**self._head, group=group, target=found.target, expected_epoch=self._state.group(group).epoch)
 
     def _build_group_command(self, body: r.StopRequest | r.StartRequest | r.ActivateRequest) -> AnyCommand:
-        head, group = self._head, require_group(self._state, body.group)
+        head = self._head
+        group = require_group(self._state, body.group)
         if isinstance(body, r.ActivateRequest):
             revision = body.expected_revision or self._state.config.revision
             return c.ActivateConfig(**head, group=group, expected_revision=revision)
@@ -219,7 +224,8 @@ class CommandBuilder:
         return c.ApplyConfig(**self._head, spec=self._spec, source=body.source, expected_revision=revision)
 
     def _build_copy_change(self, body: r.CopyRequest) -> AnyCommand:
-        group, node = require_group(self._state, body.group), require_node(self._state, body.node)
+        group = require_group(self._state, body.group)
+        node = require_node(self._state, body.node)
         if body.what == "use":
             status = self._backend.status()
             view = next(g for g in status.groups if g.name == group)

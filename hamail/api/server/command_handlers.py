@@ -238,7 +238,8 @@ class OrderHandlers:
             # Record the refused command in the cluster's history. If the command reached the Raft log, the state
             # machine has already recorded the refusal.
             if error.problem.code == "refused":
-                what, group = as_command_line(body), getattr(body, "group", "")
+                what = as_command_line(body)
+                group = getattr(body, "group", "")
                 self._backend.record_refusal(
                     error.problem.request, request_actor(request), reason, what, group, error.why
                 )

@@ -71,7 +71,8 @@ async def plan(backend: Backend, body: NodeRequest) -> NodeChangePlan:
 
     This function may query the other nodes, but it changes nothing.
     """
-    state, status = backend.state(), backend.status()
+    state = backend.state()
+    status = backend.status()
     if why := _precondition_refusal(state, body):
         return NodeChangePlan(refusals=(why,))
     try:
@@ -177,7 +178,8 @@ def _refusals(state: ClusterState, after: ClusterSpec, status: Status, body: Nod
 
     This covers only the conditions that the Raft state machine does not check.
     """
-    name, heard = body.node, {node.name for node in status.nodes if node.alive}
+    name = body.node
+    heard = {node.name for node in status.nodes if node.alive}
     if body.what == "renumber" and after.nodes == state.spec.nodes:
         return [reason("nodes.same_addresses", node=name)]
     if _resources_without_replication(after) != _resources_without_replication(state.spec):
@@ -214,7 +216,8 @@ def _ip_versions(spec: ClusterSpec) -> set[int]:
 
 
 def _warnings(state: ClusterState, after: ClusterSpec, status: Status, body: NodeRequest) -> list[Reason]:
-    name, found = body.node, []
+    name = body.node
+    found = []
     moves = (
         name in state.spec.nodes and name in after.nodes and after.nodes[name].address != state.spec.nodes[name].address
     )

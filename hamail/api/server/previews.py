@@ -44,14 +44,16 @@ class PreviewHandlers:
         examine = query.get("examine", "yes")
         if examine not in ("yes", "no"):
             raise http_server.bad_request("examine: give yes or no")
-        order, subject = request.match_info["order"], request.match_info["subject"]
+        order = request.match_info["order"]
+        subject = request.match_info["subject"]
         if order not in PREFLIGHTS:
             raise http_server.not_found(f"no preflight of '{order[:40]}'; there is one of {', '.join(PREFLIGHTS)}")
         state = self._backend.state()
         if order == "standby":
             ask = PreflightRequest(order=order, node=require_node(state, subject))
         else:
-            group, to = require_group(state, subject), query.get("to")
+            group = require_group(state, subject)
+            to = query.get("to")
             if order == "ban" and to is None:
                 raise http_server.bad_request("to: a ban names a node")
             ask = PreflightRequest(order=order, group=group, to=to, resource=query.get("resource", ""))

@@ -333,7 +333,8 @@ def adapt_for_old_client(request: http_server.Request, response: http_server.Res
     """
     if request.method != "GET" or response.status != 200 or response.content_type != "application/json":
         return response
-    path, agent = request.path.removeprefix(f"{PREFIX}/"), request.headers.get("User-Agent")
+    path = request.path.removeprefix(f"{PREFIX}/")
+    agent = request.headers.get("User-Agent")
     if agent == "hamailctl" and path in ("state", "situation"):
         return http_server.Response(body=adapt_for_0_2_0(response.body))
     if not agent and request.headers.get("Content-Type"):

@@ -65,10 +65,12 @@ class AuditMiddleware:
     async def middleware(self, request: http_server.Request, handler: http_server.Handler) -> http_server.Response:
         if request.method in READ_ONLY_METHODS or request.path in self._checks:
             return await handler(request)
-        result, forbidden = "interrupted: outcome unknown", False
+        result = "interrupted: outcome unknown"
+        forbidden = False
         try:
             response = await handler(request)
-            result, forbidden = _describe_result(response), response.status == HTTPStatus.FORBIDDEN
+            result = _describe_result(response)
+            forbidden = response.status == HTTPStatus.FORBIDDEN
             return response
         finally:
             if not (forbidden and self._exceeds_forbidden_rate()):
@@ -78,7 +80,8 @@ class AuditMiddleware:
     def _exceeds_forbidden_rate(self) -> bool:
         now_s = time.monotonic()
         if now_s - self._window_s > WINDOW_S:
-            self._window_s, self._forbidden = now_s, 0
+            self._window_s = now_s
+            self._forbidden = 0
         self._forbidden += 1
         return self._forbidden > FORBIDDEN_MAX
 
@@ -290,7 +293,8 @@ class ControlServer:
 
     async def stop(self) -> None:
         """Stop listening, end open requests, and remove the socket. Calling this twice is safe."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             server.close()
         self.changes.release_waiters()
@@ -300,7 +304,8 @@ class ControlServer:
             async with asyncio.timeout(SHUTDOWN_S):
                 await self._tasks.wait()
         await self._tasks.stop()
-        inode, self._inode = self._inode, None
+        inode = self._inode
+        self._inode = None
         with contextlib.suppress(FileNotFoundError):
             # Remove the socket file only if it is still ours. A newer hamaild may have replaced it.
             if inode is not None and self._path.stat().st_ino == inode:

@@ -83,9 +83,11 @@ def availability(app: App, files: tuple[Path, ...], objective: str | None) -> No
     budget counts both, and also the times in which hamail found that users were shut out.
     """
     try:
-        state, cluster_error = app.client.state(), ""
+        state = app.client.state()
+        cluster_error = ""
     except ControlError as error:
-        state, cluster_error = None, f"cannot separate planned from unplanned outages: {error.reason}"
+        state = None
+        cluster_error = f"cannot separate planned from unplanned outages: {error.reason}"
     planned, percent, since_ms = _planned_outages(state) if state else ((), DEFAULT_PERCENT, 0)
     if objective is not None:
         percent = _parse_objective(app, objective)
@@ -211,7 +213,8 @@ def _print_availability(app: App, account: AvailabilityReport, percent: str, clu
     )
     app.print(f"{format_local_time(round(account.to_ms))}: {_as_percent(account.availability())} % available", "bold")
     if not cluster_error:
-        planned, unplanned = account.down_ms(planned=True), account.down_ms(planned=False)
+        planned = account.down_ms(planned=True)
+        unplanned = account.down_ms(planned=False)
         app.print(f"down for {format_elapsed(round(unplanned))} unplanned and {format_elapsed(round(planned))} planned")
     for name, ms in PERIODS_MS.items():
         allowed = allowed_downtime_ms(percent, ms)

@@ -65,7 +65,8 @@ def _running(app: App, command: str, group: str, resource: str, one_line: bool =
                 yield Run(store, repository, resource, policy, progress)
         except HamailError as error:
             if one_line:  # The hint must not be the last line, from which the schedule takes the cause.
-                error.reason, error.hint = ". ".join(filter(None, (" ".join(error.reason.split()), error.hint))), ""
+                error.reason = ". ".join(filter(None, (" ".join(error.reason.split()), error.hint)))
+                error.hint = ""
             raise
 
 
@@ -113,7 +114,8 @@ def test_now(app: App, group: str, resource: str) -> None:
     The test also reads a thirtieth of the repository. It changes no mailbox.
     """
     with _running(app, "backup test", group, resource) as run:
-        made, record = run.back_up_and_test(), run.record
+        made = run.back_up_and_test()
+        record = run.record
     _report(app, run, made, record.test_error and f"the restore test has failed: {record.test_error}")
     app.print(f"The test has read {pluralize(record.test_mails, 'mail')} of {pluralize(record.test_users, 'user')}.")
     if record.restore_s:

@@ -105,10 +105,15 @@ class BackupSetup:
     """One run of the command. Every step can be repeated, and the configuration is changed last."""
 
     def __init__(self, app: App, options: Options) -> None:
-        self.app, self.options, self.me, self.state = app, options, peers.own_name(), app.client.state()
-        self.file, spec = secret_file(options.name), self.state.spec
+        self.app = app
+        self.options = options
+        self.me = peers.own_name()
+        self.state = app.client.state()
+        self.file = secret_file(options.name)
+        spec = self.state.spec
         # The draft keeps a new password and SSH key for the next attempt, until the secret is in place.
-        self.draft, self.new_password = Path(f"{self.file}.draft"), secrets.token_urlsafe(32)
+        self.draft = Path(f"{self.file}.draft")
+        self.new_password = secrets.token_urlsafe(32)
         self.command = "hamailctl backup setup" + (f" --name {options.name}" if options.name != FIRST else "")
         peers.require_mail_server(spec, self.me)
         if options.group:
@@ -125,13 +130,15 @@ class BackupSetup:
         return any(one.name == self.options.name and one.agent == AGENT_NAME for one in group.resources)
 
     def run(self) -> None:
-        app, spec = self.app, self.state.spec
+        app = self.app
+        spec = self.state.spec
         self._edited_configuration()
         facts = self._facts_of_others()
         secret, is_new = self._choose_secret([node for node in facts if self.file.name in facts[node]])
         address = secret_files.public_address(secret[ADDRESS])
         servers.require_usable_folder(spec, address, shared=bool(self.others))
-        everywhere, groups = sorted([self.me, *self.others]), [group.name for group in self.groups]
+        everywhere = sorted([self.me, *self.others])
+        groups = [group.name for group in self.groups]
         app.print(f"  - install restic on {join_with_and(everywhere)}, where it is missing")
         app.print(f"  - {'create or open' if is_new else 'open'} the repository {address}")
         app.print(f"  - keep its secret in {self.file} on {join_with_and(everywhere)}")
@@ -164,7 +171,8 @@ class BackupSetup:
 
     def _facts_of_others(self) -> dict[str, dict[str, str]]:
         """Return what doctor knows about backups on the other servers. Each must run a release that has backups."""
-        answer, found = self.app.client.reports(), {}
+        answer = self.app.client.reports()
+        found = {}
         for node in self.others:
             report = answer.reports.get(node)
             if report is None or report.machine is None:
@@ -260,7 +268,8 @@ class BackupSetup:
                 raise SetupError(f"the repository already has {fact}", hint)
 
     def _hand_over(self, secret: Secret, nodes: list[str]) -> None:
-        name, identity = self.options.name, servers.repository_id(secret)
+        name = self.options.name
+        identity = servers.repository_id(secret)
         with servers.marking(secret[ADDRESS]) as marker:
             for node in nodes:
                 handover = Handover(
@@ -283,7 +292,8 @@ class BackupSetup:
             self.app.print(f"{node} has restic and the same secret. Without SSH, it was not tested from here.")
 
     def _edited_configuration(self) -> str:
-        options, source = self.options, self.state.config.source
+        options = self.options
+        source = self.state.config.source
         parameters: dict[str, str | bool] = {"every": options.every} if options.every else {}
         parameters |= {"expire": False} if options.append_only else {}
         for group in self.groups:
@@ -299,13 +309,15 @@ class BackupSetup:
         return source
 
     def _configure(self) -> None:
-        app, source = self.app, self._edited_configuration()
+        app = self.app
+        source = self._edited_configuration()
         found = app.client.check_config(source)
         if wrong := (*found.problems, *found.refusals):
             raise SetupError("the servers are ready, but the configuration cannot be changed", "Repeat this", wrong)
         if found.changes:
             order = ConfigRequest(source=source, expected_revision=self.state.config.revision, reason="backup setup")
-            before, done = app.client.state(), app.client.send_order(order)
+            before = app.client.state()
+            done = app.client.send_order(order)
             changed = groups_affected_by(found.effect_causes, "effect.started", "effect.retuned", *INTERRUPTING_EFFECTS)
             # A restart would also carry out changes that were postponed earlier, and those may interrupt mail.
             restart = groups_affected_by(found.effect_causes, *INTERRUPTING_EFFECTS)

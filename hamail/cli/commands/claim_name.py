@@ -32,7 +32,8 @@ def claim_name(app: App, group: str, force: bool, yes: bool) -> None:
     resources = [Settings.of(r.parameters) for r in state.spec.groups[group].resources if r.agent == DNS_AGENT]
     if not resources:
         app.abort(ExitCode.USAGE, f"{group} has no resource with the agent {DNS_AGENT}")
-    ours, hint = Guard(state.spec.name, group, state.group(group).epoch), "This needs root on a mail server"
+    ours = Guard(state.spec.name, group, state.group(group).epoch)
+    hint = "This needs root on a mail server"
     with app.abort_on(ExitCode.NOT_DONE, ProviderError, hint=hint):
         seen = {one: zone.held_by_others(zone.read(one), ours) for one in resources}
     held = {name: found.guards[0] for names in seen.values() for name, found in names.items()}

@@ -131,7 +131,8 @@ def handle_pending_changes(
 
     With `interrupt`, first put the changes into effect where possible. With `strict`, exit if a change has failed.
     """
-    state, pending = app.client.state(), list[str]()
+    state = app.client.state()
+    pending = list[str]()
     for group in sorted(state.spec.groups.keys() - set(skip)):
         if (why := pending_changes(state, group)) is None:
             continue
@@ -263,7 +264,8 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
             error = f"{name} cannot be applied now; nothing was changed"
             app.abort(ExitCode.REFUSED, error, found.refusals, causes=found.refusal_causes)
         _show_changes(app, found)
-        expected, causes = found.revision, found.effect_causes
+        expected = found.revision
+        causes = found.effect_causes
         app.confirm("Apply this to the whole cluster?", options.yes)
         restart = _ask_to_interrupt(app, name, causes, options.yes, interrupt)
     else:
@@ -399,7 +401,8 @@ def diff(app: App, old: str | None, new: str | None) -> None:
             app.abort(
                 ExitCode.REFUSED, "there is no earlier revision", ["nothing has changed since the cluster was created"]
             )
-        before, after = kept[-2], kept[-1]
+        before = kept[-2]
+        after = kept[-1]
         sides = (_revision_title_and_text(before), _revision_title_and_text(after))
     elif new is None and not old.isdigit():
         sides = (_revision_title_and_text(kept[-1]), (old, app.read_file(Path(old), CONFIG_BYTES_MAX)))

@@ -103,7 +103,8 @@ def verify(app: App, group: str, if_active: bool, no_wait: bool) -> None:
     """
     from hamail.cli.root_command_helpers import running_as_root  # Imported late, because it is slow to load.
 
-    results, problems = [], []
+    results = []
+    problems = []
     with running_as_root(app, "copies verify"):
         for name, disk, spare in _disks_to_verify(app, group, if_active):
             with app.abort_on(
@@ -135,7 +136,8 @@ def _disks_to_verify(app: App, group: str, if_active: bool) -> list[tuple[str, R
 
     If any disk cannot be compared, exit before the first comparison starts.
     """
-    status, spec = app.client.status(), app.client.state().spec
+    status = app.client.status()
+    spec = app.client.state().spec
     if group and group not in spec.groups:
         app.abort(ExitCode.REFUSED, f"there is no group {group}", hint="See: hamailctl status")
     found = []
@@ -173,7 +175,8 @@ def _start_verification(name: str) -> DrbdState:
 
     hamail's DRBD resource agent handles any differences that the verify finds between the replicas (ADR 45).
     """
-    before, configuration = _read_drbd_state(name), _run_drbd_command("drbdsetup", "show", name)
+    before = _read_drbd_state(name)
+    configuration = _run_drbd_command("drbdsetup", "show", name)
     if before.verifying:
         raise ProgramError("DRBD is already comparing it")
     # The online verify needs a checksum algorithm, so set one if none is configured. DRBD passes the setting on to the
@@ -192,9 +195,13 @@ def _follow_verification(app: App, disk: ResourceSpec, begun: DrbdState) -> tupl
 
     DRBD 8.4 reports neither progress nor completion, so both are derived from the number of bytes that DRBD has read.
     """
-    state, read, differing, shown = begun, 0, 0, -1
+    state = begun
+    read = 0
+    differing = 0
+    shown = -1
     while True:
-        before, state = state, _read_drbd_state(disk.parameters["resource"])
+        before = state
+        state = _read_drbd_state(disk.parameters["resource"])
         read += (state.bytes_read - before.bytes_read) % READ_COUNTER_MODULUS if state.in_sync else 0
         differing = max(differing, state.out_of_sync or 0) if state.in_sync else differing
         if not state.verifying:

@@ -102,7 +102,8 @@ def remove(app: App, option: str, group: str, yes: bool) -> None:
     Each server keeps its data as an ordinary database that starts at boot. GROUP is stopped while that is arranged.
     """
     job = ReplicationChange(app, option, group)
-    one, done = job.replicated.database, placeholder_for_unsent_command(0)
+    one = job.replicated.database
+    done = placeholder_for_unsent_command(0)
     question = f"Make {one.title} on {job.me} an ordinary database? Its data will no longer move with {group}."
     if not job.is_configured:
         app.confirm(question, yes)
@@ -138,7 +139,9 @@ class ReplicationChange:
         if os.geteuid() != 0:
             raise SetupError("only root can change a database")
         app.is_mutating = True
-        self.app, self.me, self.state = app, app.client.status().node, app.client.state()
+        self.app = app
+        self.me = app.client.status().node
+        self.state = app.client.state()
         spec = self.state.spec.groups.get(group)
         if spec is None or self.me not in spec.nodes:
             raise SetupError(f"{self.me} is not a node of a group called {group}")
@@ -153,7 +156,8 @@ class ReplicationChange:
 
     def _find_data_node(self, state: ClusterState) -> str:
         """Return the node that has the current data, which is the node where the group runs or last ran."""
-        g, nodes = state.group(self.spec.name), self.spec.nodes
+        g = state.group(self.spec.name)
+        nodes = self.spec.nodes
         return next(node for node in (g.owner, g.former, *nodes) if node is not None and node in nodes)
 
     def check_config(self, source: str, hint: str = "", expected: int = 0) -> None:
@@ -174,7 +178,8 @@ class ReplicationChange:
     @contextmanager
     def group_stopped(self) -> Iterator[None]:
         """Keep the group stopped during the block. If the group was running, restart it afterwards, even on failure."""
-        app, group = self.app, self.spec.name
+        app = self.app
+        group = self.spec.name
         was_running = self.state.group(group).stopped is None
         done = (
             app.client.send_order(StopRequest(group=group, reason=self.command_line))

@@ -27,7 +27,8 @@ from hamail.config.problem import Problem
 from hamail.core.timing import timings_of
 from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, Line, Verdict
 
-CLUSTER_FILE, NODE_FILE = Path("/etc/hamail/cluster.toml"), Path("/etc/hamail/node.toml")
+CLUSTER_FILE = Path("/etc/hamail/cluster.toml")
+NODE_FILE = Path("/etc/hamail/node.toml")
 # The categories of `doctor` checks that need DNS lookups, because they examine DNS names or service certificates.
 AREAS_NEEDING_DNS = ("dns", "same")
 
@@ -205,7 +206,9 @@ def _results_table(lines: list[Line]) -> Table:
 
 
 def _summary_line(counts: Mapping[str, int]) -> Text:
-    fails, warns, unknowns = counts["fail"], counts["warn"], counts["unknown"]
+    fails = counts["fail"]
+    warns = counts["warn"]
+    unknowns = counts["unknown"]
     rest = f"{counts['ok']} ok, {pluralize(warns, 'warning')}, {unknowns} unknown"
     if fails:
         return Text(

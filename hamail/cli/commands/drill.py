@@ -43,7 +43,8 @@ from hamail.monitoring.probe.delivery_check import ProbeAccount
 from hamail.system.text.names import did_you_mean
 
 DRILL_NAMES = ("switchover", "service-kill", "node-loss", "network-loss", "storage-loss", "site-loss")
-RESTORE, RESTORE_OPTIONS = "restore", ("into", "repository")
+RESTORE = "restore"
+RESTORE_OPTIONS = ("into", "repository")
 BASELINE_S = 10.0
 EVERY_MS = 20
 MAIL_EVERY_MS = 200
@@ -142,7 +143,8 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
     ports = [] if given["prober"] else _ports_to_probe(app, state, plan, given["target"])
     plan = with_postscreen_delay(plan, 1000 * max((port.delay_s for port in ports), default=0))
     folder = _create_report_folder(app, given["folder"], name)
-    probe, begun = None, False
+    probe = None
+    begun = False
     try:
         probe, services, every_ms = _start_probe(app, ports, _other_hosts(state, plan), folder, given)
         stopped = _InterruptFlag()
@@ -207,7 +209,8 @@ def _create_report_folder(app: App, parent: Path, name: str) -> Path:
 
 def _ports_to_probe(app: App, state: ClusterState, plan: DrillPlan, target: str | None) -> list[MailPort]:
     """Return one Postfix port and one Dovecot port, taken from the configuration of the active node."""
-    spec, found = state.spec.groups[plan.group], []
+    spec = state.spec.groups[plan.group]
+    found = []
     bare = [node for node in spec.nodes if not client_addresses(state.spec, spec, node)]
     if bare and not target:
         problem = f"{plan.group} has no floating address, and {bare[0]} has no public_address"
@@ -284,7 +287,8 @@ def _check_and_confirm(app: App, run: Drill, given: dict[str, Any]) -> list[Chec
 def _run_and_report(
     app: App, run: Drill, stopped: "_InterruptFlag", checks: list[Check], every_ms: int, folder: Path, elsewhere: bool
 ) -> None:
-    client, probe = app.client, run.probe
+    client = app.client
+    probe = run.probe
     started_ms = probe.now_ms()
     with stopped:
         run.run()

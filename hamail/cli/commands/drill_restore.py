@@ -39,10 +39,12 @@ class RestoreDrillDocument(Struct, kw_only=True):
 
 def run(app: App, group: str, resource: str, into: Path | None, yes: bool) -> None:
     with working_on_store(app, "drill restore", group) as (store, progress):
-        guard, resource = restore_all.RoomGuard(progress), choose_resource(store.group, resource)[0]
+        guard = restore_all.RoomGuard(progress)
+        resource = choose_resource(store.group, resource)[0]
         repository = open_repository(resource, guard)
         backup = repository.choose(store.cluster, store.group.name)
-        manifest, (size, files) = repository.manifest(backup), repository.totals(backup)
+        manifest = repository.manifest(backup)
+        (size, files) = repository.totals(backup)
         result = RestoreDrillDocument(backup=backup, age_ms=max(0, round(time.time() * 1000) - backup.at_ms), size=size)
         with _scratch_folder(store, into, size, files) as root:
             progress("")
@@ -61,7 +63,8 @@ def run(app: App, group: str, resource: str, into: Path | None, yes: bool) -> No
                 result.restore_ms = round((time.monotonic() - began_s) * 1000)
                 _verify_dumps(manifest, root, result)
                 reading = mailboxes.read_all(manifest, root, manifest.users, progress, store)
-                result.users, result.mails = reading.users, reading.mails
+                result.users = reading.users
+                result.mails = reading.mails
                 result.problems += reading.problems
                 result.problems += [] if reading.mails else ["Dovecot has found no mail in the backup"]
             progress("Cleaning up")

@@ -55,7 +55,8 @@ def _names(group: GroupSpec) -> list[Settings]:
 
 
 def _apply(app: App, source: str, reason: str) -> None:
-    before, found = app.client.state(), app.client.check_config(source)
+    before = app.client.state()
+    found = app.client.check_config(source)
     if wrong := (*found.problems, *found.refusals):
         raise SetupError("the configuration cannot be changed", "Repeat this command", wrong)
     if found.changes:
@@ -70,7 +71,8 @@ def _apply(app: App, source: str, reason: str) -> None:
 
 
 def _with_far_copy(app: App, server: str, addresses: str, group: GroupSpec) -> str:
-    old, source = far_resource(group), app.client.state().config.source
+    old = far_resource(group)
+    source = app.client.state().config.source
     if old and old.parameters.get("server") != server:
         raise SetupError(
             f"{group.name} has the far copy {old.parameters.get('server')}", "First: hamailctl copies remove"
@@ -104,7 +106,8 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, yes:
     if problem := server_problem(server) or public_address_problem(addresses):
         app.abort(ExitCode.USAGE, f"{'SERVER' if server_problem(server) else '--public-address'}: {problem}")
     with working_on_store(app, "copies add", group) as (store, progress):
-        old, machine = far_resource(store.group), Machine()
+        old = far_resource(store.group)
+        machine = Machine()
         addresses = addresses or (old and old.parameters.get("public_address")) or accounts.addresses_of(server)
         found = app.client.check_config(_with_far_copy(app, server, addresses, store.group))
         if wrong := (*found.problems, *found.refusals):
@@ -120,7 +123,8 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, yes:
                 app.print("  - replace its mail settings, and its databases of the same names, with those from here")
             app.print(f"  - keep a copy of the mailboxes of {store.group.name} there, in {join_with_and(plan.mounts)}")
             app.confirm(f"Make {server} ({addresses or 'no known address'}) the far copy of {store.group.name}?", yes)
-            app.is_mutating, key = True, own_folder(store) / "key"
+            app.is_mutating = True
+            key = own_folder(store) / "key"
             if not key.exists():
                 with TemporaryDirectory(dir="/run") as folder:  # ssh-keygen does not write durably.
                     machine.run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", f"{folder}/key")
@@ -166,7 +170,8 @@ def merge(app: App, group: str, force: bool, yes: bool) -> None:
     Run it as root on the active node, when the main site is back after a takeover. It can be repeated.
     """
     with _far_copy_of(app, "copies merge", group) as (store, server, progress), Link.to(store, server) as link:
-        group, names = store.group.name, _names(store.group)
+        group = store.group.name
+        names = _names(store.group)
         app.print("  - merge the mailboxes of both sides; a mail that was deleted on one side is deleted on both")
         app.print(f"  - stop mail and logins on {server}, and merge the rest")
         app.print(f"  - {'point the names' if names else 'then you must point the DNS'} at this site")
@@ -174,7 +179,8 @@ def merge(app: App, group: str, force: bool, yes: bool) -> None:
         app.confirm(f"Bring {group} home from {server}?", yes)
         for one in names:
             zone.provider(one).check()
-        app.is_mutating, work = True, Merge(store, link, progress)
+        app.is_mutating = True
+        work = Merge(store, link, progress)
         # If this session ends early, the far server returns to its earlier mode, so that its clients are not shut out.
         work.merge_changed_users(may_empty=force)
         work.merge_changed_users()  # This leaves less for the time in which the far server is closed.
@@ -210,10 +216,14 @@ def remove(app: App, group: str, yes: bool) -> None:
             plan = FarServer().plan
             app.confirm(f"Stop being the far copy of {plan.group.name}?", yes)
             FarServer().leave()
-        group, server, warnings = plan.group.name, plan.server, list[str]()
+        group = plan.group.name
+        server = plan.server
+        warnings = list[str]()
     else:
         with _far_copy_of(app, "copies remove", group) as (store, server, _):
-            group, resource, warnings = store.group.name, far_resource(store.group), []
+            group = store.group.name
+            resource = far_resource(store.group)
+            warnings = []
             has_taken_over = any(
                 job.far and job.far.taken_over for job in app.client.status().jobs if job.group == group
             )
@@ -234,8 +244,10 @@ def remove(app: App, group: str, yes: bool) -> None:
 
 def show_here(app: App) -> FarDocument:
     """On a far server, print what it has and what it may lack. All times are from its own clock."""
-    here, now_ms = FarServer(), int(time.time() * 1000)
-    plan, standing = here.plan, here.standing()
+    here = FarServer()
+    now_ms = int(time.time() * 1000)
+    plan = here.plan
+    standing = here.standing()
     far = standing.facts
 
     def when(at_ms: float) -> str:
@@ -258,10 +270,13 @@ def show_here(app: App) -> FarDocument:
 
 def take_over(app: App, groups: tuple[str, ...], *, dry_run: bool, yes: bool) -> FarDocument:
     here = FarServer()
-    plan, moved, warnings = here.plan, list[str](), list[str]()
+    plan = here.plan
+    moved = list[str]()
+    warnings = list[str]()
     for name in groups:
         app.require_known("group", name, [plan.group.name])
-    shown, group = show_here(app), plan.group.name
+    shown = show_here(app)
+    group = plan.group.name
     if dry_run:
         return shown
     if time.time() * 1000 - here.standing().heard_ms < 30_000:

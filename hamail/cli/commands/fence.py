@@ -89,10 +89,8 @@ def fence_node(app: App, options: OrderOptions, node: str) -> None:
 
     if not follow_events_until(app, done.index, options.timeout_ms, is_fenced):
         n = client.state().node(node)
-        why, causes = (
-            [render_reason(n.fence_failure)] if n.fence_failure else [],
-            [*filter(None, [n.fence_failure_cause])],
-        )
+        why = [render_reason(n.fence_failure)] if n.fence_failure else []
+        causes = [*filter(None, [n.fence_failure_cause])]
         hint = f"hamail keeps trying. If you switch {node} off yourself: hamailctl fence confirm {node}"
         app.abort(ExitCode.FAILED, f"{node} is not fenced yet", why, done.request, hint, causes)
     print_order_json(app, done)
@@ -100,7 +98,9 @@ def fence_node(app: App, options: OrderOptions, node: str) -> None:
 
 
 fence_off = copy(fence_node)
-fence_off.name, fence_off.hidden, fence_off.epilog = "off", False, format_examples("hamailctl fence off n2")
+fence_off.name = "off"
+fence_off.hidden = False
+fence_off.epilog = format_examples("hamailctl fence off n2")
 fence.add_command(fence_off)
 
 

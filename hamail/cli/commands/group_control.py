@@ -120,7 +120,8 @@ def restart(app: App, options: OrderOptions, group: str, resource: str) -> None:
     budget: Sequence[PhaseBudget] = ()
     if options.needs_preflight:
         found = app.client.preflight("restart", group, resource=resource)
-        budget, question = found.budget, f"Restart {what} on {found.source}?"
+        budget = found.budget
+        question = f"Restart {what} on {found.source}?"
         confirm_preflight(app, options, found, f"{what} cannot be restarted now", question)
     else:
         app.confirm_retry(options.request, f"Restart {what}?", options.yes)

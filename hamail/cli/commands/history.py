@@ -122,10 +122,8 @@ def _print_event(app: App, event: Event) -> None:
     line = Text(render_reason(event.sentence), style=style)
     if because:
         line.append(f" ({because})", style="dim")
-    at, number = (
-        Text(format_local_time(event.at_ms, precise=True), "dim"),
-        Text(f"{event.index or '':>{NAME_COLUMNS}}", "dim"),
-    )
+    at = Text(format_local_time(event.at_ms, precise=True), "dim")
+    number = Text(f"{event.index or '':>{NAME_COLUMNS}}", "dim")
     name = Text(f"{event.group or event.node or '-':{NAME_COLUMNS}}", "bold")
     app.print_blocks(Table(wrapped=(4,), gap=1).add_row(at, number, name, Text(f"{mark:2}", style), line))
 

@@ -75,7 +75,8 @@ def _validated_text(app: App, text: str) -> str:
 @json_command
 def open_(app: App, title: str) -> None:
     """Open an incident."""
-    client, text = app.client, _validated_text(app, title)
+    client = app.client
+    text = _validated_text(app, title)
     state = client.state()
     if running := _open_incidents(state):
         number = running[-1].id
@@ -216,6 +217,7 @@ def incident_markdown(app: App, state: ClusterState, i: Incident, *, escape: boo
         lines.append("- the beginning of the timeline is gone: the cluster keeps a limited number of events")
     lines += ["", "| time | what | who |", "|---|---|---|"]
     for line in whole.timeline:
-        when, what = format_local_time(line.at_ms, precise=True), maybe_escape(app.time_converter.convert(line.text))
+        when = format_local_time(line.at_ms, precise=True)
+        what = maybe_escape(app.time_converter.convert(line.text))
         lines.append(f"| {when} | {what} | {maybe_escape(line.actor)} |")
     return "\n".join(lines) + "\n"

@@ -86,7 +86,8 @@ def uninstall(app: App, purge: bool, dry_run: bool, yes: bool) -> None:
             forgets = purge and install_record.under_root(install_record.ROOT, "/etc/hamail/forget-on-purge").exists()
             what = "hamail with its configuration, keys and state" if forgets else "hamail"
             app.confirm(f"Stop and remove {what} on this machine?", yes)
-            shown, changes = changes.notes, here.uninstall(purge=purge)
+            shown = changes.notes
+            changes = here.uninstall(purge=purge)
             if not app.json:  # Leave out the warnings that were already shown before the confirmation.
                 changes = msgspec.structs.replace(changes, notes=tuple(n for n in changes.notes if n not in shown))
     _print_changes(app, changes, dry_run, "hamail is removed." if changes.removed else "hamail is not installed.")

@@ -77,7 +77,8 @@ def dissolve(app: App, keep: str, gone: tuple[str, ...], dry_run: bool, yes: boo
     def fetch() -> LeavingOrder:
         return LeavingOrder(app.client.status(), app.client.state(), keep, frozenset(gone))
 
-    app.is_mutating, machine = True, Machine()
+    app.is_mutating = True
+    machine = Machine()
     with _abort_on_setup_error(app, ExitCode.REFUSED, "Nothing was changed."):
         if os.geteuid() != 0 or not machine.has_systemd():
             raise SetupError("dissolve must run as root, on a machine with systemd")
@@ -85,7 +86,8 @@ def dissolve(app: App, keep: str, gone: tuple[str, ...], dry_run: bool, yes: boo
         record = begun or _plan_dissolve(fetch, machine)
         if record.keep != keep:
             raise SetupError(f"this node has already left with --keep {record.keep}")
-    plan, left = [] if record.finished else _describe_dissolve_plan(record), record.finished
+    plan = [] if record.finished else _describe_dissolve_plan(record)
+    left = record.finished
     for number, sentence in enumerate(plan, 1):
         app.print(f"{number}. {sentence}")
     if plan and not dry_run:
@@ -125,7 +127,9 @@ def _poll_until(
 
 def _plan_dissolve(fetch: Callable[[], "LeavingOrder"], machine: Machine) -> DissolveRecord:
     order = fetch()
-    me, keep, spec = order.status.node, order.keep, order.state.spec
+    me = order.status.node
+    keep = order.keep
+    spec = order.state.spec
     if me != keep and order.has_left(keep):
         if not order.is_dissolved:
             click.echo(f"Waiting about 15 s to be sure that hamail has stopped on {keep}.", err=True)
@@ -164,7 +168,8 @@ def _withdraw_from_cluster(
     # Compute the plan again, because the configuration may have changed while the user was confirming the plan.
     if _plan_dissolve(fetch, machine) != record:
         raise SetupError("the configuration has changed since the plan was shown")
-    order, me = fetch(), record.node
+    order = fetch()
+    me = record.node
     if order.is_dissolved:
         return True
     if me == order.keep:
@@ -192,7 +197,8 @@ def _describe_dissolve_plan(record: DissolveRecord) -> list[str]:
     off = f"Stop and disable hamail on {record.node}, and rename its node.toml so that it cannot start again."
     if record.watchdog:
         off += f" {record.watchdog} cannot be switched off, so a small service feeds it until the next boot."
-    mirrors, databases = record.copies.mirrors, record.copies.databases
+    mirrors = record.copies.mirrors
+    databases = record.copies.databases
     if record.node != record.keep:
         return [
             f"Leave the disk, the address and all mail to {record.keep}. Nothing takes over if it fails.",
@@ -236,7 +242,8 @@ def erase(app: App, force: bool, before_init: bool, yes: bool) -> None:
 
     It stops and disables hamail here. Mail and databases stay on the disks. The machine can then join as a new one.
     """
-    app.is_mutating, machine = True, service_control.machine_with_long_timeouts()
+    app.is_mutating = True
+    machine = service_control.machine_with_long_timeouts()
     with running_as_root(app, "node erase"):
         record = setup_dissolve.load_record(machine) or _plan_erase(app, machine, force)
         app.print(
@@ -265,7 +272,8 @@ def _plan_erase(app: App, machine: Machine, force: bool) -> DissolveRecord:
     try:
         newest, quorum = app.client.state().spec, app.client.status().quorum
     except ControlError:
-        newest, quorum = spec, False
+        newest = spec
+        quorum = False
     if quorum and me in newest.nodes:
         raise SetupError(f"{me} is still a node of {spec.name}", f"First: hamailctl node remove {me}")
     if not (
@@ -290,11 +298,9 @@ def reset(app: App, new_cluster: bool, yes: bool) -> None:
 
     The node votes again once it has caught up with the others. The former state file is kept beside the new one.
     """
-    app.is_mutating, machine, layout = (
-        True,
-        service_control.machine_with_long_timeouts(),
-        node_provisioning.FileLayout(),
-    )
+    app.is_mutating = True
+    machine = service_control.machine_with_long_timeouts()
+    layout = node_provisioning.FileLayout()
     with running_as_root(app, "node reset"):
         try:
             config = load_node(layout.etc / "node.toml")
@@ -401,7 +407,8 @@ def _require_root(app: App) -> None:
 
 def _default_relayhost(app: App) -> str:
     """Return the floating address of a group that can run Postfix on this node, or else a list of its servers."""
-    me, spec = app.client.status().node, app.client.state().spec
+    me = app.client.status().node
+    spec = app.client.state().spec
     own = (group for group in spec.groups.values() if me in group.nodes)
     groups = [group for group in own if any(resource.agent.endswith(":postfix") for resource in group.resources)]
     floating = [address for group in groups for address in floating_addresses(group)]

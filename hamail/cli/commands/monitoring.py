@@ -105,8 +105,10 @@ def readings(app: App) -> None:
 
     The names are the keys of [thresholds] in cluster.toml.
     """
-    now, given = app.client.status(), app.client.state().spec.thresholds
-    found, of_backups = now.readings, {("backup_age", job.group, job.resource): job.limits for job in now.jobs}
+    now = app.client.status()
+    given = app.client.state().spec.thresholds
+    found = now.readings
+    of_backups = {("backup_age", job.group, job.resource): job.limits for job in now.jobs}
     limits = {name: given.get(name, measure.default) for name, measure in MEASURES.items()}
     app.print_json(ReadingsDocument(readings=found, thresholds=limits))
     order = {name: place for place, name in enumerate(MEASURES)}
@@ -163,7 +165,8 @@ def done(app: App, options: OrderOptions, from_spare: bool) -> None:
     by default two days. Run it on the active node or the witness. A spare has no mail, so its report is refused
     without --from-spare.
     """
-    status, groups = app.client.status(), app.client.state().spec.groups.values()
+    status = app.client.status()
+    groups = app.client.state().spec.groups.values()
     is_spare = any(status.node in one.nodes for one in groups) and all(g.owner != status.node for g in status.groups)
     if is_spare and not from_spare:
         app.abort(

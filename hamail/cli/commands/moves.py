@@ -76,7 +76,8 @@ def switchover(
     budget: Sequence[PhaseBudget] = ()
     if options.needs_preflight:
         found = app.client.preflight("switchover", group, to)
-        source, budget = found.source or "nowhere", found.budget
+        source = found.source or "nowhere"
+        budget = found.budget
         question = f"Stop {group} on {source} and start it on {found.target}?"
         confirm_preflight(app, options, found, f"{group} cannot be moved now", question)
         app.print(f"{group}: {source} -> {found.target}")
@@ -113,7 +114,8 @@ def failover(app: App, options: OrderOptions, group: str, to: str | None) -> Non
 def _schedule_move(app: App, options: OrderOptions, order: ScheduleRequest) -> None:
     """Schedule a move, and show its preflight checks now. A rerun at the scheduled time decides if the move starts."""
     when = f"at {format_local_time(order.at_ms)}" if order.at_ms else f"in {format_elapsed(order.in_ms)}"
-    group, where = order.group, f"to {order.to or 'the best node'} {when}"
+    group = order.group
+    where = f"to {order.to or 'the best node'} {when}"
     if options.needs_preflight:
         found = app.client.preflight("switchover", group, order.to)
         if options.dry_run:

@@ -199,8 +199,10 @@ def renumber(app: App, options: OrderOptions, **given: Any) -> None:
 @json_command
 def list_command(app: App) -> None:
     """List the nodes with their addresses, and show which of them vote."""
-    spec, heard = app.client.state().spec, {view.name: view.alive for view in app.client.status().nodes}
-    rows, table = [], Table()
+    spec = app.client.state().spec
+    heard = {view.name: view.alive for view in app.client.status().nodes}
+    rows = []
+    table = Table()
     for name, one in sorted(spec.nodes.items()):
         row = NodeRow(
             name=name,
@@ -238,7 +240,8 @@ def print_nodes(app: App, now: Status, views: list[NodeView]) -> None:
 
 
 def _change_node(app: App, options: OrderOptions, what: Any, *, name: str, file: Path | None, **given: Any) -> None:
-    yes, dry_run = options.yes, options.dry_run
+    yes = options.yes
+    dry_run = options.dry_run
     given |= {"force": options.force, "reason": options.reason, "request": options.request}
     order = NodeRequest(what=what, node=name, source=app.read_file(file, CONFIG_BYTES_MAX) if file else "", **given)
     body = NodeChangeDocument(result="possible", request="", node=name, revision=0, changes=(), notes=(), next=())
@@ -336,7 +339,8 @@ def _print_next_steps(app: App, order: NodeRequest, index: int) -> list[str]:
     # Imported late, so that `node list` does not load the slow certificate library.
     from hamail.cli.commands import join_tokens
 
-    name, spec = order.node, app.client.state().spec
+    name = order.node
+    spec = app.client.state().spec
     has_authority = os.geteuid() == 0 and (join_tokens.CA_FOLDER / "state.json").exists()
     if has_authority:
         _, me = join_tokens.require_ca_node(app, "")

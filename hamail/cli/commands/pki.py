@@ -404,7 +404,8 @@ def _certificate_rows(folder: Path, state_dir: Path) -> list[CertificateRow]:
             about = describe(certificate)
             verdict, sentence = _expiry_verdict(about.days_left, about.authority)
             if not about.authority and _is_revoked(about.name, certificate.serial_number, revocations, trust):
-                verdict, sentence = "revoked", "REVOKED: no other node accepts it; hamailctl pki renew --token TOKEN"
+                verdict = "revoked"
+                sentence = "REVOKED: no other node accepts it; hamailctl pki renew --token TOKEN"
             row = CertificateRow(
                 file=str(path),
                 subject=about.name,
@@ -470,10 +471,8 @@ def _ca_overview(app: App) -> AuthorityView | None:
 
 
 def _issued_certificates(state: CaState, name: str) -> IssuedCertificates:
-    line, revoked = (
-        state.lines.get(name, CertificateHistory()),
-        state.revoked.get(name, Revocation(below=0, reason="", at="")),
-    )
+    line = state.lines.get(name, CertificateHistory())
+    revoked = state.revoked.get(name, Revocation(below=0, reason="", at=""))
     return IssuedCertificates(
         serial=line.newest,
         issued_at=line.issued_at,

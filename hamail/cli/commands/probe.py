@@ -165,7 +165,8 @@ def _parse_lmtp_service(app: App, place: str, port: int) -> ProbedService:
 
 
 def account_from_options(app: App, given: dict[str, object]) -> ProbeAccount | None:
-    user, file = str(given["user"]), given["password_file"]
+    user = str(given["user"])
+    file = given["password_file"]
     recipient = str(given["recipient"] or (user if "@" in user else ""))
     password = ""
     if user and file is None:

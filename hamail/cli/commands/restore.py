@@ -96,7 +96,8 @@ def _restore_user(
         repository = open_repository(resource, progress, store.group)
         backup = repository.choose(store.cluster, store.group.name, at_ms, name)
         with restore_user.prepare(store, repository, backup, request, progress) as work:
-            folders, restored = work.plan(), 0
+            folders = work.plan()
+            restored = 0
             missing = sum(one.missing for one in folders)
             progress("")
             _show(app, backup, work, folders)

@@ -116,24 +116,31 @@ def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
 
 class PairRestore:
     def __init__(self, app: App, options: Options, store: Store, progress: Progress) -> None:
-        self.app, self.options, self.store, self.progress = app, options, store, progress
-        self.services, self.guard = GroupServices(app.client, store.group.name), RoomGuard(progress)
+        self.app = app
+        self.options = options
+        self.store = store
+        self.progress = progress
+        self.services = GroupServices(app.client, store.group.name)
+        self.guard = RoomGuard(progress)
         self.earlier = earlier = steps.read_journal(store.mounts[0])
         if earlier and not options.name and options.at_ms is None and options.resource in ("", earlier.repository):
-            self.repository, journal = open_repository(earlier.repository, self.guard), earlier
+            self.repository = open_repository(earlier.repository, self.guard)
+            journal = earlier
         else:
             resource = choose_resource(store.group, options.resource)[0]
             self.repository = open_repository(resource, self.guard)
             backup = self.repository.choose(store.cluster, store.group.name, options.at_ms, options.name)
             journal = earlier if earlier and earlier.backup.id == backup.id else self._new_journal(resource, backup)
         journal.queue |= options.queue
-        self.restore, self.resumed = Restore(journal), journal is earlier
+        self.restore = Restore(journal)
+        self.resumed = journal is earlier
         self.dumps = [dump for dump in journal.manifest.dumps if dump.place != "node"]
         self.files = steps.FILES / journal.stamp
         self.warnings = warnings_about(journal.backup, journal.manifest)
 
     def _new_journal(self, resource: str, backup: Backup) -> Journal:
-        store, manifest = self.store, self.repository.manifest(backup)
+        store = self.store
+        manifest = self.repository.manifest(backup)
         if store.configs("dovecot") and not manifest.users and not self.options.name:
             hint = "If it was made after the loss, choose an older one with --at TIME. Otherwise, name it with --backup"
             raise SetupError(f"backup {backup.id[:ID_CHARACTERS]} has no mailboxes", hint)
@@ -157,7 +164,8 @@ class PairRestore:
         )
 
     def run(self) -> None:
-        has_room, backup = self._check_room(), self.restore.journal.backup
+        has_room = self._check_room()
+        backup = self.restore.journal.backup
         self._confirm(has_room)
         with audited(self.app, backup=backup.id[:ID_CHARACTERS], group=backup.group):
             outage_ms = self._restore(has_room)
@@ -202,7 +210,8 @@ class PairRestore:
         return True
 
     def _confirm(self, has_room: bool) -> None:
-        restore, journal = self.restore, self.restore.journal
+        restore = self.restore
+        journal = self.restore.journal
         aside = restore.aside(restore.mounts[0])
         plan = ["unpack the backup while mail still runs"] if has_room and not journal.unpacked else []
         plan += ["put the group into maintenance, and stop its services"]
@@ -281,7 +290,8 @@ class PairRestore:
             self.app.abort(ExitCode.FAILED, error, [". ".join(filter(None, (why.reason, why.hint)))], hint=hint)
 
     def _report(self, outage_ms: int) -> None:
-        restore, journal = self.restore, self.restore.journal
+        restore = self.restore
+        journal = self.restore.journal
         for dump in (dump for dump in journal.manifest.dumps if dump.place == "node"):
             where = steps.dumps_in(self.files, journal.manifest) / dump.file
             self.warnings.append(f"Each server has its own {dump.resource}, so it was not changed. Its dump: {where}")

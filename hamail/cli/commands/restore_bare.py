@@ -30,7 +30,8 @@ def run(app: App, options: Options) -> None:
     assert options.secret
     with running_as_root(app, "restore --all"), progress_line(app) as progress:
         restore = BareRestore(options, options.secret, progress)
-        backup, manifest = restore.backup, restore.manifest
+        backup = restore.backup
+        manifest = restore.manifest
         plan = [
             "stop Postfix and Dovecot, which hamail starts later",
             "create the accounts that own mail, and replace the settings and keys of the mail services",
@@ -60,9 +61,11 @@ class BareRestore:
     """Creating it checks everything and changes nothing. Its steps can be repeated, so it needs no journal on disk."""
 
     def __init__(self, options: Options, secret: Path, progress: Progress) -> None:
-        self._machine, self._guard = service_control.machine_with_long_timeouts(), RoomGuard(progress)
+        self._machine = service_control.machine_with_long_timeouts()
+        self._guard = RoomGuard(progress)
         require_not_set_up(FileLayout(), self._machine)
-        self._repository, self._progress = Repository(read_secret(secret), self._guard), progress
+        self._repository = Repository(read_secret(secret), self._guard)
+        self._progress = progress
         self.backup = _choose(self._repository, options)
         self.manifest = manifest = self._repository.manifest(self.backup)
         _require_packages(manifest)
@@ -84,7 +87,8 @@ class BareRestore:
     def restore_machine(self) -> list[str]:
         """Restore accounts, settings and databases. Return the files of the mail services that the backup lacks."""
         restore_all.unpack_files(self._repository, self._guard, self._journal, everything=True)
-        self._old, saved = OldMachine(self.root, self.manifest), restore_all.dumps_in(self.root, self.manifest)
+        self._old = OldMachine(self.root, self.manifest)
+        saved = restore_all.dumps_in(self.root, self.manifest)
         shutil.copy(saved.parent / CONFIGURATION, self.root / CONFIGURATION)
         for dump in self.dumps:
             databases.verify(dump, saved)
@@ -99,7 +103,8 @@ class BareRestore:
 
     def restore_mail(self) -> list[str]:
         """Return the commands that make this machine the first node of the old cluster."""
-        restore, instances = Restore(self._journal), self._old.postfix_instances()
+        restore = Restore(self._journal)
+        instances = self._old.postfix_instances()
         restore.make_folders()
         restore.unpack(self._repository, self._guard)
         for mount in restore.mounts:

@@ -325,7 +325,8 @@ def quarantine(app: App, options: OrderOptions, node: str) -> None:
         return
     if options.reason or options.request:
         app.abort(ExitCode.USAGE, "--reason and --request go with --clear NODE")
-    status, rule = client.status(), client.state().spec.quarantine
+    status = client.status()
+    rule = client.state().spec.quarantine
     nodes = [n for n in status.nodes if not n.witness]
     lines = tuple(QuarantineLine(node=n.name, returns=n.returns, quarantine=n.quarantine) for n in nodes)
     app.print_json(QuarantineDocument(rule=str(rule or "off"), nodes=lines), "quarantine-list")

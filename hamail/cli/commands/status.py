@@ -97,7 +97,9 @@ def _exit_nonzero_on_alerts(now: Status, strict: bool) -> None:
 
 class StatusView:
     def __init__(self, app: App, groups: tuple[str, ...], verbose: bool) -> None:
-        self._app, self._groups, self._verbose = app, groups, verbose
+        self._app = app
+        self._groups = groups
+        self._verbose = verbose
 
     @cached_property
     def details(self) -> "StatusDetails":
@@ -130,11 +132,9 @@ class StatusView:
         return self.details.blocks(now) if self._verbose else None
 
     def render(self, now: Status) -> str:
-        (columns, rows), convert, more = (
-            layout.terminal_size(),
-            self._app.time_converter.convert,
-            self.verbose_blocks(now),
-        )
+        (columns, rows) = layout.terminal_size()
+        convert = self._app.time_converter.convert
+        more = self.verbose_blocks(now)
         if more is None:
             lines = views_status.render_compact_status(now, columns, rows and max(1, rows - PROMPT_ROWS), convert)
         else:

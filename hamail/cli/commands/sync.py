@@ -20,7 +20,9 @@ from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import is_below
 
-TURN_S, RETRY_S, RECHECK_S = 20, 100, 3 * 3600
+TURN_S = 20
+RETRY_S = 100
+RECHECK_S = 3 * 3600
 CONFLICTS = {"": "", "newer": "  (changed only on {})", "both": "  (may have been changed on {} too)"}
 EXAMPLES = ("hamailctl sync --dry-run --diff", "hamailctl sync", "hamailctl sync --from-here --only /etc/aliases")
 
@@ -62,7 +64,8 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
             _schedule(RETRY_S, watched=visited)
         paths = [os.path.normpath(Path(path).absolute()) for path in only]
         pairs = _compare(app, here, paths, flag, far)
-        transfers, compared = [pair.transfer for pair in pairs], {file for pair in pairs for file in pair.ours}
+        transfers = [pair.transfer for pair in pairs]
+        compared = {file for pair in pairs for file in pair.ours}
         for path in paths if not any(t.error for t in transfers) else ():
             if not any(is_below(file, top) for top in (path, os.path.realpath(path)) for file in compared):
                 if not os.path.lexists(path):  # certbot's hook may name a certificate that exists, but is not for mail.
@@ -196,7 +199,9 @@ def enable(app: App, server: str, manual: bool) -> None:
     SERVER, it prints a command that you can paste there instead. Repeat it for a new or reinstalled server.
     """
     with running_as_root(app, "sync enable"):
-        here, machine, text = _this_server(app), Machine(), server
+        here = _this_server(app)
+        machine = Machine()
+        text = server
         command = ["hamailctl", "sync", "enable", *["--manual"] * manual, peers.own_card(machine)]
         if server and not server.startswith("hamail-sync:"):
             done = programs.run(["ssh", "-T", "--", server, *command], None)

@@ -225,7 +225,8 @@ def _restart_obstacles(app: App, node: str, names: list[str]) -> tuple[str, ...]
     The stop must work, because a failed stop reboots this server. The start must work on this node, because the storage
     records that this node mounted it last, and that record keeps other servers from starting the groups first.
     """
-    state, orders = app.client.state(), ("veto.standby", "veto.banned", "veto.maintenance")
+    state = app.client.state()
+    orders = ("veto.standby", "veto.banned", "veto.maintenance")
     found = ["maintenance is on; hamailctl maintenance off ends it"] if state.maintenance.on else []
     for group in (group for name, group in state.spec.groups.items() if name in names):
         found += [render_reason(why) for why in placement_vetoes.vetoes(state, group.name, node) if why.code in orders]

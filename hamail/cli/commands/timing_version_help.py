@@ -58,10 +58,8 @@ def timing(app: App, detection: int | None, watchdog: int | None, copies: bool) 
     if detection is None and watchdog is None and not copies:
         table, source = _applied_timings(app)
     else:
-        table, source = (
-            _derive_timings(app, detection or DEFAULT_DETECTION_MS, watchdog or DEFAULT_WATCHDOG_MS, copies),
-            "computed, not applied",
-        )
+        table = _derive_timings(app, detection or DEFAULT_DETECTION_MS, watchdog or DEFAULT_WATCHDOG_MS, copies)
+        source = "computed, not applied"
     app.print_json(TimingDocument(timings=table, source=source))
     grid = Table("timing", "", "", wrapped=(2,), right=(1,))
     for name, value in msgspec.structs.asdict(table).items():

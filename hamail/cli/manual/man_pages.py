@@ -117,7 +117,8 @@ def describe_command(context: click.Context) -> Iterator[str]:
 
 
 def render_page(title: str, summary: str, body: Iterable[str], related: Iterable[str] = ()) -> str:
-    name, section = title[:-3], title[-2]
+    name = title[:-3]
+    section = title[-2]
     now_s = float(os.environ.get("SOURCE_DATE_EPOCH") or Path(__file__).stat().st_mtime)
     date = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
     others = sorted((p for p in (*PAGES, *related) if p != title), key=lambda p: (p[-2], p))

@@ -103,7 +103,8 @@ def enable(
     wanted = _with_address_and_urls(app, before or PageSettings(password=None), listen, urls)
     wanted = replace(wanted, control_socket=_control_socket(app))
     local = settings.is_loopback(wanted.address)
-    generated, had_page = "", before is not None and before.page
+    generated = ""
+    had_page = before is not None and before.page
     if health_only or not (wanted.page or health):
         if health is False or urls or password_file or new_password or no_password:
             hints = ["to serve the page too: --health", "to close the port: hamailctl page disable"]
@@ -198,7 +199,8 @@ def _floating_addresses(app: App) -> set[str]:
 
     from hamail.core.explain.group_status import floating_addresses
 
-    spec, found = _cluster_spec(app), set()
+    spec = _cluster_spec(app)
+    found = set()
     for group in spec.groups.values() if spec is not None else ():
         with contextlib.suppress(ValueError):
             found |= {str(ipaddress.ip_address(address)) for address in floating_addresses(group)}
@@ -255,13 +257,16 @@ def _print_page_state(app: App, now: PageSettings | None, generated: str = "") -
     """Print whether the status page is on, and how to reach it. `now` is its settings, or None if it is off."""
 
     host = now.names[0] if now is not None and now.names else "NODE"
-    urls, health_url = [], ""
+    urls = []
+    health_url = ""
     if now is not None:
         on_all_addresses = now.address in ("0.0.0.0", "::")  # noqa: S104
         own = f"http://{f'{host}:{now.port}' if on_all_addresses else now.listen_address}/"
-        urls, health_url = [*now.urls, own] if now.page else [], f"{own}active/GROUP" if now.health else ""
+        urls = [*now.urls, own] if now.page else []
+        health_url = f"{own}active/GROUP" if now.health else ""
     if app.json:
-        listen, protected = now.listen_address if now else "", bool(now and now.password)
+        listen = now.listen_address if now else ""
+        protected = bool(now and now.password)
         app.print_json(
             PageDocument(
                 enabled=bool(now),
@@ -293,7 +298,9 @@ def _print_page_state(app: App, now: PageSettings | None, generated: str = "") -
         app.print(doubt, "yellow")
 
 
-SOCKET, SERVICE, GROUP = "hamail-page.socket", "hamail-page.service", "hamail-page"
+SOCKET = "hamail-page.socket"
+SERVICE = "hamail-page.service"
+GROUP = "hamail-page"
 DROP_IN = Path("/etc/systemd/system/hamail-page.socket.d/listen.conf")
 TIMEOUT_S = 60
 

@@ -54,7 +54,8 @@ class FrameReader:
         except ControlError as error:
             self.error = error
             return self._failure_frame(error.reason)
-        self.status, self.error = status, None
+        self.status = status
+        self.error = None
         self._last_frame = self._render_frame(status)
         return self._last_frame
 
@@ -75,10 +76,12 @@ class FrameReader:
             moves = self._client.history().moves
         self._time_converter = LocalTimeConverter(lambda: (state, moves))
         self._recent_moves_html = history_view.render_recent_moves(moves, self._time_converter.convert)
-        self._state, self._moves = state, moves
+        self._state = state
+        self._moves = moves
 
     def _render_frame(self, status: Status) -> Frame:
-        summary, local = summarize(status), self._time_converter.convert
+        summary = summarize(status)
+        local = self._time_converter.convert
         parts = [
             versioned_section("top", status_html.header_html(status)),
             versioned_section("failure", Html()),
@@ -105,7 +108,8 @@ class FrameReader:
         caveat = history_view.availability_caveat(status)
         key = (status.applied, caveat, status.at_ms // MINUTE_MS if all_active else status.at_ms)
         if self._availability_cache is None or self._availability_cache[0] != key:
-            drills, objective = self._state.drills, self._state.spec.objectives.availability
+            drills = self._state.drills
+            objective = self._state.spec.objectives.availability
             self._availability_cache = (
                 key,
                 versioned_section(
@@ -197,7 +201,8 @@ class FrameFeed:
             await self._has_visitors.wait()
             began_s = time.monotonic()
             self._frame = frame = await asyncio.to_thread(self._reader.read_frame, wait_ms)
-            self._frame_made_s, self._frame_count = time.monotonic(), self._frame_count + 1
+            self._frame_made_s = time.monotonic()
+            self._frame_count = self._frame_count + 1
             self._next_frame.set()
             self._next_frame = asyncio.Event()
             failures = failures + 1 if frame.failure else 0

@@ -42,7 +42,8 @@ class HealthCheck:
     async def _query(self) -> Status | None:
         async with self._turn:
             await asyncio.sleep(self._earliest_s - time.monotonic())
-            self._next_query, self._earliest_s = None, time.monotonic() + QUERY_INTERVAL_MIN_S
+            self._next_query = None
+            self._earliest_s = time.monotonic() + QUERY_INTERVAL_MIN_S
             try:
                 return await asyncio.to_thread(self._client.status)
             except ControlError:

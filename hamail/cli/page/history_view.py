@@ -67,7 +67,8 @@ class OutageHistory(NamedTuple):
     outages: tuple[Outage, ...]  # The outages, oldest first. They do not overlap.
 
     def availability_between(self, begin_ms: int, end_ms: int) -> PeriodAvailability:
-        begin_ms, end_ms = max(begin_ms, self.since_ms), min(end_ms, self.until_ms)
+        begin_ms = max(begin_ms, self.since_ms)
+        end_ms = min(end_ms, self.until_ms)
         down_ms = [0, 0]
         for outage in self.outages:
             if outage.end_ms > begin_ms and outage.begin_ms < end_ms:

@@ -101,7 +101,8 @@ class AccessControl:
         if not given:
             raise ask
         if self._now_s() - self._window_start_s >= RATE_LIMIT_WINDOW_S:
-            self._window_start_s, self._wrong_attempts = self._now_s(), Counter()
+            self._window_start_s = self._now_s()
+            self._wrong_attempts = Counter()
         if not known and (
             self._wrong_attempts.total() >= WRONG_PASSWORDS_TOTAL_MAX
             or self._wrong_attempts[source] >= WRONG_PASSWORDS_PER_SOURCE_MAX
@@ -202,7 +203,8 @@ class PageServer:
     async def handle_request(self, client: "_ClientConnection", request: http_server.Request) -> http_server.Response:
         self._last_visit_s = time.monotonic()
         if self._health is not None and (self._hides_page or request.path.startswith(health.PATH)):
-            status, headers = await self._health.status_code(request), (*HEADERS, ("Allow", ", ".join(health.METHODS)))
+            status = await self._health.status_code(request)
+            headers = (*HEADERS, ("Allow", ", ".join(health.METHODS)))
             return http_server.Response(status=status, content_type="text/plain", headers=headers)
         try:
             self._check_request(client, request)

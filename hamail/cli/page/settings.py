@@ -14,7 +14,8 @@ from msgspec import Struct
 from hamail.api.messages import DEFAULT_SOCKET
 
 SETTINGS_FILE = Path("/etc/hamail/page.json")
-DEFAULT_ADDRESS, DEFAULT_PORT = "127.0.0.1", 7463
+DEFAULT_ADDRESS = "127.0.0.1"
+DEFAULT_PORT = 7463
 PORT_MIN = 1024
 # The ports that the status page must not use, because the cluster's services need them on an active node.
 RESERVED_PORTS = {
@@ -85,11 +86,14 @@ def is_loopback(address: str) -> bool:
 def parse_listen(text: str) -> tuple[str, int]:
     """Parse ADDRESS, ADDRESS:PORT, [IPV6]:PORT or PORT. A bare PORT means the loopback address. Raises ValueError."""
     text = text.strip()
-    address, port = text, str(DEFAULT_PORT)
+    address = text
+    port = str(DEFAULT_PORT)
     if re.fullmatch(r":?[0-9]+", text):
-        address, port = DEFAULT_ADDRESS, text.lstrip(":")
+        address = DEFAULT_ADDRESS
+        port = text.lstrip(":")
     elif found := re.fullmatch(r"\[(.*)\](?::(.*))?", text) or re.fullmatch(r"([^:]*):([^:]*)", text):
-        address, port = found[1], port if found[2] is None else found[2]
+        address = found[1]
+        port = port if found[2] is None else found[2]
     try:
         parsed = ipaddress.ip_address(DEFAULT_ADDRESS if address == "localhost" else address)
     except ValueError:
@@ -108,7 +112,8 @@ def parse_url(text: str) -> str:
     message = f"{text!r} is not a URL like https://admin.example.org/hamail/"
     try:
         parts = urlsplit(text.strip())
-        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+        host = (parts.hostname or "").encode("idna").decode()
+        port = parts.port
     except ValueError:
         raise ValueError(message) from None
     plain = re.fullmatch(r"[a-z0-9_.:-]+", host) and re.fullmatch(r"[\w/.~%-]*", parts.path, re.ASCII)

@@ -34,7 +34,8 @@ def _short_digest(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
 
 
-STYLE, SCRIPT = _read_static_file("page.css"), _read_static_file("page.js")
+STYLE = _read_static_file("page.css")
+SCRIPT = _read_static_file("page.js")
 # A digest of the page's CSS and JavaScript. A page that is open in a browser reloads when this digest changes.
 ASSETS_VERSION = _short_digest(STYLE + SCRIPT)
 CONTENT_SECURITY_POLICY = (
@@ -192,7 +193,8 @@ def failure_html(why: str, last: Status | None) -> Html:
 
 def headline_html(summary: Summary, local: TimeConversion) -> Html:
     """Return the banner. It has the colour of the worst problem, and names that problem even if every group runs."""
-    shown, others = summary.headlines[:HEADLINES_MAX], summary.headlines[HEADLINES_MAX:]
+    shown = summary.headlines[:HEADLINES_MAX]
+    others = summary.headlines[HEADLINES_MAX:]
     worst = _worst_level(summary)
     lines = [
         join(tag("p.lead" if line.level is worst else "p", local(line.text)), _next_step_html(line, local))
@@ -261,7 +263,8 @@ def _group_html(group: GroupView, line: SummaryLine, status: Status, local: Time
     state = "stopped" if group.stopped is not None and group.phase is Phase.IDLE else state
     tone = TONES[line.level]
     if not status.quorum or (group.phase is Phase.ACTIVE and not heard):
-        state, tone = f"last known: {state}", ""
+        state = f"last known: {state}"
+        tone = ""
     elif group.phase is Phase.ACTIVE and line.level is not Level.CRITICAL:
         tone = "" if any(alert.severity == "critical" for alert in status.alerts) else "good"
     resources = (
@@ -435,7 +438,8 @@ def _format_reading(reading: Reading) -> str:
 
 
 def _main_measurement_html(reading: Reading, status: Status) -> Html:
-    old, limit = _is_old(reading, status), f"limit {reading.limit}" if reading.limit else ""
+    old = _is_old(reading, status)
+    limit = f"limit {reading.limit}" if reading.limit else ""
     return tag(
         "div",
         tag("small", _measure_title(reading.measure)),

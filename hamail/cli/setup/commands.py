@@ -260,7 +260,10 @@ class AnswerFileSetup:
 
     def __init__(self, app: App, command: str, path: Path) -> None:
         """Load the answer file, and exit if it is invalid."""
-        self._app, self._command, self._path, self._me = app, command, path, ""
+        self._app = app
+        self._command = command
+        self._path = path
+        self._me = ""
         hint = "Every key, with comments: hamailctl init --print-answers"
         with abort_on_bad_config(app, f"{path} cannot be used; nothing was changed", hint=hint, code=ExitCode.USAGE):
             self._answers, self._problems = load(path, for_init=command == "init")
@@ -286,7 +289,8 @@ class AnswerFileSetup:
 
     def run_init(self) -> None:
         with running_as_root(self._app, "init"), self._appending_hints_to_json_errors():
-            file, me = self._answers, self._identify_this_node("")
+            file = self._answers
+            me = self._identify_this_node("")
             if me != file.first:
                 raise SetupError(
                     f"this machine is {me}, and only {file.first} may run init; nothing was changed",
@@ -325,7 +329,8 @@ class AnswerFileSetup:
                 flow.run(self._read_token(from_input), me, (), witness, self._require_matching_cluster)
 
     def _identify_this_node(self, name: str) -> str:
-        nodes, name = self._answers.nodes, name or self._answers.node
+        nodes = self._answers.nodes
+        name = name or self._answers.node
         here = Machine().addresses()
         found = [name] if name else [n for n, node in nodes.items() if parse_ip(node.address) in map(parse_ip, here)]
         if name and name not in nodes:
@@ -340,7 +345,8 @@ class AnswerFileSetup:
         return self._me
 
     def _choices_from_file(self) -> SetupChoices:
-        file, allowed = self._answers, self._answers.nodes[self._me].consents
+        file = self._answers
+        allowed = self._answers.nodes[self._me].consents
         common = SetupChoices(
             apply_mail=file.apply_mail_settings,
             no_start=not file.start,
@@ -351,7 +357,8 @@ class AnswerFileSetup:
         if self._command == "init":
             wait = file.wait_for_witness
             return replace(common, prepare="prepare_storage" in allowed, shrink="shrink" in allowed, wait=wait)
-        aside, databases = "set_mail_aside" in allowed, "set_databases_aside" in allowed
+        aside = "set_mail_aside" in allowed
+        databases = "set_databases_aside" in allowed
         return replace(common, aside=aside, databases_aside=databases, overwrite="overwrite_device" in allowed)
 
     def _require_new_cluster(self) -> None:
@@ -396,7 +403,8 @@ class AnswerFileSetup:
 
         Raises SetupError if the node's existing set-up differs from the answer file.
         """
-        etc, me = flow.layout.etc, self._me
+        etc = flow.layout.etc
+        me = self._me
         if flow.records.path.exists():
             return False
         # Entering this block removes any files that an interrupted set-up has left behind.
@@ -411,7 +419,8 @@ class AnswerFileSetup:
         # Prefer the running hamaild's configuration, because cluster.toml in /etc holds only the initial configuration.
         with contextlib.suppress(ControlError):
             if (state := self._app.client.state()).config.revision:
-                spec, source = state.spec, state.config.source
+                spec = state.spec
+                source = state.config.source
         witness = self._answers.nodes[me].witness
         if known != me:
             self._problems.add(("nodes", me), f"this machine is set up as {known}")
@@ -428,7 +437,8 @@ class AnswerFileSetup:
 
         Leave stopped services alone, because they may have been stopped on purpose.
         """
-        app, me = self._app, self._me
+        app = self._app
+        me = self._me
         stopped = " ".join(unit for unit in units if self._answers.start and not flow.machine.is_unit_active(unit))
         troubles = (f"hamail does not run here. To start it: systemctl enable --now {stopped}",) if stopped else ()
         waiting = nodes_not_joined(spec, me) if self._command == "init" else []

@@ -18,7 +18,8 @@ from hamail.system.errors import SetupError
 
 
 def main() -> None:
-    machine, records = machine_with_long_timeouts(), RecordStore(ETC)
+    machine = machine_with_long_timeouts()
+    records = RecordStore(ETC)
     try:
         with records.locked(wait=True):
             if record := records.load():

@@ -87,7 +87,8 @@ class InitFlow(SetupFlow):
     def _ask_consent(self, answers: Answers, setup: init.InitPlan, plan: MigrationPlan) -> bool:
         """Print a summary and ask. In an unattended run nobody can ask for the details, so they are printed first."""
         warnings = () if self.app.json else fence_test.fence_warnings_for_init(answers, setup.node)
-        question, choice = f"Set up {setup.node} as shown?", "" if self.interactive else "details"
+        question = f"Set up {setup.node} as shown?"
+        choice = "" if self.interactive else "details"
         while choice not in ("yes", "no"):
             if choice == "details":
                 output_and_prompts.show_details(self.app, setup, plan)
@@ -262,7 +263,8 @@ class InitFlow(SetupFlow):
         output_and_prompts.show_drbd_plan(self.app, plan.record)
         output_and_prompts.show_databases(self.app, plan.record)
         output_and_prompts.show_folders(self.app, plan, output_and_prompts.FOLDERS_IN_SUMMARY)
-        record, outage = plan.record, format_two_units(plan.outage_s * 1000)
+        record = plan.record
+        outage = format_two_units(plan.outage_s * 1000)
         if not (record.drbd or record.databases):
             self.app.print("Nothing is erased.")
         stops = f"Postfix and Dovecot stop {'after the copy' if record.copies else 'now'}"

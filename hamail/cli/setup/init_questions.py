@@ -28,8 +28,12 @@ from hamail.services.filesystem.setup import CandidateDisk, candidate_disks
 from hamail.system.errors import SetupError
 
 DEFAULT_MOUNT = "/srv/mail"
-SHARED_STORAGE_TOPIC, OWN_DISK_TOPIC, FENCING_TOPIC = "Shared storage", "Disk for mail", "Fence device"
-STORAGE_KIND_TOPIC, MOUNT_POINT_TOPIC, PROBE_TOPIC = "Kind of storage", "Mounted at", "Test account"
+SHARED_STORAGE_TOPIC = "Shared storage"
+OWN_DISK_TOPIC = "Disk for mail"
+FENCING_TOPIC = "Fence device"
+STORAGE_KIND_TOPIC = "Kind of storage"
+MOUNT_POINT_TOPIC = "Mounted at"
+PROBE_TOPIC = "Test account"
 NO_FENCE_QUESTION = (
     "Without one, mail stays down after a crash until you have switched the server off. Why is that acceptable"
 )
@@ -97,7 +101,8 @@ class InitQuestions:
 
     def _collect_answers(self) -> Answers:
         """Ask each question that has no valid answer yet."""
-        given, machine = self._options, self._machine
+        given = self._options
+        machine = self._machine
         cluster = self._answer_for("Name of the cluster", "", given["cluster"], "mail", setup_answers.validate_name)
         nodes: dict[str, str] = {}
         options = _as_strings(given["nodes"])
@@ -249,7 +254,8 @@ class InitQuestions:
 
     def _ask_meta_device(self, drbd: bool) -> str:
         """Return the device for DRBD's meta-data. Prompt for it only if the user has chosen to change this answer."""
-        topic, option = "Device for DRBD's meta-data", str(self._options.get("meta_device", ""))
+        topic = "Device for DRBD's meta-data"
+        option = str(self._options.get("meta_device", ""))
         if not (drbd and self._interactive):
             self._accepted.pop(topic, None)
             return option
@@ -286,9 +292,12 @@ class InitQuestions:
 
     def _ask_probe_account(self) -> ProbeAccount | None:
         self._app.print(PROBE_INTRODUCTION, "dim")
-        user, address, wanted = "", "", click.confirm("Use a test account?", err=True)
+        user = ""
+        address = ""
+        wanted = click.confirm("Use a test account?", err=True)
         while wanted:
-            before, user = user, ask_until_valid(self._app, "Its login name", user, probe_account.validate_user)
+            before = user
+            user = ask_until_valid(self._app, "Its login name", user, probe_account.validate_user)
             address = user if user != before and "@" in user else address
             address = ask_until_valid(self._app, "Its mail address", address, probe_account.validate_address)
             typed = str(click.prompt("Its password", default="", hide_input=True, show_default=False, err=True))

@@ -78,8 +78,13 @@ class DrbdDiskChooser:
         overwrite: bool,
         flag: str = OVERWRITE_FLAG,
     ) -> None:
-        self._app, self._machine, self._device, self._meta_device = app, machine, device, meta
-        self._interactive, self._overwrite, self._flag = asking, overwrite, flag
+        self._app = app
+        self._machine = machine
+        self._device = device
+        self._meta_device = meta
+        self._interactive = asking
+        self._overwrite = overwrite
+        self._flag = flag
 
     def choose(self, setup: JoinPlan) -> NewResource | None:
         if setup.mirror is None or setup.storage is None:
@@ -167,10 +172,8 @@ class JoinFlow(SetupFlow):
         with self.unfinished_migration() as migration:
             if migration is not None:
                 self._resume(migration)
-                spec, name = (
-                    load_cluster(self.layout.etc / "cluster.toml")[0],
-                    load_node(self.layout.etc / "node.toml").node,
-                )
+                spec = load_cluster(self.layout.etc / "cluster.toml")[0]
+                name = load_node(self.layout.etc / "node.toml").node
                 self._conclude(name, self._location.add_to(spec, name, asking=self.interactive), witness=False)
             return migration is not None
 

@@ -22,8 +22,10 @@ from hamail.services.filesystem.setup import CandidateDisk
 from hamail.services.mail.setup import BACKUP_FOLDER, MailPlan
 from hamail.system.errors import SetupError
 
-FOLDERS_SHOWN, FOLDERS_IN_SUMMARY = 12, 3
-TERMINAL_EVERY_S, LOG_EVERY_S = 0.5, 10.0
+FOLDERS_SHOWN = 12
+FOLDERS_IN_SUMMARY = 3
+TERMINAL_EVERY_S = 0.5
+LOG_EVERY_S = 10.0
 CATCH_UP_PASSES = 5
 CAUGHT_UP_S = 1.0
 
@@ -89,7 +91,8 @@ def _show_diffs(app: App, mail: MailPlan) -> None:
 def show_drbd_plan(app: App, record: MigrationRecord) -> None:
     if record.drbd is None:
         return
-    mirrored, disk = record.drbd, record.drbd.disk
+    mirrored = record.drbd
+    disk = record.drbd.disk
     app.print(f"\nDRBD will mirror {disk.device} ({format_bytes(disk.size)}) as {mirrored.device}:", "bold")
     if not record.first:
         app.print("  The first server's data overwrites the whole disk, while mail runs.")
@@ -153,7 +156,9 @@ class CopyProgress:
     """Shows the progress of copying mail: as one redrawn line on a terminal, and otherwise as periodic new lines."""
 
     def __init__(self, app: App, work: int) -> None:
-        self._app, self._total_work, self._done_work = app, max(work, 1), 0
+        self._app = app
+        self._total_work = max(work, 1)
+        self._done_work = 0
         self._began_s = self._shown_s = time.monotonic()
         self._can_redraw = layout.can_redraw() and not app.json
         self.activity = "copying"

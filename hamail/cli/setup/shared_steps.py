@@ -35,14 +35,16 @@ STALL_TIMEOUT_S = 45  # Stop waiting for the first start of mail after this long
 # How many of the cluster's failure detection periods are added to STALL_TIMEOUT_S when waiting for mail to start.
 EXTRA_DETECTION_PERIODS = 3
 WAIT_S_MAX = 300
-READY_TIMEOUT_S, RETRY_S = 60, 1.0
+READY_TIMEOUT_S = 60
+RETRY_S = 1.0
 
 
 def wait_for_first_start(client: ControlClient, detection_ms: int) -> str:
     """Wait until hamail serves mail, and retry a failed start once. Return "" on success, or else the reason."""
     began_s = progress_s = time.monotonic()
     stall_limit_s = STALL_TIMEOUT_S + EXTRA_DETECTION_PERIODS * detection_ms / 1000
-    why, retried_epoch = "hamaild does not answer (journalctl -u hamaild)", None
+    why = "hamaild does not answer (journalctl -u hamaild)"
+    retried_epoch = None
     while time.monotonic() < min(progress_s + stall_limit_s, began_s + WAIT_S_MAX):
         with contextlib.suppress(ControlError):
             status = client.status()
@@ -50,7 +52,8 @@ def wait_for_first_start(client: ControlClient, detection_ms: int) -> str:
             for view in status.groups[:1] if status.quorum else ():
                 if view.phase is GroupPhase.ACTIVE and view.held:
                     return ""
-                group, why = client.state().group(view.name), status.why_not_ready or view.sentence
+                group = client.state().group(view.name)
+                why = status.why_not_ready or view.sentence
                 if group.phase is GroupPhase.STARTING:
                     progress_s = time.monotonic()
                 elif view.phase is group.phase is GroupPhase.IDLE and group.failed_on and group.epoch != retried_epoch:
@@ -136,8 +139,10 @@ class SetupFlow:
     command = ""
 
     def __init__(self, app: App, choices: SetupChoices) -> None:
-        self.app, self.choices = app, choices
-        self.machine, self.layout = machine_with_long_timeouts(), node_provisioning.FileLayout()
+        self.app = app
+        self.choices = choices
+        self.machine = machine_with_long_timeouts()
+        self.layout = node_provisioning.FileLayout()
         self.records = RecordStore(self.layout.etc)
         self.interactive = not choices.yes and not app.json and sys.stdin.isatty()
         # True if the set-up may change the mail settings. An interactive run needs no --apply-mail-settings, because
@@ -270,7 +275,8 @@ class SetupFlow:
             )
 
     def print_conclusion(self, document: InitDocument | JoinDocument, units: tuple[str, ...]) -> None:
-        app, later = self.app, f"systemctl enable --now {' '.join(units)}"
+        app = self.app
+        later = f"systemctl enable --now {' '.join(units)}"
         if app.json:
             app.print_json(document)
             raise SystemExit(int(ExitCode.FAILED) if self.problems else 0)

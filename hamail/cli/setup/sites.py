@@ -63,7 +63,8 @@ class OwnLocation:
         group = mail_group(spec, me)
         needed = group is not None and me in group.nodes and bool(public_addresses(spec, group, *group.nodes))
         for (key, option), read in zip(OPTIONS.items(), (validate_name, parse_public_address), strict=True):
-            known, given = getattr(spec.nodes[me], key), self._given[key]
+            known = getattr(spec.nodes[me], key)
+            given = self._given[key]
             if known and given and set(known.split()) != set(given.split()):
                 hint = f"Leave {option} out. To change it afterwards: hamailctl node renumber {me} {option} ..."
                 raise SetupError(f"the cluster has {key} = {known!r} for {me}; nothing was changed", hint)

@@ -103,7 +103,8 @@ def _reclaim_in_cluster(app: App, directory: str, yes: bool) -> list[str]:
 
     If no volume is reported as faulty, repair every volume that is mounted on this node.
     """
-    status, state = app.client.status(), app.client.state()
+    status = app.client.status()
+    state = app.client.state()
     groups = {
         disk.mount: name
         for name, spec in state.spec.groups.items()
@@ -193,7 +194,8 @@ def adopt(app: App, force: bool, yes: bool) -> None:
     other one. Mail that was delivered to a local folder is added to the mailbox on the storage. If there is something
     to copy, Postfix and Dovecot stop for a few seconds at the end. It can be repeated at any time.
     """
-    machine, records = service_control.machine_with_long_timeouts(), RecordStore(ETC)
+    machine = service_control.machine_with_long_timeouts()
+    records = RecordStore(ETC)
     with running_as_root(app, "storage adopt"):
         group, disk = _find_mail_storage(app, machine)
         with records.locked():
@@ -229,7 +231,8 @@ def _require_users_on_all_servers(app: App, group: str, plan: MigrationPlan) -> 
 
     That server could not detect that the symlink to the user's mail is missing, so a failover would hide the mail.
     """
-    answer, nodes = app.client.reports(), app.client.state().spec.groups[group].nodes
+    answer = app.client.reports()
+    nodes = app.client.state().spec.groups[group].nodes
     reports = {node: report for node, report in answer.reports.items() if node in nodes}
     if reasons := joining_server.mismatched_users(
         reports, answer.node, {folder.uid for folder in plan.record.moved_folders}
@@ -245,10 +248,9 @@ def _wait_for_alert_to_clear(app: App, group: str) -> None:
 
     Otherwise hamail could refuse the next switchover because of a problem that is already fixed.
     """
-    me, end_s = (
-        app.client.reports().node,
-        time.monotonic() + ADOPT_ALERT_WAIT_S,
-    )  # Besides returning this node's name, reports() makes the spare node run its checks again.
+    # Besides returning this node's name, reports() makes the spare node run its checks again.
+    me = app.client.reports().node
+    end_s = time.monotonic() + ADOPT_ALERT_WAIT_S
 
     def has_alert() -> bool:
         here = (view for view in app.client.status().groups if (view.name, view.owner) == (group, me))
@@ -262,7 +264,8 @@ def _wait_for_alert_to_clear(app: App, group: str) -> None:
 
 def _find_mail_storage(app: App, machine: Machine) -> tuple[str, Storage]:
     """Return the name of the group that serves mail, and that group's storage."""
-    status, spec = app.client.status(), app.client.state().spec
+    status = app.client.status()
+    spec = app.client.state().spec
     for view in status.groups:
         group = spec.groups[view.name]
         if status.node in group.nodes and any(r.agent == "hamail:dovecot" for r in group.resources):
@@ -280,7 +283,8 @@ def _with_mail_stopped(app: App, machine: Machine, group: str, disk: Storage, lo
     If hamailctl is killed, its lock is released. A temporary systemd unit waits for that lock, and then starts mail
     again.
     """
-    client, running = app.client, service_control.running_mail_units(machine)
+    client = app.client
+    running = service_control.running_mail_units(machine)
     ours = app.client.state().group(group).maintenance is None
     rescue = f"mountpoint -q {shlex.quote(disk.mount)} && systemctl start {shlex.join(running)}"
     rescue += f"; hamailctl maintenance off --group {group} --yes" if ours else ""
@@ -316,9 +320,12 @@ def grow(app: App, group: str, yes: bool) -> None:
     First enlarge the shared disk, or with DRBD the disks of both servers. Then run this on the active node.
     Without GROUP, it applies to all groups that are active there.
     """
-    app.is_mutating, machine, disks = True, service_control.machine_with_long_timeouts(), []
+    app.is_mutating = True
+    machine = service_control.machine_with_long_timeouts()
+    disks = []
     with running_as_root(app, "storage grow"):
-        status, spec = app.client.status(), app.client.state().spec
+        status = app.client.status()
+        spec = app.client.state().spec
         views = [
             v for v in status.groups if group in ("", v.name) and (v.owner, v.phase) == (status.node, Phase.ACTIVE)
         ]

@@ -17,7 +17,9 @@ PLAIN_TERMINALS = ("dumb", "unknown")
 WRAPPED_WIDTH_MIN = 9  # The minimum width of a table column whose text is wrapped.
 COLUMNS_WITHOUT_TERMINAL = 120
 ERASE_LINE = "\r\033[2K"
-COLUMNS_SERIAL, ROWS_SERIAL = 80, 24  # The size to assume if a terminal does not report its size.
+# The size to assume if a terminal does not report its size.
+COLUMNS_SERIAL = 80
+ROWS_SERIAL = 24
 _CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 _WORD = re.compile(r"\S+\s*|\s+")
 _COMMAND_OR_WORD = re.compile(r"(?:hamailctl|systemctl|journalctl)(?: [^\s;,.(]+)+\S*\s*|" + _WORD.pattern)
@@ -59,7 +61,10 @@ class Table:
     def __init__(
         self, *headings: str, wrapped: tuple[int, ...] = (), right: tuple[int, ...] = (), gap: int = 2, indent: int = 0
     ) -> None:
-        self.wrapped, self.right, self.gap, self.indent = wrapped, right, gap, indent
+        self.wrapped = wrapped
+        self.right = right
+        self.gap = gap
+        self.indent = indent
         self.rows = [[Text(heading, "dim") for heading in headings]] if headings else []
 
     def add_row(self, *cells: Text | str) -> "Table":
@@ -153,7 +158,8 @@ def _column_widths(table: Table, rows: list[list[Text]], width: int) -> list[int
 
 def _wrap(cell: Text, width: int) -> Iterator[Text]:
     """Yield the lines of a cell, broken between words. A word is split only if it is longer than a line."""
-    text, start = cell.plain, 0
+    text = cell.plain
+    start = 0
     for paragraph in text.split("\n"):
         end = start + len(paragraph)
         for word in _split_words(text, start, end, width) if _display_width(paragraph) > width else ():
@@ -182,7 +188,8 @@ def _slice_text(whole: Text, start: int, end: int) -> Text:
     part = Text()
     for text, style in whole.pieces:
         part.append(text[max(0, start) : max(0, end)], style)
-        start, end = start - len(text), end - len(text)
+        start = start - len(text)
+        end = end - len(text)
     return part
 
 

@@ -50,7 +50,8 @@ def render_bar(span: TimeSpan, whole_ms: int, columns: int) -> str:
     return row.ljust(columns)
 
 
-DIM, WARNING_STYLE = "dim", "yellow"
+DIM = "dim"
+WARNING_STYLE = "yellow"
 RESULT_STYLE = {
     "done": "green",
     "failed": "bold red",
@@ -173,7 +174,8 @@ def moves_table(moves: Sequence[Move], columns: int) -> list[Block]:
     grid = Table(*headings, wrapped=(6,) if wide else (), right=(0, 5))
     causes = Table("id", "triggered by", wrapped=(1,), right=(0,))
     for move in moves:
-        length, result = move_length_ms(move), Text(move.result, RESULT_STYLE.get(move.result, ""))
+        length = move_length_ms(move)
+        result = Text(move.result, RESULT_STYLE.get(move.result, ""))
         what = (str(move.id), format_local_time(move.started_at_ms), move.group, describe_route(move))
         grid.add_row(
             *what, result, "" if length is None else format_elapsed(length), *([describe_cause(move)] if wide else [])
@@ -188,7 +190,8 @@ def describe_cause(move: Move) -> str:
 
 
 def render_timeline(move: Move, columns: int) -> list[Block]:
-    length, outage = move_length_ms(move), outage_ms(move)
+    length = move_length_ms(move)
+    outage = outage_ms(move)
     title = Text().append(f"move {move.id} of {move.group}: {describe_route(move)}, ", "bold")
     title.append(move.result, RESULT_STYLE.get(move.result, "")).append(
         "" if length is None else f", {format_elapsed(length)}"
@@ -215,13 +218,15 @@ def _steps_table(move: Move, columns: int) -> Table:
         grid.add_row("", "", Text(f"+{move.silent_ms} ms", DIM), f"{move.source or 'the active node'} was silent")
     step_spans = [span for span in spans if span.name != SILENT]
     for point, span in zip(timeline_points(move), step_spans, strict=True):
-        since, step = f"+{point.at_ms - move_start_ms(move)} ms", f"+{span.end_ms - span.begin_ms} ms"
+        since = f"+{point.at_ms - move_start_ms(move)} ms"
+        step = f"+{span.end_ms - span.begin_ms} ms"
         grid.add_row(
             Text(format_time_of_day(point.at_ms), DIM), since, Text(step, DIM), describe_timeline_point(move, point)
         )
     if columns >= COLUMNS_FOR_BARS_MIN:
         used = max(len(line.plain) for line in layout.render_lines([grid], columns))
-        room, whole_ms = max(BAR_COLUMNS_MIN, columns - used - 2), max((s.end_ms for s in spans), default=0)
+        room = max(BAR_COLUMNS_MIN, columns - used - 2)
+        whole_ms = max((s.end_ms for s in spans), default=0)
         bars = [
             Text(render_bar(s, whole_ms, room).rstrip(), s.style)
             for s in (spans[:1] if move.silent_ms else []) + step_spans

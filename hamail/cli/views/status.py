@@ -318,7 +318,8 @@ STYLES = {Level.CRITICAL: "bold red", Level.WARNING: "yellow", Level.NOTE: "cyan
 MARKS = {Level.CRITICAL: "!!", Level.WARNING: "! ", Level.NOTE: "- ", Level.GOOD: "- "}
 # The ranks of the groups' details and of the table of nodes. A small screen drops the highest ranks first, so these two
 # parts go before any headline or problem.
-DETAILS_RANK, NODES_RANK = len(Level), len(Level) + 1
+DETAILS_RANK = len(Level)
+NODES_RANK = len(Level) + 1
 # How many headlines (one-line summaries of a group's state) a small screen keeps in preference to any warning.
 HEADLINES_FIRST = 6
 TimeConversion = Callable[[str], str]
@@ -404,7 +405,8 @@ def _headline_text(line: SummaryLine) -> Text:
 
 
 def _cause_row(line: SummaryLine, status: Status) -> Table:
-    style, lasted_ms = STYLES[line.level], status.at_ms - line.since_ms
+    style = STYLES[line.level]
+    lasted_ms = status.at_ms - line.since_ms
     lasted = f" (for {format_rough_duration(lasted_ms)})" if line.since_ms and lasted_ms >= 60_000 else ""
     return Table(wrapped=(1,), gap=1).add_row(
         Text(MARKS[line.level], style), Text(line.text, style).append(lasted, DIM)

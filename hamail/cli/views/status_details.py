@@ -19,7 +19,9 @@ from hamail.core.model.status import Status
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_elapsed, format_two_units
 
-GOOD_STYLE, WARNING_STYLE, DIM = "green", "yellow", "dim"
+GOOD_STYLE = "green"
+WARNING_STYLE = "yellow"
+DIM = "dim"
 # A simulated interruption of at least this length counts as an outage, even if hamail would restore service eventually.
 OUTAGE_THRESHOLD_MS = 300_000
 
@@ -75,7 +77,8 @@ class StatusDetails:
             return None
         if self._cached is None or self._cache_key != _risk_cache_key(situation):
             self._app.time_converter.exempt_user_texts(situation.state)
-            self._cached, self._cache_key = compute_risks_and_restrictions(situation), _risk_cache_key(situation)
+            self._cached = compute_risks_and_restrictions(situation)
+            self._cache_key = _risk_cache_key(situation)
         return self._cached
 
 
@@ -140,7 +143,8 @@ def _render_risks(found: Sequence[FailureRisk]) -> Iterator[Block]:
         tried = f"{pluralize(len(found), 'failure')} tried; longest time without service: {lasts}"
         yield Text(f"no single failure causes an outage ({tried})", style=GOOD_STYLE)
     for risk in (r for r in found if r.kind == "fence-fails" and r.causes):
-        device, whys = risk.supposed[0].partition("=")[2], [c.values["why"] for c in risk.causes]
+        device = risk.supposed[0].partition("=")[2]
+        whys = [c.values["why"] for c in risk.causes]
         then = " and ".join(render_reason(why) for why in whys if isinstance(why, Reason))
         yield Text(f"if {device} ever fails, {then}: a second fence device would help", style=DIM)
 

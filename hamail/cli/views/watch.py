@@ -28,7 +28,8 @@ EVENT_LINES_MIN = 3
 MOVES_SHOWN = 2
 # ENTER_SCREEN switches to the terminal's alternate screen, hides the cursor and turns off line wrapping. LEAVE_SCREEN
 # undoes these three changes.
-ENTER_SCREEN, LEAVE_SCREEN = "\033[?1049h\033[?25l\033[?7l", "\033[?7h\033[?25h\033[?1049l"
+ENTER_SCREEN = "\033[?1049h\033[?25l\033[?7l"
+LEAVE_SCREEN = "\033[?7h\033[?25h\033[?1049l"
 CURSOR_HOME = "\033[H"
 PHASE_DESCRIPTIONS = {
     Phase.STOPPING: "stopping on {source}",

@@ -120,7 +120,8 @@ def must_be_in_node_network(resource: ResourceSpec) -> bool:
 
 def unusable_reason(interface: Interface, nodes: dict[IPAddress, str]) -> str:
     """Return why this cannot be a floating address, or "". `nodes` maps the nodes' addresses to their names."""
-    ip, network = interface.ip, interface.network
+    ip = interface.ip
+    network = interface.network
     if ip in nodes:
         return f"{ip} is the address of {nodes[ip]} itself, which must keep it; choose a free one"
     if ip.is_multicast or ip.is_unspecified or ip.is_loopback:

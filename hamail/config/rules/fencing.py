@@ -48,7 +48,8 @@ def check_declared_kinds(spec: ClusterSpec, problems: ProblemCollector) -> None:
     With a wrong `kind`, hamail would trust an agent that can report a machine as off although it is not.
     """
     for name, device in sorted(spec.fencing.items()):
-        path, agent = ("fencing", name, "kind"), agent_basename(device.agent)
+        path = ("fencing", name, "kind")
+        agent = agent_basename(device.agent)
         if device.kind and not switches_power(agent):
             problems.add(path, f"{agent} only isolates a node, and switches no power: leave it out")
         elif device.kind not in ("", HYPERVISOR) and (HYPERVISOR_AGENTS.match(agent) or finds_vm_on_any_host(agent)):
@@ -100,7 +101,8 @@ def check_joint_devices(spec: ClusterSpec, problems: ProblemCollector) -> None:
         if device.together:
             sets.setdefault(device.together, []).append(device)
     for common, devices in sorted(sets.items()):
-        first, others = devices[0], devices[1:]
+        first = devices[0]
+        others = devices[1:]
         if not others:
             problems.add(
                 ("fencing", first.name, "together"),

@@ -15,7 +15,9 @@ SECONDS_MAX = 86_400
 
 
 def _parameter_problems(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    names, provider, file = dns_names.split(given.get("name", "")), given.get("provider"), given.get("credentials_file")
+    names = dns_names.split(given.get("name", ""))
+    provider = given.get("provider")
+    file = given.get("credentials_file")
     if not 0 < len(names) <= NAMES_MAX:
         yield "name", f'needs 1 to {NAMES_MAX} names, as in "mail.example.org imap.example.org"'
     for name in (name for name in names if not dns_names.is_name(name) or "." not in name or parse_ip(name)):

@@ -152,7 +152,9 @@ class Dialer:
     def set_addresses(self, address: Address, source: str | None) -> None:
         """Reconnect with a new peer or source address. The old connection stays in use until the new one is ready."""
         if (address, source) != (self.address, self.source):
-            self.address, self.source, self._outdated = address, source, True
+            self.address = address
+            self.source = source
+            self._outdated = True
             self._drop_attempt("dialling another address")
             self._dial()
 
@@ -253,7 +255,9 @@ class Dialer:
         self._progress = AckTracker(channel.tls, now_ns)
         channel.on_data = _close_on_unexpected_data
         channel.on_closed = self._on_link_lost
-        self.why, self.since_ns, self._logged = "connected", now_ns, ("", 0)
+        self.why = "connected"
+        self.since_ns = now_ns
+        self._logged = ("", 0)
         self.revoked = False
         self._on_link(self.peer, True, self.why)
 
@@ -261,7 +265,8 @@ class Dialer:
         now_ns = self._now_ns()
         steady = now_ns - self.since_ns >= STABLE_LINK_NS
         self._link = self._progress = None
-        self.why, self.since_ns = why, now_ns
+        self.why = why
+        self.since_ns = now_ns
         self._on_link(self.peer, False, why)
         if self._stopped or self._attempt is not None or self._timer is not None:
             return
@@ -283,7 +288,8 @@ class Dialer:
             return
         now_ns = self._now_ns()
         if self._link is None:
-            self.why, self.revoked = why, False
+            self.why = why
+            self.revoked = False
         if why != self._logged[0] or now_ns - self._logged[1] >= REPEAT_LOG_NS:
             self._logged = (why, now_ns)
             self._log.warning(now_ns, "cannot connect", peer=self.peer, address=self.address, reason=why)
@@ -307,7 +313,8 @@ class Dialer:
             self._dial()
 
     def _drop_attempt(self, why: str) -> None:
-        attempt, self._attempt = self._attempt, None
+        attempt = self._attempt
+        self._attempt = None
         if isinstance(attempt, TlsConnection):
             attempt.on_closed = None
             attempt.close(why)
@@ -336,7 +343,9 @@ MTU_SEARCH_S = 5.0
 POLL_S = 0.005
 HEADER_BYTES = {socket.AF_INET: 40, socket.AF_INET6: 60}
 TIMESTAMP_BYTES = 12
-_OPTIONS_AT, _TIMESTAMPS = 5, 1  # The offset of tcpi_options in struct tcp_info, and its timestamps bit.
+# The offset of tcpi_options in struct tcp_info, and its timestamps bit.
+_OPTIONS_AT = 5
+_TIMESTAMPS = 1
 
 
 async def probe_reduced_mtu(address: Address, source: str | None) -> int | None:

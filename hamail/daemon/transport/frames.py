@@ -139,7 +139,8 @@ class PartAssembler:
     def add(self, part: FramePart) -> AnyMessage | None:
         """Add a part, and return the message once it is complete. Raises FrameError."""
         if part.offset == 0:
-            self._reader, self._message = FrameReader(), part.message
+            self._reader = FrameReader()
+            self._message = part.message
         if (part.message, part.offset) != (self._message, self._reader.buffered_bytes):
             return None
         self._reader.feed(part.data)
@@ -180,7 +181,8 @@ class DuplicateFilter:
         if accepted < self._accepted and (incarnation != self._incarnation or not incarnation):
             return False
         if incarnation != self._incarnation:
-            self._incarnation, self._next = incarnation, 0
+            self._incarnation = incarnation
+            self._next = 0
         self._accepted = max(self._accepted, accepted)
         if incarnation and number < self._next:
             return False

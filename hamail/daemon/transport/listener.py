@@ -144,7 +144,8 @@ class Listener:
 
     def _exceeds_unknown_host_rate(self, now_ns: int) -> bool:
         if now_ns - self._unknown_hosts_since_ns >= ONE_SECOND_NS:
-            self._unknown_hosts_since_ns, self._unknown_hosts = now_ns, 0
+            self._unknown_hosts_since_ns = now_ns
+            self._unknown_hosts = 0
         self._unknown_hosts += 1
         return self._unknown_hosts > UNKNOWN_HOSTS_PER_SECOND
 

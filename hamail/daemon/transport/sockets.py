@@ -143,7 +143,8 @@ class RateLimitedLog:
         if now_ns - self._window_from_ns >= WINDOW_NS:
             if (left_out := self._lines - LINES_PER_WINDOW) > 0:
                 self._log.warning("similar lines were left out", count=left_out)
-            self._window_from_ns, self._lines = now_ns, 0
+            self._window_from_ns = now_ns
+            self._lines = 0
         self._lines += 1
         if self._lines <= LINES_PER_WINDOW:
             self._log.warning(event, **fields)

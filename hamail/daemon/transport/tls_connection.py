@@ -85,7 +85,9 @@ class TlsConnection:
         if abort:
             self.tls.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
         self.tls.close()
-        on_closed, self.on_closed, self.on_data = self.on_closed, None, None
+        on_closed = self.on_closed
+        self.on_closed = None
+        self.on_data = None
         if on_closed is not None:
             on_closed(self, why)
 

@@ -71,7 +71,8 @@ class LinkStatus(Struct, frozen=True, kw_only=True):
 
 # The indexes of the two network paths between a pair of nodes. FIRST connects the nodes' main addresses, and SECOND
 # connects their optional second addresses.
-FIRST, SECOND = 0, 1
+FIRST = 0
+SECOND = 1
 PATH_NAMES = {FIRST: "first", SECOND: "second"}
 
 
@@ -299,7 +300,8 @@ class Transport:
     def _dial_path(self, name: NodeName, peer: PeerConnections, path: int) -> None:
         assert self._loop is not None
         assert self._tls is not None
-        address, host = self._addresses[path][name], self._binds[path][0]
+        address = self._addresses[path][name]
+        host = self._binds[path][0]
         source = None if host in _WILDCARDS else host
         if path in peer.dialers:
             peer.dialers[path].set_addresses(address, source)
@@ -407,7 +409,8 @@ class Transport:
         try:
             yield
         finally:
-            batch, self._batch = self._batch, None
+            batch = self._batch
+            self._batch = None
             if batch and self._sweeper and self._loop and self._sweeper.when() - self._loop.time() < SWEEP_S / 4:
                 self._sweeper.cancel()
                 # Check for stalled connections slightly early, to save the process a separate wake-up.
@@ -483,7 +486,8 @@ class Transport:
         self._refuse(channel, host, revocation_message(peer))
 
     def _accept_connection(self, channel: TlsConnection, host: str, found: NodeIdentity) -> None:
-        peer, here = self._peers[found.node], channel.tls.getsockname()[0]
+        peer = self._peers[found.node]
+        here = channel.tls.getsockname()[0]
         # Send WELCOME on the new connection before closing the old one, so that the peer is never without a link.
         welcomed = channel.write(WELCOME)
         if not welcomed:
@@ -492,7 +496,8 @@ class Transport:
             # Close the old connection before reading from the new one, so that their messages cannot interleave.
             peer.incoming[here].channel.close(f"superseded by a new connection from {host}")
         incoming = peer.incoming[here] = IncomingConnection(channel, found, next(self._accepted))
-        peer.identity, peer.hears_since_ns = found, self._now_ns()
+        peer.identity = found
+        peer.hears_since_ns = self._now_ns()
         # Stop splitting large messages for this peer until its heartbeat shows that it supports that. The peer has
         # reconnected, so it may have been downgraded.
         peer.knows_parts = False
@@ -539,7 +544,8 @@ def _next_message(peer: PeerConnections, incoming: IncomingConnection) -> AnyMes
     """Return the next message to deliver, or None if more bytes are needed. Raises FrameError."""
     while (message := incoming.reader.next_message()) is not None:
         if isinstance(message, SequenceHeader):
-            incoming.incarnation, incoming.number = message.life, message.number
+            incoming.incarnation = message.life
+            incoming.number = message.number
             continue
         incoming.number += 1
         if not peer.filter.should_deliver(incoming.accepted, incoming.incarnation, incoming.number - 1):

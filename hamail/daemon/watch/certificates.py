@@ -177,7 +177,8 @@ class RevocationWatch(BackgroundLoop):
         if statements is not None:
             # Stop forwarding revocations that no CA in the new `ca.pem` has signed, because peers could not verify
             # them. This node itself still enforces those revocations.
-            self._authorities, self._statements = text, {}
+            self._authorities = text
+            self._statements = {}
             self._apply_statements(statements)
 
     async def _verify_received(self) -> None:

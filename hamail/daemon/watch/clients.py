@@ -59,7 +59,11 @@ class ClientWatch(BackgroundLoop):
         prober: PortProber,
         readings: Callable[[], tuple[Reading, ...]],
     ) -> None:
-        self.shell, self.rpc, self.reports, self.prober, self.readings = shell, rpc, reports, prober, readings
+        self.shell = shell
+        self.rpc = rpc
+        self.reports = reports
+        self.prober = prober
+        self.readings = readings
         self.ports = PublicPorts(reports)
         self._running: dict[tuple[GroupName, Epoch], tuple[GroupWatch, asyncio.Task[None]]] = {}
         super().__init__("client watch")
@@ -87,7 +91,9 @@ class ClientWatch(BackgroundLoop):
 
 class GroupWatch:
     def __init__(self, parts: ClientWatch, group: GroupName, epoch: Epoch) -> None:
-        self._parts, self._engine, self._group = parts, parts.shell.engine, group
+        self._parts = parts
+        self._engine = parts.shell.engine
+        self._group = group
         self._request = PortCheckRequest(nonce=0, group=group, epoch=epoch)
         self._access = ClientAccess()
         self._ports: dict[MailPort, int] = {}
@@ -125,7 +131,8 @@ class GroupWatch:
 
     async def _pause(self) -> None:
         """Wait for the next round. It comes early after `hamailctl clear`, and when a spare must repeat its test."""
-        engine, access = self._engine, self._access
+        engine = self._engine
+        access = self._access
         unsettled = self._failing or not self._checked or self._suspects != access.closed
         pause_s = DOUBT_ROUND_S if access.doubt else ROUND_S / 2 if unsettled else ROUND_S
         for _ in range(round(pause_s / DOUBT_ROUND_S)):
@@ -135,7 +142,8 @@ class GroupWatch:
                 return
 
     def _has_faults_inside(self) -> bool:
-        engine, held = self._engine, self._engine.local.held.get(self._group)
+        engine = self._engine
+        held = self._engine.local.held.get(self._group)
         # Collecting the facts looks at all groups, so it is done only for a group that has a problem.
         return bool(held and held.troubles and client_outages.faults_inside(engine.state, engine.facts(), self._group))
 
@@ -145,7 +153,8 @@ class GroupWatch:
 
     def _other_nodes(self) -> list[NodeName]:
         """Return the nodes that can be asked, with the spares first."""
-        rpc, spares = self._parts.rpc, self._engine.spec.groups[self._group].nodes
+        rpc = self._parts.rpc
+        spares = self._engine.spec.groups[self._group].nodes
         able = (node for node in self._engine.members.peers if rpc.is_online(node) and rpc.understands(node, 2))
         return sorted(able, key=lambda node: (node not in spares, node))
 
@@ -158,7 +167,9 @@ class GroupWatch:
         return PortCheckResponse(nonce=0)
 
     async def _check_ports(self, assumed: tuple[MailPort, ...] = (), *, brief: bool = False) -> None:
-        began_ms, now_s, nodes = self._parts.shell.time_ms(), time.monotonic(), self._other_nodes()
+        began_ms = self._parts.shell.time_ms()
+        now_s = time.monotonic()
+        nodes = self._other_nodes()
         # Read the settings again before a failed conversation counts, because the port may have a new purpose.
         reread = self._failed_rounds == 1 and not _states(self._failing) <= NOT_CONNECTED
         group = self._engine.spec.groups[self._group]
@@ -170,7 +181,8 @@ class GroupWatch:
         survey = (ports, nodes) != self._surveyed or now_s >= self._survey_due_s or bool(forget)
         talk = tuple(port for port in ports if survey or port in self._failing or self._is_talk_due(port, now_s))
         if survey:
-            self._surveyed, self._survey_due_s = (ports, nodes), now_s + SURVEY_EVERY_S
+            self._surveyed = (ports, nodes)
+            self._survey_due_s = now_s + SURVEY_EVERY_S
         if survey or now_s >= self._talk_due_s:
             self._talk_due_s = now_s + TALK_EVERY_S
         if self._is_dovecot_away():
@@ -195,7 +207,8 @@ class GroupWatch:
     def _is_dovecot_away(self) -> bool:
         """True if the group's Dovecot is down or being restarted. Its ports show that before the executor does."""
         had, has = (any(p.service not in DELIVERY_PROTOCOLS for p in ports) for ports in (self._missing, self._ports))
-        held, resources = self._engine.local.held.get(self._group), self._engine.spec.groups[self._group].resources
+        held = self._engine.local.held.get(self._group)
+        resources = self._engine.spec.groups[self._group].resources
         if (had and not has) or held is None:
             return True
         away = {name for name, state in held.resources.items() if state not in ("up", "degraded")}
@@ -204,7 +217,8 @@ class GroupWatch:
 
     def _find_missing(self) -> list[MailPort]:
         """Return the ports that the group has had on any node, and that this node does not offer now."""
-        group, offered = self._engine.spec.groups[self._group], set(map(_place, self._ports))
+        group = self._engine.spec.groups[self._group]
+        offered = set(map(_place, self._ports))
         former = (port for port in self._former_ports() if _place(port) not in offered)
         addresses = floating_addresses(group) or self._public()
         return [port for port in former if port.address in addresses and resource_of(group, port)]
@@ -214,7 +228,8 @@ class GroupWatch:
         works = [port for port in results if PortState.WORKS in _states({port: results[port]})]
         replaced = [p for p in self._missing if p not in works and any(can_replace(other, p) for other in works)]
         self._parts.prober.keep(self._group, kept := tuple(port for port in results if port not in replaced))
-        held, resources = self._engine.local.held.get(self._group), self._engine.spec.groups[self._group].resources
+        held = self._engine.local.held.get(self._group)
+        resources = self._engine.spec.groups[self._group].resources
         down = not held or any(held.resources.get(r.name) not in ("up", "degraded") for r in resources if r.critical)
         restarting = held and any(trouble.cause == "restarting" for trouble in held.troubles.values())
         excused = down or restarting or maintenance_reason(self._engine.state, self._group)
@@ -238,7 +253,8 @@ class GroupWatch:
 
     def _closed_on_purpose(self) -> tuple[MailPort, ...]:
         """Return the ports that `hamailctl clear` accepts as closed. An alert must have named them."""
-        outage, shut_out = self._access.outage, self._access.shut_out
+        outage = self._access.outage
+        shut_out = self._access.shut_out
         blocked = outage is not None and outage.partial and _states(self._failing) <= NOT_CONNECTED
         failing = (port for port in self._failing if blocked or (outage is not None and port in self._missing))
         return (*failing, *(port for node, port in self._shut_out_ms if port.number in shut_out.get(node, ())))
@@ -262,12 +278,15 @@ class GroupWatch:
             and (not now or (PortState.BUSY in now and not _states({port: old}) <= NOT_CONNECTED))
         }
         if self._failing.keys().isdisjoint(failing | undecided):
-            self._failing_since_ms, self._failed_rounds = began_ms, 0
-        self._failing, self._failed_rounds = failing | undecided, self._failed_rounds + bool(failing)
+            self._failing_since_ms = began_ms
+            self._failed_rounds = 0
+        self._failing = failing | undecided
+        self._failed_rounds = self._failed_rounds + bool(failing)
         lasting = self._failed_rounds >= FAILED_ROUNDS_MIN and began_ms - self._failing_since_ms >= LASTING_MS
         checked = [port for port, found in states.items() if found - {PortState.UNKNOWN}]
         # A node that may only knock on a port does not know it in rounds with a conversation, so look at two rounds.
-        known, self._checked = _numbers([*checked, *self._checked]), checked
+        known = _numbers([*checked, *self._checked])
+        self._checked = checked
         self._publish(
             doubt=bool(failing) and not lasting,
             outage=self._describe_outage(checked) if self._failing and lasting else None,
@@ -276,7 +295,8 @@ class GroupWatch:
         )
 
     def _describe_outage(self, checked: list[MailPort]) -> ClientOutage:
-        failing, states = self._failing, _states(self._failing)
+        failing = self._failing
+        states = _states(self._failing)
         by_error: dict[str, list[MailPort]] = {}
         for port, found in failing.items():
             error = "nothing listens there any more" if port in self._missing else next(iter(found.values())).detail
@@ -312,7 +332,8 @@ class GroupWatch:
         """Check the spares' firewalls. During an outage, also have each spare repeat its test once."""
         found = {spare: await self._check_firewall(spare, _numbers(self._ports)) for spare in self._spares()}
         closed = {spare: ports for spare, (_, ports) in found.items() if ports}
-        lasting, self._suspects = {s: ports for s, ports in closed.items() if s in self._suspects}, closed
+        lasting = {s: ports for s, ports in closed.items() if s in self._suspects}
+        self._suspects = closed
         self._publish(filtered={spare: ports for spare, (ports, _) in found.items() if ports}, closed=lasting)
         if not self._failing and not self._has_faults_inside():
             self._publish(retested=())
@@ -326,7 +347,8 @@ class GroupWatch:
     async def recheck_spares(self) -> None:
         """Skip the ports that are known to be blocked, because waiting for them would slow down every switchover."""
         for spare in self._spares():
-            known, filtered = self._access.closed, self._access.filtered.get(spare, ())
+            known = self._access.closed
+            filtered = self._access.filtered.get(spare, ())
             numbers = tuple(n for n in _numbers(self._ports) if n not in filtered or n in self._suspects.get(spare, ()))
             if (closed := (await self._check_firewall(spare, numbers))[1]) != known.get(spare, ()):
                 self._suspects = {node: ports for node, ports in (known | {spare: closed}).items() if ports}

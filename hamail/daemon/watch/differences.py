@@ -26,7 +26,9 @@ COMPARE_EVERY_S = 15.0
 LASTING_S = 12.0
 SYNC_S = 15.0  # A change on the active node gets this much longer, so that automatic sync can copy it first.
 # Automatic sync creates this file before each attempt, and deletes it after a success. It tries every two minutes.
-SYNC_PENDING, SYNC_FAILING_S, SYNC_VALID_S = "sync-pending", 200.0, 1200.0
+SYNC_PENDING = "sync-pending"
+SYNC_FAILING_S = 200.0
+SYNC_VALID_S = 1200.0
 RETEST_MS = 15_000
 MONITORS_WAIT_S = 3.0
 ASK_TIMEOUT_S = MONITORS_WAIT_S + 2.0
@@ -47,7 +49,8 @@ def describe_differences(active: Digests, spare: Digests) -> str:
     """Name what differs on the spare, or return "". An account that only the spare has locks nobody out."""
     found: dict[str, str] = {}
     for resource in active.keys() & spare.keys():
-        theirs, mine = active[resource], spare[resource]
+        theirs = active[resource]
+        mine = spare[resource]
         # An empty digest stands for a node's own name, which the other node may have or lack.
         differing = (name for name in theirs if theirs[name] and mine.get(name) not in ("", theirs[name]))
         found |= {name: "" if name in mine else " (not on the spare)" for name in differing}
@@ -62,7 +65,9 @@ def describe_differences(active: Digests, spare: Digests) -> str:
 class DifferenceWatch(BackgroundLoop):
     def __init__(self, engine: Engine, rpc: PeerRpc, folder: Path) -> None:
         """`folder` is the executor's run folder, in which the agents record their digests."""
-        self._engine, self._rpc, self._folder = engine, rpc, folder
+        self._engine = engine
+        self._rpc = rpc
+        self._folder = folder
         self._tester = engine.local.preparation.spare
         self._fetched: dict[GroupName, DigestsResponse] = {}
         self._since_s: dict[GroupName, float] = {}  # When each group's difference began to count.
@@ -81,8 +86,12 @@ class DifferenceWatch(BackgroundLoop):
 
     async def compare(self) -> dict[GroupName, str]:
         """Return the present differences, even new ones. A group that could not be compared keeps its last result."""
-        state, me = self._engine.state, self._engine.me
-        found, failing, earlier, now_s = {}, list[tuple[GroupName, NodeName]](), dict(self._fetched), time.monotonic()
+        state = self._engine.state
+        me = self._engine.me
+        found = {}
+        failing = list[tuple[GroupName, NodeName]]()
+        earlier = dict(self._fetched)
+        now_s = time.monotonic()
         for name, spec in state.spec.groups.items():
             g = state.group(name)
             if g.owner in (None, me) or me not in spec.nodes or not (mine := self._read(name)):

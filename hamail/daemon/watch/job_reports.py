@@ -78,9 +78,11 @@ class JobReports:
         fars: Mapping[JobKey, FarFacts] = MappingProxyType({}),
     ) -> bool:
         """Add what this node's agents report, and forget removed resources. Return True if a report has changed."""
-        before, self._known = self._known, {}
+        before = self._known
+        self._known = {}
         for key, resource in _configured(state).items():
-            report, first = before.get(key), _first_report(key, resource, state)
+            report = before.get(key)
+            first = _first_report(key, resource, state)
             if report is None or _subject(report) != _subject(first):
                 report = first
             if key in failures or key in backups:

@@ -29,7 +29,8 @@ from hamail.system.tasks import BackgroundLoop, Supervisor, wait_for_event
 
 PRESSURE_PATTERN = re.compile(r"some .*\bavg60=([\d.]+)")
 # The columns of /proc/net/dev that count an interface's receive errors and send errors.
-RECEIVE_ERRORS, SEND_ERRORS = 2, 10
+RECEIVE_ERRORS = 2
+SEND_ERRORS = 10
 WINDOW_S = 60.0
 
 
@@ -111,7 +112,9 @@ class LocalMeasurementReader:
             yield Reading(measure="network_errors", value=rate, where=name if more else "")
 
     def _agent_readings(self, epochs: dict[str, int], now_s: float) -> Iterator[Reading]:
-        self.failures, self.backups, self.fars = {}, {}, {}
+        self.failures = {}
+        self.backups = {}
+        self.fars = {}
         try:
             # os.listdir is faster than Path.iterdir.
             names = [name for name in os.listdir(self._agents_folder) if name.startswith("reading.")]  # noqa: PTH208
@@ -138,7 +141,8 @@ class LocalMeasurementReader:
 DISK_CHECK_EVERY_S = 5.0
 # The disk with hamail's state counts as full below this many free bytes or inodes. A node needs far more free space to
 # take over, so a group never moves from one full disk to another.
-BYTES_MIN, FILES_MIN = 1 << 20, 8
+BYTES_MIN = 1 << 20
+FILES_MIN = 8
 
 
 def is_full(path: Path, *, was_full: bool, seen: Callable[[os.statvfs_result], None] = lambda _: None) -> bool:
@@ -161,7 +165,8 @@ class DiskSpaceWatch(BackgroundLoop):
     """Polls the free disk space in a thread, so that a hanging disk blocks neither lease renewals nor Raft."""
 
     def __init__(self, path: Path, tell: Callable[[bool], None]) -> None:
-        self.path, self._on_result = path, tell
+        self.path = path
+        self._on_result = tell
         self.last_statvfs: os.statvfs_result | None = None
         super().__init__("disk space watch")
 
@@ -220,7 +225,8 @@ class ReadingsCollector:
 
     def current(self) -> tuple[Reading, ...]:
         """Return the current readings of all nodes."""
-        now_s, state = time.monotonic(), self._engine.state
+        now_s = time.monotonic()
+        state = self._engine.state
         fresh = (reading for reading, until_s in self._known.values() if now_s < until_s)
         return (*filter(self._is_configured, fresh), *age_readings(state, self.jobs(), self._engine.at_ms))
 
@@ -304,7 +310,8 @@ class ReadingsCollector:
             self._with_alert_level(reading) for r in found if self._is_configured(reading := replace(r, node=engine.me))
         ]
         own += filter(None, [self._gateway.reading()])
-        news, self._own = _alert_levels(own) != _alert_levels(self._own), tuple(own)
+        news = _alert_levels(own) != _alert_levels(self._own)
+        self._own = tuple(own)
         self._store(engine.me, own)
         if engine.caught_up:  # An earlier configuration from the log may lack a job.
             fars = self._gauges.far_copies(engine.at_ms - max(0, engine.clocks.ahead_ms(engine.me)))
@@ -322,7 +329,8 @@ class ReadingsCollector:
         Full storage already has its own alert. An old measurement from that time must not raise a second alert that
         continues after space has been freed.
         """
-        key, troubles = thresholds.reading_key(reading), self._engine.local.troubles.by_group().get(reading.group, {})
+        key = thresholds.reading_key(reading)
+        troubles = self._engine.local.troubles.by_group().get(reading.group, {})
         if any(trouble.cause == STORAGE_FULL for trouble in troubles.values()):
             self._full[key] = reading.value
         elif self._full.get(key) != reading.value:

@@ -72,7 +72,8 @@ class GatewayWatch:
         return Reading(measure=GATEWAY, value=value, node=self._engine.me, where=self._addresses, level=level)
 
     def _reading_value(self) -> float | None:
-        check, reach = self._engine.spec.gateway, self._duty.reach
+        check = self._engine.spec.gateway
+        reach = self._duty.reach
         if check is None:
             return None
         if self._failures >= FAILURES_BEFORE_WARNING:
@@ -106,16 +107,20 @@ class GatewayWatch:
         reader, writer = await asyncio.open_unix_connection(self._socket)
         with contextlib.closing(writer):
             writer.write(" ".join(check.addresses).encode() + b"\n")
-            ever_answered, self._unsteady_rounds = False, 0
+            ever_answered = False
+            self._unsteady_rounds = 0
             while (now := self._engine.spec.gateway) is not None and now.addresses == check.addresses:
                 async with asyncio.timeout(PING_RESULT_TIMEOUT_S):
                     answered, *addresses = (await reader.readline()).decode().split()
-                before, self._failures, self._addresses = self._reading_value(), 0, ", ".join(addresses)
+                before = self._reading_value()
+                self._failures = 0
+                self._addresses = ", ".join(addresses)
                 if answered == "1" and addresses and addresses != marked:
                     marked = addresses
                     run_in_thread("gateway mark", partial(self._save_answered_addresses, marked))
                 if not ever_answered and marked and addresses in (marked, []):
-                    ever_answered, self._unsteady_rounds = True, 0
+                    ever_answered = True
+                    self._unsteady_rounds = 0
                 self._duty.record_ping(answered == "1" if ever_answered else None)
                 self._unsteady_rounds = 0 if self._duty.reach is Reachability.REACHED else self._unsteady_rounds + 1
                 if self._reading_value() != before:
@@ -146,7 +151,10 @@ class NetworkPathWatch(BackgroundLoop):
         links: Callable[[], dict[NodeName, LinkStatus]],
         send: Callable[[NodeName, AnyMessage], bool],
     ) -> None:
-        self._engine, self._me, self._links, self._send = engine, engine.me, links, send
+        self._engine = engine
+        self._me = engine.me
+        self._links = links
+        self._send = send
         self._has_second_network = False
         self._last_down: dict[NodeName, str] = {}
         self._check_count = 0
@@ -164,10 +172,8 @@ class NetworkPathWatch(BackgroundLoop):
 
     def report_main_network_reachability(self) -> None:
         """Report to the decision engine whether this node reaches any peer over the main (not the second) network."""
-        was, self._has_second_network = (
-            self._has_second_network,
-            network_loss_moves.has_second_network(self._engine.spec),
-        )
+        was = self._has_second_network
+        self._has_second_network = network_loss_moves.has_second_network(self._engine.spec)
         if self._has_second_network or was:
             up = [link for link in self._links().values() if link.up and self._has_second_network]
             self._engine.local.gateway.record_peer_check(any(link.dead_path != "first" for link in up) if up else None)
@@ -176,7 +182,8 @@ class NetworkPathWatch(BackgroundLoop):
         links = self._links()
         now = {peer: link.dead_path for peer, link in links.items() if link.dead_path}
         dead = dict(now.items() & self._last_down.items())
-        self._last_down, self._check_count = now, self._check_count + 1
+        self._last_down = now
+        self._check_count = self._check_count + 1
         if self._engine.state.edition and (dead or self._me in self._reports):
             for peer in links:
                 self._send(peer, DeadPathsReport(networks=dead))

@@ -35,7 +35,9 @@ Memory = tuple[set[str], dict[GroupName, tuple[MailPort, ...]]]
 
 class PortProber:
     def __init__(self, engine: Engine, rpc: PeerRpc, reports: ReportCollector, state_dir: Path) -> None:
-        self._engine, self._reports, self._file = engine, reports, state_dir / REACHED_FILE
+        self._engine = engine
+        self._reports = reports
+        self._file = state_dir / REACHED_FILE
         self.last_ports: dict[GroupName, tuple[MailPort, ...]] = {}  # The ports that the active node has named last.
         self._reached: set[str] = set()
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
@@ -49,7 +51,8 @@ class PortProber:
 
     async def check(self, request: PortCheckRequest) -> PortCheckResponse:
         """Connect only to the group's floating addresses and to nodes, whatever the request names."""
-        spec, ports = self._engine.spec, request.ports[:PORTS_MAX]
+        spec = self._engine.spec
+        ports = request.ports[:PORTS_MAX]
         if request.retest:
             return PortCheckResponse(nonce=0, tested=await self._reports.test_spare(RETEST_S))
         group = spec.groups.get(request.group)
@@ -121,7 +124,8 @@ class PortProber:
         All public addresses in other sites share their names. What has worked at one must work at the next after a
         move. An address in this node's own site does not count, because many routers do not forward from inside.
         """
-        nodes, at = self._engine.spec.nodes, port.address
+        nodes = self._engine.spec.nodes
+        at = port.address
         if owner := next((node for node in nodes.values() if at in node.public_addresses), None):
             at = at if owner.site and owner.site == nodes[self._engine.me].site else f"IPv{6 if ':' in at else 4}"
         return f"{at} {port.number}", f"{at} {port.number} {port.service}{' proxy' if port.proxy else ''}"

@@ -18,7 +18,8 @@ from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS, PROTOCOLS
 PROC_NET = Path("/proc/net")
 LISTENING = "0A"
 TEMPORARY_PORTS_FROM = 32768
-RETRY_S, RETRY_S_MAX = 15.0, 1800.0
+RETRY_S = 15.0
+RETRY_S_MAX = 1800.0
 
 
 def read_listeners(addresses: list[str], folder: Path = PROC_NET, *, nat: bool = False) -> dict[tuple[str, int], int]:
@@ -61,7 +62,8 @@ def resource_of(group: GroupSpec, port: MailPort) -> ResourceName:
 
 def can_replace(other: MailPort, port: MailPort) -> bool:
     """True if the clients of `port` could use `other`. They do not find a port with an unusual number."""
-    mine, theirs = port.service.removesuffix("s"), other.service.removesuffix("s")
+    mine = port.service.removesuffix("s")
+    theirs = other.service.removesuffix("s")
     findable = other.number == PROTOCOLS[other.service].port or port.number != PROTOCOLS[port.service].port
     return other.address == port.address and findable and (mine == theirs or (mine, theirs) == ("pop3", "imap"))
 
@@ -76,7 +78,8 @@ class PublicPorts:
         self._reports = reports
         self._report: NodeReport | None = None
         self._seen: set[tuple[str, int]] = set()
-        self._retry_at_s, self._pause_s = 0.0, RETRY_S
+        self._retry_at_s = 0.0
+        self._pause_s = RETRY_S
 
     async def current(
         self, group: GroupSpec, *, reread: bool = False, assumed: tuple[MailPort, ...] = (), public: Sequence[str] = ()
@@ -88,13 +91,12 @@ class PublicPorts:
         lasting = {place for place in listeners if place[1] < TEMPORARY_PORTS_FROM}
         if not assumed and (reread or lasting - self._seen) and time.monotonic() >= self._retry_at_s:
             if facts := (await self._reports.gather_facts()).facts:
-                self._report, self._seen, self._pause_s = (
-                    NodeReport(at_ms=0, machine=facts),
-                    self._seen | lasting,
-                    RETRY_S,
-                )
+                self._report = NodeReport(at_ms=0, machine=facts)
+                self._seen = self._seen | lasting
+                self._pause_s = RETRY_S
             else:
-                self._retry_at_s, self._pause_s = time.monotonic() + self._pause_s, min(2 * self._pause_s, RETRY_S_MAX)
+                self._retry_at_s = time.monotonic() + self._pause_s
+                self._pause_s = min(2 * self._pause_s, RETRY_S_MAX)
         ports = {(port.address, port.number): port for port in assumed or self._configured(group, public)}
         return {
             port: listeners[at] for at, port in sorted(ports.items()) if at in listeners and resource_of(group, port)

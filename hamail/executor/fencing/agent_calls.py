@@ -15,7 +15,10 @@ from hamail.core.model.fence_kinds import unsafe_parameter
 from hamail.system.errors import HamailError
 from hamail.system.text.files import describe_secret_paste_error
 
-ON, FAILED, OFF = 0, 1, 2  # The exit codes of the action `status`.
+# The exit codes of the action `status`.
+ON = 0
+FAILED = 1
+OFF = 2
 METADATA_TIMEOUT_MS = 15_000
 METADATA_CHARS_MAX = 512 << 10
 REASON_CHARS_MAX = 300

@@ -366,7 +366,8 @@ def _outlets(request: AnyFence) -> tuple[a.DeviceOutlets, ...]:
             )
             also: tuple[a.DeviceOutlets, ...] = ()
         case _:
-            plugs, also = (request.plug,), request.also
+            plugs = (request.plug,)
+            also = request.also
     first = a.DeviceOutlets(
         device=request.device,
         agent=request.agent,

@@ -25,5 +25,6 @@ class DnsResource(JobResource):
         """End the monitor. The names stay as they are, so the agent is not even run."""
         self.end_monitoring()
         async with self._busy:
-            self.trouble, self.state = None, ResourceState.DOWN
+            self.trouble = None
+            self.state = ResourceState.DOWN
         return []

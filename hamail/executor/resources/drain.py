@@ -21,7 +21,8 @@ class DrainResource(JobResource):
         self._context = context
 
     async def drain(self, leaving: str) -> list[str]:
-        self._needs_plain_stop, self._context = True, replace(self._context, leaving=leaving)
+        self._needs_plain_stop = True
+        self._context = replace(self._context, leaving=leaving)
         try:
             return await super().stop()
         finally:

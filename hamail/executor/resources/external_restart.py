@@ -108,15 +108,19 @@ async def wait_for_restart(names: tuple[str, ...], report: Callable[[str], None]
     """
     began_s = idle_s = time.monotonic()
     which = " and ".join(names)
-    pause_s, reported, patience_s = PAUSE_S, "", STOPPED_WAIT_S
+    pause_s = PAUSE_S
+    reported = ""
+    patience_s = STOPPED_WAIT_S
     while True:
-        found, now_s = await query_units(names), time.monotonic()
+        found = await query_units(names)
+        now_s = time.monotonic()
         if found and all(unit.active == "active" and not unit.job for unit in found):
             return ""
         working = not found or any(unit.job or unit.active not in ("active", "inactive", "failed") for unit in found)
         upgrading = package_manager.is_package_manager_running()
         if working or upgrading:
-            idle_s, patience_s = now_s, AFTER_UPGRADE_WAIT_S if upgrading else patience_s
+            idle_s = now_s
+            patience_s = AFTER_UPGRADE_WAIT_S if upgrading else patience_s
         if now_s - began_s >= BUSY_WAIT_S:
             return f"{which} was stopped or restarted outside hamail, unfinished after {BUSY_WAIT_S / 60:.0f} min"
         if now_s == idle_s:

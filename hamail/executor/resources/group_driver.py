@@ -172,8 +172,10 @@ class GroupDriver:
         return ""
 
     def redefine(self, group: GroupSpec) -> None:
-        self.spec, self._context = group, self._context.with_mounts(group)
-        before, self.resources = self.resources, {}
+        self.spec = group
+        self._context = self._context.with_mounts(group)
+        before = self.resources
+        self.resources = {}
         for spec in group.resources:
             if spec.name in before and before[spec.name].state is not ResourceState.DOWN:
                 self.resources[spec.name] = before.pop(spec.name)

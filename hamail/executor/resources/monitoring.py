@@ -39,7 +39,8 @@ class InconclusiveMonitors:
         return Trouble(text=text, cause="unwatched", since_ms=wall_ms()) if self._count >= REPORT_AFTER_COUNT else None
 
     def reset(self) -> None:
-        self._count, self._since_s = 0, None
+        self._count = 0
+        self._since_s = None
 
     def count_and_check_failed(self, result: ActionResult) -> bool:
         """Count one more inconclusive monitor, and return whether the resource now counts as failed."""

@@ -22,7 +22,9 @@ from hamail.executor.runner.agents import DEGRADED, GENERIC, NOT_RUNNING, SUCCES
 from hamail.executor.runner.job_runner import GRACE_MS, kill_process_set
 from hamail.system import package_manager
 
-PROMOTED, FAILED_PROMOTED, DEGRADED_PROMOTED = 8, 9, 191
+PROMOTED = 8
+FAILED_PROMOTED = 9
+DEGRADED_PROMOTED = 191
 AS_PRIMARY = {PROMOTED: SUCCESS, DEGRADED_PROMOTED: DEGRADED, FAILED_PROMOTED: GENERIC}
 ROLES: dict[int | None, Role] = {
     SUCCESS: Role.COPY,
@@ -167,7 +169,8 @@ class PromotableResource(Resource):
             if (done := await self._start_replica("start", timeout_ms)).severity is not Severity.OK:
                 return _without_processes(done)
             probe = await self._run_agent("monitor", self.timeout_ms("monitor"), self._action)
-        run, report = self._context.copy.run if self._context.copy else None, replica_report_of(probe)
+        run = self._context.copy.run if self._context.copy else None
+        report = replica_report_of(probe)
         if run is not None and (report is None or (report.role is Role.COPY and not report.has_kept_writes_since(run))):
             detail = "its server was restarted since the copy was last in sync, and may have dropped writes"
             return replace(_without_processes(probe), exit_code=GENERIC, detail=detail if report else probe.detail)

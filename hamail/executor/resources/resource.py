@@ -85,7 +85,8 @@ class WarningFilter:
 
     def is_new(self, warning: str) -> bool:
         """True if the warning was not reported in the last day. Texts that differ only in numbers count as equal."""
-        now_s, same = time.monotonic(), _NUMBER.sub("", warning)
+        now_s = time.monotonic()
+        same = _NUMBER.sub("", warning)
         self._reported_at_s = {text: at for text, at in self._reported_at_s.items() if now_s - at < DAY_S}
         if same in self._reported_at_s or len(self._reported_at_s) >= WARNINGS_PER_DAY:
             return False
@@ -390,8 +391,10 @@ class Resource:
     async def _check_external_restart(
         self, unit_names: tuple[str, ...], failure: ResourceFailure, ended_pid: int
     ) -> None:
-        began_s, first = time.monotonic(), failure.detail
-        why, crashed = first, False
+        began_s = time.monotonic()
+        first = failure.detail
+        why = first
+        crashed = False
         if await external_restart.is_restarted_externally(unit_names, ended_pid):
             why = (
                 await external_restart.wait_for_restart(unit_names, self._report_restarting)
@@ -446,7 +449,8 @@ class Resource:
 
     def update_spec(self, spec: ResourceSpec) -> None:
         """Apply a changed configuration to the running resource. The change may only alter times or add addresses."""
-        self.spec, self.addresses = spec, addresses_of(spec)
+        self.spec = spec
+        self.addresses = addresses_of(spec)
         self._interval_ms = max(MONITOR_INTERVAL_MIN_MS, spec.monitor_interval_ms)
 
     def close(self) -> None:
@@ -471,7 +475,8 @@ class Resource:
             again = [d for d, problem in self._problems.items() if problem.outage and repeats < OUTAGE_REPEATS_MAX]
             if level := max((*due, *again), default=0):
                 last_s[level] = now_s
-            ended, self._next_check = self._next_check, asyncio.Event()
+            ended = self._next_check
+            self._next_check = asyncio.Event()
             self._monitor_requested.clear()
             if self.state in (ResourceState.UP, ResourceState.FAILED):
                 await self.monitor_once(level)
@@ -538,7 +543,8 @@ class Resource:
     def _report_health(self) -> None:
         ranked = sorted(self._problems, key=lambda level: (bool(self._problems[level].outage), level))
         worst = self._problems.get(_RESTARTING) or (self._problems[ranked[-1]] if ranked else None)
-        before, self.trouble = self.trouble, worst
+        before = self.trouble
+        self.trouble = worst
         if (before and (before.cause, before.text, before.outage)) != (
             worst and (worst.cause, worst.text, worst.outage)
         ):

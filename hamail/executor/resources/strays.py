@@ -102,7 +102,8 @@ def pids_that_removed_addresses(messages: bytes) -> tuple[str, ...]:
 
     Each process is identified by the sender's netlink port number, which normally equals its pid.
     """
-    found, start = {}, 0
+    found = {}
+    start = 0
     while start + _HEADER.size <= len(messages):
         length, kind, _flags, _sequence, port = _HEADER.unpack_from(messages, start)
         if kind == _RTM_DELADDR and port != 0 and (name := name_of(port)):

@@ -21,7 +21,11 @@ from hamail.registry import DRAIN_AGENT
 from hamail.system.errors import HamailError
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
-SUCCESS, GENERIC, UNIMPLEMENTED, INSTALLED, NOT_RUNNING = 0, 1, 3, 5, 7
+SUCCESS = 0
+GENERIC = 1
+UNIMPLEMENTED = 3
+INSTALLED = 5
+NOT_RUNNING = 7
 UNKNOWN = 126  # The agent could not be run, or could not determine the resource's state.
 DEGRADED = 190
 METADATA_TIMEOUT_MS = 10_000

@@ -68,12 +68,15 @@ class AgentServerWatch:
 
     def record_answer(self, pid: int) -> None:
         """Record that the server has answered. `pid` is 0 if the answer does not contain the server's pid."""
-        was_silent, self._ticks, self.pid = self.is_unresponsive, -1, pid or self.pid
+        was_silent = self.is_unresponsive
+        self._ticks = -1
+        self.pid = pid or self.pid
         if was_silent:
             self.on_change()
 
     def server_ended(self) -> None:
-        self.pid, self.killed = 0, False
+        self.pid = 0
+        self.killed = False
 
     def _tick(self) -> None:
         self.start()
@@ -270,14 +273,16 @@ class JobRunner:
         id_ = next(self._ids)
         self._running[id_] = running
         code: int | None = None
-        why, timed_out = "", False
+        why = ""
+        timed_out = False
         try:
             async with asyncio.timeout(job.timeout_ms / 1000) as limit:
                 await self._spawn(id_, job, streams)
                 with streams.extend_timeout_on_progress(limit):
                     code = await asyncio.shield(running.exited)
         except TimeoutError:
-            timed_out, why = True, f"timed out after {job.timeout_ms} ms"
+            timed_out = True
+            why = f"timed out after {job.timeout_ms} ms"
             await self._terminate(job, running)
         except AgentServerLost as error:
             why = str(error)
@@ -372,7 +377,8 @@ class JobRunner:
             running.streams.close_child_ends()
             # Store the process's pid and pidfd. The pidfd is missing if the executor had no free descriptor. The
             # process can then still be killed as a member of the job's process set.
-            running.pid, running.pidfd = reply.pid, descriptors[0] if descriptors else -1
+            running.pid = reply.pid
+            running.pidfd = descriptors[0] if descriptors else -1
             if running.abandoned:
                 _kill(running)
         elif running is not None:
@@ -457,7 +463,8 @@ class JobRunner:
             except OSError:
                 ours.close()
                 raise
-        self._server, self._server_pid = ours, self._replacement.pid
+        self._server = ours
+        self._server_pid = self._replacement.pid
         self.attach()
 
 

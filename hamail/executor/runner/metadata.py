@@ -91,7 +91,8 @@ def _handle_element(found: _ParserState, tag: str, attributes: dict[str, str]) -
     elif tag == "content" and found.current_parameter and "default" in attributes:
         found.defaults.add(found.current_parameter)
     elif tag == "action" and attributes.get("name"):
-        depth, interval_ms = attributes.get("depth", ""), parse_duration_ms(attributes.get("interval", ""))
+        depth = attributes.get("depth", "")
+        interval_ms = parse_duration_ms(attributes.get("interval", ""))
         level = int(depth) if re.fullmatch(r"[0-9]{1,9}", depth) else 0
         if attributes["name"] == "monitor" and level and interval_ms:
             found.deep_intervals_ms[level] = interval_ms

@@ -293,7 +293,8 @@ def _hierarchies() -> list[tuple[str, Path, str, str]]:
 
 
 def _own_cgroups() -> tuple[str, str]:
-    v2, v1 = "/", "/"
+    v2 = "/"
+    v1 = "/"
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _number, controllers, path = line.split(":", 2)
         if controllers == "":

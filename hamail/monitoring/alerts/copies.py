@@ -67,5 +67,6 @@ def outdated_replica_alert(group: GroupView, status: Status) -> Alert | None:
     text = f"{group.name} is down: {where}; {whys}"
     wait = f"bring {' or '.join(better)} back; or " if better else ""
     if present:
-        text, wait = f"{text}; {group.retry}", f"repair {' or '.join(better)}, then: hamailctl clear {group.name}; or "
+        text = f"{text}; {group.retry}"
+        wait = f"repair {' or '.join(better)}, then: hamailctl clear {group.name}; or "
     return make_alert("only-old-copy", group.name, text, *(c.cause for c in stale), wait=wait, node=stale[0].node)

@@ -52,7 +52,8 @@ def group_alerts(group: GroupView, status: Status) -> Iterator[Alert]:
 
 def group_down_alert(group: GroupView, status: Status) -> Alert | None:
     """Return an alert that explains why the group is down or probably down, or None if no such alert applies."""
-    name, owner = group.name, group.owner or "nobody"
+    name = group.name
+    owner = group.owner or "nobody"
     if any(node.alive and name in manual_takeover.groups_taken_over(node.cause) for node in status.nodes):
         return None  # An administrator has taken the group over by hand. A separate alert reports that.
     if group.phase is Phase.BLOCKED:
@@ -130,7 +131,8 @@ def _unverified_stop_alert(group: GroupView, status: Status) -> Alert | None:
     """Return an alert if an administrator has stopped the group, but it may still be running."""
     if group.stopped is None or group.owner is None:
         return None
-    name, owner = group.name, group.owner
+    name = group.name
+    owner = group.owner
     text = (
         f"{name} is to be stopped{missing_spares.describe_duration_and_author(group.stopped, status)}, "
         "but may still be running: "
@@ -181,7 +183,8 @@ def _maintenance_off_options(group: GroupView, status: Status) -> str:
 def without_shared_disk_side_effects(found: list[Alert], status: Status) -> list[Alert]:
     """Drop the alerts that are mere consequences of a shared disk that has failed on every node."""
     groups = [group for group in status.groups if any((a.name, a.subject) == (DISK_DOWN, group.name) for a in found)]
-    names, nodes = {group.name for group in groups}, {node for group in groups for node in (*group.nodes, group.owner)}
+    names = {group.name for group in groups}
+    nodes = {node for group in groups for node in (*group.nodes, group.owner)}
 
     def follows(a: Alert) -> bool:
         if a.name in ("node-overloaded", "node-not-ready"):
@@ -202,7 +205,8 @@ CHANGE_LONG_MS = 86_400_000
 
 def requested_state_text(group: GroupView, status: Status) -> str:
     """Return the headline for a group that is down only because of a `stop` or `start` command, or else ""."""
-    name, term = group.name, group.stopped
+    name = group.name
+    term = group.stopped
     if term is None:
         return f"{name} is starting, as {group.actor} requested" if _is_requested_start(group, status) else ""
     if group.phase is Phase.STOPPING and not group.left_alone:
@@ -278,7 +282,8 @@ STEP_BY_CAUSE = {
 
 def _resource_alerts(group: GroupView, status: Status) -> Iterator[Alert]:
     """Yield alerts for the resources of an active group, if the node that runs the group is reachable."""
-    name, owner = group.name, group.owner
+    name = group.name
+    owner = group.owner
     if group.phase is not Phase.ACTIVE or owner is None or not status.is_alive(owner) or group.denied:
         return
     hands_off = _maintenance_reason(group)

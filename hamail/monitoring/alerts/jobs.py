@@ -94,7 +94,10 @@ def _step_to_resume(group: GroupView, status: Status) -> str:
 
 
 def _alerts_of(job: JobView, group: GroupView, status: Status) -> Iterator[Alert]:
-    subject, backup, error, at_ms = f"{job.group}/{job.resource}", job.backup, job.failure.error, status.at_ms
+    subject = f"{job.group}/{job.resource}"
+    backup = job.backup
+    error = job.failure.error
+    at_ms = status.at_ms
     run = f"hamailctl backup run --group {job.group} --repository {job.resource}"
     command = f"journalctl -u {job.unit or f'hamail-job-{job.group}:{job.resource}'}"
 

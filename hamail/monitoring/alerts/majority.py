@@ -13,7 +13,8 @@ from hamail.core.wording import render_remedy, render_statement
 
 def quorum_alerts(status: Status) -> Iterator[Alert]:
     """Yield at most one alert: that this node has left Raft after an error, has no majority, or knows no leader."""
-    me, why = status.node, status.why_not_ready
+    me = status.node
+    why = status.why_not_ready
     if status.fault:
         yield make_alert("fail-stop", me, f"{me} has stopped taking part: {status.fault}")
     elif not reaches_majority(status):
@@ -56,7 +57,8 @@ def last_known_state(group: GroupView, status: Status) -> Reason:
 
     Without a majority, a node is certain only about the groups that it runs itself.
     """
-    name, me = group.name, status.node
+    name = group.name
+    me = status.node
     unsure = reason("minority.passive", node=me) if status.fault else reason("minority.alone", node=me)
     if group.owner is None:
         return reason("minority.was_idle", group=name, why=unsure)

@@ -64,7 +64,8 @@ def spare_alerts(group: GroupView, status: Status, node_problems: Mapping[NodeNa
     `node_problems` maps each node to an existing alert about that node. The text of such an alert is reused if it
     explains why the node cannot take over.
     """
-    name, others = group.name, [c for c in group.candidates if c.node != group.owner]
+    name = group.name
+    others = [c for c in group.candidates if c.node != group.owner]
     doubts = [f"{c.node} could not start it ({c.doubt})" for c in others if c.doubt]
     if group.owner is None or group.phase not in RUNNING_PHASES or group.left_alone:
         return  # A group that is already down needs no alert about its spares.
@@ -113,7 +114,8 @@ def _reasons_and_steps(
     group: GroupView, status: Status, node_problems: Mapping[NodeName, Alert]
 ) -> tuple[list[str], list[str]]:
     """Return why each of the other nodes could not take over, and the steps that would help."""
-    whys, steps = [], []
+    whys = []
+    steps = []
     reasons = {c.node: c.cause or c.reason for c in group.candidates if not c.doubt}
     for node in _nodes_unable_to_take_over(group, status):
         if (known := node_problems.get(node.name)) is not None:
@@ -147,7 +149,8 @@ def node_restrictions(node: NodeView, groups: Iterable[GroupView], status: Statu
             alerts=("node-not-heard", "witness-lost"),
         )
     elif node.restarting:
-        text, step = f"hamaild is restarting on {name}", f"on {name}: systemctl status hamaild"
+        text = f"hamaild is restarting on {name}"
+        step = f"on {name}: systemctl status hamaild"
         yield Restriction(node=name, text=text, step=step, since_ms=status.at_ms, returns=True)
     if node.standby and node.standby_term is not None:
         yield _restriction(name, node.standby_term, status, "is in standby", f"hamailctl unstandby {name}")

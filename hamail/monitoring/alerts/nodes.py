@@ -17,7 +17,8 @@ CERTIFICATE_WARNING_MS = 60 * DAY_MS
 
 
 def node_alerts(node: NodeView, status: Status) -> Iterator[Alert]:
-    name, here = node.name, node.name == status.node
+    name = node.name
+    here = node.name == status.node
     if tuple(sorted((name, status.node))) in status.broken_links:
         pass  # Only the link from here to that node is down, and a broken link has its own alert.
     elif not node.alive and (node.joining or reason_code(node.cause) == "unready.joining"):
@@ -68,7 +69,8 @@ def node_alerts(node: NodeView, status: Status) -> Iterator[Alert]:
 
 def _rejoined_or_fenced_again(node: NodeView) -> bool:
     """True if a node that survived being fenced has since rejoined the cluster, or has been fenced successfully."""
-    cut, refuted = node.cut, node.refuted
+    cut = node.cut
+    refuted = node.refuted
     return node.joined or (cut is not None and refuted is not None and cut.since > refuted.since)
 
 

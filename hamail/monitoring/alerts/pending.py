@@ -98,7 +98,8 @@ def network_path_alerts(status: Status) -> Iterator[Alert]:
         # Attribute node pairs that have no working link at all to the main ("first") network, because nodes without a
         # second address are connected only by that network.
         if network == "first" and _nodes_in_all_pairs(pairs + broken):
-            pairs, broken = sorted({*pairs, *broken}), []
+            pairs = sorted({*pairs, *broken})
+            broken = []
         suspects = _nodes_in_all_pairs(pairs) or {node for pair in pairs for node in pair}
         between = ", and between ".join(" and ".join(pair) for pair in pairs)
         text = f"the {network} network is down between {between}; heartbeats still pass over the {other}"

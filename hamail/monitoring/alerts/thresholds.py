@@ -91,7 +91,8 @@ class LevelTracker:
 
         `before` is the previous measurement of the same thing, which may have been taken on another node.
         """
-        key, level = reading_key(reading), before.level if before else ""
+        key = reading_key(reading)
+        level = before.level if before else ""
         # If the administrator has changed the limit since the last measurement, apply the new limit without delay.
         if before and before.limit != _limit_text(threshold, level):
             self._pending.pop(key, None)
@@ -106,7 +107,8 @@ class LevelTracker:
             or now_ms - seen_ms > GAP_MS
             or not _is_level_enabled(threshold, pending)
         ):
-            pending, since_ms = wanted, now_ms
+            pending = wanted
+            since_ms = now_ms
         # The measurement has moved between two new alert levels while waiting. Choose the level that is closer to the
         # current level, because only that level was reached during the whole wait.
         pending = (min if rising else max)(pending, wanted, key=RANK.__getitem__)
@@ -180,7 +182,8 @@ def _alert_subject(reading: Reading, status: Status) -> str:
 
 def _is_explained_elsewhere(reading: Reading, beyond: list[Reading], groups: dict[str, GroupView]) -> bool:
     """True if another alert already explains why this measurement is beyond its threshold."""
-    name, group = MEASURES[reading.measure].alert, groups.get(reading.group)
+    name = MEASURES[reading.measure].alert
+    group = groups.get(reading.group)
     troubles = group.troubles if group else {}
     causes = {trouble.cause for trouble in troubles.values()}
     here = [other for other in beyond if other.node == reading.node]
@@ -247,7 +250,9 @@ def _describe_reading(r: Reading) -> str:
         return f"{disk.get(kind, f'the state disk of {r.node}')}, {r.where}, has only {left} or {share} free"
     if r.measure in PRESSURE:
         return f"programs on {r.node} wait for {PRESSURE[r.measure][0]} {r.value:.0f}% of the time"
-    time, count, never = format_seconds(r.value), f"{r.value:.0f}", r.where == NEVER
+    time = format_seconds(r.value)
+    count = f"{r.value:.0f}"
+    never = r.where == NEVER
     return {
         "queue_length": f"the queue of {r.resource} has {count} messages",
         "queue_deferred": f"{r.resource} has deferred {count} messages",

@@ -57,8 +57,10 @@ def send_or_check(
     order: SendOrder, secrets: dict[str, str], on_handover: Callable[[], None] = lambda: None
 ) -> SendResult:
     """Send the request's notification. If the request has no notification, only test the channel as far as possible."""
-    channel, notification = order.channel, order.notification
-    known, refused = list(secrets.values()), ""
+    channel = order.channel
+    notification = order.notification
+    known = list(secrets.values())
+    refused = ""
     try:
         if isinstance(channel, c.MailChannel):
             password = secrets.get("password_file", "")

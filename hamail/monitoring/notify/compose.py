@@ -93,7 +93,8 @@ def build_notification(
     moves = [_takeover_section(t) for t in reversed(takeovers)]
     ended = [_resolved_section(a, [*alerts, *still_open]) for a in resolved]
     if kind == "resolved":
-        first, others = ended, alert_sections
+        first = ended
+        others = alert_sections
     else:
         first, others = (moves, alert_sections + ended) if moves and not critical else (alert_sections, moves + ended)
     title = first[0][0] + (f" (and {len(first) - 1} more)" if len(first) > 1 else "")
@@ -195,10 +196,12 @@ def _silent_nodes(status: Status) -> list[str]:
 
 
 def _alert_section(alert: Alert, status: Status, label: str) -> tuple[str, str, str]:
-    (statement, details), silent = _split_alert(alert), _silent_nodes(status)
+    (statement, details) = _split_alert(alert)
+    silent = _silent_nodes(status)
     if alert.name == "no-majority" and alert.subject == status.node and silent:
         groups = " and ".join(group.name for group in status.groups) or "mail"
-        statement, details = f"{status.node} cannot reach {' and '.join(silent)}, so {groups} may be down", alert.text
+        statement = f"{status.node} cannot reach {' and '.join(silent)}, so {groups} may be down"
+        details = alert.text
     elif lost := [g.owner for g in status.groups if g.name == alert.subject and g.owner in silent]:
         statement = f"{lost[0]} stopped answering; {statement}"
     since = f", since {format_time(alert.since_ms)}" if alert.since_ms else ""

@@ -94,7 +94,9 @@ class NotificationDecider:
         peers: Mapping[NodeName, NotifierState],
         now_ms: int,
     ) -> NotificationLedger:
-        self._now_ms, self._before_ms, self._since_ms = now_ms, self._since_ms, {}
+        self._now_ms = now_ms
+        self._before_ms = self._since_ms
+        self._since_ms = {}
         if status.quorum:
             self._started_ms = None
         theirs = (
@@ -154,7 +156,8 @@ class NotificationDecider:
         alone: bool,
     ) -> None:
         for name, alert in pending.items():
-            reported, critical = known.alerts.get(name), alert.severity is Severity.CRITICAL
+            reported = known.alerts.get(name)
+            critical = alert.severity is Severity.CRITICAL
             if reported is None or reported.alert is None:
                 lasted_ms = self._track_duration_ms("pending", name, alert.severity)
             elif critical and reported.alert.severity is not Severity.CRITICAL:

@@ -38,7 +38,9 @@ def next_version(ledger: NotificationLedger) -> int:
 def merge(ours: NotificationLedger, theirs: NotificationLedger) -> NotificationLedger:
     if ours == theirs:
         return ours
-    alerts, moves, outbox = dict(ours.alerts), dict(ours.moves), dict(ours.outbox)
+    alerts = dict(ours.alerts)
+    moves = dict(ours.moves)
+    outbox = dict(ours.outbox)
     for name, reported in theirs.alerts.items():
         # Of two records of one alert, keep the higher version. On a tie, keep the unresolved record. That is safe,
         # because the Raft leader later resolves an alert that has in fact ended.
@@ -127,7 +129,8 @@ def cancel_notifications(ledger: NotificationLedger, names: Collection[str]) -> 
 
 def expired_notifications(ledger: NotificationLedger, at_ms: int) -> list[str]:
     """Return the ids of the queued notifications to give up, because they are too old or too many are waiting."""
-    found, room = [], WAITING_CHARACTERS_MAX
+    found = []
+    room = WAITING_CHARACTERS_MAX
     newest_first = (
         (name, e.notification) for name, e in reversed(_waiting_entries(ledger)) if e.notification is not None
     )

@@ -40,7 +40,8 @@ class SendError(HamailError):
 
     def __init__(self, reason: str, obstacle: SendFailureKind = SendFailureKind.CONNECTION, **details: Any) -> None:
         super().__init__(reason)
-        self.obstacle, self.details = obstacle, details
+        self.obstacle = obstacle
+        self.details = details
 
 
 @contextlib.contextmanager
@@ -163,7 +164,9 @@ def _run_program(channel: CommandChannel, n: Notification, secret: str) -> progr
 # The code below sends mail notifications directly to an external SMTP relay.
 
 ACCEPTED = (250, 251)
-LOGGED_IN, AUTH_CONTINUE, START_MAIL = 235, 334, 354
+LOGGED_IN = 235
+AUTH_CONTINUE = 334
+START_MAIL = 354
 
 
 def build_mail(channel: MailChannel, notification: Notification) -> bytes:

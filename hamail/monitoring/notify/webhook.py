@@ -130,7 +130,8 @@ _BODIES: dict[str, Callable[[Notification], object]] = {
 
 
 ANSWER_BYTES_MAX = 8192
-MESSAGE_REJECTED, TRY_LATER = (400, 413, 422), (408, 425, 429)
+MESSAGE_REJECTED = (400, 413, 422)
+TRY_LATER = (408, 425, 429)
 CONFIRM_S = 120  # How long the server may take to answer once it has the message.
 RETRY_AFTER_S_MAX = 3600
 

@@ -111,7 +111,8 @@ def _merge_spans(spans: Iterable[tuple[float, float, str]]) -> list[tuple[float,
 
 def intersect(span: Span, others: Sequence[Span]) -> list[Span]:
     """Return the parts of the time interval `span` that overlap `others`, which must be sorted and disjoint."""
-    first, end = bisect_left(others, span[0], key=itemgetter(1)), bisect_left(others, span[1], key=itemgetter(0))
+    first = bisect_left(others, span[0], key=itemgetter(1))
+    end = bisect_left(others, span[1], key=itemgetter(0))
     cut = ((max(span[0], a), min(span[1], b)) for a, b in others[first:end])
     return [(a, b) for a, b in cut if a < b]
 
@@ -172,7 +173,9 @@ class OutageTracker:
             if self.last_ok_ms is not None or self.failed:
                 self.gaps.append(AnswerGap(since, ended_ms, self.failed, self.why))
             self.last_ok_ms = ended_ms
-            self.down_since_ms, self.failed, self.why = None, 0, ""
+            self.down_since_ms = None
+            self.failed = 0
+            self.why = ""
         else:
             self._record_failure(started_ms, why)
         return self.finished_outages(ended_ms)

@@ -66,7 +66,8 @@ class ProbedService:
 
 async def connect_to_any(service: ProbedService) -> socket.socket:
     """Try all addresses of the service at once, and return the first connection. Raises OSError if all fail."""
-    loop, hosts = asyncio.get_running_loop(), (service.host, *service.others)
+    loop = asyncio.get_running_loop()
+    hosts = (service.host, *service.others)
 
     async def attempt(host: str) -> socket.socket:
         wire = wires.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
@@ -93,7 +94,8 @@ async def open_streams(service: ProbedService) -> tuple[asyncio.StreamReader, as
         return await asyncio.open_unix_connection(service.host, limit=GREETING_BYTES_MAX)
     at_once = UNVERIFIED_TLS if service.protocol.tls and not service.proxy else None
     if service.others:
-        wire, name = await connect_to_any(service), service.host if at_once else None
+        wire = await connect_to_any(service)
+        name = service.host if at_once else None
         opening = asyncio.open_connection(sock=wire, ssl=at_once, server_hostname=name, limit=GREETING_BYTES_MAX)
     else:
         opening = asyncio.open_connection(service.host, service.port, ssl=at_once, limit=GREETING_BYTES_MAX)

@@ -25,7 +25,9 @@ from hamail.system.text.files import TextError, read_text
 DOMAIN = "probe.hamail.invalid"  # The domain in the Message-IDs of test messages. Nobody can own a name under .invalid.
 TIMEOUT_S = 10.0
 BODY_LINES = 6
-OK, FAIL, INFO = "ok", "fail", "info"
+OK = "ok"
+FAIL = "fail"
+INFO = "info"
 WHY_CHARS_MAX = 200
 
 
@@ -231,7 +233,8 @@ class _ImapConnection(imaplib.IMAP4):
     """An IMAP connection that checks the server's certificate against `name` instead of the host it connects to."""
 
     def __init__(self, service: ProbedService, name: str, context: ssl.SSLContext) -> None:
-        self._service, self._context = service, context
+        self._service = service
+        self._context = context
         super().__init__(name, service.port)
 
     def _create_socket(self, _timeout: float | None) -> socket.socket:
@@ -246,7 +249,8 @@ def fetch_new_ids(service: ProbedService, account: ProbeAccount, run: str, place
     with _open_inbox(service, account) as link:
         validity = bytes((link.untagged_responses.get("UIDVALIDITY") or [b""])[0] or b"")  # type: ignore[arg-type]
         if validity != place.validity:
-            place.validity, place.uid = validity, 0
+            place.validity = validity
+            place.uid = 0
         _, parts = link.uid("FETCH", f"{place.uid + 1}:*", "(UID BODY.PEEK[HEADER.FIELDS (MESSAGE-ID)])")
     found = []
     for head, text in (part for part in parts if isinstance(part, tuple)):

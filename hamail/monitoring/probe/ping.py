@@ -114,7 +114,8 @@ def serve(connection: socket.socket) -> None:
         given = stream.readline(1024).decode(errors="replace").split()[:ADDRESSES_MAX]
     # `had_ipv4` becomes True once an IPv4 default gateway has been seen. From then on the IPv6 gateway is never pinged
     # instead, because working IPv6 does not make up for lost IPv4.
-    pinger, had_ipv4 = Pinger(), False
+    pinger = Pinger()
+    had_ipv4 = False
     while True:
         addresses = given
         if not given:

@@ -15,7 +15,9 @@ from hamail.core.wording.render import format_time
 from hamail.monitoring.probe import connection
 from hamail.services.mail.certificates import expiry_time
 
-IP_RECVERR, IPV6_RECVERR = 11, 25  # These socket options keep ICMP errors for reading. Python 3.11 does not name them.
+# These socket options keep ICMP errors for reading. Python 3.11 does not name them.
+IP_RECVERR = 11
+IPV6_RECVERR = 25
 LINES_MAX = 100
 QUIT_WAIT_S = 5.0
 TALK_S_MAX = 300.0  # Wait as long as an SMTP client would, because fail2ban counts a client that hangs up.
@@ -66,7 +68,8 @@ class Conversation:
     """Waits for a port's greeting, completes TLS if it is offered, and says goodbye."""
 
     def __init__(self, service: connection.ProbedService, now_ms: int) -> None:
-        self._service, self._now_ms = service, now_ms
+        self._service = service
+        self._now_ms = now_ms
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # Ends with the first line.
         self._smtp = service.name in connection.DELIVERY_PROTOCOLS
         # True from the start of a TLS handshake until the first line that arrives over the encrypted connection.

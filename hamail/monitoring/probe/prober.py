@@ -24,7 +24,8 @@ from hamail.monitoring.probe.delivery_check import (
     sum_verdicts,
 )
 
-EVERY_MIN_MS, EVERY_MAX_MS = 10, 60_000
+EVERY_MIN_MS = 10
+EVERY_MAX_MS = 60_000
 MAIL_EVERY_MIN_MS = 100
 CHECK_TIMEOUT_MS = 1000
 # The timeout for a greeting from Postfix's postscreen, which delays its greeting by 6 s by default.
@@ -200,7 +201,9 @@ class Prober:
         self._record_attempt(service.name, started_ms, not why, why)
 
     def _record_attempt(self, name: str, started_ms: float, ok: bool, why: str) -> None:
-        now, tracker, tally = self.clock.now_ms(), self.trackers[name], self._tallies[name]
+        now = self.clock.now_ms()
+        tracker = self.trackers[name]
+        tally = self._tallies[name]
         was_up = tracker.down_since_ms is None
         tally[1] += 1
         tally[2] += not ok
@@ -244,7 +247,8 @@ class Prober:
 
     async def _mail_loop(self) -> None:
         services = self._services_named(DELIVERY_PROTOCOLS)
-        loop, due_s = asyncio.get_running_loop(), asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        due_s = asyncio.get_running_loop().time()
         while await self._sleep(max(0.0, due_s - loop.time())):
             due_s = max(due_s + self.plan.mail_every_ms / 1000, loop.time())
             if self._mails_in_flight < MAILS_IN_FLIGHT_MAX:
@@ -263,7 +267,8 @@ class Prober:
             outcome, why = await loop.run_in_executor(self._threads, delivery_check.deliver, service, account, message)
         finally:
             self._mails_in_flight -= 1
-        fate.outcome, fate.ended_ms = outcome, self.clock.now_ms()
+        fate.outcome = outcome
+        fate.ended_ms = self.clock.now_ms()
         self.acknowledged += outcome == delivery_check.OK
         self.last_send_error = why or self.last_send_error
         self._writer.write(
@@ -443,7 +448,8 @@ class IdleSessions:
     async def _watch(self, service: ProbedService, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Count an idle connection in `dropped` if it breaks, or if the server sends data, which announces a close."""
         loop = asyncio.get_running_loop()
-        received, closing = loop.create_task(reader.read(1)), loop.create_task(self._closing.wait())
+        received = loop.create_task(reader.read(1))
+        closing = loop.create_task(self._closing.wait())
         await asyncio.wait((received, closing), return_when=asyncio.FIRST_COMPLETED)
         alive = not received.done()
         closing.cancel()

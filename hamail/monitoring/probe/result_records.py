@@ -168,7 +168,8 @@ def read(lines: Iterable[bytes], place: str, damaged: list[str] | None = None) -
     A damaged line raises BadRecords. If the list `damaged` is given, the line's "file:line" is appended to the list
     instead, and BadRecords is raised only if the file has no valid record at all.
     """
-    first_problem, any_record = "", False
+    first_problem = ""
+    any_record = False
     for number, line in enumerate(lines, start=1):
         record = _decode_or_error(line)
         if isinstance(record, str) and line.strip() and line.endswith(b"\n"):

@@ -47,7 +47,9 @@ class CertificateAndKey:
     """A certificate and its private key, given as files or as PEM text that is not on disk yet."""
 
     def __init__(self, certificate: Path | None = None, key: Path | None = None, pem: str = "") -> None:
-        self.certificate, self.key, self.pem = certificate, key, pem
+        self.certificate = certificate
+        self.key = key
+        self.pem = pem
 
     def load(self, context: ssl.SSLContext) -> None:
         if self.certificate is not None:
@@ -68,7 +70,10 @@ class IssuerClient:
     def __init__(
         self, address: tuple[str, int], cluster: str, authorities: str, pair: CertificateAndKey | None = None
     ) -> None:
-        self._address, self._cluster, self._authorities, self._pair = address, cluster, authorities, pair
+        self._address = address
+        self._cluster = cluster
+        self._authorities = authorities
+        self._pair = pair
 
     def __call__(self, request: Request, kind: type[A]) -> A:
         """Send a request and return the answer. After an IssuerError, the request may still have taken effect."""

@@ -100,14 +100,17 @@ class EnrolmentRefused(HamailError):
     def __init__(self, reason: str, hint: str = "", *, slow: bool = False, alarm: str = "") -> None:
         """If the refusal is more serious than usual, `alarm` is the title under which the audit log records it."""
         super().__init__(reason, hint)
-        self.slow, self.alarm = slow, alarm
+        self.slow = slow
+        self.alarm = alarm
 
 
 class Requester:
     """The sender of a request: its address and, if it presented one, its certificate, which TLS has verified."""
 
     def __init__(self, host: str, node: NodeName = "", certificate: x509.Certificate | None = None) -> None:
-        self.host, self.node, self.certificate = host, node, certificate
+        self.host = host
+        self.node = node
+        self.certificate = certificate
 
 
 class Issuer:
@@ -151,7 +154,8 @@ class Issuer:
         """Log a refusal, with a rate limit, so that a flood of them cannot push other entries out of the audit log."""
         minute = self._now_ns() // MINUTE_NS
         if minute != self._refusals_minute:
-            self._refusals_minute, self._refusals = minute, Counter()
+            self._refusals_minute = minute
+            self._refusals = Counter()
         # Count each kind of refusal separately, so that a flood of ordinary refusals cannot keep a serious refusal out
         # of the audit log.
         self._refusals[what] += 1
@@ -346,7 +350,8 @@ class Issuer:
         except PkiError as error:
             raise EnrolmentRefused(str(error), slow=True) from error
         if isinstance(request, Renew):
-            what, certificate = "renewed", self._store.certify(node, key, days=NODE_DAYS)
+            what = "renewed"
+            certificate = self._store.certify(node, key, days=NODE_DAYS)
         else:
             assert peer.certificate is not None
             what = "issued for databases"
@@ -375,7 +380,8 @@ class Issuer:
         is refused, which exposes the theft.
         """
         assert peer.certificate is not None
-        node, serial = peer.node, peer.certificate.serial_number
+        node = peer.node
+        serial = peer.certificate.serial_number
         status = self._store.record_presented(node, serial, peer.host)
         if status is CertificateStatus.REVOKED:
             raise EnrolmentRefused(

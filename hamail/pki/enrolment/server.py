@@ -150,7 +150,8 @@ class IssuerServer:
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         context.load_verify_locations(cadata=bundle)
         CertificateAndKey(pem=(private_pem(key) + public_pem(certificate)).decode()).load(context)
-        self._context, self._loaded = context, (state.certifies, *state.trusted)
+        self._context = context
+        self._loaded = (state.certifies, *state.trusted)
 
     def _answer(self, line: bytes, host: str, writer: asyncio.StreamWriter) -> tuple[Answer, bool]:
         try:

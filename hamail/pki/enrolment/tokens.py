@@ -61,7 +61,8 @@ def decode_token(text: str) -> Token:
         data = base64.urlsafe_b64decode(raw + "=" * (-len(raw) % 4))
     except ValueError as error:
         raise PkiError("the join token is incomplete: copy the whole token again") from error
-    body, check = data[:-CHECK_BYTES], data[-CHECK_BYTES:]
+    body = data[:-CHECK_BYTES]
+    check = data[-CHECK_BYTES:]
     if _checksum(body) != check:
         raise PkiError("the join token is incomplete: copy the whole token again")
     try:
@@ -127,7 +128,8 @@ class TokenStore:
         if sum(not token.used_by for token in self.all(now_ns)) >= OPEN_MAX:
             raise TokenRefused(f"{OPEN_MAX} tokens are already open; close them first: hamailctl token close --all")
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        name, secret = secrets.token_bytes(ID_BYTES), secrets.token_bytes(SECRET_BYTES)
+        name = secrets.token_bytes(ID_BYTES)
+        secret = secrets.token_bytes(SECRET_BYTES)
         self._save(
             OpenToken(id=name.hex(), secret_hash=_hash(secret.hex()), witness=witness, node=node, expires_ns=expires_ns)
         )

@@ -26,7 +26,10 @@ from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 FACTS = "backup"  # The key in MachineFacts.programs. A release that cannot make backups does not send it.
 # The other facts are the secrets' digests.
-RESTIC, KEYS, LAZY, UNUSED = "restic", "keys", "lazy_expunge_only_last_instance", "unused_snapshots"
+RESTIC = "restic"
+KEYS = "keys"
+LAZY = "lazy_expunge_only_last_instance"
+UNUSED = "unused_snapshots"
 UNUSED_S = 8 * 86_400  # Another backup tool may take the snapshot only once a week.
 
 
@@ -99,7 +102,8 @@ def check_ready(f: Findings) -> CheckResults:
             text = f"no backup uses the snapshot in {folder} any longer, and it keeps deleted mail on the disk"
             yield warn(node, text, f"on {node}: rm -r {shlex.quote(folder)}")
     for group, resource in resources:
-        facts, file = _facts_by_node(f, group), secret_file(resource.name)
+        facts = _facts_by_node(f, group)
+        file = secret_file(resource.name)
         command = "hamailctl backup setup" + (f" --name {resource.name}" if resource.name != FIRST else "")
         digests = {node: found[file.name] for node, found in facts.items() if file.name in found}
         remedy = f"on {min(digests)}: {command}" if digests else f"{command} --secret COPY"
@@ -120,7 +124,8 @@ def check_ready(f: Findings) -> CheckResults:
 )
 def check_contents(f: Findings) -> CheckResults:
     for group, resource in f.resources(AGENT_NAME):
-        also, results = [], []
+        also = []
+        results = []
         with suppress(BadParameter):
             also = read_policy(resource.parameters).also
         for node, facts in _facts_by_node(f, group).items():

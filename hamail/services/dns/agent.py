@@ -62,7 +62,8 @@ def start(call: Call) -> None:
 
 
 def _claim(call: Call, settings: Settings, addresses: list[str], state: Progress) -> None:
-    seen, guard = zone.read(settings), Guard(call.meta("hamail_cluster"), call.meta("hamail_group"), call.epoch or 0)
+    seen = zone.read(settings)
+    guard = Guard(call.meta("hamail_cluster"), call.meta("hamail_group"), call.epoch or 0)
     if guard.epoch >= FIRST_MANUAL_EPOCH:  # A takeover by hand ranks just above the epoch that it has found.
         before = [state.written] if state.written else [g for found in seen.values() for g in found.guards]
         epoch = max((other.epoch for other in before if guard.has_same_holder(other)), default=0)
@@ -82,12 +83,15 @@ def _check(call: Call, settings: Settings, addresses: list[str], state: Progress
     """Correct the names, and ask all servers. Return the problems, and whether only a person can solve one of them."""
     from hamail.services.dns import servers
 
-    problems, lasting, wanted = list[str](), False, repr((settings.names, addresses))
+    problems = list[str]()
+    lasting = False
+    wanted = repr((settings.names, addresses))
     state.agreed = wanted if state.agreed == wanted else ""
     try:
         _claim(call, settings, addresses, state)
     except ProviderError as error:
-        problems, lasting = [error.reason], isinstance(error, ProviderMisconfigured)
+        problems = [error.reason]
+        lasting = isinstance(error, ProviderMisconfigured)
     try:
         state.servers = servers.find(settings, state.servers)
     except ProviderError as error:
@@ -101,13 +105,12 @@ def _check(call: Call, settings: Settings, addresses: list[str], state: Progress
 def monitor(call: Call) -> Code | None:
     if call.probe:
         return Code.NOT_RUNNING  # Nothing of it ever has to be cleaned up.
-    settings, addresses, state, began_s = (
-        _settings(call),
-        _addresses(call),
-        load_note(_note(call), Progress),
-        boottime_s(),
-    )
-    names, node = " and ".join(settings.names), call.meta("on_node")
+    settings = _settings(call)
+    addresses = _addresses(call)
+    state = load_note(_note(call), Progress)
+    began_s = boottime_s()
+    names = " and ".join(settings.names)
+    node = call.meta("on_node")
     if not addresses:
         raise Trouble(CAUSE_NAME_ELSEWHERE, f"{names} cannot point at {node}, which has no public_address")
     files = (Path(file) for file in (settings.credentials_file, settings.command) if file)
@@ -115,10 +118,12 @@ def monitor(call: Call) -> Code | None:
     if mark == state.mark and began_s < state.due_s:
         return None
     problems, lasting = _check(call, settings, addresses, state)
-    state.mark, state.troubled_s = mark, (state.troubled_s or began_s) if problems else 0.0
+    state.mark = mark
+    state.troubled_s = (state.troubled_s or began_s) if problems else 0.0
     state.due_s = 0.0 if problems else began_s + call.number("check_interval_s")
     save_notes(_note(call), state)
-    overdue, why = lasting or boottime_s() - state.troubled_s >= call.number("wait_s"), "; ".join(problems)
+    overdue = lasting or boottime_s() - state.troubled_s >= call.number("wait_s")
+    why = "; ".join(problems)
     if problems and not state.agreed:
         cause = CAUSE_NAME_ELSEWHERE if overdue else CAUSE_NAME_MOVING
         raise Trouble(cause, f"{names} should point at {node}, but {why}")

@@ -15,7 +15,8 @@ FACTS = "dns"  # The key in MachineFacts.programs. The keys of its settings are 
 def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     found = {}
     for group, resource in ((g, r) for g in groups for r in g.resources if r.agent == DNS_AGENT):
-        settings, key = Settings.of(resource.parameters), f"{group.name}/{resource.name}"
+        settings = Settings.of(resource.parameters)
+        key = f"{group.name}/{resource.name}"
         try:
             if settings.command:
                 require_trusted(settings.command)
@@ -29,7 +30,8 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
 
 
 def _by_node(f: Findings, group: str, resource: str, fact: str) -> dict[str, str]:
-    key, facts = f"{group}/{resource} {fact}", {n: f.program_facts(n, FACTS) for n in f.spec.groups[group].nodes}
+    key = f"{group}/{resource} {fact}"
+    facts = {n: f.program_facts(n, FACTS) for n in f.spec.groups[group].nodes}
     return {node: found.settings[key] for node, found in facts.items() if found and key in found.settings}
 
 

@@ -67,7 +67,8 @@ def find(settings: Settings, known: Servers | None = None) -> Servers:
     """
     if settings.name_servers:
         return {address: [address] for address in settings.name_servers}
-    found, known = Servers(), known or {}
+    found = Servers()
+    known = known or {}
     with suppress(ProviderError):
         found = {} if settings.command else _from_primary(Primary(settings))
     found = found or _from_resolver(settings) or dict(known)

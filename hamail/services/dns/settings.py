@@ -97,7 +97,9 @@ class Settings(Struct, frozen=True, kw_only=True):
         path = self.credentials_file
         given = parse_credentials(self.secret(), path, ("server", "zone", "key", "secret"), ("algorithm", "port"))
         zone, key, algorithm = (given.get(k, ALGORITHMS[0]).lower().rstrip(".") for k in ("zone", "key", "algorithm"))
-        server, port, secret = "", given.get("port", "53"), b""
+        server = ""
+        port = given.get("port", "53")
+        secret = b""
         with suppress(ValueError):
             server = str(ipaddress.ip_address(given["server"]))
         with suppress(ValueError):

@@ -36,7 +36,8 @@ class Primary:
     """All methods raise ProviderError."""
 
     def __init__(self, settings: Settings) -> None:
-        self._settings, self._given = settings, settings.credentials()
+        self._settings = settings
+        self._given = settings.credentials()
         self._key = dns.tsig.Key(self._given.key, self._given.secret, self._given.algorithm)
         self._title = f"the primary {self._given.server}"
         self.zone = self._given.zone
@@ -59,7 +60,8 @@ class Primary:
     def _send(self, link: socket.socket, message: dns.message.Message, what: str) -> dns.message.Message:
         message.use_tsig(self._key)
         reply = dns.query.tcp(message, self._given.server, TIMEOUT_S, sock=link)
-        code, refusal = reply.rcode(), f"{self._title} refuses {what} with the key {self._given.key}"
+        code = reply.rcode()
+        refusal = f"{self._title} refuses {what} with the key {self._given.key}"
         if code in (dns.rcode.NXRRSET, dns.rcode.YXRRSET):
             raise ProviderError(f"on {self._title}, the TXT record {GUARD_PREFIX}NAME has just changed, or is no guard")
         if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
@@ -95,7 +97,8 @@ class Primary:
 
     def write(self, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> None:
         """Change all these names in one update, which the primary refuses if a guard is no longer as in `seen`."""
-        update, ttl_s = dns.update.UpdateMessage(self.zone), self._settings.ttl_s
+        update = dns.update.UpdateMessage(self.zone)
+        ttl_s = self._settings.ttl_s
         for name, records in seen.items():
             if records.texts:
                 update.present(f"{GUARD_PREFIX}{name}.", *_txt(*records.texts))

@@ -26,7 +26,8 @@ class Program:
         # The configuration's rules check this too, but hamaild must not be able to choose what root runs.
         if not COMMAND_PATTERN.fullmatch(settings.command) or not all(map(is_name, settings.names)):
             raise ProviderMisconfigured(f"only a program in {COMMANDS_FOLDER} is run, and only for host names")
-        self._settings, self._secret = settings, settings.secret()
+        self._settings = settings
+        self._secret = settings.secret()
 
     def _run(self, *arguments: str) -> str:
         from hamail.services.vip.provider.custom_programs import require_trusted, run_program

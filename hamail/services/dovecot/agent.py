@@ -474,7 +474,8 @@ def check_service(call: Call, settings: DovecotSettings, master: Process) -> Non
     found: list[Trouble] = []
     greeted = False
     try:
-        settings, greeted = check_greeting(call, settings), True
+        settings = check_greeting(call, settings)
+        greeted = True
         if deep and call.text("probe_user"):
             found += troubles_of(partial(check_login, call, settings))
     except NoAnswer as error:
@@ -521,7 +522,8 @@ def find_client_troubles(
     """Check that clients are served. `error` is from a greeting or login that has just failed."""
     from hamail.services.dovecot.client_checks import ClientChecks
 
-    name, account = SERVER.note_name(call), call.text("probe_user")
+    name = SERVER.note_name(call)
+    account = call.text("probe_user")
     checks = ClientChecks(running, settings.base, settings.libexec, name, account, error, greeted)
     return checks.run(call.remaining_s(SEARCH_RESERVE_S))
 
@@ -536,7 +538,8 @@ def check_round_trip(call: Call, settings: DovecotSettings) -> None:
         listener = login_listener(call, settings)
         return Account(listener, call.text("probe_user"), read_probe_password(call), call.number("login_timeout"))
 
-    note, seconds = f"{SERVER.note_name(call)}.trip", call.remaining_s(SEARCH_RESERVE_S)
+    note = f"{SERVER.note_name(call)}.trip"
+    seconds = call.remaining_s(SEARCH_RESERVE_S)
     advance_round_trip(note, call.epoch, call.text("probe_address"), account, seconds)
 
 
@@ -546,7 +549,8 @@ def search_stray_mail_if_due(call: Call) -> None:
     If the last search found none, wait STRAY_EVERY_S before searching again. Search earlier if the group has been
     started again or /etc/passwd has changed.
     """
-    name, occasion = SERVER.note_name(call), f"{call.epoch} {PASSWD_FILE.stat().st_mtime_ns}"
+    name = SERVER.note_name(call)
+    occasion = f"{call.epoch} {PASSWD_FILE.stat().st_mtime_ns}"
     last_s = saved_state.read_note_time_s(f"{name}.inside")
     if last_s is None or boottime_s() - last_s >= STRAY_EVERY_S or read_note(f"{name}.occasion") != occasion:
         search_stray_mail(call)
@@ -636,7 +640,8 @@ def login_listener(call: Call, settings: DovecotSettings) -> Listener:
 
 
 def check_login(call: Call, settings: DovecotSettings) -> None:
-    began_s, user = boottime_s(), call.text("probe_user")
+    began_s = boottime_s()
+    user = call.text("probe_user")
     try:
         open_inbox(login_listener(call, settings), user, read_probe_password(call), call.number("login_timeout"))
     except NoAnswer as error:
@@ -670,7 +675,8 @@ def read_and_cache_settings(call: Call) -> DovecotSettings:
 def search_flaws(call: Call, values: ConfigBlock) -> None:
     from hamail.services.dovecot.flaws import check_flaws
 
-    seconds, unmounted = min(FLAW_SEARCH_S, call.remaining_s(3.0)), unmounted_paths.unmounted_mount_points(call)
+    seconds = min(FLAW_SEARCH_S, call.remaining_s(3.0))
+    unmounted = unmounted_paths.unmounted_mount_points(call)
     if found := troubles_within(seconds, partial(check_flaws, call.text("config_file"), values, seconds, unmounted)):
         raise found[0]
 
@@ -682,7 +688,8 @@ def validate(call: Call) -> None:
         return
     wanted = ("libexec_dir", "shutdown_clients", "mail_plugin_dir", "default_internal_user", *LISTENER_KEYS)
     values = read_config(call, *wanted)
-    config, libexec = call.text("config_file"), values.get("libexec_dir") or STOCK_LIBEXEC
+    config = call.text("config_file")
+    libexec = values.get("libexec_dir") or STOCK_LIBEXEC
     problem = diagnose.start_problem(config, libexec, call.remaining_s(), unmounted_paths.unmounted_mount_points(call))
     if problem:
         raise Failure(Code.ARGUMENTS, f"Dovecot could not start here: {problem}", "configuration")

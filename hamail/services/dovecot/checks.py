@@ -153,7 +153,8 @@ def listen_faults(hosts: Sequence[str], proxied: bool, vips: Sequence[str], node
 
 
 def _listen_everywhere(editor: DovecotEditor) -> None:
-    proposal, bound = editor.proposal, list(filter(is_machine_specific, facts.all_listen_addresses(editor.config)))
+    proposal = editor.proposal
+    bound = list(filter(is_machine_specific, facts.all_listen_addresses(editor.config)))
     internal = [address for address in bound if not proposal.is_public(address)]
     setting = r"^(\s*(?:listen|address)\s*=\s*)([^#]*[^#\s])"
     if not bound:
@@ -201,7 +202,8 @@ def _mailbox_results_from_survey(node: str, surveys: dict[str, DovecotSurvey]) -
     `surveys` holds each node's report of its mail folders. A spare node cannot list Dovecot's users, so only the active
     node's report shows which folders no user reads.
     """
-    own, adopt = surveys[node], f"on {node}: hamailctl storage adopt"
+    own = surveys[node]
+    adopt = f"on {node}: hamailctl storage adopt"
     faults = [
         fail(node, wording.render_statement(obstacle), wording.render_remedy(obstacle)) for obstacle in own.obstacles
     ]

@@ -71,7 +71,8 @@ class ClientChecks(NamedTuple):
         loaded: dict[str, Any] = json.loads(read_note(f"{self.note}.loaded") or "{}")
         if loaded.get("pids") != pids:
             with suppress(Failure):
-                ask, keys = ProgramRunner(2 * ANSWER_S), (*settings.LISTENER_KEYS, *real_logins.KEYS)
+                ask = ProgramRunner(2 * ANSWER_S)
+                keys = (*settings.LISTENER_KEYS, *real_logins.KEYS)
                 config = settings.read_settings(ask, self.running.config, "default_vsz_limit", *keys)
                 if not ask.last.code:
                     loaded = {"pids": pids, "listeners": settings.checkable_listeners(config)}
@@ -116,7 +117,8 @@ class ClientChecks(NamedTuple):
         from hamail.services.dovecot.user_probe import UserProbe, Working
 
         imap = f"{self.libexec}/imap" if any(protocol == "imap" for protocol, *_ in loaded["listeners"]) else ""
-        probe, error = UserProbe(self.running, self.socket, imap, loaded["memory"]), self.error
+        probe = UserProbe(self.running, self.socket, imap, loaded["memory"])
+        error = self.error
         probe.doubts_hashes = self._hashes_are_in_doubt(errors)
         for missing in pam.missing_modules(pam.PamUse(*loaded["pam"])):
             raise Trouble(missing.cause, f"Dovecot runs, but {missing.reason}", missing.outage)
@@ -134,7 +136,8 @@ class ClientChecks(NamedTuple):
         That alone is no fault, because strangers also try locked accounts. While the fault lasts, the test of the
         hashes logs new errors, and so it is repeated.
         """
-        note, times = f"{self.note}.hashes", [str(one.at_s) for one in errors if one.is_unusable_hash]
+        note = f"{self.note}.hashes"
+        times = [str(one.at_s) for one in errors if one.is_unusable_hash]
         if not times or read_note(note) == (mark := f"{len(times)} {times[-1]}"):
             return False
         write_note(note, mark)
@@ -147,7 +150,8 @@ class ClientChecks(NamedTuple):
         """
         deaths = [one for one in errors if (one.program, one.level) == ("lmtp", "fatal")]
         listener = next((one for one in listeners if one.protocol == "lmtp" and one.is_reachable()), None)
-        note, mark = f"{self.note}.lmtp", str(deaths[-1:])
+        note = f"{self.note}.lmtp"
+        mark = str(deaths[-1:])
         if not (deaths and listener) or read_note(note) == mark:
             return
         try:
@@ -200,7 +204,9 @@ def advance_round_trip(
     def step() -> None:
         from hamail.services.dovecot.round_trip import RoundTrip
 
-        login, sent, began_s = account(), load()["sent"], time.time()
+        login = account()
+        sent = load()["sent"]
+        began_s = time.time()
         trip = RoundTrip(address, login.listener.protocol, lambda: logged_in(*login))
         if not sent:
             save(due_s=boottime_s() + ROUND_TRIP_EVERY_S)  # If sending hangs, it is not repeated at once.

@@ -216,9 +216,11 @@ def _find_symlinks(host: Host, skipped: set[str]) -> Iterator[tuple[str, str]]:
 
     The disks must be searched because a spare node has no running Dovecot that could be asked for the mail folders.
     """
-    skipped, level = {*skipped, *_remote_mounts(host), *FOLDERS_WITHOUT_MAIL, *TEMPORARY_FOLDERS}, [""]
+    skipped = {*skipped, *_remote_mounts(host), *FOLDERS_WITHOUT_MAIL, *TEMPORARY_FOLDERS}
+    level = [""]
     for _ in range(LINK_DEPTH):
-        above, level = level, []
+        above = level
+        level = []
         for folder in above:
             with suppress(OSError), os.scandir(host.path(folder)) as entries:
                 for entry in islice(entries, ENTRIES_MAX if folder.count("/") > 2 else None):
@@ -291,7 +293,8 @@ def missing_links_problem(config_file: str, mount: str, host: Host | None = None
 
 def lost_links(host: Host, mount: str, links: Mapping[str, str]) -> list[str]:
     """Return the symlinks in `links` that no longer lead to the storage, except those of deleted users."""
-    homes, storage = {user.home for user in host.accounts if user.is_person}, host.real_path(mount)
+    homes = {user.home for user in host.accounts if user.is_person}
+    storage = host.real_path(mount)
     lost = (
         path
         for path, target in links.items()

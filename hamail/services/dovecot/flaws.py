@@ -45,7 +45,8 @@ Flaws = Iterator[Trouble]
 def check_flaws(file: str, values: ConfigBlock, seconds: float, unmounted: Sequence[str]) -> None:
     """Raise one Trouble with all flaws. `values` has protocols, mail_plugin_dir and default_internal_user."""
     ask = ProgramRunner(seconds)
-    config, modules = read_settings(ask, file, "-nP"), Path(values.get("mail_plugin_dir"))
+    config = read_settings(ask, file, "-nP")
+    modules = Path(values.get("mail_plugin_dir"))
     found = [
         *_certificates(config, Path(file).parent, unmounted),
         *_plugins(config, modules, values.list_value("protocols")),
@@ -88,7 +89,8 @@ def _plugins(config: ConfigBlock, modules: Path, protocols: Sequence[str]) -> Fl
 
 def _databases(config: ConfigBlock, modules: Path, internal_user: str, unmounted: Sequence[str]) -> Flaws:
     for block in config.walk("passdb", "userdb"):
-        driver, file = block.get("driver", block.name), database_file(config, block)
+        driver = block.get("driver", block.name)
+        file = database_file(config, block)
         outage = Outage.LOGIN if len(list(config.walk(block.kind))) == 1 else None
         sql = block.get("sql_driver") or config.get("sql_driver") if driver == "sql" else ""
         if driver == "sql" and file:
@@ -145,7 +147,8 @@ def _sieve_scripts(config: ConfigBlock, file: str, ask: ProgramRunner, unmounted
         if not path.exists() and Search(unmounted).is_excluded(str(path)):
             yield Trouble("configuration", f"the global Sieve script {path} is missing")
         for script in path.glob("*.sieve") if path.is_dir() else filter(Path.exists, [path]):
-            note, sources = f"sieve-{script}", (script, Path(file))
+            note = f"sieve-{script}"
+            sources = (script, Path(file))
             if (problem := saved_state.cached_result(note, *sources)) is None and Path(SIEVEC).exists():
                 mark = saved_state.fingerprint(*sources)
                 ask(SIEVEC, "-c", file, "-d", str(script), "-")  # With -d, sievec writes no file.

@@ -15,7 +15,9 @@ from hamail.system.programs import ProgramError, read_head
 USERS_AT_ONCE = 200
 NO_SUCH_USER = 67  # doveadm's exit code for an unknown user.
 PLAIN_NAME = re.compile(r"[^-*?][^*?]*")  # doveadm would take any other user name for an option or a pattern.
-MAILBOXES, INBOX, INDEXES = "mailboxes", "inboxes", "mailbox indexes"
+MAILBOXES = "mailboxes"
+INBOX = "inboxes"
+INDEXES = "mailbox indexes"
 # The additional places where Dovecot stores mail data. Each row is (option of mail_location, equivalent setting in
 # Dovecot 2.4, description of the data).
 EXTRA_PATH_SETTINGS = (
@@ -127,7 +129,8 @@ def list_users(host: Host, config_path: str, limit_s: float = float("inf"), more
 
     The users at the end of Dovecot's list are usually the newest, so they are looked up first in case time runs out.
     """
-    found, end = UserListing(), time.monotonic() + limit_s
+    found = UserListing()
+    end = time.monotonic() + limit_s
     command = ("doveadm", "-c", config_path, "user")
     try:
         try:

@@ -29,8 +29,11 @@ def check_sessions_start(base: str, note: str, errors: Sequence[LoggedError]) ->
     processes. Users who were refused while others got in do not count, because a script may block them on purpose.
     It is only a warning while there are as many sessions as refused users, because such a server may just be quiet.
     """
-    saved, log = json.loads(read_note(note) or "{}"), _refusals(errors)
-    refused, blocked, now_s = set(saved.get("refused", ())), set(saved.get("blocked", ())), int(time.time())
+    saved = json.loads(read_note(note) or "{}")
+    log = _refusals(errors)
+    refused = set(saved.get("refused", ()))
+    blocked = set(saved.get("blocked", ()))
+    now_s = int(time.time())
     if not log or log[-1][0] < now_s - WINDOW_S:
         write_note(note, json.dumps({"blocked": [*blocked]}))
         return

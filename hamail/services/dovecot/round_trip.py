@@ -31,11 +31,14 @@ class RoundTrip:
     """The methods raise Trouble. It is an outage only if the fault is not one of this account."""
 
     def __init__(self, address: str, protocol: str, log_in: Callable[[], AbstractContextManager[MailSession]]) -> None:
-        self._address, self._protocol, self._log_in = address, protocol, log_in
+        self._address = address
+        self._protocol = protocol
+        self._log_in = log_in
 
     def send(self) -> str:
         """Send a mail, and return its Message-ID."""
-        token, domain = secrets.token_hex(12), self._address.partition("@")[2]
+        token = secrets.token_hex(12)
+        domain = self._address.partition("@")[2]
         try:
             self._collect()  # Send nothing unless it can be deleted again.
             domain = domain.encode("idna").decode()
@@ -88,7 +91,8 @@ def _collect_by_imap(talk: MailSession) -> list[str]:
                 raise
             continue
         fetch = f"FETCH {max(1, count - NEWEST)}:* (UID BODY.PEEK[HEADER.FIELDS (MESSAGE-ID)])"
-        uid, uids = "", []
+        uid = ""
+        uids = []
         for line in imap_command(talk, fetch) if count else ():
             if begun := re.match(r"\* \d+ FETCH \(UID (\d+)", line):
                 uid = begun[1]

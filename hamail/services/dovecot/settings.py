@@ -203,7 +203,8 @@ def _service_listeners(config: ConfigBlock, service: ConfigBlock, protocol: str)
 
 def _inet_listeners(config: ConfigBlock, service: ConfigBlock, protocol: str) -> Iterator[Listener]:
     for block in service.child_blocks("inet_listener"):
-        tls, proxy = block.get("ssl") in {"yes", "required"}, block.get("haproxy") == "yes"
+        tls = block.get("ssl") in {"yes", "required"}
+        proxy = block.get("haproxy") == "yes"
         if block.get("port") in {"", "0"} or (tls and config.get("ssl") == "no"):
             continue
         addresses = (

@@ -96,7 +96,8 @@ class StaleLockSearch:
 
     def _remove_if_stale(self, folder: int, name: str) -> None:
         lock, content = _stat_and_read_first_bytes(folder, name)
-        owner, inodes = LOCK_OWNER.fullmatch(content), {lock.st_ino}
+        owner = LOCK_OWNER.fullmatch(content)
+        inodes = {lock.st_ino}
         pid = int(owner[1] or 0) if owner else 0
         if self._is_created_since(lock, self._began_wall_s) or content.startswith(b"From "):
             return
@@ -195,7 +196,8 @@ def _folders_to_search(call: Call, location: str) -> list[str]:
     These are all of the group's mount points, because mail can be anywhere on them. The folder that contains the
     mailboxes is added if it is elsewhere.
     """
-    roots, fixed = list(unmounted_paths.mount_points(call)), _mailbox_root(location)
+    roots = list(unmounted_paths.mount_points(call))
+    fixed = _mailbox_root(location)
     holder = mount_of(fixed) if fixed and not unmounted_paths.is_below(fixed, roots) else None
     if holder is not None and (not roots or holder.point != "/"):
         roots.append(fixed)

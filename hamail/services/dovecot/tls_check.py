@@ -23,7 +23,8 @@ DIALOGUES = {
 def check_tls(listeners: Sequence[Listener], config: str) -> bool:
     """Raise Trouble if TLS fails. Return False if a listener gave no clear answer, as on a busy server."""
     ports = {one.endpoint.rpartition(":")[2]: one for one in reversed(listeners) if ":" in one.endpoint}
-    errors, working = {}, set()
+    errors = {}
+    working = set()
     for listener in filter(Listener.is_reachable, reversed(ports.values())):
         try:
             if _shake_hands(listener):

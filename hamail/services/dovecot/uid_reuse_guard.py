@@ -23,7 +23,9 @@ from pathlib import Path
 
 from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
 
-UIDLIST, INDEX, LOG = "dovecot-uidlist", "dovecot.index", "dovecot.index.log"
+UIDLIST = "dovecot-uidlist"
+INDEX = "dovecot.index"
+LOG = "dovecot.index.log"
 # 2026-01-01 as Unix time. A raised UID is at least the number of seconds since then, which fits in 31 bits until 2094.
 ORIGIN_S = 1_767_225_600
 # The minimum amount by which a mailbox's next UID is raised. No mailbox is assumed to have lost this many mails.
@@ -34,7 +36,10 @@ DEPTH_MAX = 200
 BYTES_MAX = 64 << 20  # The size limit for reading an index log. Dovecot rotates these logs at 1 MiB.
 LINE_BYTES = 64 << 10
 NEXT_UID_OFFSET = 28  # The byte offset of the next UID in the header of an index file.
-APPEND, HEADER_UPDATE, BOUNDARY, EXTERNAL = 0x2, 0x20, 0x80000, 0x10000000
+APPEND = 0x2
+HEADER_UPDATE = 0x20
+BOUNDARY = 0x80000
+EXTERNAL = 0x10000000
 # The size field of a 16-byte record in Dovecot's index log. Dovecot divides the size by four, and stores the result as
 # four bytes with seven bits each.
 SIXTEEN_BYTES = b"\x80\x80\x80\x84"
@@ -53,8 +58,12 @@ def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0)
 
     Return the number of changed mailboxes and a list of error messages.
     """
-    lowest, device, reported_s = lowest or minimum_next_uid(), Path(root).stat().st_dev, time.monotonic()
-    count, errors, top = 0, list[str](), os.path.realpath(root)
+    lowest = lowest or minimum_next_uid()
+    device = Path(root).stat().st_dev
+    reported_s = time.monotonic()
+    count = 0
+    errors = list[str]()
+    top = os.path.realpath(root)
     for path, folders, files, folder in os.fwalk(top, onerror=lambda e: errors.append(str(e))):
         if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
             folders.clear()
@@ -147,7 +156,8 @@ def _read_log(handle: int, next_uid: int) -> tuple[int, int] | None:
         return None
     while at + 8 <= len(data) and min(data[at : at + 4]) >= 0x80:
         size = sum((byte & 0x7F) << shift for byte, shift in zip(data[at : at + 4], (23, 16, 9, 2), strict=True))
-        kind, body = struct.unpack_from("=I", data, at + 4)[0] % EXTERNAL, data[at + 8 : at + size]
+        kind = struct.unpack_from("=I", data, at + 4)[0] % EXTERNAL
+        body = data[at + 8 : at + size]
         whole = struct.unpack("=I", body)[0] if kind == BOUNDARY and len(body) == 4 else size
         if size < 8 or at + max(size, whole) > len(data):
             break

@@ -75,7 +75,8 @@ class _Search:
 
     def run(self, wanted: int, seconds: float) -> dict[str, Working]:
         """Return the users who are served. Raises Trouble, TimeoutError."""
-        probe, working = self.probe, {}
+        probe = self.probe
+        working = {}
         end_s = boottime_s() + seconds - 2 * user_probe.ANSWER_S
         for user in (name for name in chain(probe.known, self._candidates()) if name not in self.results):
             self.results[user] = result = probe.visit(user)
@@ -105,13 +106,15 @@ class _Search:
 
     def _candidates(self) -> Iterator[str]:
         """Yield the names of likely users. The database is listed last, because that may be slow or unsupported."""
-        probe, config = self.probe, self.probe.config
+        probe = self.probe
+        config = self.probe.config
         probe.owners = list(islice(mailbox_owners(Host(), config, MAILBOX_MARKS), OWNERS_MAX))
         self.memory.files = list(filter(None, files := password_files(config)))
         lines = (line for file in self.memory.files for line in read_head(Path(file)).splitlines())
         names = [line.partition(":")[0] for line in lines if ":" in line and not line.startswith("#")]
         if files and all(files):
-            self.all_listed, probe.expected = True, names or probe.owners
+            self.all_listed = True
+            probe.expected = names or probe.owners
         yield from _sample(probe.owners)
         yield from _sample(names)
         yield from _sample(line.split()[0] for line in probe.doveadm("who", "-1").stdout.splitlines()[1:] if line)

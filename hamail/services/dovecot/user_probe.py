@@ -76,7 +76,10 @@ class Misplaced(Trouble):
 class UserProbe:
     def __init__(self, running: RunningDovecot, socket: str, imap: str, memory_limit: int) -> None:
         """`imap` is the path of Dovecot's imap program, or "" if only POP3 is served."""
-        self._running, self._socket, self._imap, self._memory_limit = running, socket, imap, memory_limit
+        self._running = running
+        self._socket = socket
+        self._imap = imap
+        self._memory_limit = memory_limit
         self.known: dict[str, Working] = {}
         self.slow: list[str] = []
         self.expected: Sequence[str] = ()  # Further names that the password database has to know.
@@ -186,7 +189,8 @@ class UserProbe:
 
     def _open(self, user: str, fields: dict[str, str], in_passdb: bool) -> Working | Skipped:
         """Open the user's inbox, but only if it exists, because Dovecot would otherwise create it."""
-        was, home = self.known.get(user), fields.get("home", "")
+        was = self.known.get(user)
+        home = fields.get("home", "")
         templates = path_templates(fields | {"mail_location": fields.get("mail", "")})
         places = {each.what: expand_variables(each.path, user, home, {}) for each in templates}
         folder = places.get(MAILBOXES) or f"{home}/Maildir"
@@ -277,7 +281,9 @@ def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:
 
     The program needs pipes. It is killed after its reply, because a logout would expunge mail (see autoexpunge).
     """
-    pipe, text, end_s = subprocess.PIPE, "", boottime_s() + ANSWER_S
+    pipe = subprocess.PIPE
+    text = ""
+    end_s = boottime_s() + ANSWER_S
     limit = ("prlimit", f"--as={memory_limit}") if memory_limit and Path(command[0]).exists() else ()
     try:
         child = subprocess.Popen(

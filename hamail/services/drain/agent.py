@@ -152,7 +152,9 @@ def _release(call: Call) -> None:
 
 
 def _drain(call: Call, wait_s: float) -> None:
-    began_s, instances, floating = boottime_s(), _instances(call), call.meta("hamail_addresses").split()
+    began_s = boottime_s()
+    instances = _instances(call)
+    floating = call.meta("hamail_addresses").split()
     listeners = _listeners(instances)
     if wait_s and listeners and not floating:
         time.sleep(min(HEAD_START_S, call.remaining_s(reserve_s=3)))

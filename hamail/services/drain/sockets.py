@@ -8,10 +8,17 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
-ESTABLISHED, SYN_RECEIVED, FIN_WAIT_1, LISTENING = 1, 3, 4, 10
-_NETLINK_SOCK_DIAG, _LIST, _DESTROY = 4, 20, 21
-_ERROR, _DONE = 2, 3
-_DUMP_FLAGS, _ACK_FLAGS = 0x301, 0x5
+ESTABLISHED = 1
+SYN_RECEIVED = 3
+FIN_WAIT_1 = 4
+LISTENING = 10
+_NETLINK_SOCK_DIAG = 4
+_LIST = 20
+_DESTROY = 21
+_ERROR = 2
+_DONE = 3
+_DUMP_FLAGS = 0x301
+_ACK_FLAGS = 0x5
 _TCP_INFO = 2
 _HEADER = struct.Struct("=IHHII")
 _SOCKET = struct.Struct("=BB2x48s16xI")  # From inet_diag_msg: the family, the state, the identity and the inode.
@@ -53,7 +60,8 @@ def _ask(kind: int, flags: int, family: int, states: int, identity: bytes) -> It
         while data := link.recv(1 << 16):
             while data:
                 length, answer, *_ = _HEADER.unpack_from(data)
-                body, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
+                body = data[_HEADER.size : length]
+                data = data[(length + 3) & ~3 :]
                 if answer in (_ERROR, _DONE):
                     if code := -struct.unpack_from("=i", body)[0]:
                         raise OSError(code, os.strerror(code))
@@ -65,7 +73,8 @@ def _parse(body: bytes) -> TcpSocket:
     family, state, identity, inode = _SOCKET.unpack_from(body)
     address = ip_address(identity[4:8] if family == socket.AF_INET else identity[4:20])
     address = getattr(address, "ipv4_mapped", None) or address
-    at, times = _SOCKET.size, (0, 0, 0)
+    at = _SOCKET.size
+    times = (0, 0, 0)
     while at < len(body):
         length, kind = struct.unpack_from("=HH", body, at)
         if kind == _TCP_INFO:

@@ -50,7 +50,8 @@ CLOSE_WAIT_S = 3.0
 class DrbdResource:
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.name, self.device = call.text("resource"), call.text("device")
+        self.name = call.text("resource")
+        self.device = call.text("device")
         self.minor = str(settings.minor_of(self.device))
         self.terms = replica.terms(call)
         self.notes = DrbdFlags(self.name)
@@ -267,7 +268,8 @@ class DrbdResource:
         detached since. But the peer lacks that write. A killed process remains in the kernel until its write ends, but
         never runs its own code again.
         """
-        device, spared = self.device, ancestors()
+        device = self.device
+        spared = ancestors()
         try:
             found = run_process_search_in_child(lambda: device_writers(device), self._command_timeout_s())
         except (ProbeHung, ProbeFailed) as error:

@@ -33,7 +33,8 @@ UNITS_KIB = {"": 1, "k": 1, "m": 1 << 10, "g": 1 << 20}
 
 def inspect_resource(host: Host, name: str, device: str) -> tuple[str, DrbdFacts, list[Mistake]]:
     """Return the module's version, the resource's state, and the mistakes in its set-up. Raises ProgramError."""
-    version, major = settings.loaded_version(host.root), settings.loaded_major_version(host.root) or 8
+    version = settings.loaded_version(host.root)
+    major = settings.loaded_major_version(host.root) or 8
     dump = _read_with_includes(host, host.path(str(settings.MAIN_FILE)), set())
     found = [*settings.mistakes(dump, name, device, major), *_module_mistakes(host, version)]
     resource = settings.find_resource(dump, name)
@@ -90,7 +91,8 @@ def _module_mistakes(host: Host, loaded: str) -> Iterator[Mistake]:
 
 
 def _host_mistakes(host: Host, name: str, resource: ConfigSection) -> Iterator[Mistake]:
-    me, ends = os.uname().nodename, resource.endpoints()
+    me = os.uname().nodename
+    ends = resource.endpoints()
     if len(set(ends)) < len(ends):
         what = f"both hosts of DRBD resource {name} have the address {ends[0]}"
         yield Mistake("address", what, "give each host its own address in the resource file", True)
@@ -261,7 +263,8 @@ def check_devices_managed(f: Findings) -> CheckResults:
     Without that resource, a failover could mount an outdated replica.
     """
     for group, resource in f.resources("hamail:filesystem", "heartbeat:Filesystem"):
-        key, path = f"{group}/{resource.name}", resource.parameters.get("device", "")
+        key = f"{group}/{resource.name}"
+        path = resource.parameters.get("device", "")
         ours = underlying_drbd_devices(f.spec.groups[group], resource.name)
         found = {device for machine in f.machines().values() for device in machine.on_drbd.get(key, ())}
         if not found and not ours and path.startswith("/dev/drbd"):

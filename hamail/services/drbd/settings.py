@@ -14,7 +14,8 @@ HANDLER = "/usr/lib/hamail/bin/hamail-drbd-fence-peer"
 FOLDER = Path("/etc/drbd.d")
 MAIN_FILE = Path("/etc/drbd.conf")
 PORT = 7789
-KO_COUNT, RESYNC_RATE = 2, "4M"
+KO_COUNT = 2
+RESYNC_RATE = "4M"
 # The checksum for comparing the two disks. DRBD itself depends on crc32c, so every kernel with DRBD has it.
 VERIFY_ALGORITHM = "crc32c"
 _TOKEN = re.compile(r'#.*|"((?:[^"\\]|\\.)*)"|([{};])|([^\s{};"#]+)')
@@ -106,7 +107,8 @@ def render_resource_file(name: str, device: str, hosts: Sequence[DrbdHost], majo
     for text in (name, device, secret, *words):
         if re.search(r'[\s"\\;{}#]', text):
             raise ValueError('a name, path or secret for DRBD contains a space or one of " \\ ; { } #')
-    nine, named = major >= 9, all(host.name for host in hosts)
+    nine = major >= 9
+    named = all(host.name for host in hosts)
     login = f'        cram-hmac-alg sha256;\n        shared-secret "{secret}";\n' if secret else ""
     return _RESOURCE.format(
         name=name,

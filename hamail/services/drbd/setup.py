@@ -19,10 +19,12 @@ from hamail.services.drbd import settings, state
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
-MIB, BLOCK = 1 << 20, 4096
+MIB = 1 << 20
+BLOCK = 4096
 META_DATA_FIXED_BYTES = 36 << 10  # The combined size of DRBD's superblock and activity log, on a disk of any size.
 BYTES_PER_BITMAP_BLOCK = 128 * MIB
-EXT4_SUPERBLOCK_OFFSET, EXT4_64BIT = 1024, 0x80
+EXT4_SUPERBLOCK_OFFSET = 1024
+EXT4_64BIT = 0x80
 # When a shrink is planned, an ext4 block group that would keep fewer blocks than this is treated as removed. That is
 # because resize2fs drops a last block group that has little room beyond its bitmaps and inode table.
 MIN_GROUP_BLOCKS = 2048
@@ -90,7 +92,8 @@ def is_unused_beyond(layout: str, size: int) -> bool:
         inodes = re.search(r"(\d+) free inodes", group)
         if span is None or inodes is None:
             return False
-        first, last = int(span[1]), int(span[2])
+        first = int(span[1])
+        last = int(span[2])
         # The shrink would remove this whole block group, so all its inodes must be free.
         if first + MIN_GROUP_BLOCKS > cut:
             if inodes[1] != facts["Inodes per group"]:
@@ -264,7 +267,8 @@ def _not_empty_error(device: str, found: list[str]) -> SetupError:
 
 def make_file_system(machine: Machine, disk: BackingDiskPlan, fstype: str) -> None:
     """Create the planned file system. A repeated run overwrites only a file system that has the planned UUID."""
-    path, kib = str(machine.path(disk.device)), round_down_to_mib(disk.size) >> 10
+    path = str(machine.path(disk.device))
+    kib = round_down_to_mib(disk.size) >> 10
     require_idle(machine, disk.device)
     if (found := signatures(machine, disk.device)) and machine.blkid_tag(path, "UUID") != disk.new_uuid:
         raise _not_empty_error(disk.device, found)
@@ -463,7 +467,8 @@ def mirrored_bytes(machine: Machine, resource: str) -> int:
 
 def grow(machine: Machine, resource: str) -> None:
     """Let DRBD fill disks that were enlarged."""
-    size, end_s = mirrored_bytes(machine, resource), time.monotonic() + RESIZE_WAIT_S
+    size = mirrored_bytes(machine, resource)
+    end_s = time.monotonic() + RESIZE_WAIT_S
     machine.run_checked("drbdadm", "resize", resource)
     while mirrored_bytes(machine, resource) <= size and time.monotonic() < end_s:
         time.sleep(POLL_S)
@@ -478,7 +483,8 @@ class RetiringResource(Struct, frozen=True, kw_only=True):
 
 def plan_retirement(machine: Machine, group: GroupSpec, resource: ResourceSpec) -> RetiringResource:
     """Check, without changing anything, that the backing disk could be used directly once DRBD is removed."""
-    name, device = resource.parameters["resource"], resource.parameters["device"]
+    name = resource.parameters["resource"]
+    device = resource.parameters["device"]
     mounted = (r.parameters["device"] for r in group.resources if r.agent.endswith("hamail:filesystem"))
     if machine.real_path(device) not in map(machine.real_path, mounted):
         raise SetupError(

@@ -62,7 +62,8 @@ def monitor(call: Call) -> Code | None:
     if call.probe:
         return scheduler.probe(call)
     job = scheduler.job_of(call, command=[call.text("server"), str(call.values["parallel"])])
-    now_s, up_s = boottime_s(), scheduler.started_s(job)
+    now_s = boottime_s()
+    up_s = scheduler.started_s(job)
     note = CopierNote(FarFacts(server=call.text("server")), up_s)
     with suppress(OSError, ValueError):
         note = msgspec.json.decode(scheduler.note_file(job, "far").read_bytes(), type=CopierNote)

@@ -125,7 +125,8 @@ PARAMETERS = (
 
 
 def start(call: Call) -> None:
-    device, directory = call.text("device"), call.text("directory").rstrip("/")
+    device = call.text("device")
+    directory = call.text("directory").rstrip("/")
     number = wait_for_block_device(call)
     mount = mounted_at(directory)
     if mount is not None:
@@ -220,14 +221,16 @@ def examine_and_repair(call: Call) -> None:
 
     Then clear ext4's multiple mount protection if the previous node was fenced, and run e2fsck if ext4 has errors.
     """
-    device, fstype = call.text("device"), call.text("fstype")
+    device = call.text("device")
+    fstype = call.text("fstype")
     ours = our_claim(call)
 
     def look() -> str:
         found = {"error": False, "mmp": False, "refusal": "", "unclean": False}
         if fstype == "ext4":
             superblock = read_superblock(device)
-            found["error"], found["unclean"] = superblock.has_error, superblock.dirty_journal
+            found["error"] = superblock.has_error
+            found["unclean"] = superblock.dirty_journal
             found["mmp"] = mmp_in_use(device, superblock)
         if ours is not None:
             claim = restore_detection.read_claim_with(claim_file.read_unmounted, device, fstype)
@@ -262,7 +265,8 @@ def run_command(call: Call, argv: list[str], what: str) -> None:
 
 
 def mount_writable(call: Call, directory: str) -> None:
-    device, fstype = call.text("device"), call.text("fstype")
+    device = call.text("device")
+    fstype = call.text("fstype")
     argv = [
         "mount",
         "-t",
@@ -311,7 +315,8 @@ def probe_storage(call: Call, mount: Mount) -> StorageProbeResult:
 
 
 def stop(call: Call) -> None:
-    device, directory = call.text("device"), call.text("directory").rstrip("/")
+    device = call.text("device")
+    directory = call.text("directory").rstrip("/")
     ext4.stop_fsck(call, device)
     mount = mounted_at(directory)
     for _ in range(4):  # The same device may be mounted over itself several times.
@@ -347,7 +352,8 @@ def refresh_claim_note(call: Call, directory: str) -> None:
     That happens after hamail 0.1.0 has mounted the storage. Without the update, this node would mistake its own claim
     file for that of another node.
     """
-    ours, noted = our_claim(call), double_mount_detection.our_claim(directory)
+    ours = our_claim(call)
+    noted = double_mount_detection.our_claim(directory)
     if ours is None or noted is None or noted.epoch >= ours.epoch:
         return
 
@@ -476,8 +482,10 @@ def validate(call: Call) -> None:
     if directory.exists() and not directory.is_dir():
         raise Failure(Code.ARGUMENTS, f"mount point {directory} is not a directory")
     if call.spare:
-        device, fstype = call.text("device"), call.text("fstype")
-        options, ours = mount_options(call.text("options"), fstype), our_claim(call)
+        device = call.text("device")
+        fstype = call.text("fstype")
+        options = mount_options(call.text("options"), fstype)
+        ours = our_claim(call)
         if why := run_storage_probe(
             lambda: mount_problem(device, fstype, options, ours), SPARE_TIMEOUT_S, f"reading {device}"
         ):

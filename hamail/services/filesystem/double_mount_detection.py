@@ -81,7 +81,8 @@ def claim_file_offset_changed(directory: str) -> bool:
 def newer_claim(directory: str, device: str) -> Claim | None:
     """Return the storage's record of the last mount if another node mounted it after this node did. Raises OSError."""
     noted_then = _recorded_offsets(directory)
-    at, ours = noted_then.claim, noted_then.ours
+    at = noted_then.claim
+    ours = noted_then.ours
     if at is None or ours is None:
         return None
     try:

@@ -160,7 +160,10 @@ def repair(call: Call, device: str, environment: Mapping[str, str]) -> None:
 
 def _report_fsck_progress(call: Call, pid: int, pipe: int) -> str | None:
     """Report e2fsck's progress until it exits, and return the end of its output. Return None if time runs out."""
-    output, where, work, due_s = "", "", "", 0.0
+    output = ""
+    where = ""
+    work = ""
+    due_s = 0.0
     reserve_s = min(TERM_WAIT_S + 1, call.timeout_ms / 4000)
     while True:
         if select.select([pipe], [], [], REPORT_S)[0]:
@@ -170,7 +173,9 @@ def _report_fsck_progress(call: Call, pid: int, pipe: int) -> str | None:
             output = (output + chunk.decode(errors="replace"))[-OUTPUT_TAIL_BYTES:]
         if boottime_s() < due_s:
             continue
-        due_s, before, work = boottime_s() + REPORT_S, work, _activity_counters(pid)
+        due_s = boottime_s() + REPORT_S
+        before = work
+        work = _activity_counters(pid)
         for number, done, total in PROGRESS.findall(output)[-1:]:
             where = f": pass {number} of 5, {100 * int(done) // int(total)}%"
         if work != before:

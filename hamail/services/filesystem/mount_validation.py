@@ -18,9 +18,11 @@ from hamail.system.open_files import open_descriptor
 SAMPLE_READS = 8  # The number of blocks, spread over the whole device, that are read to test it.
 XFS_MAGIC = b"XFSB"
 # These system call numbers are the same on every architecture that Debian's systemd runs on.
-FSOPEN, FSCONFIG = 430, 431
+FSOPEN = 430
+FSCONFIG = 431
 FSOPEN_CLOEXEC = 1
-SET_FLAG, SET_STRING = 0, 1
+SET_FLAG = 0
+SET_STRING = 1
 # mount(8) and the kernel's mount layer handle these options, so the file system never sees them.
 GENERIC_OPTIONS = frozenset(
     {f"{no}{name}" for no in ("", "no") for name in ("atime", "diratime", "relatime", "strictatime", "lazytime")}

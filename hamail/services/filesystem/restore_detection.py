@@ -157,7 +157,8 @@ def check_and_repair_claim(directory: str) -> str:
 
     Return REWRITTEN after a rewrite, CAUSE_STORAGE_CLAIM if the file would block the next start, and otherwise "".
     """
-    ours, mount = double_mount_detection.our_claim(directory), mounted_at(os.path.realpath(directory))
+    ours = double_mount_detection.our_claim(directory)
+    mount = mounted_at(os.path.realpath(directory))
     if ours is None or mount is None:
         return ""
     found = read_claim_with(claim_file.load, directory)

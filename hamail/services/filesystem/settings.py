@@ -47,7 +47,9 @@ def inspect_storage(device: str, directory: str, mirrored: bool = False) -> Stor
     """
     mounted = any(m.point == directory for m in mounts("1") or mounts())
     path, problem = ("", "") if mirrored else resolve_device(device)
-    size_bytes, uuid, fstype = 0, "", ""
+    size_bytes = 0
+    uuid = ""
+    fstype = ""
     if path:
         try:
             size_bytes = device_bytes(path)
@@ -128,7 +130,8 @@ def canonical_device(host: Host, source: str) -> Path:
 
 def fstab_entries(host: Host, sources: Iterable[str], points: Iterable[str]) -> Iterator[FstabEntry]:
     """Yield the entries of /etc/fstab whose device is in `sources`, or whose mount point is in `points`."""
-    devices, places = {canonical_device(host, source) for source in sources}, {point.rstrip("/") for point in points}
+    devices = {canonical_device(host, source) for source in sources}
+    places = {point.rstrip("/") for point in points}
     with suppress(OSError):
         for number, line in enumerate(host.path(str(FSTAB)).read_bytes().splitlines(), 1):
             fields = line.decode(errors="replace").split()

@@ -242,11 +242,13 @@ def candidate_disks(machine: Machine, folders: tuple[str, ...] = STABLE_FOLDERS)
     names = {device: name for name, device in reversed(machine.disk_names(folders).items())}
     found = []
     for device, name in sorted(names.items()):
-        fstype, at = machine.fstype(name), machine.mount_point_of(name)
+        fstype = machine.fstype(name)
+        at = machine.mount_point_of(name)
         container = fstype.endswith(("_member", "_LUKS")) or (not fstype and machine.blkid_tag(name, "PTTYPE"))
         if container or fstype in ("swap", "iso9660", "vfat") or at in SYSTEM_MOUNTS:
             continue
-        label, size = machine.blkid_tag(name, "LABEL"), machine.run(["blockdev", "--getsize64", name]).stdout.strip()
+        label = machine.blkid_tag(name, "LABEL")
+        size = machine.run(["blockdev", "--getsize64", name]).stdout.strip()
         size = render.format_bytes(int(size)) if size.isdigit() else ""
         facts = (device.name, size, fstype or "no file system", label and f"label {label}")
         text = ", ".join(

@@ -90,11 +90,15 @@ def _slow_write_error(mount: Mount, what: str, before: int | None, stall_s: floa
     once the device has completed no write for `stall_s`, or the test write has taken longer than both
     SLOW_MAX_S and `stall_s`.
     """
-    name, now_s, count = f"{_note_name(mount.point)}.late", boottime_s(), _completed_writes(mount) or 0
+    name = f"{_note_name(mount.point)}.late"
+    now_s = boottime_s()
+    count = _completed_writes(mount) or 0
     try:
         since_s, moved_s, last = map(float, read_note(name).split())
     except ValueError:
-        since_s, moved_s, last = now_s, now_s, before or 0
+        since_s = now_s
+        moved_s = now_s
+        last = before or 0
     write_note(name, f"{since_s!r} {now_s if count > last else moved_s!r} {count}")
     if now_s - since_s < max(SLOW_MAX_S, stall_s):
         if count > last:

@@ -106,7 +106,8 @@ def _try_unmount(mount: Mount, seconds: float, warn: Warn) -> bool:
 
 
 def _umount2(mount: Mount) -> str:
-    point, top = mount.point, mounted_at(mount.point)
+    point = mount.point
+    top = mounted_at(mount.point)
     if top is None or top.device != mount.device:
         return "done"  # The mount point no longer shows this device, so there is nothing to unmount here.
     # Thaw the file system first, in case a killed process has left it frozen. A frozen file system stays active in the
@@ -355,7 +356,8 @@ class OtherMounts:
 
     def release(self, seconds: float) -> None:
         """Unmount whatever is not busy. The caller must then ask the kernel whether the device is free."""
-        end_s, device = boottime_s() + seconds, self._mount.device
+        end_s = boottime_s() + seconds
+        device = self._mount.device
         loops = {number: name for number, name, _ in loop_devices(device, self._table)}
         spared = {
             m.device for m in self._table if m.point != self._mount.point and storage_check.is_group_storage(m.point)
@@ -403,7 +405,8 @@ def _unmount_in_namespace(namespace: str, devices: set[Device], spared: set[Devi
         with open(os.open("mountinfo", os.O_RDONLY, dir_fd=own), "rb") as file:
             return list(filter(None, map(parse_line, os.fsdecode(file.read()).split("\n"))))
 
-    table, gone = listed(), []
+    table = listed()
+    gone = []
     doomed = dependent_mounts(devices, table)
     for mount in doomed:
         # Make this mount private, so that unmounts below it do not propagate to other mounts. Not all mounts are made

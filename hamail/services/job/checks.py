@@ -14,7 +14,8 @@ FACTS = "jobs"  # The key in MachineFacts.programs. Its settings map each proble
 
 
 def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
-    host, found = Host(), {}
+    host = Host()
+    found = {}
     jobs = (one for group in groups for one in group.resources if one.agent == "hamail:job")
     for unit in (job.parameters.get("unit", "").removesuffix(".service") + ".service" for job in jobs):
         try:

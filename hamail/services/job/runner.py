@@ -55,7 +55,8 @@ def run_command(job: Job) -> None:
 
 
 def run(job: Job) -> None:
-    record, began_at = schedule.load(scheduler.note_file(job, "record")), time.time()
+    record = schedule.load(scheduler.note_file(job, "record"))
+    began_at = time.time()
     if record is None:
         return  # The resource has stopped since the launch.
     with suppress(OSError, Failure):  # The job runs even if the disk is full, because it may be what frees space.

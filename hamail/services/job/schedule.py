@@ -35,7 +35,10 @@ class Record(Struct, kw_only=True):
     next_clock: float = 0  # What the wall clock will show when the next run is due. See `wall_clock`.
 
     def finish(self, began_at: float, now: float, error: str) -> None:
-        self.began_at, self.ended_at, self.error, self.attempts = began_at, now, error, 0
+        self.began_at = began_at
+        self.ended_at = now
+        self.error = error
+        self.attempts = 0
         self.failing_since = (self.failing_since or now) if error else 0
 
 
@@ -100,8 +103,10 @@ def plan(job: Job, record: Record, now: float) -> None:
     """Note the next time for a run. A wall clock that has gone back does not bring an earlier time again."""
     is_first = needs_plan(job, record, now)
     earliest = 0 if is_first else record.next_clock
-    record.at, record.next_clock = job.at, max(earliest, next_clock(job.at, now, may_end=not is_first))
-    record.added_at, record.began_at = min(record.added_at, now), min(record.began_at, now)
+    record.at = job.at
+    record.next_clock = max(earliest, next_clock(job.at, now, may_end=not is_first))
+    record.added_at = min(record.added_at, now)
+    record.began_at = min(record.began_at, now)
 
 
 def is_due(job: Job, record: Record, now: float, up_since: float) -> bool:

@@ -26,9 +26,12 @@ from hamail.system.processes import boottime_s
 from hamail.system.text.durations import format_duration
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
-SETTLE_MONITORS, SETTLE_S_MAX = 3, 60  # After a start, jobs wait for this many monitor intervals, or for this time.
+# After a start, jobs wait for this many monitor intervals, or for this time.
+SETTLE_MONITORS = 3
+SETTLE_S_MAX = 60
 ATTEMPTS_MAX = 3  # A job that is interrupted this often in a row has failed. It may be what brings the node down.
-READ_S, KILL_S = 2.0, 0.3
+READ_S = 2.0
+KILL_S = 0.3
 LOW_PRIORITY = ("Nice=10", "IOSchedulingClass=best-effort", "IOSchedulingPriority=7", "OOMScoreAdjust=500")
 T = TypeVar("T")
 
@@ -115,7 +118,8 @@ def read_from_storage(job: Job, read: Callable[[], T], kind: type[T]) -> T:
 
 def advance(call: Call, job: Job, done_at: float = 0) -> Record:
     """Launch or end a run if it is time, and return the record. `done_at` is when the last good backup began."""
-    running, now = bool(units.processes(job.group, job.name)), time.time()
+    running = bool(units.processes(job.group, job.name))
+    now = time.time()
     record = schedule.load(note_file(job, "record"))
     try:
         if record is None:
@@ -132,7 +136,8 @@ def advance(call: Call, job: Job, done_at: float = 0) -> Record:
             _launch_if_due(job, record, now)
     except (Failure, OSError) as error:
         record = record or Record(added_at=up_since(job))
-        record.error, record.failing_since = str(error), record.failing_since or int(up_since(job))
+        record.error = str(error)
+        record.failing_since = record.failing_since or int(up_since(job))
     return record
 
 

@@ -14,7 +14,8 @@ from hamail.ocf.measurements import Values
 from hamail.system.key_pairs import key_note, load_error
 from hamail.system.programs import FILE_BYTES_MAX
 
-VERSION_TAG, UTC_TIME_TAG = 0xA0, 0x17
+VERSION_TAG = 0xA0
+UTC_TIME_TAG = 0x17
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN (?:TRUSTED )?CERTIFICATE-----\s*([A-Za-z0-9+/=\s]+?)\s*-----END")
 
 
@@ -45,7 +46,8 @@ def key_problem(certificate: Path, key: Path) -> str:
 
     The result is cached until a file changes. A key with a password is not checked.
     """
-    note, mark = key_note(certificate, key), saved_state.fingerprint(certificate, key)
+    note = key_note(certificate, key)
+    mark = saved_state.fingerprint(certificate, key)
     if (problem := saved_state.cached_result(note, certificate, key)) is None:
         problem = _load_problem(certificate, key)
         saved_state.cache_result(note, problem, mark)

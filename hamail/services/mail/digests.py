@@ -32,7 +32,8 @@ REREAD_S = 900.0  # What no watched file shows, such as a system user's first ma
 ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
 FILE_BYTES_MAX = 64 << 20
 DIGEST_CHARS = 4  # Two bytes are enough to show a difference, but too few to test guesses of a password in the file.
-EXACT_CHARS, EXACT_BYTES_MAX = 16, 8 << 20
+EXACT_CHARS = 16
+EXACT_BYTES_MAX = 8 << 20
 MAIL_OWNERS = ("vmail", "mail")
 MAIL_FOLDERS = ("Maildir", "mail", "mdbox", "sdbox")
 _NAMED_OWNER = re.compile(r"(?m)^[^#\n]*?(?:\b|_)[ug]id\s*=\s*([a-z_][\w-]*)")
@@ -72,7 +73,8 @@ def _postfix_needs(call: Call, visited: set[str]) -> Needs:
     folder = call.text("config_dir")
     named = [v.strip() for name, v in shared_files.postfix_settings(folder) if name in ("mail_owner", "setgid_group")]
     files = shared_files.postfix_files(folder, unmounted_paths.mount_points(call), visited)
-    ids, main_cf = _account_ids((*registry.BY_NAME["postfix"].accounts, *MAIL_OWNERS, *named)), Path(folder, "main.cf")
+    ids = _account_ids((*registry.BY_NAME["postfix"].accounts, *MAIL_OWNERS, *named))
+    main_cf = Path(folder, "main.cf")
     if main_cf not in files or "mydestination" in shared_files.read_rules().keep:
         return files, ids
     domains = shared_files.destinations(main_cf.read_bytes())
@@ -138,10 +140,12 @@ def _record(call: Call, find_needs: Callable[[set[str]], Needs]) -> None:
 
 
 def _write(path: Path, find_needs: Callable[[set[str]], Needs], *, spare: bool) -> str:
-    began_s, visited = time.time(), {*ACCOUNT_FILES, str(shared_files.KNOWN_HOSTS)}
+    began_s = time.time()
+    visited = {*ACCOUNT_FILES, str(shared_files.KNOWN_HOSTS)}
     files, others = find_needs(visited)
     digests = {str(file): digest for file in files if (digest := file_digest(file))} | others
-    watched, until_s = sorted(visited), boottime_s() + REREAD_S
+    watched = sorted(visited)
+    until_s = boottime_s() + REREAD_S
     mark = _change_mark(watched, spare=spare, before_s=began_s - CLOCK_TICK_S)
     measurements.write_for_hamaild(path, {"until_s": until_s, "mark": mark, "watched": watched, "digests": digests})
     return ""

@@ -62,7 +62,8 @@ def with_ports_and_surveys(
 
     Each program's listening ports and a summary of its configuration are added. Raises ProgramError.
     """
-    host, file = host or Host(), dovecot_facts.config_file(groups)
+    host = host or Host()
+    file = dovecot_facts.config_file(groups)
     mounts = [host.real_path(point) for point in _mount_points(groups)]
     instances = (
         postfix_facts.read_instances(host, *postfix_facts.config_folders(groups)) if smtp and smtp.settings else []

@@ -94,7 +94,9 @@ def personal_rule_files(host: Host, people: Sequence[User], mounts: Sequence[str
 
 class _FolderSearch:
     def __init__(self, host: Host, mounts: Sequence[str], owner: User) -> None:
-        self._host, self._mounts, self._owner = host, mounts, owner
+        self._host = host
+        self._mounts = mounts
+        self._owner = owner
         self._found: dict[str, MailFolder] = {}
         # Maps each path that cannot be moved to the storage to the reason. An entry is removed later if a parent folder
         # of its path is moved.
@@ -308,15 +310,18 @@ class _FolderSearch:
     def _add(self, path: str, what: str, owner: User, minor: bool = False, personal: bool = False) -> None:
         if path in self._found and (minor or not self._found[path].minor):
             return
-        real, mode = self._host.real_path(path), 0o700
+        real = self._host.real_path(path)
+        mode = 0o700
         if self._must_stay_on_node(real) or (personal and real in self._homes):
             self._unmovable[path] = reason("folder.must_stay", path=real, remedy=reason("folder.use_own"))
             return
         if path in SPOOLS:
-            owner, mode = ROOT._replace(gid=(self._host.account("mail") or ROOT).gid), 0o2775
+            owner = ROOT._replace(gid=(self._host.account("mail") or ROOT).gid)
+            mode = 0o2775
         elif not personal and (owner == ROOT or owner.home in self._homes):
             # Users with different uids share this folder, so root owns it and everyone may enter it.
-            owner, mode = ROOT, 0o755
+            owner = ROOT
+            mode = 0o755
         what = f"{what} of {owner.name}" if personal else what
         self._found[path] = MailFolder(path, real, what, owner, mode, personal, minor)
 

@@ -198,7 +198,9 @@ class MailTestRun:
         self._since_s = time.time()
 
     def run(self) -> MailTest:
-        recipients, address, why = RecipientResolver(self._instances, self._dovecot), self._to, ""
+        recipients = RecipientResolver(self._instances, self._dovecot)
+        address = self._to
+        why = ""
         try:
             recipient = recipients.resolve(self._to) if self._to else recipients.choose()
             address = recipient.address
@@ -216,7 +218,8 @@ class MailTestRun:
         )
 
     def _send_and_read_back(self, recipient: Recipient) -> None:
-        address, user = recipient.address, recipient.user
+        address = recipient.address
+        user = recipient.user
         domain = address.partition("@")[2].encode("idna").decode()
         self._message_id = f"<hamail-test.{self._token}@{domain}>"
         text = MESSAGE.format(
@@ -241,7 +244,9 @@ class MailTestRun:
 
         Raises HamailError as soon as it is clear that the mail will not arrive.
         """
-        misses, retries, deferral = 0, 0, ""
+        misses = 0
+        retries = 0
+        deferral = ""
         while True:
             time.sleep(PAUSE_S * (1 + retries))
             if copies := self._dovecot.find_new_mail(user, self._message_id, before):
@@ -252,7 +257,8 @@ class MailTestRun:
             waiting = [(p, mail) for p in self._instances for mail in p.find_in_queue(self._message_id, self._since_s)]
             for postfix, mail in waiting:
                 if mail.queue == "deferred" and retries < RETRIES_MAX and not late:
-                    retries, deferral = retries + 1, mail.reason
+                    retries = retries + 1
+                    deferral = mail.reason
                     postfix.retry(mail)
                 elif late or mail.queue in ("deferred", "hold"):
                     postfix.remove(mail)

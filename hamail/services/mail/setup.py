@@ -182,7 +182,8 @@ class MailPlanner:
             raise SetupError(f"Dovecot cannot read its configuration: {error}", "doveconf -n") from error
 
     def _build_plan(self, proposal: ConfigProposal, instances: list[PostfixInstance]) -> MailPlan:
-        config, self._linked = self._read_dovecot_config(proposal), {}
+        config = self._read_dovecot_config(proposal)
+        self._linked = {}
         try:
             postfix_setup.plan_changes(
                 proposal, instances, dovecot_facts.absolute_socket_paths(config) if config else []

@@ -118,7 +118,9 @@ class Search:
 
         Return [] if the way is excluded, or has a link that is not root's. Such a link could lead to any file.
         """
-        links, here, rest = list[str](), "", path.split("/")
+        links = list[str]()
+        here = ""
+        rest = path.split("/")
         for _ in range(STEPS_MAX):
             if not rest:
                 return [] if self.is_excluded(here) or self.is_excluded(path) else [*links, here]
@@ -129,7 +131,9 @@ class Search:
                 here = step
             elif os.lstat(step).st_uid in (0, os.geteuid()):
                 target = str(Path(step).readlink())
-                links, here, rest = [*links, step], "" if target[0] == "/" else here, target.split("/") + rest
+                links = [*links, step]
+                here = "" if target[0] == "/" else here
+                rest = target.split("/") + rest
             else:
                 break
         return []
@@ -139,9 +143,11 @@ class Search:
 
         If the file `named_by` does not belong to root, it can only name files that have the same owner.
         """
-        owner, added = Path(named_by).stat().st_uid if named_by else 0, []
+        owner = Path(named_by).stat().st_uid if named_by else 0
+        added = []
         for path in self._matches(os.path.normpath(pattern)):
-            way, status = list[str](), None
+            way = list[str]()
+            status = None
             with suppress(OSError):
                 status = Path(way[-1]).stat() if (way := self.trace(path)) else None
             self._visited.update(way[:-1] if status and stat.S_ISDIR(status.st_mode) else way)
@@ -194,7 +200,8 @@ def postfix_files(
     A path may be a link, as with certbot. It then counts with the content that it leads to. See `Search` for the
     other arguments.
     """
-    search, settings = Search(mounts, visited, for_backup=for_backup), postfix_settings(config_dir)
+    search = Search(mounts, visited, for_backup=for_backup)
+    settings = postfix_settings(config_dir)
     search.add(config_dir, DEPTH_MAX)
     for name, value in settings:
         for file in (file for path in _PATH.findall(value) for file in search.add(path.rstrip("}"))):
@@ -224,12 +231,14 @@ def dovecot_files(
     config_file: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None, *, for_backup: bool = False
 ) -> list[Path]:
     """Return the existing files of Dovecot that must be equal on all mail servers. See `postfix_files`."""
-    search, folder = Search(mounts, visited, for_backup=for_backup), Path(config_file).parent
+    search = Search(mounts, visited, for_backup=for_backup)
+    folder = Path(config_file).parent
     if "dovecot" in folder.name:
         search.add(str(folder), DEPTH_MAX)
     files = search.add(config_file)
     for file in files:  # The list grows with each file of settings that is found.
-        text, here = _text(file), Path(file).parent
+        text = _text(file)
+        here = Path(file).parent
         included = re.findall(r"(?m)^\s*!include(?:_try)?\s+[\"']?([^\s\"']+)", text)
         more = [new for pattern in included for new in search.add(str(here / pattern), 0, file)]
         for name, value in re.findall(r"(?m)^\s*(\w+)[ \t]*=[ \t]*(.*)", text):

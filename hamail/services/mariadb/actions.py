@@ -59,7 +59,8 @@ def register_processes(call: Call, server: Process) -> None:
 
 
 def start(call: Call) -> None:
-    place, terms = paths_from(call.values), validated_terms(call)
+    place = paths_from(call.values)
+    terms = validated_terms(call)
     check_installation()
     data, detail = mariadb_replica.condition_from_marks(place)
     if data is Data.PARTIAL:
@@ -88,7 +89,8 @@ def start(call: Call) -> None:
 
 
 def promote(call: Call) -> None:
-    place, terms = paths_from(call.values), validated_terms(call)
+    place = paths_from(call.values)
+    terms = validated_terms(call)
     with Session(place.socket, call.remaining_s()) as session:
         server = require_server_process(session.pid)
         mariadb_primary.promote(place, session, server, terms, call)
@@ -131,7 +133,8 @@ def monitor(call: Call) -> Code:
             warning = f"hamail cannot log in. {failure.reason}"
             seen = report_for_refused_login(call, place, warning)
         else:
-            seen, warning = unresponsive_report(call, place, failure.reason), ""
+            seen = unresponsive_report(call, place, failure.reason)
+            warning = ""
     unresponsive.record_answer(UNRESPONSIVE_TIMER)
     code = report(call, seen)
     if seen.role is Role.FAILED:

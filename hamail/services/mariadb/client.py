@@ -12,11 +12,17 @@ from hamail.ocf.codes import Code, Failure
 
 Row = dict[str, str]  # Maps column names to values. NULL becomes "".
 
-PROTOCOL_41, SECURE_CONNECTION, PLUGIN_AUTH = 1 << 9, 1 << 15, 1 << 19
+PROTOCOL_41 = 1 << 9
+SECURE_CONNECTION = 1 << 15
+PLUGIN_AUTH = 1 << 19
 UTF8MB4 = 45
 PACKET_MAX = (1 << 24) - 1
-OK, NULL, END, ERROR = 0x00, 0xFB, 0xFE, 0xFF
-QUIT, QUERY = b"\x01", b"\x03"
+OK = 0x00
+NULL = 0xFB
+END = 0xFE
+ERROR = 0xFF
+QUIT = b"\x01"
+QUERY = b"\x03"
 LONG_NUMBERS = {0xFC: 2, 0xFD: 3, 0xFE: 8}
 # The error numbers of a refused login, including a locked account and an expired password.
 LOGIN_DENIED_ERRORS = frozenset({1045, 1130, 1251, 1524, 1698, 1820, 1862, 4151})
@@ -184,9 +190,11 @@ def _password_scramble(password: bytes, salt: bytes) -> bytes:
 
 def _parse_fields(packet: bytes, count: int) -> list[str]:
     """Parse `count` length-prefixed fields."""
-    fields, at = [], 0
+    fields = []
+    at = 0
     for _ in range(count):
-        first, at = packet[at], at + 1
+        first = packet[at]
+        at = at + 1
         more = LONG_NUMBERS.get(first, 0)
         length = int.from_bytes(packet[at : at + more], "little") if more else 0 if first == NULL else first
         at += more

@@ -106,7 +106,8 @@ def primary_report(place: MariadbPaths, session: Session, terms: Terms, *, prove
     """
     now, waiting = _semi_sync_status(session)
     readers = [row["User"] for row in session.query("SHOW PROCESSLIST") if row["Command"] == "Binlog Dump"]
-    peers, detail = {}, ""
+    peers = {}
+    detail = ""
     for name in terms.peers:
         connected = PEER_USER_PREFIX + name in readers
         awaited = name in terms.wait_for
@@ -141,7 +142,8 @@ def report_without_login(place: MariadbPaths, terms: Terms, why: str) -> CopyRep
 
     Without a login, the agent cannot release waiting commits, so they hang while the replica is disconnected.
     """
-    peers, waiting = {}, False
+    peers = {}
+    waiting = False
     for name in terms.peers:
         try:
             replica = accounts.query_peer(terms, name, configured_port(), "SHOW SLAVE STATUS", PEER_TIMEOUT_S)

@@ -130,7 +130,8 @@ def follow(place: MariadbPaths, session: Session, terms: Terms) -> None:
 
 def end_clients(session: Session) -> int:
     """End all client connections, whose locks could block applying the relay log, and return their number."""
-    own, ended = session.first_row("SELECT CONNECTION_ID() AS id")["id"], 0
+    own = session.first_row("SELECT CONNECTION_ID() AS id")["id"]
+    ended = 0
     for row in session.query("SHOW PROCESSLIST"):
         if row["Id"] != own and row["User"] not in {AGENT_USER, *SERVER_THREADS} and row["Command"] != "Killed":
             with suppress(MariadbError):  # The connection may have ended meanwhile.
@@ -158,12 +159,14 @@ def apply_relay_log(
     idle = replica["Slave_SQL_Running"] != "Yes" or replica["SQL_Delay"] != "0"
     if idle and not client.has_reached(applied_position(session), received):
         _resume_without_delay(session)
-    reported, reported_s = applied_position(session), time.monotonic()
+    reported = applied_position(session)
+    reported_s = time.monotonic()
     while not client.has_reached(position := applied_position(session), received):
         clear_way()
         if position != reported and time.monotonic() > reported_s + 1:
             progress(f"the copy has applied {position} of {received}")
-            reported, reported_s = position, time.monotonic()
+            reported = position
+            reported_s = time.monotonic()
         replica = session.first_row("SHOW SLAVE STATUS")
         if replica["Slave_SQL_Running"] != "Yes" or remaining_s() < 1:
             why = replica["Last_SQL_Error"] or "it needs more time"

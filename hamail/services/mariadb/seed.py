@@ -122,9 +122,11 @@ def _move_data_aside(place: MariadbPaths, folder: Path) -> Path | None:
     kept = None
     if found:
         stamp = time.strftime("%Y%m%d-%H%M%S-")
-        parent, prefix = folder.parent, f"{folder.name}.before-seed-{stamp}"
+        parent = folder.parent
+        prefix = f"{folder.name}.before-seed-{stamp}"
         if folder.is_mount() or mounted_at(str(folder)):  # `is_mount` misses a bind mount from the same disk.
-            parent, prefix = folder / OLD_DATA_FOLDER, stamp
+            parent = folder / OLD_DATA_FOLDER
+            prefix = stamp
             parent.mkdir(exist_ok=True)
         kept = _create_owned_folder(parent, prefix, owner.pw_uid, owner.pw_gid)
         # Move the MEMBER marker file first. It marks the data as valid, so it must not remain in a half-emptied folder
@@ -199,7 +201,8 @@ def _load_dump(call: Call, dump: list[str], place: MariadbPaths) -> None:
 
 
 def _copy_stream_with_progress(call: Call, source: IO[bytes], sink: IO[bytes]) -> None:
-    copied, reported_s = 0, boottime_s()
+    copied = 0
+    reported_s = boottime_s()
     while select.select([source], [], [], call.remaining_s())[0]:
         chunk = memoryview(source.read(CHUNK_BYTES))
         if not chunk:

@@ -135,7 +135,8 @@ def _launch_former_primary(
     logs = [path for path in place.datadir.iterdir() if BINLOG.fullmatch(path.name) and not path.is_symlink()]
     if not logs:
         raise Failure(Code.GENERIC, f"the binary log is missing in {place.datadir}. Run hamailctl copies seed")
-    binlog, cut_before = max(logs, key=lambda path: path.stat().st_mtime_ns), place.has_mark(DataMark.CUT)
+    binlog = max(logs, key=lambda path: path.stat().st_mtime_ns)
+    cut_before = place.has_mark(DataMark.CUT)
     size = binlog.stat().st_size
     with binlog.open("rb") as file:
         head = file.read(HEAD_BYTES)

@@ -177,7 +177,8 @@ def decode_settings(text: str | None) -> PostfixSettings | None:
 
 def read_settings(call: Call) -> PostfixSettings:
     """Read the settings with postconf. Raises Failure if the configuration cannot be read."""
-    folder, main = call.text("config_dir"), ProgramRunner(call.remaining_s())
+    folder = call.text("config_dir")
+    main = ProgramRunner(call.remaining_s())
     wanted = (*FOLDER_SETTINGS, *CA_PATH_SETTINGS, *LISTENER_KEYS, "mail_owner", "multi_instance_directories")
     values = read_main(main, folder, *wanted, "compatibility_level")
     if main.last.code or any(not values.get(name, "").startswith("/") for name in FOLDER_SETTINGS):
@@ -325,7 +326,8 @@ def prepare_queue(call: Call, settings: PostfixSettings) -> None:
 
     Finally, create the file `quick-start`, which makes Postfix skip its own checks at the next start.
     """
-    queue, folder = Path(settings.queue), call.text("config_dir")
+    queue = Path(settings.queue)
+    folder = call.text("config_dir")
     if not all((queue / name).is_dir() for name in QUEUE_FOLDERS):
         if not queue.is_dir():
             raise Failure(Code.GENERIC, f"queue_directory {queue} does not exist: is the right storage mounted?")
@@ -484,7 +486,8 @@ def check_service(call: Call, settings: PostfixSettings, master: Process) -> Non
 
 def find_hidden_trouble(call: Call, settings: PostfixSettings) -> Trouble | None:
     """Search for the faults that a connection to one listener does not reveal."""
-    running, instance = running_instance(call, settings), diagnose.configured_instance(call.text("config_dir"))
+    running = running_instance(call, settings)
+    instance = diagnose.configured_instance(call.text("config_dir"))
     checked = listener_to_check(call, settings)
     searches = [
         lambda: [Trouble(*full)] if (full := find_full_disk())[0] else [],
@@ -605,7 +608,8 @@ def probe_smtp(call: Call, settings: PostfixSettings) -> None:
 
 def try_recipients(call: Call, talk: MailSession) -> None:
     """Begin a mail without sending it. Most 5xx replies pass, because the server may want a login first."""
-    instance, named = diagnose.configured_instance(call.text("config_dir")), call.text("probe_recipient")
+    instance = diagnose.configured_instance(call.text("config_dir"))
+    named = call.text("probe_recipient")
     talk.allow(min(call.number("banner_timeout"), call.remaining_s(SEARCH_RESERVE_S)))
     entrances = flaws.entrances(instance) if outages.is_due(instance.folder, "handshakes") else ()
     client_view.greet(talk, next((one for one in entrances if one.listener.endpoint == talk.endpoint), None))

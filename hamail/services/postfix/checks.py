@@ -59,7 +59,8 @@ def _instance_surveys(f: Findings) -> list[tuple[str, str, PostfixSurvey]]:
 
 def _survey_from_main_cf(values: dict[str, str]) -> PostfixSurvey:
     """Summarise Postfix's configuration from main.cf alone, for a node whose older hamail sends no summary."""
-    used, listening = ip_versions(values.get("inet_protocols", "ipv4")), values.get("inet_interfaces", "")
+    used = ip_versions(values.get("inet_protocols", "ipv4"))
+    listening = values.get("inet_interfaces", "")
     bound = {family: values.get(BIND_SETTINGS[family], "").strip("[]") for family in sorted(used)}
     return PostfixSurvey(
         queue=values.get("queue_directory", ""),
@@ -104,7 +105,8 @@ def interface_faults(instance: PostfixSurvey, vips: Sequence[str], reachable: bo
 
     `reachable` is True if any Postfix instance on this node accepts mail from outside.
     """
-    value, remedy = instance.interfaces, _postconf_remedy(node, "inet_interfaces = all", instance.folder)
+    value = instance.interfaces
+    remedy = _postconf_remedy(node, "inet_interfaces = all", instance.folder)
     if named := [word.strip("[]") for word in split_list(value) if is_address_in(word.strip("[]"), vips)]:
         text = f"inet_interfaces names the floating address {', '.join(named)}: without it every command of Postfix"
         yield Fault(Verdict.FAIL, f"{text} fails, also `postfix stop`", remedy, _listen_everywhere)
@@ -118,7 +120,9 @@ def interface_faults(instance: PostfixSurvey, vips: Sequence[str], reachable: bo
 
 
 def _listen_everywhere(editor: PostfixEditor) -> None:
-    proposal, instance, value = editor.proposal, editor.instance, editor.instance.value("inet_interfaces")
+    proposal = editor.proposal
+    instance = editor.instance
+    value = editor.instance.value("inet_interfaces")
     listeners = (split_listener(service.name) for service in instance.listening_services())
     if shared := sorted(port for host, port in listeners if not host and port in editor.taken_ports):
         proposal.blockers.append(
@@ -146,12 +150,11 @@ def listener_faults(instance: PostfixSurvey, vips: Sequence[str], node: str = ""
         host, port = split_listener(name)
         remedy = f"on {node}: write {port} instead of {name} in {instance.folder}/master.cf"
         if is_address_in(host, vips):
-            verdict, text = Verdict.WARN, "cannot start before the floating address is up"
+            verdict = Verdict.WARN
+            text = "cannot start before the floating address is up"
         else:
-            verdict, text = (
-                Verdict.FAIL,
-                "cannot be reached at the floating address" if vips else "works on one node only",
-            )
+            verdict = Verdict.FAIL
+            text = "cannot be reached at the floating address" if vips else "works on one node only"
         yield Fault(verdict, f"the listener {name} {text}", remedy, partial(_bind_listener_to_wildcard, name))
 
 
@@ -160,7 +163,8 @@ def _bind_listener_to_wildcard(name: str, editor: PostfixEditor) -> None:
 
     If that would expose the port to clients that cannot reach it now, change nothing and report the problem instead.
     """
-    proposal, port = editor.proposal, split_listener(name)[1]
+    proposal = editor.proposal
+    port = split_listener(name)[1]
     services = [service for service in editor.instance.listening_services() if split_listener(service.name)[1] == port]
     bound = [service for service in services if is_machine_specific(split_listener(service.name)[0])]
     if (first := bound[0]).name != name:
@@ -206,7 +210,8 @@ def check_source_address(f: Findings) -> CheckResults:
 
 def _check_public_source(f: Findings, node: str, subject: str, instance: PostfixSurvey) -> CheckResult:
     """Check that mail leaves from the node's public addresses. A private source address may be behind NAT."""
-    public, machine = f.spec.nodes[node].public_addresses, f.machine(node)
+    public = f.spec.nodes[node].public_addresses
+    machine = f.machine(node)
     if not public or machine is None:
         return unknown(node, "no group has a floating address")
     own = [ip for given in machine.networks.values() for text in given if (ip := ip_interface(text).ip).is_global]
@@ -255,7 +260,8 @@ def fix_source_address(editor: PostfixEditor) -> None:
 
     A client that sends both to a local filter and to other servers is split into two clients.
     """
-    proposal, instance = editor.proposal, editor.instance
+    proposal = editor.proposal
+    instance = editor.instance
     if not proposal.addresses:
         return  # Without a floating address, each server keeps sending from its own.
     for key in BIND_SETTINGS.values():
@@ -281,7 +287,8 @@ def fix_source_address(editor: PostfixEditor) -> None:
 def _fix_outgoing_bind_address(
     editor: PostfixEditor, instance: PostfixInstance, service: MasterService, sender: SmtpClientFacts
 ) -> None:
-    proposal, wanted = editor.proposal, dict[str, str]()
+    proposal = editor.proposal
+    wanted = dict[str, str]()
     needs_ipv6 = any(":" in host and not is_loopback(host) for host in facts.destinations(instance, service))
     for family, _, options in _source_address_faults(
         structs.replace(sender, local=False), proposal.addresses, needs_ipv6
@@ -305,7 +312,9 @@ def _split_off_outside_transport(editor: PostfixEditor, service: MasterService) 
 
     The original transport is kept, because it sends to a local filter and lookup tables may refer to it.
     """
-    proposal, instance, name = editor.proposal, editor.instance, f"{service.name}-outside"
+    proposal = editor.proposal
+    instance = editor.instance
+    name = f"{service.name}-outside"
     editor.copy_service(service, name)
     editor.set("default_transport", name + instance.value("default_transport").removeprefix(service.name))
     for key in re.findall(rf"(?m)^{re.escape(service.name)}_{_PER_TRANSPORT}\s*=", proposal.proposed_text(editor.main)):
@@ -354,7 +363,8 @@ def queue_faults(instance: PostfixSurvey, mount: str, node: str = "") -> Faults:
 
 
 def _move_queue(editor: PostfixEditor) -> None:
-    proposal, instance = editor.proposal, editor.instance
+    proposal = editor.proposal
+    instance = editor.instance
     suffix = "" if instance.folder == CONFIG else f"-{instance.name.removeprefix('postfix-')}"
     proposal.queues[instance.queue] = f"{proposal.mount}/queue{suffix}"
     editor.set("queue_directory", proposal.queues[instance.queue])

@@ -22,9 +22,12 @@ from hamail.system.programs import read_head
 HELLO = "EHLO localhost"
 LOOKUP_S = 3.0
 SEARCH_EVERY_S = 3600.0  # How often to search again if no real recipient was found.
-USERS_RESOLVED, USERS_TRIED = 40, 4
+USERS_RESOLVED = 40
+USERS_TRIED = 4
 # The flags in an answer of trivial-rewrite: the lookup failed, the domain has only aliases, it is not Postfix's own.
-FAILED, ALIAS_DOMAIN, FOREIGN_DOMAIN = 1 << 3, 1 << 9, 1 << 12
+FAILED = 1 << 3
+ALIAS_DOMAIN = 1 << 9
+FOREIGN_DOMAIN = 1 << 12
 _RESOLVED = re.compile(rb"\0transport\0(.*?)\0nexthop\0(.*?)\0recipient\0.*?\0flags\0(\d+)\0")
 _ADDRESS = re.compile(r"[\w.+-]+(@[\w.-]+)?", re.ASCII)
 # Matches replies that do not depend on the client: a failed lookup, no space, a tiny size limit, a wrong setting.
@@ -98,7 +101,9 @@ def check_real_recipient(talk: MailSession, instance: PostfixInstance) -> None:
     A user who was deleted is no fault, so other users are tried first. Only "User unknown" counts as a refusal, because
     other replies may be meant for this client alone.
     """
-    note, known, refusals = f"postfix-{instance.folder}.recipient", known_recipient(instance), list[str]()
+    note = f"postfix-{instance.folder}.recipient"
+    known = known_recipient(instance)
+    refusals = list[str]()
 
     def has_a_user(addresses: Sequence[str]) -> bool:
         for address in islice(_in_own_domains(instance, addresses, refusals), USERS_TRIED):

@@ -23,11 +23,15 @@ class PostfixEditor:
     """Proposes changes to one Postfix instance. `taken` holds the ports that other Postfix instances listen on."""
 
     def __init__(self, proposal: ConfigProposal, instance: PostfixInstance, taken: Container[str] = ()) -> None:
-        self.proposal, self.instance, self.taken_ports = proposal, instance, taken
-        self.main, self.master = f"{instance.folder}/main.cf", f"{instance.folder}/master.cf"
+        self.proposal = proposal
+        self.instance = instance
+        self.taken_ports = taken
+        self.main = f"{instance.folder}/main.cf"
+        self.master = f"{instance.folder}/master.cf"
 
     def set(self, key: str, value: str) -> None:
-        pattern, line = re.compile(rf"(?m)^{re.escape(key)}\s*={_REST_OF_ENTRY}"), f"{key} = {value}".rstrip()
+        pattern = re.compile(rf"(?m)^{re.escape(key)}\s*={_REST_OF_ENTRY}")
+        line = f"{key} = {value}".rstrip()
         if pattern.search(self.proposal.proposed_text(self.main)):
             self.proposal.edit(self.main, lambda text: pattern.sub(lambda _: line, text))
         else:

@@ -34,7 +34,8 @@ POLICY_REQUEST = (
     b"client_name=localhost\nhelo_name=localhost\nsender=\nrecipient=postmaster@localhost\ninstance=hamail\n"
     b"reverse_client_name=localhost\nqueue_id=\nrecipient_count=0\nsize=0\nsasl_method=\nsasl_username=\n\n"
 )
-SASL_S, CONNECT_S = 1.0, 3.0
+SASL_S = 1.0
+CONNECT_S = 3.0
 
 
 class Dependency(NamedTuple):

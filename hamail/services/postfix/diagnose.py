@@ -54,7 +54,8 @@ MILTERS = re.compile(r"\b(?:inet|unix|local):[^\s,{}]+")
 TABLES = re.compile(r"\b(?:mysql|pgsql|ldap|tcp|socketmap|memcache|mongodb):[^\s,{}()]+")
 POLICIES = re.compile(r"check_policy_service\s+\{?\s*((?:inet|unix):[^\s,{}]+)")
 DEPENDENCIES_MAX = 16
-TAIL_BYTES, JOURNAL_LINES = 256 << 10, 500
+TAIL_BYTES = 256 << 10
+JOURNAL_LINES = 500
 _COMPLAINT = re.compile(r"(warning|error|fatal):(?!.*(overriding earlier entry|unused parameter))")
 THROTTLED = re.compile(r"/(smtpd|postscreen): bad command startup")
 
@@ -187,7 +188,8 @@ def recent_warnings(instance: RunningPostfix, since_s: float) -> list[str]:
 def recent_log(instance: RunningPostfix, since_s: float, priority: str = "info") -> list[tuple[float, str]]:
     """Return (time, text) of the latest log lines of the running Postfix. Raises Failure, ProbeFailed or ProbeHung."""
     started_s = min((process.start_ticks for process in instance.processes), default=0) / os.sysconf("SC_CLK_TCK")
-    now, path = time.time(), configured_instance(instance.folder).value("maillog_file")
+    now = time.time()
+    path = configured_instance(instance.folder).value("maillog_file")
     since = now - min(since_s, boottime_s() - started_s)
     if not path or path.startswith("/dev/"):
         command = _journal_command(instance.unit, since, JOURNAL_LINES, priority, "short-unix")
@@ -255,7 +257,8 @@ def _listener_problem(services: Sequence[MasterService], daemons: str) -> str:
     for service in services:
         if service.kind != "inet":
             continue
-        port, program = service.name.rpartition(":")[2], Path(daemons, service.command)
+        port = service.name.rpartition(":")[2]
+        program = Path(daemons, service.command)
         try:
             if not port.isdigit():
                 socket.getservbyname(port, "tcp")
@@ -327,7 +330,8 @@ def configured_instance(folder: str) -> PostfixInstance:
     try:
         settings, services = _cached(folder, "instance", POSTCONF_S, read)
     except Failure:
-        settings, services = {}, []
+        settings = {}
+        services = []
     return PostfixInstance(folder, settings, tuple(MasterService(**service) for service in services))
 
 
@@ -336,7 +340,8 @@ def _cached(folder: str, name: str, seconds: float, read: Callable[[ProgramRunne
     note = f"postfix-{folder}.{name}-{socket.gethostname()}"
     if remembered := saved_state.cached_result(note, *config_sources(folder)):
         return json.loads(remembered)
-    mark, ask = saved_state.fingerprint(*config_sources(folder)), ProgramRunner(seconds)
+    mark = saved_state.fingerprint(*config_sources(folder))
+    ask = ProgramRunner(seconds)
     found = read(ask, folder)
     if not any(done.code for done in ask.results):
         saved_state.cache_result(note, json.dumps(found), mark)
@@ -363,7 +368,9 @@ def measure_queue(queue: str) -> Values:
 
     If a time limit is reached, the results are lower bounds. This function hangs if the storage is dead.
     """
-    counts, sample, unfinished = dict.fromkeys(QUEUE_COUNT_LIMITS_S, 0), [], set()
+    counts = dict.fromkeys(QUEUE_COUNT_LIMITS_S, 0)
+    sample = []
+    unfinished = set()
     for name, seconds in QUEUE_COUNT_LIMITS_S.items():
         end_s = time.monotonic() + seconds
         for path in queue_files(f"{queue}/{name}"):
@@ -373,7 +380,8 @@ def measure_queue(queue: str) -> Values:
             if time.monotonic() > end_s:
                 unfinished.add(name)
                 break
-    end_s, length = time.monotonic() + OPENING_S, sum(counts.values())
+    end_s = time.monotonic() + OPENING_S
+    length = sum(counts.values())
     arrivals = [arrival_time(path) for path in sample if time.monotonic() < end_s]
     age_s = max((int(time.time()) - at for at in arrivals if at), default=0)
     return [

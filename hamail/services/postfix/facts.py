@@ -282,7 +282,8 @@ def surveys_for_doctor(
                 yield f"{peer.address} ({peer.setting})", port in ports
 
     def for_doctor(instance: PostfixInstance) -> PostfixSurvey:
-        whole, filters = survey_instance(host, instance, mounts), dict(islice(present(instance), PATHS_MAX))
+        whole = survey_instance(host, instance, mounts)
+        filters = dict(islice(present(instance), PATHS_MAX))
         return structs.replace(whole, bound=whole.bound[:PATHS_MAX], senders=whole.senders[:PATHS_MAX], peers=filters)
 
     return list(map(for_doctor, instances))

@@ -10,7 +10,9 @@ from hamail.ocf.commands import require_program, run
 
 Item = Mapping[str, Any]  # A table, chain, rule or statement, as `nft --json` prints it.
 LIST_S = 1.0
-BLOCKED, MAY_PASS, UNDECIDED = "blocked", "may pass", "undecided"
+BLOCKED = "blocked"
+MAY_PASS = "may pass"  # noqa: S105 - This is no password.
+UNDECIDED = "undecided"
 # nft omits `meta nfproto ipv6` when it lists a rule that rejects. Only its debug output shows that condition.
 _IPV6_RULE = re.compile(r"(?m)^inet (\S+) \S+ (\d+).*\n(?: +\[.*\n)*? +\[ meta load nfproto.*\n.* eq reg 1 0x0*a0* ")
 
@@ -60,7 +62,8 @@ def _verdict(rules: Sequence[Item], chain: str, port: int) -> str:
 
 def _matches(match: Item, port: int) -> bool | None:
     """Return whether a condition holds for every new connection to the port or for none, or else None."""
-    left, right = match["left"], match["right"]
+    left = match["left"]
+    right = match["right"]
     values = right.get("set", [right]) if isinstance(right, dict) else right if isinstance(right, list) else [right]
     if match["op"] not in {"==", "!=", "in"} or any(isinstance(one, dict) or "@" in str(one) for one in values):
         return None

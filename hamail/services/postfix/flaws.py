@@ -25,7 +25,8 @@ from hamail.system.programs import read_head
 
 SMTP_PORT = 25
 STAGES = ("client", "helo", "sender", "relay", "recipient", "data", "end_of_data")
-LOGGED_IN, TRUSTED = "permit_sasl_authenticated", "permit_mynetworks"
+LOGGED_IN = "permit_sasl_authenticated"
+TRUSTED = "permit_mynetworks"
 # The services without which no mail is accepted or delivered, by the settings that name them.
 CORE_SERVICES = {"cleanup": Outage.MAIL, "rewrite": Outage.MAIL, "queue": Outage.DELIVERY}
 MAILBOX_LIMITS = {"local": "mailbox_size_limit", "virtual": "virtual_mailbox_limit"}
@@ -84,7 +85,8 @@ class Entrance(NamedTuple):
                     yield site, UNLISTED_NAMES if "rhsbl" in word else UNLISTED_ADDRESSES, None if allowed else outage
         sites = self.own["postscreen_dnsbl_sites"] if self.is_screened_by("dnsbl") else ""
         for site, _, weight in (entry.partition("*") for entry in split_list_value(sites)):
-            points, threshold = weight or "1", self.own["postscreen_dnsbl_threshold"]
+            points = weight or "1"
+            threshold = self.own["postscreen_dnsbl_threshold"]
             if points.isdecimal() and threshold.isdecimal() and int(points) >= int(threshold):
                 yield site, UNLISTED_ADDRESSES, None if "*-" in sites else outage
 
@@ -134,7 +136,8 @@ def restriction_flaws(instance: PostfixInstance) -> Iterator[Trouble]:
         if set(words := split_list_value(screened.own["postscreen_access_list"])) <= {TRUSTED, "reject"}:
             lists.append(("postscreen_access_list", words, screened))
     for name, words, entrance in (*lists, *((name, split_list_value(instance.value(name)), None) for name in classes)):
-        outage, lower = entrance.outage(Outage.MAIL) if entrance else None, [word.lower() for word in words]
+        outage = entrance.outage(Outage.MAIL) if entrance else None
+        lower = [word.lower() for word in words]
         own_classes = split_list_value(entrance.own["smtpd_restriction_classes"]) if entrance else classes
         for before, word, written in zip(["", *lower], lower, words, strict=False):
             known = _RESTRICTION.fullmatch(word) and word.encode() + b"\0" in smtpd
@@ -167,7 +170,8 @@ def content_rule_flaws(instance: PostfixInstance, unmounted: Sequence[str]) -> I
             continue
         if saved_state.cached_result(note, *files) == instance.value(name):
             continue
-        mark, actions = saved_state.fingerprint(*files), dict[str, str]()
+        mark = saved_state.fingerprint(*files)
+        actions = dict[str, str]()
         for table in reversed(tables):  # The first table that matches decides.
             actions |= look_up(instance, table, [line for pair in pairs for line in pair])
         refused = (one for one, other in pairs if all(_DROPS.match(actions.get(line, "")) for line in (one, other)))
@@ -206,7 +210,8 @@ def service_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str
         if name not in services:
             yield Trouble("configuration", f"master.cf has no service {name}", outage)
             continue
-        service, size = services[name], instance.value("message_size_limit", services[name])
+        service = services[name]
+        size = instance.value("message_size_limit", services[name])
         for program in (Path(instance.value("daemon_directory"), service.command), Path(service.program or "/")):
             if program.is_absolute() and is_missing(str(program), unmounted):
                 yield Trouble("configuration", f"the service {name} in master.cf needs the missing {program}", outage)
@@ -227,15 +232,18 @@ def table_flaws(
     """Find lookup tables that are missing, or that were not compiled within `grace_s` of a change."""
     for name, value in {"alias_maps": instance.value("alias_maps"), **in_use}.items():
         for kind, path in TABLE_FILE.findall(value):
-            table, compiled = f"{kind}:{path}", Path(path + COMPILED_TABLE_SUFFIXES.get(kind, ""))
+            table = f"{kind}:{path}"
+            compiled = Path(path + COMPILED_TABLE_SUFFIXES.get(kind, ""))
             if is_below(path, unmounted) or is_below(str(compiled), unmounted):
                 continue
             if not compiled.exists():
                 yield Trouble("configuration", f"{compiled} ({name}) is missing", outage_without(instance, table))
                 continue
-            sources, command = [path], "postalias" if name.rpartition("/")[2] == "alias_maps" else "postmap"
+            sources = [path]
+            command = "postalias" if name.rpartition("/")[2] == "alias_maps" else "postmap"
             if name.endswith("sni_maps"):  # This table holds copies of the files that its source names.
-                sources, command = [path, *(file for chain in _sni_chains(table) for file in chain)], "postmap -F"
+                sources = [path, *(file for chain in _sni_chains(table) for file in chain)]
+                command = "postmap -F"
             for source in filter(Path.exists, map(Path, sources if kind in COMPILED_TABLE_SUFFIXES else ())):
                 if int(compiled.stat().st_mtime) < int(source.stat().st_mtime) <= time.time() - grace_s:
                     yield Trouble("configuration", f"{compiled} is older than {source}: run {command} {table}")
@@ -250,7 +258,8 @@ def _sni_chains(tables: str) -> Iterator[list[str]]:
 def key_flaws(instance: PostfixInstance, unmounted: Sequence[str]) -> Iterator[Trouble]:
     """Find certificates that are unreadable, or that do not match their keys."""
     for entrance in entrances(instance):
-        own, outage = entrance.own, entrance.outage(Outage.TLS)
+        own = entrance.own
+        outage = entrance.outage(Outage.TLS)
         switch = "smtpd_tls_security_level" if own["smtpd_tls_security_level"] else "smtpd_use_tls"
         if not (entrance.is_on(switch) or entrance.is_on("smtpd_tls_wrappermode")):
             continue

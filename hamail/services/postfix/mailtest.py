@@ -34,7 +34,8 @@ class PostfixTools:
     """Runs the programs of one instance through `run`. Every method may raise ProgramError."""
 
     def __init__(self, folder: str, run: Callable[..., Result]) -> None:
-        self.folder, self._run = folder, run
+        self.folder = folder
+        self._run = run
 
     def run(self, program: str, *words: str, codes: tuple[int, ...] = (0,)) -> str:
         return self._run(program, "-c", self.folder, *words, codes=codes).stdout
@@ -152,7 +153,8 @@ def submit(instances: Sequence[PostfixTools], address: str, text: str) -> str:
         except smtplib.SMTPRecipientsRefused as error:
             code, reply = error.recipients[address]
         except smtplib.SMTPResponseException as error:
-            code, reply = error.smtp_code, error.smtp_error if isinstance(error.smtp_error, bytes) else b""
+            code = error.smtp_code
+            reply = error.smtp_error if isinstance(error.smtp_error, bytes) else b""
         except OSError as error:
             raise HamailError(f"Postfix does not answer on {where}: {error.strerror or error}") from error
         if code != LOGIN_REQUIRED:

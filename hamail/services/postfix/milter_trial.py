@@ -7,7 +7,9 @@ from email.utils import formatdate, make_msgid
 from hamail.services.postfix.dependency_probes import SMFIC_OPTNEG, SMFIC_QUIT, connect_to
 
 REFUSALS = (b"r", b"d", b"t", b"y")  # Reject, discard, temporary failure, and a reply with an error code.
-ACCEPT, CONTINUE, SKIP = b"a", b"c", b"s"
+ACCEPT = b"a"
+CONTINUE = b"c"
+SKIP = b"s"
 
 
 def accepts_mail(endpoint: str, host: str, recipient: str, seconds: float) -> bool:
@@ -20,7 +22,8 @@ def accepts_mail(endpoint: str, host: str, recipient: str, seconds: float) -> bo
             return packet
 
         link.sendall(SMFIC_OPTNEG)
-        flags, verdict = int.from_bytes(receive()[9:13]), b""
+        flags = int.from_bytes(receive()[9:13])
+        verdict = b""
         for packet, unwanted, unanswered in _steps(host, recipient):
             if flags & unwanted:
                 continue

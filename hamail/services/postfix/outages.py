@@ -45,7 +45,8 @@ _NO_FILTER = re.compile(r"hamail:\w+|heartbeat:(IPaddr2|Filesystem|LVM-activate)
 
 def worst(searches: Sequence[Search], seconds: float) -> Trouble | None:
     """Return the first outage that a search finds, or else all other faults as one. None starts after `seconds`."""
-    end_s, lesser = boottime_s() + seconds, []
+    end_s = boottime_s() + seconds
+    lesser = []
     for search in searches:
         with suppress(Failure, OSError, ProbeFailed, ProbeHung):  # A failed search is no evidence against Postfix.
             for trouble in search() if boottime_s() < end_s else ():
@@ -130,7 +131,8 @@ def _failing(
 ) -> Iterator[Trouble]:
     problems = dependency_probes.failing(list(helpers), diagnose.DEPENDENCIES_TIMEOUT_S)
     for helper, outage in helpers.items():
-        problem, note = problems.get(helper), f"postfix-{instance.folder}.silent-{helper.name[-80:]}"
+        problem = problems.get(helper)
+        note = f"postfix-{instance.folder}.silent-{helper.name[-80:]}"
         if not (late := isinstance(problem, Late)):
             write_note(note, ANSWERED)
         # A policy service that has never answered the test request may be ignoring only that request.
@@ -169,7 +171,8 @@ def explain(running: RunningPostfix, trouble: Trouble) -> Trouble:
 
 def is_due(folder: str, check: str) -> bool:
     """True if a check from PAUSES_S should run: now and then, and every time after a change or a fault."""
-    passed_s, pause_s = read_note_time_s(f"postfix-{folder}.{check}"), PAUSES_S[check]
+    passed_s = read_note_time_s(f"postfix-{folder}.{check}")
+    pause_s = PAUSES_S[check]
     changed = max((path.stat().st_mtime for path in Path(folder).glob("ma*.cf") if path.exists()), default=0)
     return passed_s is None or boottime_s() - passed_s > pause_s or time.time() - changed < pause_s
 
@@ -183,7 +186,8 @@ def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, ch
     """Return a search for each listener, other than the endpoint `checked`, which tries TLS and the offer to log in."""
 
     def visit(entrance: flaws.Entrance) -> Iterator[Trouble]:
-        listener, login = entrance.listener, entrance.outage(Outage.SENDING)
+        listener = entrance.listener
+        login = entrance.outage(Outage.SENDING)
         if problem := dependency_probes.dovecot_problem(listener.sasl, instance.queue):
             yield Trouble(cause_of_dead_socket(), problem, None if isinstance(problem, Late) else login)
         if problem or not is_due(instance.folder, "handshakes"):
@@ -212,13 +216,16 @@ def unheard_addresses(instance: PostfixInstance, floating: Sequence[str]) -> Ite
 
     A server that has never listened to other machines is healthy, because a program such as fetchmail may feed it.
     """
-    listeners, has_mailboxes = instance.listeners(), bool(flaws.mailbox_route(instance.settings))
-    is_open, here = any(flaws.entrances(instance)), []
+    listeners = instance.listeners()
+    has_mailboxes = bool(flaws.mailbox_route(instance.settings))
+    is_open = any(flaws.entrances(instance))
+    here = []
     if instance.services and not any(one.everywhere for one in listeners):
         ports = {flaws.SMTP_PORT, *(mail_client.split_endpoint(one.endpoint)[1] for one in listeners)}
         here = [mail_client.join_endpoint(ip, port) for ip in filter(is_local_host, floating) for port in sorted(ports)]
     unheard = bool(here) and not any(map(is_taken, here))
-    mark, note = Path(instance.queue, LISTENED), f"postfix-{instance.folder}.listened"
+    mark = Path(instance.queue, LISTENED)
+    note = f"postfix-{instance.folder}.listened"
     if unheard and not is_open:
         delete_note(note)
         if run_with_deadline(lambda: "yes" if mark.exists() else "", FILES_S):

@@ -106,7 +106,8 @@ class PostfixInstance:
 
         The instance must have been read with the settings in LISTENER_KEYS.
         """
-        found, main = [], self.settings
+        found = []
+        main = self.settings
         behind = {service.name: service.options for service in self.services if service.kind == "pass"}
         for service in self.listening_services():
             host, _, name = service.name.rpartition(":")

@@ -104,7 +104,8 @@ def _move_sockets(
 
 def filters_not_listening(proposal: ConfigProposal, instances: Sequence[PostfixInstance]) -> list[KnownFilter]:
     """Return the mail filters that are configured for a loopback port which Postfix uses, but are not listening."""
-    asked, open_ports = {peer.address for i in instances for peer in peer_services(i)}, proposal.host.listening_ports()
+    asked = {peer.address for i in instances for peer in peer_services(i)}
+    open_ports = proposal.host.listening_ports()
     silent = [each for each in KNOWN_FILTERS if f"127.0.0.1:{each.port}" in asked and each.port not in open_ports]
     return [
         each for each in silent if any(each.listener in proposal.proposed_text(f) for f in each.config_files(proposal))

@@ -19,10 +19,12 @@ from hamail.system.processes import boottime_s
 
 Log = Sequence[tuple[float, str]]  # The time and the text of each line, the newest first.
 # Delivery is stuck if the log of the last STUCK_WINDOW_S ends in nothing but failures, for at least STUCK_S.
-STUCK_WINDOW_S, STUCK_S = 120, 30
+STUCK_WINDOW_S = 120
+STUCK_S = 30
 SENDING_WINDOW_S = 600
 FILTERED_S = 5  # The milters are suspected only if no mail has passed for this long.
-MILTER_S, RELAY_S = 2.0, 1.5
+MILTER_S = 2.0
+RELAY_S = 1.5
 MILTER_RETRY_S = 3600  # How often a milter that has never accepted the harmless mail is shown it again.
 ACCEPTED = "accepted"  # The note about a milter holds this word, or the time of the last try.
 HELD_S = 60  # The time that a scanner such as MailScanner has for taking mail out of the hold queue.
@@ -141,7 +143,8 @@ def _quote_failure(line: str) -> str:
 
 def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
     """Find a refused password or a blocked port. Bounces and old mail often go to dead servers, so they are skipped."""
-    bounces, domains = {line.partition(":")[0] for _, line in log if ": from=<>," in line}, set[str]()
+    bounces = {line.partition(":")[0] for _, line in log if ": from=<>," in line}
+    domains = set[str]()
     for attempt in (found for _, line in log if (found := _ATTEMPT.match(line)) and "[127.0.0.1]" not in line):
         if not client_view.resolve(instance, attempt[2]).flags & client_view.FOREIGN_DOMAIN:
             continue
@@ -164,7 +167,8 @@ def _obstacle_for_all(instance: PostfixInstance, recipient: str, line: str) -> s
     by_sender = any(instance.value(f"sender_dependent_{name}_maps") for name in ("relayhost", "default_transport"))
     if by_sender or not (unreached := _UNREACHED.search(line)):
         return ""
-    address, port = unreached[1], int(unreached[2])
+    address = unreached[1]
+    port = int(unreached[2])
     usual = client_view.resolve(instance, "postmaster@any.invalid").target
     if client_view.resolve(instance, recipient).target != usual.replace("any.invalid", recipient.partition("@")[2]):
         return ""

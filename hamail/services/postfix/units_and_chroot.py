@@ -28,7 +28,8 @@ POSTCONF_S = 5.0
 
 def unit_for(folder: str) -> str:
     """Return the instance's unit, or "" if the distribution has no unit for Postfix. systemd must be running."""
-    folder, plain = os.path.normpath(folder), systemd_units.query_state(UNIT)
+    folder = os.path.normpath(folder)
+    plain = systemd_units.query_state(UNIT)
     runs_postfix = plain.load == "loaded" and plain.kind != "oneshot"
     if folder == CONFIG:
         if not runs_postfix and systemd_units.query_state(INSTANCE_UNIT).load == "loaded":

@@ -71,7 +71,8 @@ def _refresh_access(call: Call, cluster: PostgresCluster) -> tuple[Terms, Server
 
     These become outdated when a certificate is renewed, or when a node is added, removed or given a new address.
     """
-    terms, server = validated_terms(call), postgresql_server.find_server(cluster)
+    terms = validated_terms(call)
+    server = postgresql_server.find_server(cluster)
     try:
         settings.add_listen_address(cluster, terms.nodes[terms.node])
         changed = settings.allow_logins(cluster, terms.nodes) | settings.copy_certificates(cluster)

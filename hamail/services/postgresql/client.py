@@ -87,7 +87,8 @@ class Session:
 
 
 def _parse_row(body: bytes) -> Row:
-    values, at = [], 2
+    values = []
+    at = 2
     while at < len(body):
         (length,) = struct.unpack_from("!i", body, at)
         end = at + 4 + (0 if length == NULL else length)

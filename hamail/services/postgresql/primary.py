@@ -145,7 +145,10 @@ def _skip_used_timelines(cluster: PostgresCluster, terms: Terms) -> None:
 
 def _end_recovery(call: Call, server: Server) -> None:
     """Run `pg_ctl promote` and wait. PostgreSQL first replays all received WAL, whatever delay or pause was set."""
-    cluster, requested, ticks, next_check_s = server.cluster, False, 0, boottime_s() + PROGRESS_S
+    cluster = server.cluster
+    requested = False
+    ticks = 0
+    next_check_s = boottime_s() + PROGRESS_S
     while server.main.alive() and call.remaining_s() > 0.1:
         state = settings.control_state(cluster)
         if state == settings.IN_PRODUCTION:
@@ -160,7 +163,8 @@ def _end_recovery(call: Call, server: Server) -> None:
                 raise Failure(Code.GENERIC, f"{cluster} could not be promoted: {postgresql_server.last_line(output)}")
             requested = True
         if boottime_s() > next_check_s:
-            before, ticks = ticks, postgresql_server.recovery_activity(server.background_process("startup"), ticks)
+            before = ticks
+            ticks = postgresql_server.recovery_activity(server.background_process("startup"), ticks)
             next_check_s += PROGRESS_S
             _end_clients(server)
             if ticks != before:

@@ -153,7 +153,8 @@ def _primary_report(server: Server, session: Session, terms: Terms, names: str, 
         slot: WalSender(state == "streaming", sync == "sync", int(flushed), int(lag_ms or 0))
         for slot, state, sync, flushed, lag_ms in session.query(SENDERS_QUERY)
     }
-    recorded, detail = recorded_sync_setting(server), ""
+    recorded = recorded_sync_setting(server)
+    detail = ""
     if mode not in WAITING_MODES:
         detail = f"synchronous_commit is {mode}, so commits do not wait for a copy"
     elif recorded is None or recorded.names != names:
@@ -162,7 +163,9 @@ def _primary_report(server: Server, session: Session, terms: Terms, names: str, 
         # The replication settings are wrong, so some commits may not have waited for the replica. Therefore erase the
         # saved WAL position from which all commits were known to wait.
         record_sync_setting(server, recorded.names, None)
-    known, now_s, peers = _recorded_progress(server), boottime_s(), {}
+    known = _recorded_progress(server)
+    now_s = boottime_s()
+    peers = {}
     for peer in terms.peers:
         sender = senders.get(settings.slot_name(peer))
         progress = updated_progress(known.get(peer), sender, int(position), now_s)

@@ -105,7 +105,8 @@ def minimum_standby_settings(cluster: PostgresCluster) -> dict[str, int]:
 def _increase_settings_to_match_primary(cluster: PostgresCluster) -> None:
     """Raise settings such as max_connections to the primary's values, or the standby would refuse to start."""
     cluster.raised_limits.unlink(missing_ok=True)
-    own, needed = cluster.settings(), minimum_standby_settings(cluster)
+    own = cluster.settings()
+    needed = minimum_standby_settings(cluster)
     low = {name: str(least) for name, least in needed.items() if int(own.get(name, LIMITS[name][1])) < least}
     if low:
         write_if_changed(cluster.raised_limits, format_settings(low), durable=False)
@@ -157,7 +158,9 @@ def launch(call: Call, cluster: PostgresCluster) -> Server:
     done = systemd_units.systemctl(["start", "--no-block", cluster.unit], systemd_units.SHOW_TIMEOUT_S)
     if done.code:
         raise Failure(Code.GENERIC, f"{cluster.unit} did not start: {done.stderr}")
-    ticks, busy_s, began_s = 0, boottime_s(), boottime_s()
+    ticks = 0
+    busy_s = boottime_s()
+    began_s = boottime_s()
     while call.remaining_s() > START_POLL_S:
         time.sleep(START_POLL_S)
         server = find_server(cluster)
@@ -169,7 +172,8 @@ def launch(call: Call, cluster: PostgresCluster) -> Server:
             return server
         now = recovery_activity(server.background_process("startup"), ticks)
         if now != ticks:
-            ticks, busy_s = now, boottime_s()
+            ticks = now
+            busy_s = boottime_s()
             call.progress(f"{cluster} replays its log")
         elif boottime_s() - busy_s > RECOVERY_IDLE_S:
             return server
@@ -253,7 +257,8 @@ def run_program(
             group=cluster.owner[1],
             extra_groups=[],
         )
-        reported, reported_s = "", boottime_s()
+        reported = ""
+        reported_s = boottime_s()
         allowed_s = left_s()
         while True:
             try:
@@ -266,7 +271,8 @@ def run_program(
             if on_progress is not None and last_line(text) != reported:
                 reported = last_line(text)
                 on_progress(reported)
-                reported_s, allowed_s = boottime_s(), left_s()
+                reported_s = boottime_s()
+                allowed_s = left_s()
             elif boottime_s() - reported_s > allowed_s:
                 child.kill()
                 child.wait()
@@ -328,7 +334,8 @@ def disable_rejected_lines(cluster: PostgresCluster, session: Session) -> Iterat
         name, number = rows[0]
         with cluster.as_owner():
             file = Path(name).resolve()
-            lines, at = read_or_empty(file).split("\n"), int(number) - 1
+            lines = read_or_empty(file).split("\n")
+            at = int(number) - 1
             mode = stat.S_IMODE(file.stat().st_mode)
             # PostgreSQL reports a wrong line number if the file's last line has no newline. So add the newline and
             # query again.

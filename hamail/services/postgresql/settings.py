@@ -27,8 +27,12 @@ OLDEST_VERSION = 15
 INCLUDES_MAX = 10
 AGENT_ROLE = "hamail_agent"
 # The byte ranges of three fields in the file pg_control: system identifier, state, and latest checkpoint.
-CONTROL_SYSTEM, CONTROL_STATE, CONTROL_CHECKPOINT = slice(0, 8), slice(16, 20), slice(32, 40)
-SHUT_DOWN_IN_RECOVERY, IN_ARCHIVE_RECOVERY, IN_PRODUCTION = 2, 5, 6
+CONTROL_SYSTEM = slice(0, 8)
+CONTROL_STATE = slice(16, 20)
+CONTROL_CHECKPOINT = slice(32, 40)
+SHUT_DOWN_IN_RECOVERY = 2
+IN_ARCHIVE_RECOVERY = 5
+IN_PRODUCTION = 6
 SETTING = re.compile(r"^[ \t]*([A-Za-z_][\w.]*)[ \t]*=?[ \t]*(?:'((?:[^'\\\n]|''|\\.)*)'|([^\s#]+))", re.MULTILINE)
 
 
@@ -113,7 +117,8 @@ class PostgresCluster:
 
         That user could otherwise redirect root's writes with a symlink or a changed `data_directory`.
         """
-        (user, group), before = self.owner, (os.geteuid(), os.getegid())
+        (user, group) = self.owner
+        before = (os.geteuid(), os.getegid())
         os.setegid(group)
         os.seteuid(user)
         try:
@@ -148,7 +153,8 @@ def read_settings(file: Path, depth: int = 0) -> dict[str, str]:
     """Parse a file in the format of postgresql.conf, and the files it includes. The last value of a name wins."""
     found: dict[str, str] = {}
     for key, quoted, bare in SETTING.findall(read_or_empty(file)):
-        name, value = key.lower(), bare or quoted.replace("''", "'")
+        name = key.lower()
+        value = bare or quoted.replace("''", "'")
         if name not in ("include", "include_if_exists", "include_dir"):
             found[name] = value
         elif depth < INCLUDES_MAX:
@@ -195,7 +201,8 @@ MANAGED_SETTINGS = (
     "restore_command",
 )
 OVERRIDE = re.compile(rf"^[ \t]*(?:{'|'.join(MANAGED_SETTINGS)})\b.*\n?", re.MULTILINE | re.IGNORECASE)
-BLOCK_BEGIN, BLOCK_END = "# hamail: begin. Changes up to the end mark are overwritten.\n", "# hamail: end\n"
+BLOCK_BEGIN = "# hamail: begin. Changes up to the end mark are overwritten.\n"
+BLOCK_END = "# hamail: end\n"
 BLOCK = re.compile(f"{re.escape(BLOCK_BEGIN)}.*?{re.escape(BLOCK_END)}", re.DOTALL)
 LISTEN_LINE = re.compile(r"^listen_addresses\b.*\n", re.MULTILINE)
 
@@ -234,7 +241,8 @@ def write_role(cluster: PostgresCluster, values: dict[str, str]) -> bool:
 
 def conninfo(cluster: PostgresCluster, node: str, address: str) -> str:
     """Return the connection string for another node's server, which must present that node's certificate."""
-    port, folder = cluster.settings().get("port", "5432"), cluster.state_folder
+    port = cluster.settings().get("port", "5432")
+    folder = cluster.state_folder
     return (
         f"host={node} hostaddr={address} port={port} user={COPY_ROLE} dbname=postgres sslmode=verify-full "
         f"sslrootcert={folder}/ca.pem sslcert={folder}/node.pem sslkey={folder}/node.pem gssencmode=disable "
@@ -295,7 +303,8 @@ def allow_logins(cluster: PostgresCluster, nodes: dict[str, str]) -> bool:
 
 def write_access_rules(cluster: PostgresCluster, rules: list[str], users: list[str]) -> bool:
     """Put hamail's lines at the top of pg_hba.conf and pg_ident.conf, because the first match counts."""
-    settings, changed = cluster.settings(), False
+    settings = cluster.settings()
+    changed = False
     for key, lines in (("hba", rules), ("ident", users)):
         file = (cluster.config_folder / settings.get(f"{key}_file", f"pg_{key}.conf")).resolve()
         block = BLOCK_BEGIN + "".join(f"{line}\n" for line in lines) + BLOCK_END if lines else ""

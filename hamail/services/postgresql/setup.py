@@ -196,7 +196,8 @@ def remove_key(parameters: Mapping[str, str]) -> None:
 
 
 def _select_cluster(parameters: Mapping[str, str]) -> PostgresCluster:
-    name, pki = parameters.get("cluster", ""), parameters.get("certificates", settings.PKI)
+    name = parameters.get("cluster", "")
+    pki = parameters.get("certificates", settings.PKI)
     try:
         cluster = PostgresCluster(name, pki) if name else settings.select_cluster("", pki)
     except ValueError:
@@ -321,7 +322,8 @@ def _configure(cluster: PostgresCluster, node: str, nodes: Mapping[str, str]) ->
 
 def _fixed_settings(cluster: PostgresCluster, address: str) -> dict[str, str]:
     """Return the settings for hamail's PostgreSQL configuration file, keeping existing values that are sufficient."""
-    now, before = cluster.settings(), read_settings(cluster.fixed_settings)
+    now = cluster.settings()
+    before = read_settings(cluster.fixed_settings)
     values = dict.fromkeys(SWITCHED_ON, "on") | {
         "wal_retrieve_retry_interval": "1s",
         "ssl_ca_file": f"{cluster.state_folder}/ca.pem",

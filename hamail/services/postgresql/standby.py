@@ -69,14 +69,19 @@ def segment_start(name: str, segment_bytes: int) -> int:
 
 def parse_timelines(history: str, number: int) -> list[Timeline]:
     """Return the timelines in the history file of timeline `number`, oldest first."""
-    found, begin, began_with, mark = [], 0, "", ""
+    found = []
+    begin = 0
+    began_with = ""
+    mark = ""
     for line in history.splitlines():
         if line.startswith(MARK_PREFIX):
             mark = line.removeprefix(MARK_PREFIX)
         elif line.strip() and not line.lstrip().startswith("#"):
             parent, end = line.split()[:2]
             found.append(Timeline(int(parent), begin, began_with))
-            begin, began_with, mark = parse_lsn(end), mark, ""
+            begin = parse_lsn(end)
+            began_with = mark
+            mark = ""
     return [*found, Timeline(number, begin, began_with)]
 
 
@@ -103,7 +108,8 @@ def next_step(own: ServerHistory, primary: ServerHistory, oldest: int) -> tuple[
         shared += 1
     if own.system != primary.system or not shared:
         return RejoinStep.SEED, "its data is not a copy of the primary's"
-    ours, theirs = own.timelines[shared:], primary.timelines[shared:]
+    ours = own.timelines[shared:]
+    theirs = primary.timelines[shared:]
     end = theirs[0].begin if theirs else primary.position
     gone = "the primary no longer has the WAL that it needs"
     if not ours and own.position <= end:
@@ -179,7 +185,8 @@ def move_data_aside(cluster: PostgresCluster) -> Path | None:
     if not cluster.data.exists() or not any(cluster.data.iterdir()):
         return None
     stem = f"{cluster.data}.before-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
-    aside, count = Path(stem), 1
+    aside = Path(stem)
+    count = 1
     while aside.exists():
         count += 1
         aside = Path(f"{stem}-{count}")
@@ -273,7 +280,8 @@ class Follower:
         new = self.cluster.data.with_name(f"{self.cluster.data.name}.seeding")
         _remove_folder(self.cluster, new)
         output = self._query_primary(*slot_queries(self.terms.node), SIZE_QUERY, seconds=self.call.remaining_s())
-        needed, free = int(postgresql_server.last_line(output)) + WAL_RESERVE_BYTES, shutil.disk_usage(new.parent).free
+        needed = int(postgresql_server.last_line(output)) + WAL_RESERVE_BYTES
+        free = shutil.disk_usage(new.parent).free
         if free < needed:
             sizes = f"{needed >> 20} MiB in {new.parent}, which has {free >> 20} MiB free"
             raise Failure(Code.GENERIC, f"a new copy of {self.cluster} needs {sizes}")
@@ -406,7 +414,8 @@ class Follower:
             with server.session() as session:
                 position, settled = _replay_position(session)
         except QueryFailed:
-            position, settled = parse_lsn(control["Minimum recovery ending location"]), False
+            position = parse_lsn(control["Minimum recovery ending location"])
+            settled = False
         number = newest_timeline(self.cluster)
         known = parse_timelines(read_or_empty(history_file(self.cluster, number)), number)
         own = ServerHistory(control["Database system identifier"], known, position)

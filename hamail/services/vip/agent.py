@@ -141,7 +141,8 @@ def find_link(call: Call, netlink: Netlink) -> NetworkInterface | None:
     """Return the configured interface, or else the one that is in the network of the addresses."""
     if name := call.text("interface"):
         return netlink.link(name)
-    addresses, present = parse_addresses(call.text("address")), netlink.addresses()
+    addresses = parse_addresses(call.text("address"))
+    present = netlink.addresses()
     holding = {p.index for p in matching_addresses(present, addresses)}
     # Look up the interface of the last start. That interface is used if it still has the floating addresses, or if no
     # interface is in the floating addresses' network, as after ifdown.
@@ -491,7 +492,8 @@ def confirm_stopped(netlink: Netlink, addresses: Sequence[Address]) -> Code:
 
 
 def announce_if_due(call: Call, addresses: Sequence[Address], link: NetworkInterface) -> None:
-    refresh_s, last_s = call.number("arp_refresh_s"), read_note_time_s(f"{note_prefix(call)}.announced")
+    refresh_s = call.number("arp_refresh_s")
+    last_s = read_note_time_s(f"{note_prefix(call)}.announced")
     if refresh_s and (last_s is None or boottime_s() - last_s >= refresh_s):
         if link.ethernet:
             if not lease.wait_for_renewal(call):

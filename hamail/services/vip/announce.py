@@ -257,7 +257,8 @@ def find_conflict(
     began_s = boottime_s()
     end_s = began_s + wait_ms / 1000
     wanted = {address.ip for address in addresses}
-    sent, heard = 1, 0
+    sent = 1
+    heard = 0
     while heard < FRAMES_READ_MAX:
         over = boottime_s() >= end_s
         due_s = began_s + sent * PROBE_GAP_MS / 1000

@@ -41,7 +41,8 @@ def absent_macs(call: Call) -> set[bytes]:
 
 def wait_for_renewal(call: Call, limit_s: float = 0.0) -> bool:
     """Wait for a renewal that hamaild requests from now on. Return False if none comes within the action's time."""
-    began_s, limit_s = boottime_s(), limit_s or call.remaining_s(RESERVE_S)
+    began_s = boottime_s()
+    limit_s = limit_s or call.remaining_s(RESERVE_S)
     while (found := terms(call)) is not None and found.requested_ns / 1e9 <= began_s:
         if boottime_s() - began_s >= limit_s:
             return False

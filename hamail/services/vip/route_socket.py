@@ -65,7 +65,8 @@ class RouteSocket:
 
     def change_address(self, command: str, options: dict[str, Any]) -> None:
         """Add, replace or delete an address. `options` holds the fields and the IFA_ attributes of `ifaddrmsg`."""
-        message, (kind, flags) = ifaddrmsg(), ADDRESS_COMMANDS[command]
+        message = ifaddrmsg()
+        (kind, flags) = ADDRESS_COMMANDS[command]
         message.update({name: value for name, value in options.items() if not name.startswith("IFA_")})
         message["attrs"] = [(name, value) for name, value in options.items() if name.startswith("IFA_")]
         self._ask(message, kind, flags | netlink.NLM_F_ACK)

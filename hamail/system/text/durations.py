@@ -35,7 +35,8 @@ def parse_duration(text: str) -> int:
     invalid = f"{text!r} is not a duration"
     if not re.fullmatch(_WHOLE, text.strip()):
         raise BadDuration(f"{invalid}{non_ascii_hint(text)}", _EXPECTED)
-    total, larger = Decimal(0), _MS_MAX
+    total = Decimal(0)
+    larger = _MS_MAX
     for number, unit in re.findall(_PART, text):
         size = _MS.get(unit.lower())
         if size is None:
@@ -46,7 +47,8 @@ def parse_duration(text: str) -> int:
             raise ValueError(f'{invalid}: use each unit once, the largest first, as in "1h30m"')
         if re.fullmatch(_THOUSANDS, number):
             raise ValueError(f"{invalid}: {number} can mean {number.replace(',', '')} or {number.replace(',', '.')}")
-        total, larger = total + Decimal(number.replace(",", ".")) * size, size
+        total = total + Decimal(number.replace(",", ".")) * size
+        larger = size
     if total > _MS_MAX:
         raise ValueError(f"{text!r} is too long")
     if total != int(total):

@@ -41,7 +41,8 @@ def encoding_of(data: bytes) -> str:
     for mark, encoding in _MARKS:
         if data.startswith(mark):
             return encoding
-    even, odd = data[:64:2], data[1:64:2]
+    even = data[:64:2]
+    odd = data[1:64:2]
     if odd.count(0) * 2 > len(odd) and 0 not in even:
         return "utf-16-le"
     if even.count(0) * 2 > len(even) and odd and 0 not in odd:

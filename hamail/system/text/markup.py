@@ -141,7 +141,8 @@ def _markdown_lines(block: Block) -> Iterator[str]:
         case Procedure(items):
             for number, step in enumerate(items, start=1):
                 yield f"{number}. {escape_markdown(step.text)}"
-                indent, fence = " " * len(f"{number}. "), _backticks(step.command, 3)
+                indent = " " * len(f"{number}. ")
+                fence = _backticks(step.command, 3)
                 if step.command:
                     yield from ("", *(indent + line for line in (fence, *step.command.splitlines(), fence)), "")
                 if step.expect:
@@ -154,7 +155,8 @@ def _markdown_span(text: Text, *, bold: bool = False) -> str:
     if isinstance(text, tuple):
         span = " ".join(map(_markdown_span, text))
     elif isinstance(text, Code):
-        fence, padding = _backticks(text, 1), " " if "`" in text else ""
+        fence = _backticks(text, 1)
+        padding = " " if "`" in text else ""
         span = padding.join((fence, " ".join(text.splitlines()), fence))
     else:
         span = escape_markdown(text)

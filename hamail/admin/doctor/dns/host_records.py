@@ -123,13 +123,15 @@ def check_mx(f: Findings) -> CheckResults:
 
 def _check_each_server_receives(f: Findings, dns: DnsFacts, domain: str, hosts: list[str]) -> CheckResults:
     """If one server's public address gets the domain's mail, check that all others would get it after a move."""
-    public, answers = f.public_addresses(), [resolved_addresses(dns, host) for host in hosts]
+    public = f.public_addresses()
+    answers = [resolved_addresses(dns, host) for host in hosts]
     reached = {address for found, _ in answers for address in found}
     served = {public[address] for address in reached & public.keys()}
     for address, node in public.items() if served else ():
         if address in reached:
             continue
-        text, remedy = f"no MX leads to {address} of {node}", f"publish an MX of equal preference for {node}"
+        text = f"no MX leads to {address} of {node}"
+        remedy = f"publish an MX of equal preference for {node}"
         if why := max(why for _, why in answers):
             yield unknown(domain, f"whether an MX leads to {address} of {node} is not known: {why}")
         elif node in served:
@@ -151,10 +153,8 @@ def _check_without_mx(f: Findings, dns: DnsFacts, domain: str, remedy: str) -> C
         return unknown(domain, f"has no MX, and its addresses are not known: {why}")
     if not found:
         return fail(domain, "has no MX and no address", remedy)
-    text, strays = (
-        f"has no MX, so its mail goes to its own address, {', '.join(sorted(found))}",
-        found - client_ips(f),
-    )
+    text = f"has no MX, so its mail goes to its own address, {', '.join(sorted(found))}"
+    strays = found - client_ips(f)
     if not strays:
         return ok(domain, text)
     if may_be_behind_nat(strays, client_ips(f)):
@@ -168,7 +168,8 @@ def _cname_target(dns: DnsFacts, host: str) -> str:
 
 
 def _check_mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str]) -> CheckResults:
-    vips, here = client_ips(f), []
+    vips = client_ips(f)
+    here = []
     for host in hosts:
         if alias := _cname_target(dns, host):
             yield fail(
@@ -203,7 +204,8 @@ def check_ptr(f: Findings) -> CheckResults:
     for vip in sorted(client_ips(f)) if dns else ():
         assert dns is not None
         answer = dns.get(ipaddress.ip_address(vip).reverse_pointer, "PTR")
-        names, node = [record.rstrip(".").lower() for record in answer.records], f.public_addresses().get(vip)
+        names = [record.rstrip(".").lower() for record in answer.records]
+        node = f.public_addresses().get(vip)
         helo = f.postfix_name(node, "smtp_helo_name") if node else dns.hostname.lower()
         if answer.why:
             yield unknown(vip, f"its PTR is not known: {answer.why}")

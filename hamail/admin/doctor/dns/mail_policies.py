@@ -34,7 +34,8 @@ from hamail.services.base.checks import (
 DMARC_POLICIES = ("none", "quarantine", "reject")
 # The search for a DMARC record skips parent domains with more labels than this.
 DMARC_LABELS_MAX = 7
-DANE_EE, DANE_TA = 3, 2
+DANE_EE = 3
+DANE_TA = 2
 
 
 def check_spf(f: Findings) -> CheckResults:
@@ -140,7 +141,8 @@ def dmarc_records(domain: str, lookup: DnsLookup) -> tuple[str, list[str], str]:
     """
     labels = domain.split(".")
     parents = [".".join(labels[-count:]) for count in range(min(len(labels) - 1, DMARC_LABELS_MAX), 0, -1)]
-    place, found = "", list[str]()
+    place = ""
+    found = list[str]()
     for name in (domain, *parents):
         answer = lookup(f"_dmarc.{name}", "TXT")
         if answer.why:
@@ -150,7 +152,8 @@ def dmarc_records(domain: str, lookup: DnsLookup) -> tuple[str, list[str], str]:
             continue
         suffix = _parse_tags(records[0].lower()).get("psd")
         if not found or (suffix != "y" and len(records) == 1):
-            place, found = f"_dmarc.{name}", records
+            place = f"_dmarc.{name}"
+            found = records
         if name == domain or suffix in ("y", "n"):
             break
     return place, found, ""

@@ -109,7 +109,8 @@ def collect_facts(
 ) -> DnsFacts:
     """Make every DNS query that the checks need, and return the cached answers with the MTA-STS policies."""
     ask = resolver.lookup
-    hostname, domains = _normalise_name(hostname), tuple(dict.fromkeys(map(_normalise_name, domains)))
+    hostname = _normalise_name(hostname)
+    domains = tuple(dict.fromkeys(map(_normalise_name, domains)))
     hosts = {hostname} - {""}
     for domain in domains:
         hosts |= set(receiving_hosts(domain, ask(domain, "MX"))) - {""}

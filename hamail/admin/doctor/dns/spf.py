@@ -100,7 +100,8 @@ def _is_domain(text: str) -> bool:
 def _parse_term(word: str) -> _Term:
     found = _MECHANISM.fullmatch(word)
     qualifier, name, target, four, six = found.groups("") if found else ("",) * 5
-    name, prefix = name.lower(), {4: int(four or 32), 6: int(six or 128)}
+    name = name.lower()
+    prefix = {4: int(four or 32), 6: int(six or 128)}
     if name in ("ip4", "ip6"):
         target = word.partition(":")[2]
         try:

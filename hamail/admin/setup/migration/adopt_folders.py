@@ -228,7 +228,8 @@ def _refuse_dbox(path: str, file: str) -> None:
 
 class FolderAdoption:
     def __init__(self, machine: Machine, record: MigrationRecord) -> None:
-        self._machine, self._record = machine, record
+        self._machine = machine
+        self._record = record
         self._merged = [folder for folder in record.copies if safe_walk.has_content(machine.path(folder.target))]
         copied = (folder for folder in record.copies if folder not in self._merged)
         self.copiers = {f: FolderCopier(machine.path(f.path), machine.path(f.target + COPY_SUFFIX)) for f in copied}

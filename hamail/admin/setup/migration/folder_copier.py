@@ -61,13 +61,16 @@ class FolderCopier:
     """
 
     def __init__(self, source: Path, target: Path, hollow: tuple[str, ...] = ()) -> None:
-        self.source, self.target, self._hollow = source, target, hollow
+        self.source = source
+        self.target = target
+        self._hollow = hollow
         self._known: dict[str, _FolderState] = {}
         # Maps the inode of a source file with several hard links to the path and inode of its copy, so that further
         # links to the file can be recreated as links.
         self._hard_links: dict[tuple[int, int, int], tuple[str, int]] = {}
         self._advance: ProgressCallback = lambda _: None
-        self._corrected, self._first_difference = 0, ""
+        self._corrected = 0
+        self._first_difference = ""
         # The paths whose copy differed from the original in this pass, and their parent folders.
         self._touched: set[str] = set()
         self._only: set[str] | None = None
@@ -77,8 +80,11 @@ class FolderCopier:
 
         If `only` is given, the pass is limited to the folders in `only`. Raises SetupError, OSError.
         """
-        self._advance, self._corrected, self._hard_links = advance, 0, {}
-        self._only, self._touched = only, set()
+        self._advance = advance
+        self._corrected = 0
+        self._hard_links = {}
+        self._only = only
+        self._touched = set()
         source = safe_walk.resolve(self.source)
         with safe_walk.open_folder(source.parent) as above, safe_walk.open_folder(self.target.parent) as target:
             safe_walk.sync_file_system(target)
@@ -136,7 +142,8 @@ class FolderCopier:
     def _sync_folder(self, entry: _Entry) -> None:
         if self._only is not None and entry.path not in self._only and entry.path in self._known:
             return
-        known, before = self._known.pop(entry.path, _FolderState()), self._corrected
+        known = self._known.pop(entry.path, _FolderState())
+        before = self._corrected
         if not self._has_copy_of_type(entry, stat.S_IFDIR):
             os.mkdir(entry.new_name, 0o700, dir_fd=entry.target)
             self._record_difference(entry.path)
@@ -173,7 +180,9 @@ class FolderCopier:
         maildir = folder in safe_walk.MAILDIR_FOLDERS
         pattern = safe_walk.MAILDIR_MAIL if maildir else safe_walk.SDBOX_MAIL if folder == "dbox-Mails" else None
         equal: set[int | None] = set(known.mails)
-        mails, others, marks = array("q"), [], dict(known.others)
+        mails = array("q")
+        others = []
+        marks = dict(known.others)
         # Go through the files in inode order, which is close to their order on the disk.
         for name in sorted(inodes, key=inodes.__getitem__):
             # Identify a mail by both name and inode. The name alone is not enough, because Dovecot's sdbox format
@@ -225,7 +234,9 @@ class FolderCopier:
         """
         with open_descriptor(entry.new_name, safe_walk.FILE | os.O_RDWR, dir_fd=entry.target) as target:
             os.posix_fadvise(target, 0, 0, os.POSIX_FADV_DONTNEED)
-            found, copy, offset = os.fstat(source), os.fstat(target), 0
+            found = os.fstat(source)
+            copy = os.fstat(target)
+            offset = 0
             while offset < found.st_size:
                 data = os.pread(source, CHUNK, offset)
                 if not data or data != os.pread(target, CHUNK, offset):
@@ -244,7 +255,8 @@ class FolderCopier:
 
     def _write_differences(self, source: int, target: int, start: int) -> None:
         """Write the chunks that differ. Zeros past the end of the copy are skipped, so sparse files stay sparse."""
-        size, had = os.fstat(source).st_size, os.fstat(target).st_size
+        size = os.fstat(source).st_size
+        had = os.fstat(target).st_size
         for offset in range(start, size, CHUNK):
             data = os.pread(source, CHUNK, offset)
             self._advance(len(data))

@@ -64,8 +64,11 @@ def save_links_and_owners_for_joiners(machine: Machine, etc: Path, plan: Migrati
 
     The certificate issuer service later sends this information to servers that join.
     """
-    known, folders = load_mail_folders(etc), plan.record.mail.folders
-    paths, users, groups = dict(known.links), dict(known.users), dict(known.groups)
+    known = load_mail_folders(etc)
+    folders = plan.record.mail.folders
+    paths = dict(known.links)
+    users = dict(known.users)
+    groups = dict(known.groups)
     for name, target in (plan.record.mail.linked | {f.path: f.target for f in folders if f.link}).items():
         home = next(path for path in machine.path(name).parents if path.exists()).stat()
         paths[name] = MailLink(target, home.st_uid, home.st_gid, stat.S_IMODE(home.st_mode))
@@ -121,7 +124,8 @@ def mismatched_users(reports: Mapping[str, NodeReport], me: str, uids: set[int])
 # The functions below make this server's user and group ids match those of the first server. The ids must match because
 # files on the shared storage record their owner only as a number.
 
-FIRST_SYSTEM_ID, FIRST_REGULAR_ID = 500, 1000
+FIRST_SYSTEM_ID = 500
+FIRST_REGULAR_ID = 1000
 # A shell function that changes the owner or group of all files with a given id. It restores each file's mode
 # afterwards, because chown clears the setgid bit that Postfix's postdrop needs.
 RENUMBER_SCRIPT = r"""renumber() {
@@ -145,7 +149,8 @@ def require_same_ids(machine: Machine, published: MailFolders) -> None:
     """
     groups = {one.gr_name: one.gr_gid for one in grp.getgrall()}
     users = {one.pw_name: one.pw_uid for one in pwd.getpwall()}
-    mismatches, steps = [], list[IdChange]()
+    mismatches = []
+    steps = list[IdChange]()
     for kind, wanted, here, find in (
         ("group", published.groups, groups, grp.getgrnam),
         ("user", published.users, users, pwd.getpwnam),
@@ -186,7 +191,8 @@ def plan_id_changes(kind: str, wanted: dict[str, int], here: dict[str, int]) -> 
 
 def _affected_units(machine: Machine, steps: list[IdChange]) -> list[str]:
     """Return the systemd services that run under a user or group id that will change."""
-    changing, units = {(step.kind[0].upper(), str(step.old)) for step in steps}, set()
+    changing = {(step.kind[0].upper(), str(step.old)) for step in steps}
+    units = set()
     for process in machine.path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             lines = re.findall(r"(?m)^([UG])(?:id|roups):(.*)", (process / "status").read_text(errors="replace"))
@@ -207,7 +213,8 @@ def _fix_instructions(steps: list[IdChange], units: list[str], published: MailFo
 
 
 def _id_change_command(step: IdChange, published: MailFolders) -> str:
-    name, letter = shlex.quote(step.name), step.kind[0]
+    name = shlex.quote(step.name)
+    letter = step.kind[0]
     if step.old is not None:
         owner = f":{step.new}" if step.kind == "group" else step.new
         return f"{step.kind}mod -{letter} {step.new} {name}; renumber -{letter}id {step.old} {owner}"

@@ -155,7 +155,8 @@ def _is_relative_link_out(link: Path, folder: Path) -> bool:
 
 
 def _plan_for_storage(machine: Machine, plan: MigrationPlan) -> MigrationPlan:
-    record, disk = plan.record, plan.record.storage
+    record = plan.record
+    disk = plan.record.storage
     if record.drbd and record.is_disk_blank:
         return _plan_for_blank_disk(machine, plan, record.drbd.disk.size)
     if not record.mail.folders:
@@ -185,7 +186,8 @@ def _plan_for_storage(machine: Machine, plan: MigrationPlan) -> MigrationPlan:
 
 
 def _plan_for_blank_disk(machine: Machine, plan: MigrationPlan, size: int) -> MigrationPlan:
-    record, free = plan.record, int(size * USABLE_SHARE)
+    record = plan.record
+    free = int(size * USABLE_SHARE)
     copies = tuple(folder for folder in record.moved_folders if machine.path(folder.path).exists())
     if (space := SPACE_FACTOR * sum(plan.surveys[folder.path].space for folder in copies)) > free:
         device = record.storage.device
@@ -220,7 +222,8 @@ def _needs_copy(machine: Machine, plan: MigrationPlan, folder: FolderMove, targe
 def _require_room(top: Path, device: str, surveys: list[FolderSurvey]) -> int:
     room = os.statvfs(top)
     free = room.f_bavail * room.f_frsize
-    space, inodes = (SPACE_FACTOR * sum(s.space for s in surveys), int(SPACE_FACTOR * sum(s.inodes for s in surveys)))
+    space = SPACE_FACTOR * sum(s.space for s in surveys)
+    inodes = int(SPACE_FACTOR * sum(s.inodes for s in surveys))
     if space > free:
         raise SetupError(
             f"the mail needs {render.format_bytes(space)}, but {device} has {render.format_bytes(free)} free",

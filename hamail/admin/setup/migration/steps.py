@@ -43,7 +43,9 @@ class Migration:
     """Runs the steps of a migration. The caller must hold the lock of `records`. Methods raise SetupError, OSError."""
 
     def __init__(self, machine: Machine, records: RecordStore, record: MigrationRecord) -> None:
-        self._machine, self._records, self.record = machine, records, record
+        self._machine = machine
+        self._records = records
+        self.record = record
         self._copiers: dict[str, FolderCopier] = {}
         self.mail = MailPlanner(
             machine, record.storage.mount, record.vips, record.awaits_user_database, record.other_instances
@@ -63,7 +65,8 @@ class Migration:
 
     def open_storage(self) -> list[FolderCopier]:
         """Mount the storage, create the missing folders on it, and return a copier for each folder to copy."""
-        machine, record = self._machine, self.record
+        machine = self._machine
+        record = self.record
         assert record.phase in (Phase.COPYING, Phase.SWITCHING)
         if not record.needs_mount or record.is_disk_blank:
             return []
@@ -81,7 +84,8 @@ class Migration:
         return [self._copier(folder) for folder in record.moved_folders if folder.target in copied]
 
     def _copier(self, folder: FolderMove) -> FolderCopier:
-        source, target = self._machine.path(folder.path), self._machine.path(folder.target)
+        source = self._machine.path(folder.path)
+        target = self._machine.path(folder.target)
         return self._copiers.setdefault(
             folder.path, FolderCopier(source, target, () if folder.link else symlinks.CONTENT_NOT_COPIED)
         )
@@ -97,7 +101,8 @@ class Migration:
 
         The caller must call `recover` afterwards, even if this method fails, because `recover` starts mail again.
         """
-        machine, mirrors = self._machine, self.open_storage()
+        machine = self._machine
+        mirrors = self.open_storage()
         addresses = present_floating_addresses(machine, self.record.vips)
         record = replace(self.record, fstab=filesystem_setup.read_fstab(machine), addresses=addresses)
         service_control.install_mail_recovery_unit(machine)
@@ -131,10 +136,12 @@ class Migration:
         self.save_record(replace(self.record, phase=Phase.HANDED_OVER))
 
     def _set_up_drbd_on_disk(self) -> None:
-        machine, mirrored = self._machine, self.record.drbd
+        machine = self._machine
+        mirrored = self.record.drbd
         if mirrored is None:
             return
-        device, size = mirrored.disk.device, mirrored.disk.size
+        device = mirrored.disk.device
+        size = mirrored.disk.size
         if self.record.first and drbd_setup.file_system_bytes(machine, device) > size:
             if not mirrored.disk.shrink:
                 raise SetupError(f"the file system on {device} has grown, and leaves no room for DRBD's meta-data")
@@ -145,7 +152,8 @@ class Migration:
         drbd_setup.create_resource(machine, mirrored, first=self.record.first)
 
     def _switch_folders_and_settings(self, mirrors: list[FolderCopier]) -> None:
-        machine, record = self._machine, self.record
+        machine = self._machine
+        record = self.record
         copied = {mirror.source for mirror in mirrors}
         for point in record.partitions:
             machine.run_checked("umount", str(machine.path(point)))
@@ -203,7 +211,9 @@ class Migration:
             return trouble
 
     def _start_hamail(self, watch: StartWatcher) -> str:
-        machine, record, trouble = self._machine, self.record, ""
+        machine = self._machine
+        record = self.record
+        trouble = ""
         if record.start:
             service_control.stop_watchdog_feeder(machine)
             try:
@@ -236,7 +246,8 @@ class Migration:
         outdated. The mailboxes then stay on the storage. Such a mount is detected by a change in the storage's claim
         file.
         """
-        machine, record = self._machine, self.record
+        machine = self._machine
+        record = self.record
         service_control.stop_hamail(machine)
         self._sync_units()
         service_control.stop_mail(machine)
@@ -262,7 +273,8 @@ class Migration:
         self.save_record(record)
 
     def _roll_back(self) -> None:
-        machine, record = self._machine, self.record
+        machine = self._machine
+        record = self.record
         if machine.is_unit_active("hamail-executor"):
             raise SetupError("hamail was started in the middle of its set-up, so nothing is undone")
         failures: list[SetupError] = []

@@ -129,7 +129,9 @@ class ActionTimer:
     """
 
     def __init__(self, call: Call, progress_text: str) -> None:
-        self._call, self._progress_text, self._reported_s = call, progress_text, boottime_s()
+        self._call = call
+        self._progress_text = progress_text
+        self._reported_s = boottime_s()
 
     def left_s(self) -> float:
         if boottime_s() - self._reported_s >= PROGRESS_EVERY_S or self._call.remaining_s(RESERVE_S) < 1:
@@ -197,7 +199,8 @@ def parse_credentials(
     text: str, path: str, required: tuple[str, ...], optional: tuple[str, ...] = ()
 ) -> dict[str, str]:
     """Parse lines of `name = value`. If only one value is required, its name may be left out."""
-    known, found = (*required, *optional, *OPTIONAL_CREDENTIALS), dict[str, str]()
+    known = (*required, *optional, *OPTIONAL_CREDENTIALS)
+    found = dict[str, str]()
     for number, line in enumerate(text.split("\n"), start=1):
         if not line.strip() or line.lstrip().startswith(("#", ";", "[")):
             continue

@@ -30,7 +30,9 @@ Wait = Callable[[Callable[[float], bool], float], bool]  # See `ActionTimer.wait
 class CommandProvider:
     def __init__(self, wish: RouteRequest, secret: str, programs: Mapping[str, str]) -> None:
         """`programs` maps "move", "where" or "check" to the program's path."""
-        self._request, self._secret, self._programs = wish, secret, programs
+        self._request = wish
+        self._secret = secret
+        self._programs = programs
         for program in programs.values():
             require_trusted(program)
 

@@ -27,7 +27,8 @@ ROBOT_BLOCK_S = 600  # After three failed logins, Hetzner's Robot API blocks the
 class HetznerCloud:
     def __init__(self, wish: RouteRequest, secret: str, path: str) -> None:
         given = parse_credentials(secret, path, ("token",))
-        self._request, self._web = wish, JsonClient(CLOUD_URL, given, wish.waiter)
+        self._request = wish
+        self._web = JsonClient(CLOUD_URL, given, wish.waiter)
         self._headers = {"Authorization": f"Bearer {given['token']}", "Content-Type": "application/json"}
         self._id = 0
 
@@ -36,7 +37,8 @@ class HetznerCloud:
             listed = self._call("GET", f"/floating_ips?per_page=50&page={page}")
             for entry in listed["floating_ips"]:
                 if self._request.ip in ip_network(entry["ip"], strict=False):
-                    self._id, self._request.seen.block = int(entry["id"]), entry["ip"]
+                    self._id = int(entry["id"])
+                    self._request.seen.block = entry["ip"]
                     return str(entry["server"] or "")
             if not listed["meta"]["pagination"]["next_page"]:
                 break
@@ -84,7 +86,8 @@ class HetznerCloud:
 class HetznerRobot:
     def __init__(self, wish: RouteRequest, secret: str, path: str) -> None:
         given = parse_credentials(secret, path, ("user", "password"))
-        self._request, self._web = wish, JsonClient(ROBOT_URL, given, wish.waiter)
+        self._request = wish
+        self._web = JsonClient(ROBOT_URL, given, wish.waiter)
         login = base64.b64encode(f"{given['user']}:{given['password']}".encode()).decode()
         self._headers = {"Authorization": f"Basic {login}", "Content-Type": "application/x-www-form-urlencoded"}
 

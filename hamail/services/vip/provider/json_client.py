@@ -61,7 +61,9 @@ class JsonClient:
         cluster.toml cannot set the URL, so a change of the configuration cannot send the token to another server.
         """
         self.url = credentials.get("url", url).rstrip("/")
-        self._parts, self._ca_file, self._waiter = urlsplit(self.url), credentials.get("ca_file"), waiter
+        self._parts = urlsplit(self.url)
+        self._ca_file = credentials.get("ca_file")
+        self._waiter = waiter
         plain = self._parts.scheme == "http" and self._parts.hostname in LOOPBACK
         if not self._parts.hostname or not (self._parts.scheme == "https" or plain):
             raise ProviderMisconfigured("the url in the credentials file must begin with https://")
@@ -77,13 +79,16 @@ class JsonClient:
         self, method: str, path: str, headers: Mapping[str, str], body: str = "", limit_s: float = REQUEST_TIMEOUT_S
     ) -> HttpReply:
         """Send one request and return the reply. Raises ProviderError if no answer comes."""
-        host, port = self._parts.hostname or "", self._parts.port
+        host = self._parts.hostname or ""
+        port = self._parts.port
         connection = (
             http.client.HTTPSConnection(host, port, timeout=REQUEST_TIMEOUT_S, context=self._tls)
             if self._parts.scheme == "https"
             else http.client.HTTPConnection(host, port, timeout=REQUEST_TIMEOUT_S)
         )
-        sent, ended, abandoned = threading.Event(), threading.Event(), threading.Event()
+        sent = threading.Event()
+        ended = threading.Event()
+        abandoned = threading.Event()
         outcome: list[HttpReply | Exception] = []
 
         def exchange() -> None:
@@ -115,7 +120,8 @@ class JsonClient:
 
 
 def _read_reply(response: http.client.HTTPResponse) -> HttpReply:
-    data, after = response.read(ANSWER_BYTES_MAX), response.getheader("Retry-After", "")
+    data = response.read(ANSWER_BYTES_MAX)
+    after = response.getheader("Retry-After", "")
     try:
         body = json.loads(data)
     except (ValueError, RecursionError):

@@ -23,7 +23,8 @@ FAILED_TASK_STATES = ("cancelled", "customerError", "ovhError")
 class Ovh:
     def __init__(self, wish: RouteRequest, secret: str, path: str) -> None:
         keys = ("application_key", "application_secret", "consumer_key")
-        self._request, self._credentials = wish, parse_credentials(secret, path, keys, ("endpoint",))
+        self._request = wish
+        self._credentials = parse_credentials(secret, path, keys, ("endpoint",))
         url = ENDPOINTS.get(self._credentials.get("endpoint", "ovh-eu"))
         if url is None:
             raise ProviderMisconfigured(f"{path}: endpoint must be one of {', '.join(ENDPOINTS)}")
@@ -42,7 +43,8 @@ class Ovh:
         return bool(found["status"] == "done")
 
     def check(self) -> None:
-        move, rules = f"{self._block_path}/move", self._call("GET", "/auth/currentCredential")["rules"]
+        move = f"{self._block_path}/move"
+        rules = self._call("GET", "/auth/currentCredential")["rules"]
         if not any(r["method"] == "POST" and fnmatchcase(unquote(move), unquote(r["path"])) for r in rules):
             raise ProviderMisconfigured("the consumer key lacks the right POST /ip/*")
         targets = {entry["service"] for entries in self._call("GET", move).values() for entry in entries or ()}
@@ -66,7 +68,8 @@ class Ovh:
         return float(_body_or_raise(self._web.request("GET", "/auth/time", {}))) - time.time()
 
     def _call(self, method: str, path: str, body: object = None) -> Any:
-        given, text = self._credentials, "" if body is None else json.dumps(body)
+        given = self._credentials
+        text = "" if body is None else json.dumps(body)
         now = str(int(self._clock_offset_s + time.time()))
         signed = (given["application_secret"], given["consumer_key"], method, self._web.url + path, text, now)
         headers = {

@@ -125,7 +125,8 @@ class ProviderAccount:
     @contextlib.contextmanager
     def open_api(self, seen: Seen) -> Iterator[ProviderApi]:
         """Yield the provider's client. Every error becomes a ProviderError, with secrets removed from its message."""
-        path, secret = self._call.text("credentials_file"), ""
+        path = self._call.text("credentials_file")
+        secret = ""
         try:
             secret = read_credentials(path) if path else ""
             yield self._create_client(secret, path, seen)
@@ -137,7 +138,8 @@ class ProviderAccount:
 
     def _create_client(self, secret: str, path: str, seen: Seen) -> ProviderApi:
         """Create the provider's client. The imports are late, so that HTTP and TLS are loaded only for a request."""
-        call, kind = self._call, self._call.text("provider")
+        call = self._call
+        kind = self._call.text("provider")
         wish = RouteRequest(
             ip=self.ip, server=self.server, others=self.others, own_ips=own_ips(), waiter=self.waiter, seen=seen
         )
@@ -185,7 +187,9 @@ def validate(call: Call, name: str) -> None:
     hamail runs this action on a spare every minute, which is more often than some providers allow. So the last result
     is reused, unless an administrator is waiting for a fresh result.
     """
-    account, last, wanted = ProviderAccount(call), load_note(name, Spare), bool(call.meta("hamail_wanted"))
+    account = ProviderAccount(call)
+    last = load_note(name, Spare)
+    wanted = bool(call.meta("hamail_wanted"))
     if last.mark != account.settings_checksum:
         last = Spare(mark=account.settings_checksum)
     sooner_s = max(last.tested_s + account.pace.first_s, last.barred_until_s) if wanted else math.inf
@@ -201,10 +205,8 @@ def validate(call: Call, name: str) -> None:
 
 
 def _test_spare(account: ProviderAccount, name: str, last: Spare, *, ask: bool) -> Spare:
-    seen, result = (
-        account.load_seen_note(name, boottime_s()),
-        Spare(mark=account.settings_checksum, tested_s=boottime_s()),
-    )
+    seen = account.load_seen_note(name, boottime_s())
+    result = Spare(mark=account.settings_checksum, tested_s=boottime_s())
     again_s = max(RETEST_S, account.pace.longest_s)
     try:
         with account.open_api(seen) as api:
@@ -217,11 +219,9 @@ def _test_spare(account: ProviderAccount, name: str, last: Spare, *, ask: bool) 
         leaving = seen.where == account.server
         pause_s = min(again_s, account.interval_s) if leaving else account.interval_s
     except ProviderError as error:
-        result.error, result.refused, result.failures = (
-            str(error),
-            isinstance(error, ProviderMisconfigured),
-            last.failures + 1,
-        )
+        result.error = str(error)
+        result.refused = isinstance(error, ProviderMisconfigured)
+        result.failures = last.failures + 1
         pause_s = max(again_s if result.refused or last.failures else 0, error.wait_s)
         # If the provider has asked for a pause, send no request until it ends. The exception is a first refused login,
         # which may be retried once.
@@ -251,8 +251,10 @@ class _RouteKeeper:
     """Asks the provider to route the address to this node, and keeps it routed here, one step at a time."""
 
     def __init__(self, call: Call, name: str) -> None:
-        self._call, self._name = call, name
-        self.account, self.state = ProviderAccount(call), load_note(name, Active)
+        self._call = call
+        self._name = name
+        self.account = ProviderAccount(call)
+        self.state = load_note(name, Active)
         self._seen = self.account.load_seen_note(name, boottime_s())
         if self.state.epoch != call.epoch or (call.action == "start" and call.epoch is None):
             self.state = Active(epoch=call.epoch)
@@ -272,7 +274,8 @@ class _RouteKeeper:
 
     def move_here(self) -> None:
         """Repeat `step` until the address is here, or until waiting no longer helps."""
-        state, waiter = self.state, self.account.waiter
+        state = self.state
+        waiter = self.account.waiter
         while True:
             error = self.step()
             if state.here:
@@ -300,7 +303,8 @@ class _RouteKeeper:
         The group then returns to the old node, which clients can still reach. A second start soon afterwards is not
         failed, because the old node may be shutting down, or the address may have been moved by hand.
         """
-        seen, epoch = self._seen, self._call.epoch
+        seen = self._seen
+        epoch = self._call.epoch
         if not self._call.released or self._known_server not in self.account.others.values():
             return
         if seen.declined_s and boottime_s() - seen.declined_s < DECLINE_EVERY_S:
@@ -313,19 +317,24 @@ class _RouteKeeper:
         raise Failure(Code.GENERIC, self._describe_misrouting())
 
     def step(self) -> ProviderError | None:
-        state, failed = self.state, None
-        state.mark, state.since_s = self.account.settings_checksum, state.since_s or boottime_s()
+        state = self.state
+        failed = None
+        state.mark = self.account.settings_checksum
+        state.since_s = state.since_s or boottime_s()
         try:
             with self.account.open_api(self._seen) as api:
                 self._advance(api)
             if state.here:
-                state.error, state.failures = "", 0
+                state.error = ""
+                state.failures = 0
         except ProviderError as error:
-            failed, state.error = error, str(error)
+            failed = error
+            state.error = str(error)
             if state.here or not isinstance(error, ProviderBusy):
                 state.failing_s = state.failing_s if state.failures else boottime_s()
                 state.failures += 1
-        state.due_s, self._just_granted = boottime_s() + self._pause_s(failed), False
+        state.due_s = boottime_s() + self._pause_s(failed)
+        self._just_granted = False
         self._save()
         return failed
 
@@ -346,7 +355,8 @@ class _RouteKeeper:
         if where is not None:
             self._seen.where = where
             if state.here:
-                state.here, state.since_s = False, boottime_s()
+                state.here = False
+                state.since_s = boottime_s()
                 self._call.warn(
                     f"{self.account.ip} has been moved to {self.account.describe_server(where)}; moving it back"
                 )
@@ -361,7 +371,8 @@ class _RouteKeeper:
         state = self.state
         # Clear the id of the pending move before polling, so that it is forgotten if the poll fails. A later query for
         # the address's location then shows whether the move succeeded.
-        task, state.task = state.task, ""
+        task = state.task
+        state.task = ""
         try:
             if not api.finished(task) and boottime_s() - state.sent_s < TASK_TIMEOUT_S:
                 state.task = task
@@ -392,10 +403,14 @@ class _RouteKeeper:
             self._record_arrival()
 
     def _record_arrival(self) -> None:
-        state, seen = self.state, self._seen
+        state = self.state
+        seen = self._seen
         state.since_s = state.since_s if state.here else boottime_s()
-        state.here, state.sent_s = True, 0.0
-        seen.where, seen.epoch, seen.declined_s = self.account.server, state.epoch, 0.0
+        state.here = True
+        state.sent_s = 0.0
+        seen.where = self.account.server
+        seen.epoch = state.epoch
+        seen.declined_s = 0.0
 
     def _pause_s(self, error: ProviderError | None) -> float:
         """Return the pause before the next request to the provider.
@@ -403,7 +418,9 @@ class _RouteKeeper:
         The pause is short right after the address has moved, because a late request by the previously active node may
         still move it back. The pause then grows with time.
         """
-        state, pace, now_s = self.state, self.account.pace, boottime_s()
+        state = self.state
+        pace = self.account.pace
+        now_s = boottime_s()
         least_s = error.wait_s if error else 0.0
         if isinstance(error, ProviderMisconfigured):
             least_s = max(SHORT_PAUSE_S, least_s if state.failures > 1 else 0.0)
@@ -421,7 +438,8 @@ class _RouteKeeper:
         One failed query is tolerated. Answers from before this node became active are ignored, because the previously
         active node may have taken the address since then.
         """
-        state, account = self.state, self.account
+        state = self.state
+        account = self.account
         if state.here and state.failures < 2:
             return
         if state.here or (self._known_server == account.server and self._seen.epoch == state.epoch):
@@ -432,7 +450,9 @@ class _RouteKeeper:
         )
 
     def _describe_misrouting(self) -> str:
-        account, where, error = self.account, self._known_server, self.state.error
+        account = self.account
+        where = self._known_server
+        error = self.state.error
         if where is None or where == account.server:
             what = f"has not confirmed that it sends {account.ip} to {account.node}"
         else:
