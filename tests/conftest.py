@@ -17,6 +17,7 @@ pytest_plugins = [
     "tests.screens",
     "tests.messages",
     *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs", "loopback", "mounts")),
+    "tests.unit.procedures.plugin",
 ]
 
 # A failed assertion in a helper module shows its values, as one in a test does.

@@ -6,7 +6,6 @@ import sys
 from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from enum import IntEnum
 from functools import reduce
 from importlib import import_module
 from pathlib import Path
@@ -16,12 +15,14 @@ import click
 import msgspec
 from msgspec import Struct
 
-from hamail.api.client import ControlClient, ControlError, InvalidRequest, OutcomeUnknown, RequestRefused, SurelyNotDone
+from hamail.admin.procedure.exit_codes import CANCELLED, NOBODY_ANSWERED, exit_code_of
+from hamail.admin.procedure.exit_codes import ExitCode as ExitCode  # noqa: PLC0414 - Commands import it from here.
+from hamail.api.client import ControlClient, ControlError, OutcomeUnknown
 from hamail.cli.views import layout
 from hamail.cli.views.text_formatting import LocalTimeConverter
 from hamail.core.model.base import RequestId
 from hamail.core.model.reason import Reason
-from hamail.system.errors import HamailError, SetupError
+from hamail.system.errors import HamailError
 from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import clean_one_line, did_you_mean
 
@@ -32,26 +33,6 @@ EXAMPLES_HEADING = "Examples:"
 STATE_TIMEOUT_MS = 2000
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
-
-
-class ExitCode(IntEnum):
-    DONE = 0
-    FAILED = 1
-    USAGE = 2
-    REFUSED = 3
-    NOT_DONE = 4
-    UNKNOWN = 5
-    NO = 6  # `hamailctl plan` predicts that service would stop, or the answer of `hamailctl is-active` is no.
-
-
-# Maps each class of error to its exit code. Any other error ends the command with ExitCode.FAILED.
-EXIT_CODE_BY_ERROR = {
-    InvalidRequest: ExitCode.USAGE,
-    RequestRefused: ExitCode.REFUSED,
-    SetupError: ExitCode.REFUSED,
-    SurelyNotDone: ExitCode.NOT_DONE,
-    OutcomeUnknown: ExitCode.UNKNOWN,
-}
 
 
 class ErrorDocument(Struct, frozen=True, kw_only=True):
@@ -173,7 +154,7 @@ class App:
 
     def abort_with_error(self, error: HamailError) -> NoReturn:
         """End the command because of an unhandled error. Print the error's message and hint, and use its exit code."""
-        code = next((code for kind, code in EXIT_CODE_BY_ERROR.items() if isinstance(error, kind)), ExitCode.FAILED)
+        code = exit_code_of(error)
         if isinstance(error, OutcomeUnknown):
             hint = (
                 f"It may or may not take effect (request {error.request}). See what happened: hamailctl status\n"
@@ -182,7 +163,8 @@ class App:
             self.abort(code, f"outcome unknown: {error.reason}", error.reasons, error.request, hint)
         if isinstance(error, ControlError):
             self.abort(code, error.reason, error.reasons, error.request, error.hint, error.causes)
-        self.abort(code, error.reason, getattr(error, "reasons", ()), hint=error.hint)
+        reasons = getattr(error, "reasons", ())
+        self.abort(code, error.reason, reasons, hint=error.hint, causes=getattr(error, "causes", ()))
 
     @contextmanager
     def abort_on(self, code: ExitCode, *errors: type[Exception], prefix: str = "", hint: str = "") -> Iterator[None]:
@@ -210,18 +192,20 @@ class App:
                 f"no {kind} '{name}' in this cluster{did_you_mean(name, known)}; {kind}s: {', '.join(known)}",
             )
 
-    def confirm(self, question: str, yes: bool) -> None:
-        if yes:
-            return
+    def ask_yes_or_no(self, question: str) -> bool | None:
+        """Return None if nobody answers."""
         try:
-            agreed = click.confirm(self.time_converter.convert(question), err=True)
+            return click.confirm(self.time_converter.convert(question), err=True)
         except click.Abort:
             click.echo(err=True)
-            self.abort(
-                ExitCode.USAGE, "nobody answered, so nothing was done; add --yes to go ahead without being asked"
-            )
+            return None
+
+    def confirm(self, question: str, yes: bool) -> None:
+        agreed = yes or self.ask_yes_or_no(question)
+        if agreed is None:
+            self.abort(ExitCode.USAGE, NOBODY_ANSWERED)
         if not agreed:
-            self.abort(ExitCode.NOT_DONE, "cancelled; nothing was done")
+            self.abort(ExitCode.NOT_DONE, CANCELLED)
 
     def confirm_retry(self, request: str, question: str, yes: bool) -> None:
         """Ask for confirmation if the user retries a request whose id the cluster does not know.

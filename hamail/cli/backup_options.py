@@ -1,24 +1,18 @@
 """What the commands for backups and restores share: the choice of group and repository, and the progress line."""
 
-import math
-import re
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
 
 from hamail.admin.backup.repository import Repository, read_secret
-from hamail.admin.backup.store import Progress, Store, describe_store, open_store
-from hamail.admin.sync.peers import own_name
+from hamail.admin.mail_store.store import Progress, Store, describe_store, join_store
 from hamail.cli.app import App, ExitCode, stack_decorators
+from hamail.cli.procedures import Terminal
 from hamail.cli.root_command_helpers import running_as_root
-from hamail.cli.views import layout
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.state import ClusterState
-from hamail.core.wording.render import format_two_units
 from hamail.services.backup.settings import AGENT_NAME, FIRST, Policy, read_policy, secret_file
-from hamail.services.job.units import join_group
 from hamail.system.errors import SetupError
 from hamail.system.trusted_files import trusted_path
 
@@ -29,36 +23,14 @@ group_and_repository_options = stack_decorators(
 )
 
 
-QUIET_S = 300  # Without a terminal, a step that goes on is reported only this often.
-
-
 @contextmanager
 def progress_line(app: App) -> Iterator[Progress]:
-    """On a terminal, keep the current step in the last line; "" clears it. Elsewhere, print a line for each step.
-
-    A step's name is its text up to the first colon or digit.
-    """
-    began_s = time.monotonic()
-    printed_at = dict[str, float]()
-
-    def show(text: str) -> None:
-        now_s = time.monotonic()
-        step = re.split(r"[:\d]", text)[0]
-        if app.json:
-            return
-        if layout.can_redraw():
-            line = f"{text} ({format_two_units(int(now_s - began_s) * 1000)})" if text and now_s > began_s + 1 else text
-            if line or app.progress_shown:
-                click.echo(layout.ERASE_LINE + line[: layout.terminal_size()[0] - 1], nl=False, color=True)
-            app.progress_shown = bool(line)
-        elif text and now_s - printed_at.get(step, -math.inf) > QUIET_S:
-            printed_at[step] = now_s
-            click.echo(text, err=True)
-
+    """Show the progress of a command that is no procedure, and clear it at the end."""
+    terminal = Terminal(app)
     try:
-        yield show
+        yield terminal.progress
     finally:
-        show("")
+        terminal.progress("")
 
 
 def choose_group(app: App, state: ClusterState, group: str) -> str:
@@ -84,11 +56,7 @@ def choose_resource(group: GroupSpec, resource: str) -> tuple[str, Policy]:
 def working_on_store(app: App, command: str, group: str) -> Iterator[tuple[Store, Progress]]:
     """Run the block as root on the active node, and die when the group stops. It does not take the store's lock."""
     with running_as_root(app, command), progress_line(app) as progress:
-        state = app.client.state()
-        group = choose_group(app, state, group)
-        open_store(state, group, own_name())
-        join_group(group)
-        yield open_store(state, group, own_name()), progress  # The group may have stopped before we joined it.
+        yield join_store(app.client, choose_group(app, app.client.state(), group)), progress
 
 
 def open_repository(resource: str, progress: Progress, group: GroupSpec | None = None) -> Repository:

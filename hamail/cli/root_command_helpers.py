@@ -5,10 +5,9 @@ import signal
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from hamail.admin.procedure.context import require_root
 from hamail.cli.app import App, ExitCode
 from hamail.config.problem import ConfigError
-from hamail.services.base.setup_host import Machine
-from hamail.system import install_record
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.programs import ProgramError
 
@@ -22,10 +21,7 @@ def running_as_root(app: App, command: str) -> Iterator[None]:
 
     If a step in the block fails, exit with the code for a refused command.
     """
-    if not Machine.is_root():
-        app.abort(ExitCode.REFUSED, f"{command} must run as root; nothing was changed", hint="Run it as root")
-    if problem := install_record.installation_problem():
-        app.abort(ExitCode.REFUSED, f"{problem.reason}; nothing was changed", problem.reasons, hint=problem.hint)
+    require_root(command)
     with umask_and_interrupt_signals((signal.SIGHUP, signal.SIGTERM)):
         try:
             yield

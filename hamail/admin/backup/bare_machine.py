@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from hamail.admin.backup import contents
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.restore_all import JOURNAL, WORK
-from hamail.admin.backup.store import Store
+from hamail.admin.mail_store.store import Store
 from hamail.admin.setup.databases import database_from_resource
 from hamail.admin.setup.migration import joining_server, symlinks
 from hamail.admin.setup.node_provisioning import ETC

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.store import Store
+from hamail.admin.mail_store.store import Store
 from hamail.admin.sync.server import LISTS
 from hamail.services.mail.shared_files import Search
 

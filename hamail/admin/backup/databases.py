@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hamail.admin.backup import sql_scripts
 from hamail.admin.backup.manifest import DUMPS, FOLDER, Dump, Manifest
-from hamail.admin.backup.store import Progress, Store, spare_bytes
+from hamail.admin.mail_store.store import Progress, Store, spare_bytes
 from hamail.admin.setup.databases import Database, all_running_databases, database_from_resource
 from hamail.admin.sync.server import LISTS
 from hamail.core.wording.render import format_bytes

@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from hamail.admin.backup.store import Progress, spare_bytes
+from hamail.admin.mail_store.store import Progress, spare_bytes
 from hamail.services.dovecot.stale_locks import DOVECOT_LOCK, HEAD_BYTES, LOCK_SUFFIXES
 from hamail.system import safe_walk
 from hamail.system.errors import SetupError

@@ -10,7 +10,7 @@ from functools import cache
 from typing import IO, NamedTuple
 
 from hamail.admin.backup.manifest import User
-from hamail.admin.backup.store import Progress
+from hamail.admin.mail_store.store import Progress
 from hamail.system import programs
 from hamail.system.errors import SetupError
 

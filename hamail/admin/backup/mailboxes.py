@@ -8,9 +8,9 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest, User
-from hamail.admin.backup.store import Progress, Store
 from hamail.admin.backup.unpacked import Unpacked
-from hamail.admin.backup.users import ATTACHMENTS, Dovecot
+from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot
 from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE, list_users, mailbox_owners
 from hamail.services.dovecot.settings import password_files
 from hamail.services.dovecot.user_probe import MAILBOX_MARKS

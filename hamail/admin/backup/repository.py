@@ -17,7 +17,7 @@ from msgspec import Struct
 from hamail.admin.backup import restic
 from hamail.admin.backup.manifest import EDITION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.restic import RepositoryError as RepositoryError  # noqa: PLC0414 - callers import it from here
-from hamail.admin.backup.store import Progress
+from hamail.admin.mail_store.store import Progress
 from hamail.system.errors import SetupError
 from hamail.system.programs import CLEAN_ENVIRONMENT
 from hamail.system.text.files import TextError, read_text

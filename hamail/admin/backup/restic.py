@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from hamail.admin.backup.store import Progress
+from hamail.admin.mail_store.store import Progress
 from hamail.system.errors import SetupError
 from hamail.system.programs import read_head
 

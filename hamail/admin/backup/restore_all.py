@@ -17,7 +17,7 @@ from msgspec import Struct
 from hamail.admin.backup import databases
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
-from hamail.admin.backup.store import Progress, spare_bytes
+from hamail.admin.mail_store.store import Progress, spare_bytes
 from hamail.core.wording.render import format_bytes
 from hamail.services.backup.settings import make_private_folder
 from hamail.services.filesystem import restore_detection

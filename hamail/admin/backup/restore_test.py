@@ -11,7 +11,6 @@ from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.mailboxes import describe_users, live_secrets, mail_places
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
-from hamail.admin.backup.store import Progress, Store
 from hamail.admin.backup.unpacked import (
     Unpacked,
     in_backup,
@@ -21,7 +20,8 @@ from hamail.admin.backup.unpacked import (
     scratch_places,
     space_for,
 )
-from hamail.admin.backup.users import find_user
+from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.users import find_user
 from hamail.services.backup.settings import BackupRecord
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError, SetupError

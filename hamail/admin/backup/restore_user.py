@@ -17,7 +17,6 @@ from msgspec import Struct
 from hamail.admin.backup.mail_reader import TRIES, Mail, Mailbox
 from hamail.admin.backup.mailboxes import live_secrets, mail_places
 from hamail.admin.backup.repository import Backup, Repository
-from hamail.admin.backup.store import Progress, Store
 from hamail.admin.backup.unpacked import (
     OUTBOX,
     Unpacked,
@@ -27,7 +26,8 @@ from hamail.admin.backup.unpacked import (
     scratch_folder,
     space_for,
 )
-from hamail.admin.backup.users import find_user
+from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.users import find_user
 from hamail.core.wording.render import format_bytes
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.names import did_you_mean

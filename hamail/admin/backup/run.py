@@ -11,7 +11,7 @@ import msgspec
 from hamail.admin.backup import bare_machine, contents, databases, mailboxes, restore_test, snapshot
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import CACHE, Backup, Repository, RepositoryError
-from hamail.admin.backup.store import Progress, Store
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.services.backup.settings import Policy, load_record, make_private_folder, save_record
 from hamail.services.postfix.settings import read_main
 from hamail.system import programs

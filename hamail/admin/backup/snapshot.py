@@ -15,8 +15,8 @@ from pathlib import Path
 
 from hamail.admin.backup.link_tree import TICK_S, LinkTree, discard, printable
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.store import Progress
-from hamail.admin.backup.users import ATTACHMENTS
+from hamail.admin.mail_store.store import Progress
+from hamail.admin.mail_store.users import ATTACHMENTS
 from hamail.system.errors import SetupError
 
 # A user is given up as restless only after both.

@@ -11,10 +11,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamail.admin import local_node
 from hamail.admin.backup import bare_machine, databases, sql_scripts
-from hamail.admin.backup.store import Store, open_store
 from hamail.admin.far import changes
 from hamail.admin.far.link import CHUNK_BYTES, Link, Plan, far_resource
+from hamail.admin.mail_store.store import Store, open_store
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.admin.sync import files, peers
@@ -122,7 +123,7 @@ def _send_databases(store: Store, link: Link) -> None:
 
 def refresh(store: Store, plan: Plan, *, settings: bool) -> Transfer:
     """Bring everything but the mail up to date. Raises HamailError or OSError."""
-    with far_pair(Server(peers.own_name(), ControlClient()), store.group.name, plan.server) as pair:
+    with far_pair(Server(local_node.own_name(), ControlClient()), store.group.name, plan.server) as pair:
         pair.link.ask("prepare", plan)
         _send_databases(store, pair.link)
         if settings:
@@ -136,7 +137,7 @@ def refresh(store: Store, plan: Plan, *, settings: bool) -> Transfer:
 
 def main(group: str) -> None:
     try:
-        store = open_store(ControlClient().state(), group, peers.own_name())
+        store = open_store(ControlClient().state(), group, local_node.own_name())
         given = resource.parameters if (resource := far_resource(store.group)) else sys.exit()
         is_manual = peers.KNOWN_HOSTS.exists() and not Machine().is_unit_enabled(peers.TIMER)
         plan = make_plan(store, given["server"], given.get("public_address", ""))

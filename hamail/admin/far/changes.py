@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from hamail.admin.backup.mailboxes import mail_places, users_of
 from hamail.admin.backup.manifest import User
-from hamail.admin.backup.store import Store
-from hamail.admin.backup.users import ATTACHMENTS, Dovecot
+from hamail.admin.mail_store.store import Store
+from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot
 from hamail.services.dovecot.stale_locks import OWN_PREFIX
 from hamail.services.dovecot.uid_reuse_guard import LOG, UIDLIST
 from hamail.services.postfix import settings as postfix

@@ -12,7 +12,7 @@ from typing import Any, Self
 import msgspec
 from msgspec import Struct
 
-from hamail.admin.backup.store import Store
+from hamail.admin.mail_store.store import Store
 from hamail.admin.sync.files import Entries
 from hamail.admin.sync.peers import SSH_OPTIONS
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec

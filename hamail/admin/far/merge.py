@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin.backup.manifest import User
-from hamail.admin.backup.store import Progress, Store
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.link import Link
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.services.far.agent import PARALLEL
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically

@@ -20,11 +20,12 @@ from typing import get_type_hints
 import msgspec
 from msgspec.structs import replace
 
+from hamail.admin import local_node
 from hamail.admin.backup import bare_machine, databases, sql_scripts
 from hamail.admin.backup.manifest import User
-from hamail.admin.backup.store import Progress, Store
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.link import CHUNK_BYTES, PREFIX, Plan, Standing
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.setup.databases import Database
 from hamail.admin.setup.migration import joining_server, service_control, symlinks
 from hamail.admin.sync import files, peers
@@ -138,7 +139,7 @@ class FarServer:
         """Refuse a machine that is not fit for this plan. Return True if it has taken over that group."""
         owner = f"{plan.cluster}/{plan.group.name}"
         version = self.machine.run(["dovecot", "--version"]).stdout
-        if peers.NODE_CONFIG.exists():
+        if local_node.NODE_CONFIG.exists():
             raise SetupError("it is a node of a cluster, and a far server must be a machine of its own")
         if missing := sorted(set(plan.packages) - bare_machine.installed_packages()):
             raise SetupError("it lacks packages of the mail services", f"Run there: apt install {' '.join(missing)}")

@@ -8,6 +8,7 @@ import sys
 
 import msgspec
 
+from hamail.admin import local_node
 from hamail.admin.backup import setup as backup_setup
 from hamail.admin.sync import files, peers
 from hamail.admin.sync.server import Answer, Request, Server
@@ -20,7 +21,7 @@ def main(peer: str = "") -> None:
         files.finish(peers.JOURNAL)
         return
     try:
-        server = Server(peers.own_name(), ControlClient())
+        server = Server(local_node.own_name(), ControlClient())
         peers.require_mail_server(server.state.spec, peer)
         if (request := sys.stdin.buffer.read()).startswith(backup_setup.PREFIX):
             answer = backup_setup.receive(server.state.spec, server.name, request)

@@ -9,7 +9,7 @@ import shutil
 import socket
 from pathlib import Path
 
-from hamail.config.node_settings import load_node
+from hamail.admin import local_node
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.services.base.setup_host import Machine
@@ -27,7 +27,6 @@ KNOWN_HOSTS = shared_files.KNOWN_HOSTS
 # hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
 RUN = Path("/run/hamail-sync")
 PENDING = Path("/run/hamail-executor/sync-pending")  # If this file stays, hamaild warns that automatic sync fails.
-NODE_CONFIG = Path("/etc/hamail/node.toml")
 HOST_KEY = Path("/etc/ssh/ssh_host_ed25519_key.pub")
 AUTHORIZED_KEYS = "/root/.ssh/authorized_keys"
 HOOK = "/etc/letsencrypt/renewal-hooks/deploy/hamail-sync"
@@ -50,10 +49,6 @@ exec /usr/bin/hamailctl sync --from-here --only "$RENEWED_LINEAGE" --force --yes
 """
 
 
-def own_name() -> str:
-    return load_node(NODE_CONFIG).node
-
-
 def require_mail_server(spec: ClusterSpec, node: str) -> None:
     if node not in spec.nodes or spec.nodes[node].witness:
         raise SetupError(f"{node} is not a mail server of this cluster, and sync works only between mail servers")
@@ -66,7 +61,7 @@ def own_card(machine: Machine) -> str:
     if not KEY.exists():
         machine.run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(KEY))
     keys = (read_head(key).split()[1] for key in (Path(f"{KEY}.pub"), HOST_KEY))
-    return ":".join(("hamail-sync", own_name(), socket.gethostname(), *keys))
+    return ":".join(("hamail-sync", local_node.own_name(), socket.gethostname(), *keys))
 
 
 def replace_lines(file: Path, pattern: str, new: str = "") -> None:

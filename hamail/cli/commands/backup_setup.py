@@ -11,6 +11,7 @@ from typing import Any
 import click
 from msgspec import Struct
 
+from hamail.admin import local_node
 from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup import setup as servers
 from hamail.admin.backup.repository import Repository, RepositoryError, read_secret
@@ -107,7 +108,7 @@ class BackupSetup:
     def __init__(self, app: App, options: Options) -> None:
         self.app = app
         self.options = options
-        self.me = peers.own_name()
+        self.me = local_node.own_name()
         self.state = app.client.state()
         self.file = secret_file(options.name)
         spec = self.state.spec

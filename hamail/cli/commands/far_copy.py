@@ -10,13 +10,13 @@ from tempfile import TemporaryDirectory
 import click
 from msgspec import Struct
 
-from hamail.admin.backup.store import Progress, Store
 from hamail.admin.far import accounts
 from hamail.admin.far import server as far_server
 from hamail.admin.far.link import HOST_ALIAS, Link, Plan, far_resource, own_folder
 from hamail.admin.far.merge import Merge
 from hamail.admin.far.server import FarServer
-from hamail.admin.sync.peers import own_name
+from hamail.admin.local_node import own_name
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_option, progress_line, working_on_store
 from hamail.cli.commands.config import INTERRUPTING_EFFECTS, activate_and_wait, groups_affected_by

@@ -15,10 +15,10 @@ from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, RepositoryError
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
 from hamail.admin.backup.run import warnings_of
-from hamail.admin.backup.store import Progress, Store
+from hamail.admin.local_node import own_name
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
-from hamail.admin.sync.peers import own_name
 from hamail.cli.app import App, ExitCode, stack_decorators
 from hamail.cli.backup_options import choose_group, choose_resource, open_repository, working_on_store
 from hamail.cli.restore_audit import audited

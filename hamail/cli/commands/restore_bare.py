@@ -10,7 +10,7 @@ from hamail.admin.backup.bare_machine import OldMachine
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
-from hamail.admin.backup.store import Progress
+from hamail.admin.mail_store.store import Progress
 from hamail.admin.setup.migration import service_control
 from hamail.admin.setup.node_provisioning import FileLayout, require_not_set_up
 from hamail.cli.app import App

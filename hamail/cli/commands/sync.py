@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 from msgspec import Struct
 
+from hamail.admin import local_node
 from hamail.admin.sync import peers
 from hamail.admin.sync.peers import RUN
 from hamail.admin.sync.server import Server, Version, services_of
@@ -128,7 +129,7 @@ def _far_pairs(app: App, here: Server, stack: ExitStack) -> Iterator[Pair]:
 
 
 def _this_server(app: App) -> Server:
-    here = Server(peers.own_name(), app.client)
+    here = Server(local_node.own_name(), app.client)
     peers.require_mail_server(here.state.spec, here.name)
     return here
 

@@ -6,6 +6,7 @@ Each job has a slice of its own inside that of its group. Commands that were sta
 import os
 import signal
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -62,16 +63,27 @@ def join_group(group: str) -> None:
     words = ["sh", "-c", _EXPLAIN, "sh", str(_killed_mark(group)), message]
     os.posix_spawn("/bin/sh", words, {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
     os.close(reader)
+    _move_to_scope(slice_name(group), lambda: _folders(group))
+
+
+def leave_login_session() -> None:
+    """Keep systemd from killing this process when the administrator's login session ends. Raises SetupError."""
+    if not systemd_units.systemd_runs() or ALL_JOBS in Path("/proc/self/cgroup").read_text():
+        return
+    _move_to_scope("system.slice", lambda: [root / "system.slice" for root in systemd_units.CGROUP_ROOTS])
+
+
+def _move_to_scope(parent_slice: str, slice_folders: Callable[[], list[Path]]) -> None:
     # systemd-run cannot adopt a running process. So a placeholder opens the scope, and this process then moves in.
-    scope = f"hamail-command-{os.getpid()}.scope"
-    argv = ["systemd-run", "--quiet", "--scope", "--collect", f"--unit={scope}", f"--slice={slice_name(group)}"]
+    scope = f"hamail-command-{os.getpid()}-{os.urandom(2).hex()}.scope"
+    argv = ["systemd-run", "--quiet", "--scope", "--collect", f"--unit={scope}", f"--slice={parent_slice}"]
     argv += ["--property=Delegate=yes", "sh", "-c", "echo ready; read -r _"]
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT) as holder:
         assert holder.stdout is not None
         answer = holder.stdout.readline().decode(errors="replace").strip()
-        scopes = [folder / scope for folder in _folders(group) if (folder / scope).is_dir()]
+        scopes = [folder / scope for folder in slice_folders() if (folder / scope).is_dir()]
         if answer != "ready" or not scopes:
-            raise SetupError(f"systemd cannot tie this command to {group}, so it could delay a move: {answer}")
+            raise SetupError(f"systemd cannot move this command to {parent_slice}: {answer}")
         for folder in scopes:
             (folder / "cgroup.procs").write_text(str(os.getpid()))

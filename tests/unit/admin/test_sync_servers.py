@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from hamail.admin import local_node
 from hamail.admin.sync import files, peers, server, trial
 from hamail.admin.sync.server import Request, Server
 from hamail.cli.app import App
@@ -50,7 +51,7 @@ class Cluster:
         patch.setattr(server, "trusted_path", Mock())
         patch.setattr(shared_files, "RULES", self.live / "sync.conf")
         patch.setattr(peers, "KNOWN_HOSTS", folder)
-        patch.setattr(peers, "own_name", lambda: self.here)
+        patch.setattr(local_node, "own_name", lambda: self.here)
         patch.setattr(peers, "ask", self._ask)
         patch.setattr(trial, "try_files", self._try_files)
         patch.setattr(trial, "run", lambda *words: self.reloaded.append((self.answering, words[2][-1])) or Mock())

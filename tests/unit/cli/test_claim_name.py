@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.unit.cli.confirmation_scenes import Stage, name_held_by_another
+from tests.unit.cli.confirmation_scenes import Stage
+from tests.unit.cli.confirmations.names import name_held_by_another
 
 
 @pytest.mark.parametrize(("options", "code", "effects"), [((), 3, []), (("--force",), 0, ["claim"])])

@@ -7,64 +7,42 @@ import pytest
 
 from hamail.cli.main import cli
 from tests.unit.cli import confirmation_scenes as scenes
-from tests.unit.cli.confirmation_scenes import INIT, JOIN, Stage, Terminal
+from tests.unit.cli.confirmation_scenes import Stage, Terminal
+from tests.unit.cli.confirmations import backups, far, first_setup, leaving, names, storage, sync
 
 # The situation, the command line, and the first thing that the command does when it may.
 QUESTIONS = {
-    "backup setup": (scenes.without_backups, "backup setup rest:https://vault.example.org/", "install_programs"),
+    **backups.QUESTIONS,
+    **far.QUESTIONS,
+    **first_setup.QUESTIONS,
+    **leaving.QUESTIONS,
+    **names.QUESTIONS,
+    **storage.QUESTIONS,
+    **sync.QUESTIONS,
     "ban": (scenes.healthy, "ban mail n1 --for 1h --no-wait", "SetBan"),
-    "claim-name": (scenes.name_held_by_another, "claim-name mail", "claim"),
     "config activate": (scenes.pending_change, "config activate mail", "ActivateConfig"),
     "config apply": (scenes.new_configuration, "config apply new.toml", "ApplyConfig"),
     "config edit": (scenes.new_configuration, "config edit", "ApplyConfig"),
     "config rollback": (scenes.new_configuration, "config rollback", "ApplyConfig"),
-    "copies add": (scenes.without_a_far_copy, "copies add oslo --public-address 192.0.2.9", "own_folder"),
-    "copies merge": (scenes.with_a_far_copy, "copies merge", "Merge"),
-    "copies remove": (scenes.with_a_far_copy, "copies remove", "_apply"),
-    "copies remove: a far server": (scenes.far_server, "copies remove", "leave"),
     "copies seed: a disk": (scenes.copy_of("hamail:drbd"), "copies seed mail n2", "ChangeCopy"),
     "copies seed: a disk by name": (scenes.copy_of("hamail:drbd"), "copies seed mail n2 data --no-wait", "ChangeCopy"),
     "copies seed: a database": (scenes.copy_of("hamail:mariadb"), "copies seed mail n2", "ChangeCopy"),
     "copies use": (scenes.only_an_old_copy, "copies use mail n2", "ChangeCopy"),
-    "database add: a spare": (scenes.database("n2"), "database add mariadb", "prepare"),
-    "database add: with the data": (scenes.database("n1"), "database add mariadb", "group_stopped"),
-    "database remove: a spare": (scenes.database("n2"), "database remove mariadb", "stop_replicating"),
-    "database remove: with the data": (scenes.database("n1", True), "database remove mariadb", "group_stopped"),
-    "dissolve": (scenes.spare_server, "dissolve --keep n1", "SetStandby"),
-    "drill": (scenes.ready_for_a_drill, "drill node-loss --prober elsewhere", "run"),
     "failover": (scenes.healthy, "failover mail --no-wait", "RequestFailover"),
     "failover: forced": (scenes.healthy, "failover mail --force --no-wait", "RequestFailover"),
     "fence node": (scenes.healthy, "fence n1 --no-wait", "RequestFence"),
     "fence off": (scenes.healthy, "fence off n1 --no-wait", "RequestFence"),
-    "init": (scenes.bare_machine, INIT, "begin_migration"),
-    "init: continued": (scenes.interrupted(first=True), "init", "format_disk"),
-    "init: cancelled": (scenes.interrupted(first=True), "init --cancel", "remove_copies"),
-    "join": (scenes.invited(), JOIN, "begin_migration"),
-    "join: a witness": (scenes.invited(storage=None), f"{JOIN} --witness", "apply"),
-    "join: continued": (scenes.interrupted(first=False), JOIN, "switch"),
     "maintenance": (scenes.in_maintenance, "maintenance off", "SetMaintenance"),
     "node add": (scenes.four_nodes, "node add n5 --address 10.0.0.15 --witness --force", "ChangeNodes"),
-    "node erase": (scenes.removed_server, "node erase", "leave_cluster"),
     "node remove": (scenes.four_nodes, "node remove n4", "ChangeNodes"),
     "node renumber": (scenes.four_nodes, "node renumber n2 --port 7500", "ChangeNodes"),
     "node replace": (scenes.four_nodes, "node replace n2 --i-know-it-is-off n2", "ChangeNodes"),
-    "node reset": (scenes.idle_node, "node reset", "systemctl"),
-    "pki revoke": (scenes.with_authority, "pki revoke n2 --reason stolen --force", "revoke"),
-    "pki rotate": (scenes.with_authority, "pki rotate --ca", "begin_rotation"),
     "restart": (scenes.healthy, "restart mail --no-wait", "RequestRestart"),
-    "restore": (scenes.missing_mail, "restore ann", "add_missing"),
     "standby": (scenes.healthy, "standby n1 --no-wait", "SetStandby"),
     "start": (scenes.stopped, "start mail --no-wait", "RequestStart"),
     "stop": (scenes.healthy, "stop mail --no-wait", "RequestStop"),
-    "storage adopt": (scenes.mail_outside_the_storage, "storage adopt --force", "save_links_and_owners_for_joiners"),
-    "storage grow": (scenes.enlarged_disk, "storage grow", "grow"),
-    "storage reclaim": (scenes.restored_storage, "storage reclaim", "record_lost_writes"),
     "switchover": (scenes.healthy, "switchover mail --no-wait", "RequestMove"),
     "switchover: later": (scenes.healthy, "switchover mail --in 2h", "ScheduleMove"),
-    "sync": (scenes.different_files, "sync", "copy"),
-    "takeover": (scenes.last_server, "takeover --i-know-it-is-off n1", "begin"),
-    "takeover: a far server": (scenes.far_server, "takeover", "serve"),
-    "takeover: the end": (scenes.last_server, "takeover --end", "end"),
 }
 RETRIED = (
     *("ban", "config activate", "config apply", "config edit", "config rollback", "failover", "fence node"),
@@ -141,7 +119,7 @@ def test_a_script_may_still_give_a_request_id_in_place_of_yes(run, stage, name):
 
 @pytest.mark.parametrize("name", ["init", "join"])
 def test_at_a_terminal_the_plan_needs_a_yes_too(run, stage, name, monkeypatch):
-    monkeypatch.setattr("hamail.cli.setup.init.InitQuestions", lambda app, machine, *_: scenes.Answered(app, machine))
+    monkeypatch.setattr(*first_setup.ANSWERED_QUESTIONS)
     words = QUESTIONS[name][1].split()
     assert (run(*words, typed=Terminal(b"n\n"))[0], stage.effects()) == (NOT_DONE, [])
     assert (run(*words, typed=Terminal(b"y\n"))[0], stage.effects()) == (0, ["begin_migration"])

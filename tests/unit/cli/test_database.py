@@ -16,6 +16,7 @@ from hamail.system.errors import SetupError
 from tests.unit.api.fake import first_state
 from tests.unit.api.test_nodes import SOURCE, SPEC
 from tests.unit.cli import confirmation_scenes as scenes
+from tests.unit.cli.confirmations.storage import database as database_scene
 
 REFUSED = 3
 
@@ -27,7 +28,7 @@ def scene(backend, tmp_path, monkeypatch):
     def arrange(node="n1", replicated=False, failure=None, stopped_on="n1"):
         stage, steps = scenes.Stage(backend, tmp_path, monkeypatch), Mock()
         stop = database.ReplicationChange.group_stopped
-        scenes.database(node, replicated)(stage)
+        database_scene(node, replicated)(stage)
         steps.prepare.side_effect = failure
         monkeypatch.setattr(database.ReplicationChange, "group_stopped", stop)
         monkeypatch.setattr(

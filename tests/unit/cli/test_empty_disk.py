@@ -3,7 +3,8 @@
 import pytest
 
 from hamail.cli.app import ExitCode
-from tests.unit.cli.confirmation_scenes import INIT, Stage, bare_machine
+from tests.unit.cli.confirmation_scenes import Stage, bare_machine
+from tests.unit.cli.confirmations.first_setup import INIT
 
 EMPTY = "/2/040755/0/0/.//\n/2/040755/0/0/..//\n/11/040700/0/0/lost+found//\n"
 

@@ -6,7 +6,8 @@ import pytest
 
 from hamail.cli.app import ExitCode
 from hamail.services.mail.setup import FileChange, MailPlan, MailPlanner
-from tests.unit.cli.confirmation_scenes import INIT, Answered, Stage, Terminal, bare_machine
+from tests.unit.cli.confirmation_scenes import Stage, Terminal, bare_machine
+from tests.unit.cli.confirmations.first_setup import INIT, Answered
 
 CHANGE = FileChange(path=Path("/etc/postfix/main.cf"), old="inet_interfaces = mx1\n", new="inet_interfaces = all\n")
 DETAILS = ("[groups.mail.resources.dovecot]", "-inet_interfaces = mx1")

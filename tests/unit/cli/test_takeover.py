@@ -10,6 +10,8 @@ from hamail.core.model.state import Maintenance, Phase, TimedSetting
 from hamail.services.filesystem import claim_file, restore_detection, unmount
 from hamail.services.vip import agent
 from tests.unit.cli import confirmation_scenes as scenes
+from tests.unit.cli.confirmations.leaving import last_server
+from tests.unit.cli.confirmations.storage import mail_outside_the_storage
 
 REFUSED = 3
 TERM = TimedSetting(since=19, since_ms=0)
@@ -34,7 +36,7 @@ def test_no_command_claims_to_have_taken_mail_off_the_server(run, stage, line, r
 
 @pytest.mark.parametrize("obstacle", ["standby", "ban", "maintenance"])
 def test_mail_is_not_handed_back_if_the_cluster_would_not_start_it_there(run, stage, obstacle):
-    scenes.last_server(stage)
+    last_server(stage)
     state = stage.backend.st
     if obstacle == "standby":
         stage.change_state(nodes={**state.nodes, "n2": replace(state.node("n2"), standby=True)})
@@ -47,7 +49,7 @@ def test_mail_is_not_handed_back_if_the_cluster_would_not_start_it_there(run, st
 
 @pytest.mark.parametrize(("check", "expected"), [("on", (REFUSED, [])), ("off", (0, ["end"]))])
 def test_mail_is_not_handed_back_while_something_holds_the_storage(run, stage, check, expected):
-    scenes.last_server(stage)
+    last_server(stage)
     parameters = {"device": "/dev/lun", "directory": "/proc", "holder_check": check}
     stage.change_resources(ResourceSpec(name="disk", agent="hamail:filesystem", parameters=parameters))
     stage.patch.setattr(unmount, "find_holders", lambda *_: ["a swap file"])
@@ -56,7 +58,7 @@ def test_mail_is_not_handed_back_while_something_holds_the_storage(run, stage, c
 
 @pytest.mark.parametrize(("quorum", "owner", "orders"), [(False, "n2", []), (True, "n1", ["ClearFailures"])])
 def test_a_claim_that_has_stopped_a_takeover_or_a_restart_is_overruled(run, stage, quorum, owner, orders):
-    scenes.mail_outside_the_storage(stage)
+    mail_outside_the_storage(stage)
     stage.change_group(phase=Phase.ACTIVE, owner=owner, maintenance=None)
     stage.backend.quorum = quorum
     stage.patch.setattr(restore_detection, "last_refused_claim", lambda _: claim_file.DAMAGED_CLAIM)
@@ -66,7 +68,7 @@ def test_a_claim_that_has_stopped_a_takeover_or_a_restart_is_overruled(run, stag
 
 
 def test_nothing_is_mounted_while_another_machine_answers_for_the_address(run, stage):
-    scenes.last_server(stage)
+    last_server(stage)
     stage.change_resources(ResourceSpec(name="ip", agent="hamail:vip", parameters={"address": "10.0.0.100/24"}))
     stage.patch.setattr(agent, "describe_conflict", lambda _: "another machine answers")
     assert (run("takeover", "--i-know-it-is-off", "n1", "--force", "--yes")[0], stage.effects()) == (REFUSED, [])
@@ -78,7 +80,7 @@ def test_an_address_that_a_provider_routes_is_not_probed(monkeypatch):
 
 
 def test_nothing_is_mounted_while_the_other_site_accepts_mail(run, stage):
-    scenes.last_server(stage)
+    last_server(stage)
     state, asked = stage.backend.st, []
     nodes = {name: replace(node, public_address=f"198.51.100.{name[1]}") for name, node in state.spec.nodes.items()}
     stage.backend.st = replace(state, spec=replace(state.spec, nodes=nodes))

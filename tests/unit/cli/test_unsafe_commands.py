@@ -17,7 +17,10 @@ from hamail.services.mail.setup import MailPlan, MailPlanner
 from tests.unit.admin.setup.kit import DEVICE
 from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, write
 from tests.unit.cli import confirmation_scenes as scenes
-from tests.unit.cli.confirmation_scenes import INIT, JOIN, Stage, Terminal
+from tests.unit.cli.confirmation_scenes import Stage, Terminal
+from tests.unit.cli.confirmations.first_setup import INIT, JOIN, interrupted, invited
+from tests.unit.cli.confirmations.leaving import ready_for_a_drill, spare_server
+from tests.unit.cli.confirmations.storage import mail_outside_the_storage
 
 FAILED, USAGE, REFUSED = 1, 2, 3
 
@@ -66,12 +69,12 @@ def test_init_leaves_no_mail_behind_on_the_first_server(stage, outcome):
 
 
 def test_init_is_not_cancelled_once_the_mail_on_the_storage_counts(stage, outcome):
-    scenes.interrupted(first=True, phase=Phase.HANDED_OVER)(stage)
+    interrupted(first=True, phase=Phase.HANDED_OVER)(stage)
     assert outcome("init --cancel --yes") == (REFUSED, [])
 
 
 def test_join_sets_mail_aside_only_with_its_own_option(stage, outcome):
-    scenes.invited()(stage)
+    invited()(stage)
     own_mail(stage)
     assert outcome(f"{JOIN} --yes --apply-mail-settings") == (REFUSED, [])
     assert outcome(f"{JOIN} --yes --apply-mail-settings --set-mail-aside") == (0, ["begin_migration"])
@@ -92,25 +95,25 @@ def test_join_sets_databases_aside_only_with_a_consent_of_its_own(stage, outcome
     replicated = ReplicatedDatabase(
         database=Database(kind="mariadb", name="mariadb"), group="mail", node="n2", nodes={}
     )
-    scenes.invited(databases=(replicated,))(stage)
+    invited(databases=(replicated,))(stage)
     assert outcome(f"{JOIN} {options}", Terminal(typed)) == expected
 
 
 def test_dissolve_is_refused_out_of_turn(stage, outcome):
-    scenes.spare_server(stage)
+    spare_server(stage)
     stage.backend.node = "n3"
     assert outcome("dissolve --keep n1 --yes") == outcome("dissolve --keep n1 --dry-run") == (REFUSED, [])
 
 
 def test_dissolve_does_not_carry_out_a_plan_that_has_changed_during_the_question(stage, outcome):
-    scenes.spare_server(stage)
+    spare_server(stage)
     spec = stage.backend.st.spec
     stage.patch.setattr(App, "confirm", lambda *_: stage.change_state(spec=replace(spec, name="other")))
     assert outcome("dissolve --keep n1") == (FAILED, [])
 
 
 def test_mail_is_not_adopted_for_a_user_whom_the_other_server_lacks(stage, outcome):
-    scenes.mail_outside_the_storage(stage)
+    mail_outside_the_storage(stage)
     stage.patch.setattr("hamail.api.client.ControlClient.reports", lambda _: SimpleNamespace(node="n1", reports={}))
     stage.patch.setattr(
         "hamail.admin.setup.migration.joining_server.mismatched_users", lambda *_: ["anna is missing on n2"]
@@ -119,7 +122,7 @@ def test_mail_is_not_adopted_for_a_user_whom_the_other_server_lacks(stage, outco
 
 
 def test_the_spare_does_not_hide_its_own_mail_behind_a_link(stage, outcome):
-    scenes.mail_outside_the_storage(stage)
+    mail_outside_the_storage(stage)
     stage.backend.node = "n2"
     write(stage.machine.root / "proc/self/mountinfo", "")
     assert outcome("storage adopt --yes --force") == (REFUSED, [])
@@ -131,7 +134,7 @@ def test_the_spare_does_not_hide_its_own_mail_behind_a_link(stage, outcome):
     ids=["a node is down", "no node could take over", "no majority"],
 )
 def test_a_drill_cuts_no_power_in_a_cluster_that_is_unwell(stage, outcome, trouble):
-    scenes.ready_for_a_drill(stage)
+    ready_for_a_drill(stage)
     vars(stage.backend).update(trouble)
     assert outcome("drill node-loss --prober elsewhere --yes") == (REFUSED, [])
 
@@ -182,7 +185,7 @@ def test_a_running_group_is_stopped_and_removed_only_with_a_consent_of_its_own(s
 
 
 def test_a_server_that_still_runs_mail_does_not_leave_even_if_the_other_is_declared_gone(stage, outcome):
-    scenes.spare_server(stage)
+    spare_server(stage)
     stage.backend.node_changes, stage.backend.group_changes = {"n1": {"alive": False}}, {"held": True}
     assert outcome("dissolve --keep n1 --gone n1 --dry-run") == (REFUSED, [])
     stage.backend.group_changes = {}

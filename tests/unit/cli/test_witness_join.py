@@ -3,7 +3,8 @@
 import pytest
 
 from hamail.core.model.mailtest import MailTest
-from tests.unit.cli.confirmation_scenes import JOIN, Stage, invited
+from tests.unit.cli.confirmation_scenes import Stage
+from tests.unit.cli.confirmations.first_setup import JOIN, invited
 
 
 @pytest.mark.parametrize(("options", "sent"), [("", []), ("--test-mail-to anna", ["anna"]), ("--json", [""])])

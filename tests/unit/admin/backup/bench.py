@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hamail.admin.backup import run
 from hamail.admin.backup.repository import Repository
-from hamail.admin.backup.store import Store
+from hamail.admin.mail_store.store import Store
 from hamail.config.cluster import parse_cluster
 from tests.unit.admin.backup.room import CLUSTER, MOUNT, Room, inside, quiet
 from tests.unit.services.support import sh

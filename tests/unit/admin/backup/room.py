@@ -39,7 +39,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
 from hamail.admin.backup.repository import Repository
-from hamail.admin.backup.store import Store
+from hamail.admin.mail_store.store import Store
 from hamail.config.cluster import parse_cluster
 from tests import ROOT
 from tests.unit.services.support import PATIENCE_S, open_folder, require_privileges, sh, until

@@ -12,7 +12,7 @@ import pytest
 from hamail.admin.backup import run
 from hamail.admin.backup.manifest import FOLDER, Manifest
 from hamail.admin.backup.repository import Backup, RepositoryError
-from hamail.admin.backup.store import Store, open_store
+from hamail.admin.mail_store.store import Store, open_store
 from hamail.config.cluster import parse_cluster
 from hamail.services.backup.settings import BackupRecord, load_record, read_policy, save_record
 from hamail.services.filesystem import claim_file

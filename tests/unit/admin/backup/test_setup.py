@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from hamail.admin import local_node
 from hamail.admin.backup import secret as secret_files
 from hamail.cli.commands import backup_setup
 from hamail.config.cluster import parse_cluster
@@ -67,7 +68,7 @@ def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path,
 def command(monkeypatch, source: str, **given: object) -> backup_setup.BackupSetup:
     app = Mock()
     app.client.state().spec, app.client.state().config.source = parse_cluster(source, "cluster.toml"), source
-    monkeypatch.setattr(backup_setup.peers, "own_name", lambda: "mail1")
+    monkeypatch.setattr(local_node, "own_name", lambda: "mail1")
     options = dict.fromkeys(backup_setup.Options.__struct_fields__, "") | {"name": "backup", "repository": "/mnt/a"}
     return backup_setup.BackupSetup(app, backup_setup.Options(**options | given))
 

@@ -16,11 +16,11 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from hamail.admin import local_node
 from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup import setup as servers
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import Repository
-from hamail.admin.sync import peers
 from hamail.admin.troubleshooting_archive import known_secrets
 from hamail.cli.app import App
 from hamail.cli.commands import backup_setup
@@ -50,7 +50,7 @@ def setup(*words: str, code: int = 0, source: str = CLUSTER, **environment: str)
     client.state().spec = parse_cluster(source, "cluster.toml")
     with (
         patch.object(App, "client", client),
-        patch.object(peers, "own_name", lambda: "mail1"),
+        patch.object(local_node, "own_name", lambda: "mail1"),
         patch.object(install_record, "installation_problem", lambda: None),
         patch.object(servers, "send", to_mail2),
         patch.object(backup_setup.BackupSetup, "_facts_of_others", lambda _: {"mail2": {}}),

@@ -1,6 +1,5 @@
 """The mail store of a group that is active on this node."""
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -9,18 +8,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
+from hamail.admin import local_node
+from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState
-from hamail.services.dovecot import settings as dovecot
 from hamail.services.filesystem import claim_file
-from hamail.services.filesystem.settings import file_systems
-from hamail.services.postfix import settings as postfix
+from hamail.services.job.units import join_group
+from hamail.system import locks
 from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
 from hamail.system.mounts import device_number, mounted_at
 from hamail.system.trusted_files import trusted_path
 
 RUN = Path("/run/hamail-backup")
+LOCK_WAIT_S = 3600.0  # A backup that has the lock may be in the middle of a long upload.
 RESERVE_BYTES_MAX = 1 << 30
 
 Progress: TypeAlias = Callable[[str], None]  # It receives a short description of the current step, and is called often.
@@ -46,9 +48,7 @@ class Store:
 
     def configs(self, service: str) -> list[str]:
         """Return the configuration files of the group's Dovecot, or the configuration folders of its Postfix."""
-        key, default = ("config_dir", postfix.CONFIG) if service == "postfix" else ("config_file", dovecot.CONFIG)
-        resources = (one for one in self.group.resources if one.agent == f"hamail:{service}")
-        found = [os.path.normpath(one.parameters.get(key) or default) for one in resources]
+        found = [server.config for server in GroupParts(self.group).mail_servers if server.program == service]
         for config in found:  # Otherwise hamaild could make root read a configuration that it has written itself.
             trusted_path(Path(config, "main.cf" if service == "postfix" else ""))
         return found
@@ -56,13 +56,12 @@ class Store:
     @contextmanager
     def locked(self, progress: Progress) -> Iterator[None]:
         """Wait until no other backup or restore of this group runs, and keep others out during the block."""
+
+        def waiting(holder: str) -> None:
+            progress(f"Waiting for {holder}")
+
         RUN.mkdir(0o700, exist_ok=True)
-        with (RUN / f"{self.group.name}.lock").open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                progress("Waiting for another backup or restore")
-                fcntl.flock(lock, fcntl.LOCK_EX)
+        with locks.locked(RUN / f"{self.group.name}.lock", wait_s=LOCK_WAIT_S, waiting=waiting):
             yield
 
 
@@ -74,7 +73,7 @@ def spare_bytes(folder: Path) -> int:
 
 def _mount_points(group: GroupSpec) -> dict[Path, str]:
     """Map each mount point to its device."""
-    return {Path(os.path.normpath(directory)): device for device, directory in file_systems((group,)).values()}
+    return {Path(file_system.directory): file_system.device for file_system in GroupParts(group).file_systems}
 
 
 def describe_store(state: ClusterState, group: str) -> Store:
@@ -110,3 +109,11 @@ def open_store(state: ClusterState, group: str, node: str) -> Store:
         if other_device or (claim and (claim.cluster, claim.group) != (store.cluster, group)):
             raise SetupError(f"{mount.source}, which is mounted at {point}, is not the storage of {group}")
     return replace(store, mounts=tuple(sorted(real)))
+
+
+def join_store(cluster: ControlClient, group: str) -> Store:
+    """Open the group's store on this node, and have this process killed when the group stops here."""
+    state = cluster.state()
+    open_store(state, group, local_node.own_name())
+    join_group(group)
+    return open_store(state, group, local_node.own_name())  # The group may have stopped before we joined it.

@@ -1,0 +1,1 @@
+"""The one way to write and run a command that changes a server in several steps (ADR 61). Start at `model`."""

@@ -1,0 +1,21 @@
+"""Gives procedures the real machine, if this user may change it."""
+
+from hamail.admin.procedure.model import Console, Context
+from hamail.admin.setup.migration.service_control import machine_with_long_timeouts
+from hamail.api.client import ControlClient
+from hamail.services.base.setup_host import Machine
+from hamail.system import install_record
+from hamail.system.errors import SetupError
+
+
+def require_root(command: str = "this command") -> None:
+    """Refuse unless the user is root and hamail is completely installed."""
+    if not Machine.is_root():
+        raise SetupError(f"{command} must run as root; nothing was changed", "Run it as root")
+    if problem := install_record.installation_problem():
+        raise SetupError(f"{problem.reason}; nothing was changed", problem.hint, tuple(problem.reasons))
+
+
+def context_of_this_machine(cluster: ControlClient, console: Console) -> Context:
+    require_root()
+    return Context(cluster=cluster, machine=machine_with_long_timeouts(), console=console)

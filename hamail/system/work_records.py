@@ -1,0 +1,54 @@
+"""This machine's records of unfinished work. Root's procedures write them, and anyone may read them.
+
+A record is locked for as long as its procedure runs. Work that belongs to a group can be finished on another node, so
+its record counts only while it is locked. What outlasts the process is kept with the group instead.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from hamail.core.model.unfinished_work import UnfinishedWork
+from hamail.system import locks
+from hamail.system.disk import RealDisk
+
+FOLDER = Path("/var/lib/hamail-work")
+
+
+def _file(procedure: str, group: str) -> Path:
+    name = re.sub(r"[^a-z]+", "-", procedure)
+    return FOLDER / (f"{name}.{group}.json" if group else f"{name}.json")
+
+
+@contextmanager
+def running(work: UnfinishedWork) -> Iterator[None]:
+    """Record the work, and show it as running during the block. The record stays until `forget` is called."""
+    FOLDER.mkdir(exist_ok=True)
+    FOLDER.chmod(0o755)
+    RealDisk().sync_directory(FOLDER.parent)
+    with locks.published(_file(work.procedure, work.group), msgspec.json.encode(work), mode=0o644):
+        yield
+
+
+def forget(procedure: str, group: str = "") -> None:
+    with suppress(FileNotFoundError):
+        _file(procedure, group).unlink()
+        RealDisk().sync_directory(FOLDER)
+
+
+def read_all() -> list[UnfinishedWork]:
+    """Return the work that is running or was interrupted on this machine."""
+    found = []
+    for file in sorted(FOLDER.glob("*.json")):
+        try:
+            is_running = locks.is_locked(file)
+            work = msgspec.json.decode(file.read_bytes(), type=UnfinishedWork)
+        except (OSError, ValueError):
+            continue  # Records are replaced atomically, so this one has just been removed, or is not hamail's.
+        if is_running or not work.group:
+            found.append(replace(work, running=is_running))
+    return found

@@ -1,0 +1,1 @@
+"""The rows of `test_confirmations.py` for the commands that change a machine, in one file for each subject."""

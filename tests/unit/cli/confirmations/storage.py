@@ -1,0 +1,101 @@
+"""The questions of the commands for storage, databases and certificates."""
+
+import os
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from msgspec.structs import replace
+
+from hamail.admin.setup.databases import ReplicatedDatabase
+from hamail.admin.setup.migration.adopt_folders import FolderAdoption
+from hamail.api.client import ControlClient
+from hamail.cli.commands import join_tokens, pki
+from hamail.cli.commands.database import ReplicationChange
+from hamail.config.cluster import parse_cluster
+from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.pki.ca_store import CaStore
+from hamail.services.filesystem import restore_detection, setup
+from hamail.services.mail.setup import MailPlan, MailPlanner
+from tests.unit.admin.setup.kit import DEVICE
+from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, write
+from tests.unit.api.test_nodes import SOURCE
+from tests.unit.cli.confirmation_scenes import STORAGE, bare_machine, this_node
+from tests.unit.pki.enrol_kit import CLUSTER
+
+
+def with_authority(stage):
+    keep = CaStore(stage.folder / "keep")
+    keep.create("mail")
+    write(stage.folder / "cluster.toml", CLUSTER % "/etc/hamail/secrets")
+    write(stage.folder / "node.toml", 'node = "n1"\n')
+    stage.patch.setattr(os, "geteuid", lambda: 0)
+    stage.patch.setattr(join_tokens, "sync_ca_with_node_list", lambda *_: None)
+    for module in (join_tokens, pki):
+        stage.patch.setattr(module, "CA_FOLDER", keep.folder)
+        stage.patch.setattr(module, "CLUSTER_FILE", stage.folder / "cluster.toml")
+        stage.patch.setattr(module, "NODE_FILE", stage.folder / "node.toml")
+    stage.ends_at(CaStore, "begin_rotation")
+    stage.ends_at(CaStore, "revoke")
+
+
+def database(node, replicated=False):
+    def scene(stage):
+        source = SOURCE + '[groups.mail.resources.data]\nagent = "hamail:mariadb"\n' * replicated
+        stage.change_state(
+            spec=parse_cluster(source, "the test"), config=replace(stage.backend.st.config, source=source)
+        )
+        stage.backend.node = node
+        stage.patch.setattr(os, "geteuid", lambda: 0)
+        for name, answer in (("installed", {}), ("steps", []), ("contents", [])):
+            stage.patch.setattr(f"hamail.services.mariadb.setup.{name}", Mock(return_value=answer))
+        stage.patch.setattr("hamail.admin.setup.certificate_renewal.provide_database_key", Mock())
+        stage.ends_at(ReplicatedDatabase, "prepare")
+        stage.ends_at(ReplicatedDatabase, "stop_replicating")
+        stage.ends_at(ReplicationChange, "group_stopped")
+
+    return scene
+
+
+def enlarged_disk(stage):
+    this_node(stage)
+    stage.patch.setattr(setup, "plan_growth", lambda *_: [setup.GrowthPlan(storage=STORAGE)])
+    stage.patch.setattr(ControlClient, "reports", lambda _: SimpleNamespace(reports={}))
+    stage.ends_at(setup, "grow")
+
+
+def restored_storage(stage):
+    mail_outside_the_storage(stage)
+    stage.ends_at(restore_detection, "record_lost_writes")
+
+
+def mail_outside_the_storage(stage):
+    bare_machine(stage)
+    root = stage.machine.root
+    write(root / MAIL, "dear anna")
+    write(root / "proc/self/mountinfo", "30 1 8:17 / /srv/mail rw - ext4 /dev/sdb1 rw\n")
+    (root / "srv/mail").mkdir(parents=True)
+    disk = ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"device": DEVICE, "directory": "/srv/mail"})
+    stage.change_resources(disk, ResourceSpec(name="imap", agent="hamail:dovecot"))
+    stage.patch.setattr(MailPlanner, "plan", lambda _: MailPlan(folders=FOLDERS[:1]))
+    stage.patch.setattr(
+        "hamail.admin.setup.migration.service_control.machine_with_long_timeouts", lambda: stage.machine
+    )
+    stage.patch.setattr("hamail.cli.setup.storage.ETC", stage.layout.etc)
+    stage.patch.setattr(
+        "hamail.admin.setup.migration.joining_server.save_links_and_owners_for_joiners",
+        lambda *_: stage.steps.append("save_links_and_owners_for_joiners"),
+    )
+    stage.ends_at(FolderAdoption, "begin")
+
+
+QUESTIONS = {
+    "database add: a spare": (database("n2"), "database add mariadb", "prepare"),
+    "database add: with the data": (database("n1"), "database add mariadb", "group_stopped"),
+    "database remove: a spare": (database("n2"), "database remove mariadb", "stop_replicating"),
+    "database remove: with the data": (database("n1", True), "database remove mariadb", "group_stopped"),
+    "pki revoke": (with_authority, "pki revoke n2 --reason stolen --force", "revoke"),
+    "pki rotate": (with_authority, "pki rotate --ca", "begin_rotation"),
+    "storage adopt": (mail_outside_the_storage, "storage adopt --force", "save_links_and_owners_for_joiners"),
+    "storage grow": (enlarged_disk, "storage grow", "grow"),
+    "storage reclaim": (restored_storage, "storage reclaim", "record_lost_writes"),
+}
