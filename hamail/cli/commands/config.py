@@ -8,7 +8,8 @@ import difflib
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import zip_longest
 from pathlib import Path
 
@@ -16,17 +17,23 @@ import click
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
+from hamail.admin.configuration import CHANGING_EFFECTS, Configuration, waits_for_new_executor
+from hamail.admin.configuration import INTERRUPTING_EFFECTS as INTERRUPTING_EFFECTS  # noqa: PLC0414
+from hamail.admin.configuration import groups_affected_by as groups_affected_by  # noqa: PLC0414
+from hamail.admin.orders import StillUnderWay
+from hamail.admin.procedure.exit_codes import CommandFailed
 from hamail.api.client import ControlError, RequestRefused, SurelyNotDone
 from hamail.api.messages import GIVEN_CONFIG_LABEL, ConfigCheck, OrderResult
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.options import CONFIG_BYTES_MAX, OrderOptions, with_cluster_change_options
 from hamail.cli.order_progress import (
+    abort_still_running,
     placeholder_for_unsent_command,
     print_order_json,
     send_order,
     wait_stopped,
-    wait_until,
 )
+from hamail.cli.procedures import Terminal
 from hamail.cli.views.layout import Table
 from hamail.cli.views.text_formatting import format_local_time, join_with_and, pluralize
 from hamail.config.change_list import diff as differences
@@ -38,14 +45,13 @@ from hamail.core.explain.group_status import pending_changes
 from hamail.core.model.api_requests import ActivateRequest, ConfigRequest, StartRequest, StopRequest
 from hamail.core.model.base import RequestId
 from hamail.core.model.reason import Reason
-from hamail.core.model.state import ClusterState, ConfigRevision
+from hamail.core.model.state import ConfigRevision
 from hamail.core.orders.config_effects import resource_effects
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.core.wording import render_reason
 from hamail.system.text.files import TextError, decode
 
 TIMEOUT_MS = 180_000
-INTERRUPTING_EFFECTS = ("effect.needs_restart", "effect.needs_stop")
 EDITS_MAX = 20
 interrupt_option = click.option(
     "--interrupt", is_flag=True, help="Also restart changed resources and stop removed ones, without asking."
@@ -86,10 +92,6 @@ class ConfigHistoryDocument(Struct, frozen=True, kw_only=True):
 
 class ConfigShowDocument(Struct, frozen=True, kw_only=True):
     config: ConfigRevision
-
-
-def groups_affected_by(effects: Sequence[Reason], *codes: str) -> list[str]:
-    return sorted({str(effect.values["group"]) for effect in effects if effect.code in codes})
 
 
 def confirm_interruption(question: str, *, yes: bool, interrupt: bool) -> bool:
@@ -140,7 +142,7 @@ def handle_pending_changes(
         if interrupt and state.group(group).phase == "active" and not maintenance_reason(state, group):
             order = ActivateRequest(group=group, expected_revision=state.config.revision, reason=reason)
             pending += _wait_for_changes(app, app.client.send_order(order), [group], error)
-        elif strict and why.values.get("problem") and not _is_pending_due_to_old_executor(why):
+        elif strict and why.values.get("problem") and not waits_for_new_executor(why):
             app.abort(ExitCode.FAILED, error, [render_reason(why)], causes=[why])
         else:
             pending.append(render_reason(why))
@@ -154,32 +156,26 @@ def activate_and_wait(
 
     The groups in `restart` may have their resources restarted for this. Return the changes that are still pending.
     """
-    for group in restart:
-        app.client.send_order(ActivateRequest(group=group, expected_revision=done.revision, reason=reason))
-    return _wait_for_changes(app, done, groups, f"revision {done.revision} is applied, but not all of it is running")
+    with _reporting_request(app, done):
+        return Configuration(app.client, Terminal(app)).activate_and_wait(done, groups, restart, reason)
 
 
 def _wait_for_changes(app: App, done: OrderResult, groups: Sequence[str], error: str) -> list[str]:
-    def have_changes_ended(state: ClusterState) -> bool:
-        orders = (state.group(group).changes for group in groups if not maintenance_reason(state, group))
-        return not any(found is not None and found.order for found in orders)
-
-    state = wait_until(app, done, f"the change to {join_with_and(groups)}", TIMEOUT_MS, have_changes_ended)
-    pending = {group: why for group in groups if group in state.spec.groups and (why := pending_changes(state, group))}
-    events = (e for e in app.client.events(done.index).events if e.kind == "change failed" and e.group in groups)
-    if failed := [e for e in events if not _is_pending_due_to_old_executor(e.cause)]:
-        hint = (
-            f"Fix the cause, then: hamailctl config activate {failed[0].group}\nOr go back: hamailctl config rollback"
-        )
-        causes = [e.cause for e in failed if e.cause is not None]
-        app.abort(ExitCode.FAILED, error, [render_reason(e.sentence) for e in failed], done.request, hint, causes)
-    return [render_reason(why) for why in pending.values()]
+    with _reporting_request(app, done):
+        return Configuration(app.client, Terminal(app)).wait_for_changes(done, groups, error)
 
 
-def _is_pending_due_to_old_executor(cause: Reason | None) -> bool:
-    """True if a configuration change must wait for the next start, only because the running executor is too old."""
-    problem = cause.values.get("problem") if cause is not None else None
-    return isinstance(problem, Reason) and problem.code == "change.old_executor"
+@contextmanager
+def _reporting_request(app: App, done: OrderResult) -> Iterator[None]:
+    """If the wait for a change fails, name the request, so that it can be retried."""
+    try:
+        yield
+    except StillUnderWay as error:
+        abort_still_running(app, done, error.what)
+    except KeyboardInterrupt:
+        abort_still_running(app, done, "the change")
+    except CommandFailed as error:
+        app.abort(error.code, error.reason, error.reasons, done.request, error.hint, error.causes)
 
 
 @click.group(epilog=format_examples("hamailctl config check /etc/hamail/cluster.toml"))
@@ -275,7 +271,7 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
         app, groups_affected_by(causes, "effect.group_stopped"), lambda: send_order(app, options, order)
     )
     app.print(f"Applied as revision {done.revision}.", "bold green")
-    changed = groups_affected_by(causes, "effect.started", "effect.retuned", *INTERRUPTING_EFFECTS)
+    changed = groups_affected_by(causes, *CHANGING_EFFECTS)
     pending = activate_and_wait(app, done, changed, restart, options.reason) if changed else []
     pending += handle_pending_changes(app, interrupt, options.reason, skip=changed)
     app.warn(pending)
