@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from hamail.admin.backup import contents
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.restore_all import JOURNAL, WORK
+from hamail.admin.mail_store.packages import MORE_SETTINGS, PACKAGES, installed_packages
 from hamail.admin.mail_store.store import Store
 from hamail.admin.setup.databases import database_from_resource
 from hamail.admin.setup.migration import joining_server, symlinks
@@ -32,21 +33,9 @@ from hamail.services.mail import shared_files
 from hamail.services.mail.setup import FolderMove
 from hamail.system import programs
 
-PACKAGES = re.compile(
-    r"postfix.*|dovecot-.*|mariadb-server|postgresql-\d+|drbd-utils|fence-agents.*|resource-agents.*|opendkim|opendmarc"
-    r"|rspamd|amavisd-new|postgrey|postsrsd|spamassassin|spamd|clamav-(daemon|milter)|sasl2-bin|procmail|maildrop|certbot"
-)
-MORE_SETTINGS = ("/etc/mailname", "/etc/pam.d/dovecot")
 COMPILED_TABLES = (".db", ".lmdb", ".cdb")
 POSTFIX_ACCOUNTS = ("postfix", "postdrop")  # They own only the queue, which is made again.
 REPLACED_SUFFIX = ".before-restore"
-
-
-def installed_packages() -> set[str]:
-    if not programs.is_installed("dpkg-query"):
-        return set()
-    listing = programs.run(["dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package}\n"], 60).check()
-    return set(re.findall(r"(?m)^installed (.*)", listing.stdout))
 
 
 def describe(store: Store, manifest: Manifest) -> None:

@@ -16,17 +16,17 @@ import stat
 import time
 from array import array
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
+from hamail.admin.backup.manifest import TREE, Manifest
 from hamail.admin.mail_store.store import Progress, spare_bytes
+from hamail.admin.mail_store.users import printable
+from hamail.services.backup.snapshot_folder import MARKS, open_own_folder
 from hamail.services.dovecot.stale_locks import DOVECOT_LOCK, HEAD_BYTES, LOCK_SUFFIXES
 from hamail.system import safe_walk
-from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
 
-MARKS = "marks"
 MAILDIR_MAIL = re.compile(r"\d{9,}\.|.*:2,")
 # The files that are never rewritten, by the name of their folder. mdbox only appends to its files.
 LINKED = {
@@ -52,10 +52,6 @@ RESERVE_SHARE = 20
 RESERVE_INODES = 500_000
 
 
-def printable(path: str) -> str:
-    return os.fsencode(path).decode(errors="backslashreplace")
-
-
 def _stamp(found: os.stat_result) -> int | None:
     """Return a value that each later change alters, or None if the last change is too recent to be sure of that."""
     if abs(time.clock_gettime(FILE_CLOCK) - found.st_ctime) < TICK_S + found.st_ctime.is_integer():
@@ -67,21 +63,6 @@ def _is_held(lock: os.stat_result | None, limit_s: float) -> bool:
     if lock is None or not stat.S_ISREG(lock.st_mode):
         return False
     return lock.st_size < HEAD_BYTES and abs(time.time() - lock.st_mtime) < limit_s
-
-
-@contextmanager
-def _own_folder(mount: Path) -> Iterator[int]:
-    with safe_walk.open_folder(mount) as top, open_descriptor(FOLDER, safe_walk.FOLDER, dir_fd=top) as folder:
-        if os.fstat(folder).st_uid != os.geteuid() or os.fstat(folder).st_mode & 0o077:
-            raise SetupError(f"{mount / FOLDER} is open to other users than root", "Remove that folder")
-        yield folder
-
-
-def discard(mount: Path) -> None:
-    """Remove a mount point's tree, which frees the space of its copies and of deleted mail."""
-    with suppress(FileNotFoundError), _own_folder(mount) as folder:
-        safe_walk.remove(folder, MARKS)
-        safe_walk.remove(folder, TREE)
 
 
 class LinkTree:
@@ -105,7 +86,7 @@ class LinkTree:
     @contextmanager
     def opened(self) -> Iterator["LinkTree"]:
         with (
-            _own_folder(Path(self.mount)) as self._folder,
+            open_own_folder(Path(self.mount)) as self._folder,
             open(os.open(MARKS, os.O_RDWR | os.O_CREAT, 0o600, dir_fd=self._folder), "r+b", buffering=0) as file,
         ):
             data = file.read()

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import IO, NamedTuple
 
-from hamail.admin.backup.manifest import User
 from hamail.admin.mail_store.store import Progress
+from hamail.admin.mail_store.users import User
 from hamail.system import programs
 from hamail.system.errors import SetupError
 

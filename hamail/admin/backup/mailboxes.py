@@ -7,17 +7,16 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest, User
+from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.unpacked import Unpacked
 from hamail.admin.mail_store.store import Progress, Store
-from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot
-from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE, list_users, mailbox_owners
-from hamail.services.dovecot.settings import password_files
-from hamail.services.dovecot.user_probe import MAILBOX_MARKS
+from hamail.admin.mail_store.user_list import users_of
+from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places
+from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError
 from hamail.system.host import is_below
-from hamail.system.programs import ProgramError, read_head
+from hamail.system.programs import ProgramError
 
 
 class Reading(Struct, kw_only=True):
@@ -34,7 +33,7 @@ def describe_users(store: Store, manifest: Manifest) -> None:
     """
     for file in store.configs("dovecot"):
         try:
-            manifest.users |= users_of(Dovecot(file), store)
+            manifest.users |= users_of(Dovecot(file), earlier=_users_of_last_snapshot(store))
         except ProgramError as error:
             manifest.problems.append(f"Dovecot cannot list its users: {error}")
     lacking = {name: paths for name, user in manifest.users.items() if (paths := list(_mail_outside(manifest, user)))}
@@ -51,30 +50,11 @@ def describe_users(store: Store, manifest: Manifest) -> None:
         )
 
 
-def users_of(dovecot: Dovecot, store: Store, *, strict: bool = False) -> dict[str, User]:
-    """Return the users who have a mailbox. With `strict`, a user database that cannot list its users is an error."""
-    config = dovecot.config
-    host = dovecot.host
-    earlier: dict[str, User] = {}
-    with suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
-        earlier = msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest).users
-    listing = list_users(host, dovecot.file)
-    is_static = any(block.get("driver", block.name) == "static" for block in config.walk("userdb"))
-    if listing.problem or is_static:  # The names of the mailboxes and of the logins must then do for a list.
-        lines = (line for file in password_files(config) if file for line in read_head(Path(file)).splitlines())
-        names = [line.partition(":")[0] for line in lines if ":" in line and not line.startswith("#")]
-        listing = list_users(host, dovecot.file, more=[*names, *mailbox_owners(host, config, MAILBOX_MARKS)])
-    if listing.problem and not (is_static or ((listing.fields or earlier) and not strict)):
-        raise ProgramError(listing.problem)
-    daemons = {account.name for account in host.accounts if not account.is_person}
-    people = {n: one for n, one in listing.fields.items() if not (n in daemons and "system_groups_user" in one)}
-    # The snapshot holds all mail even while Dovecot is down, and the previous list still shows whose it is.
-    users = (earlier if listing.problem and not strict else {}) | dovecot.describe(people)
-    return {name: user for name, user in users.items() if user.uid and any(map(Path.exists, mail_places(user)))}
-
-
-def mail_places(user: User) -> list[Path]:
-    return [Path(one[key]) for one in user.namespaces for key in ("mail_path", "mail_inbox_path") if key in one]
+def _users_of_last_snapshot(store: Store) -> dict[str, User]:
+    try:
+        return msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest).users
+    except (FileNotFoundError, ValueError, msgspec.DecodeError):
+        return {}
 
 
 def _mail_outside(manifest: Manifest, user: User) -> Iterator[str]:

@@ -9,27 +9,15 @@ from pathlib import Path
 
 from msgspec import Struct
 
-FOLDER = ".hamail-backup"
-TREE = "tree"
+from hamail.admin.mail_store.users import User
+from hamail.services.backup import snapshot_folder
+
+FOLDER = snapshot_folder.FOLDER
+TREE = snapshot_folder.TREE
 MANIFEST = "manifest.json"
 CONFIGURATION = "cluster.toml"
 DUMPS = "databases"
 EDITION = 1  # This grows when an older hamail could no longer restore a backup.
-
-
-class User(Struct, frozen=True, kw_only=True):
-    """What Dovecot needs to read a user's mail without the user database."""
-
-    uid: int
-    gid: int
-    home: str
-    paths: list[str]  # The real paths of the user's mail, indexes and Sieve scripts.
-    # The namespaces with the user's own mail, the inbox's first. The settings have their names from Dovecot 2.4, so
-    # that either version can read the backup, and their paths have no variables or symbolic links.
-    namespaces: list[dict[str, str]] = []
-    ignored: list[str] = []  # The prefixes of the folders that are not the user's own, such as virtual ones.
-    keys: list[str] = []  # The real paths of the key files that decrypt the mail.
-    settings: dict[str, str] = {}  # What applies to all namespaces, such as the path of the attachments.
 
 
 class Dump(Struct, frozen=True, kw_only=True):

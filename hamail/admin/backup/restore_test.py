@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hamail.admin.backup import databases
 from hamail.admin.backup.mail_reader import Mail, Mailbox
-from hamail.admin.backup.mailboxes import describe_users, live_secrets, mail_places
+from hamail.admin.backup.mailboxes import describe_users, live_secrets
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
 from hamail.admin.backup.unpacked import (
@@ -21,7 +21,7 @@ from hamail.admin.backup.unpacked import (
     space_for,
 )
 from hamail.admin.mail_store.store import Progress, Store
-from hamail.admin.mail_store.users import find_user
+from hamail.admin.mail_store.users import find_user, mail_places
 from hamail.services.backup.settings import BackupRecord
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError, SetupError

@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamail.admin.backup.mail_reader import TRIES, Mail, Mailbox
-from hamail.admin.backup.mailboxes import live_secrets, mail_places
+from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.repository import Backup, Repository
 from hamail.admin.backup.unpacked import (
     OUTBOX,
@@ -27,7 +27,7 @@ from hamail.admin.backup.unpacked import (
     space_for,
 )
 from hamail.admin.mail_store.store import Progress, Store
-from hamail.admin.mail_store.users import find_user
+from hamail.admin.mail_store.users import find_user, mail_places
 from hamail.core.wording.render import format_bytes
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.names import did_you_mean

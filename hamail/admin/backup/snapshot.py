@@ -13,10 +13,11 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from hamail.admin.backup.link_tree import TICK_S, LinkTree, discard, printable
+from hamail.admin.backup.link_tree import TICK_S, LinkTree
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.mail_store.store import Progress
-from hamail.admin.mail_store.users import ATTACHMENTS
+from hamail.admin.mail_store.users import ATTACHMENTS, printable
+from hamail.services.backup.snapshot_folder import discard
 from hamail.system.errors import SetupError
 
 # A user is given up as restless only after both.

@@ -9,9 +9,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamail.admin.backup.mail_reader import Mailbox, is_2_3, version
-from hamail.admin.backup.manifest import FOLDER, TREE, Manifest, User
+from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
 from hamail.admin.mail_store.store import Progress
-from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, ESCAPE, NAMING, PLACES
+from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, ESCAPE, NAMING, PLACES, User
 from hamail.core.wording.render import format_bytes
 from hamail.system import programs
 from hamail.system.errors import SetupError

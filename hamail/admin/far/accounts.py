@@ -12,9 +12,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamail.admin import local_node
-from hamail.admin.backup import bare_machine, databases, sql_scripts
 from hamail.admin.far import changes
 from hamail.admin.far.link import CHUNK_BYTES, Link, Plan, far_resource
+from hamail.admin.mail_store import databases, sql_scripts
+from hamail.admin.mail_store.packages import MORE_SETTINGS, PACKAGES, installed_packages
 from hamail.admin.mail_store.store import Store, open_store
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
@@ -68,7 +69,7 @@ def make_plan(store: Store, server: str, addresses: str) -> Plan:
     if len(store.configs("dovecot")) != 1:
         raise SetupError(f"a far copy needs a group with one hamail:dovecot, and {store.group.name} is none")
     users = changes.list_users(store)
-    wanted = [*bare_machine.MORE_SETTINGS]
+    wanted = [*MORE_SETTINGS]
     if mbox := [name for name, user in users.items() for one in user.namespaces if one["mail_driver"] == "mbox"]:
         raise SetupError(f"{mbox[0]} has mail in the format mbox, and a far copy needs Maildir, mdbox or sdbox")
     for name in (Settings.of(one.parameters) for one in store.group.resources if one.agent == DNS_AGENT):
@@ -85,7 +86,7 @@ def make_plan(store: Store, server: str, addresses: str) -> Plan:
     entries = {path: entry for path in map(os.path.realpath, wanted) if (entry := files.read(path)).mode}
     for folder in {up for one in folders for up in (one, *one.parents) if _is_stored(store, up)}:
         entries[str(folder)] = files.read(str(folder))
-    packages = filter(bare_machine.PACKAGES.fullmatch, bare_machine.installed_packages())
+    packages = filter(PACKAGES.fullmatch, installed_packages())
     return Plan(
         cluster=store.cluster,
         group=store.group,

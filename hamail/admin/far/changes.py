@@ -9,10 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamail.admin.backup.mailboxes import mail_places, users_of
-from hamail.admin.backup.manifest import User
 from hamail.admin.mail_store.store import Store
-from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot
+from hamail.admin.mail_store.user_list import users_of
+from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places
 from hamail.services.dovecot.stale_locks import OWN_PREFIX
 from hamail.services.dovecot.uid_reuse_guard import LOG, UIDLIST
 from hamail.services.postfix import settings as postfix
@@ -93,7 +92,7 @@ def forget_deleted_folders(user: User) -> None:
 
 def list_users(store: Store) -> dict[str, User]:
     """Return the users who have mail on the storage. Raises ProgramError if the list may be incomplete."""
-    users = users_of(Dovecot(store.configs("dovecot")[0]), store, strict=True).items()
+    users = users_of(Dovecot(store.configs("dovecot")[0]), strict=True).items()
     return {n: u for n, u in users if any(p.is_relative_to(m) for p in mail_places(u) for m in store.mounts)}
 
 

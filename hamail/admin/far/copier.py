@@ -14,12 +14,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.backup.manifest import User
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.changes import Look
 from hamail.admin.far.link import Link, Refusal, Standing, own_folder
 from hamail.admin.local_node import own_name
 from hamail.admin.mail_store.store import Store, open_store
+from hamail.admin.mail_store.users import User
 from hamail.admin.sync.server import LISTS
 from hamail.api.client import ControlClient
 from hamail.core.model.jobs import INCOMPLETE, FarFacts

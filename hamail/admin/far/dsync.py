@@ -10,9 +10,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from hamail.admin.backup.manifest import User
 from hamail.admin.far.link import ssh_command
 from hamail.admin.mail_store.store import Store
+from hamail.admin.mail_store.users import User
 from hamail.services.dovecot.settings import CONFIG
 from hamail.services.dovecot.uid_reuse_guard import UID_GAP
 from hamail.system import programs

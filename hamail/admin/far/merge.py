@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - There is no 
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.admin.backup.manifest import User
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.link import Link
 from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.users import User
 from hamail.services.far.agent import PARALLEL
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically

@@ -21,11 +21,12 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail.admin import local_node
-from hamail.admin.backup import bare_machine, databases, sql_scripts
-from hamail.admin.backup.manifest import User
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.link import CHUNK_BYTES, PREFIX, Plan, Standing
+from hamail.admin.mail_store import databases, sql_scripts
+from hamail.admin.mail_store.packages import installed_packages
 from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.users import User
 from hamail.admin.setup.databases import Database
 from hamail.admin.setup.migration import joining_server, service_control, symlinks
 from hamail.admin.sync import files, peers
@@ -141,7 +142,7 @@ class FarServer:
         version = self.machine.run(["dovecot", "--version"]).stdout
         if local_node.NODE_CONFIG.exists():
             raise SetupError("it is a node of a cluster, and a far server must be a machine of its own")
-        if missing := sorted(set(plan.packages) - bare_machine.installed_packages()):
+        if missing := sorted(set(plan.packages) - installed_packages()):
             raise SetupError("it lacks packages of the mail services", f"Run there: apt install {' '.join(missing)}")
         if version.split(".")[:2] != plan.dovecot.split(".")[:2]:
             raise SetupError(f"its Dovecot {version.split()[0]} cannot read the settings of Dovecot {plan.dovecot}")

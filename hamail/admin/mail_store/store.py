@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from hamail.admin import local_node
+from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
@@ -19,6 +20,7 @@ from hamail.system import locks
 from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
 from hamail.system.mounts import device_number, mounted_at
+from hamail.system.text.names import did_you_mean
 from hamail.system.trusted_files import trusted_path
 
 RUN = Path("/run/hamail-backup")
@@ -84,6 +86,20 @@ def describe_store(state: ClusterState, group: str) -> Store:
     mounts = tuple(sorted(_mount_points(spec)))
     source = state.config.source
     return Store(cluster=state.spec.name, group=spec, mounts=mounts, source=source, other_mounts=tuple(others))
+
+
+def choose_group(state: ClusterState, group: str) -> str:
+    """Return the named group, or else the only one that has storage. Raises CommandFailed."""
+    known = list(state.spec.groups)
+    if group in known:
+        return group
+    if group:
+        reason = f"no group '{group}' in this cluster{did_you_mean(group, known)}; groups: {', '.join(known)}"
+        raise CommandFailed(ExitCode.REFUSED, reason)
+    candidates = [name for name in known if _mount_points(state.spec.groups[name])] or known
+    if len(candidates) != 1:
+        raise CommandFailed(ExitCode.USAGE, f"choose a group with --group; groups: {', '.join(candidates) or 'none'}")
+    return candidates[0]
 
 
 def open_store(state: ClusterState, group: str, node: str) -> Store:

@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import TypeAlias
 
-from hamail.admin.backup.link_tree import printable
-from hamail.admin.backup.manifest import User
+from msgspec import Struct
+
 from hamail.services.dovecot import mailbox_paths as paths
 from hamail.services.dovecot.settings import ConfigBlock, read_settings
 from hamail.system import programs
@@ -33,6 +33,29 @@ ATTACHMENTS = "mail_ext_attachment_path"
 ATTRIBUTES = "attributes"
 ESCAPE = "mailbox_list_storage_escape_char"
 USUAL_FOLDERS = {"mdbox": "mdbox", "sdbox": "sdbox", "Maildir": "maildir", "mail": "mbox", "Mail": "mbox"}
+
+
+class User(Struct, frozen=True, kw_only=True):
+    """What Dovecot needs to read a user's mail without the user database."""
+
+    uid: int
+    gid: int
+    home: str
+    paths: list[str]  # The real paths of the user's mail, indexes and Sieve scripts.
+    # The namespaces with the user's own mail, the inbox's first. The settings have their names from Dovecot 2.4, so
+    # that either version can read the backup, and their paths have no variables or symbolic links.
+    namespaces: list[dict[str, str]] = []
+    ignored: list[str] = []  # The prefixes of the folders that are not the user's own, such as virtual ones.
+    keys: list[str] = []  # The real paths of the key files that decrypt the mail.
+    settings: dict[str, str] = {}  # What applies to all namespaces, such as the path of the attachments.
+
+
+def mail_places(user: User) -> list[Path]:
+    return [Path(one[key]) for one in user.namespaces for key in ("mail_path", "mail_inbox_path") if key in one]
+
+
+def printable(path: str) -> str:
+    return os.fsencode(path).decode(errors="backslashreplace")
 
 
 def _ask(*words: str, codes: range | tuple[int, ...] = (0,)) -> str:

@@ -17,8 +17,6 @@ import msgspec
 from msgspec import Struct
 
 from hamail import registry
-from hamail.admin.backup import link_tree
-from hamail.admin.backup.manifest import FOLDER as SNAPSHOT_FOLDER
 from hamail.admin.setup.databases import Database, database_from_resource, preparation_for
 from hamail.admin.sync import peers as sync_peers
 from hamail.config.node_settings import load_node
@@ -30,6 +28,7 @@ from hamail.core.model.status import Status
 from hamail.core.resource_order import all_dependencies
 from hamail.ocf.codes import Failure
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
+from hamail.services.backup import snapshot_folder
 from hamail.services.base.file_transaction import remove, write_config
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import setup as drbd_setup
@@ -372,8 +371,8 @@ def _apply_boot_plan(machine: Machine, record: DissolveRecord) -> None:
         machine.run_checked("systemctl", "enable", "--now", *boot.units)
     machine.run(["sync", "--file-system", "/etc/systemd/system"])
     for mount in (machine.path(disk.directory) for disk in boot.disks):
-        if (mount / SNAPSHOT_FOLDER).is_dir():  # Its hard links would keep deleted mail on the disk forever.
-            link_tree.discard(mount)
+        if (mount / snapshot_folder.FOLDER).is_dir():  # Its hard links would keep deleted mail on the disk.
+            snapshot_folder.discard(mount)
 
 
 # In a dissolve, the nodes leave in this order: first the mail servers that give up mail, then the server that keeps

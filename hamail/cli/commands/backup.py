@@ -7,19 +7,12 @@ from contextlib import contextmanager
 import click
 from msgspec import Struct
 
+from hamail.admin.backup.choices import choose_group, choose_resource, open_repository
 from hamail.admin.backup.manifest import FOLDER
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup
 from hamail.admin.backup.run import Run, take_snapshot, warnings_of
 from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command
-from hamail.cli.backup_options import (
-    choose_group,
-    choose_resource,
-    group_and_repository_options,
-    group_option,
-    open_repository,
-    progress_line,
-    working_on_store,
-)
+from hamail.cli.backup_options import group_and_repository_options, group_option, progress_line, working_on_store
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.cli.views.layout import Table, Text
 from hamail.cli.views.text_formatting import format_local_time, pluralize
@@ -129,7 +122,7 @@ def list_backups(app: App, group: str, resource: str) -> None:
     """Show the backups in a repository, oldest first. Run it as root on a mail server."""
     with running_as_root(app, "backup list"), progress_line(app) as progress:
         state = app.client.state()
-        spec = state.spec.groups[choose_group(app, state, group)]
+        spec = state.spec.groups[choose_group(state, group)]
         repository = open_repository(resource, progress, spec)
         listed = repository.backups(state.spec.name, spec.name)
     table = Table("ID", "TIME", "STATE", "NAME", wrapped=(3,))

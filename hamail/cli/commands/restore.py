@@ -7,14 +7,16 @@ import click
 from msgspec import Struct
 
 from hamail.admin.backup import restore_user
+from hamail.admin.backup.audit import audited
+from hamail.admin.backup.choices import open_repository
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup
 from hamail.admin.backup.restore_user import FolderPlan, Request, Restore
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.backup_options import group_and_repository_options, open_repository, working_on_store
+from hamail.cli.backup_options import group_and_repository_options, working_on_store
 from hamail.cli.commands import restore_bare
 from hamail.cli.commands.restore_all import Options, restore_all, restore_all_options
 from hamail.cli.options import TimestampMs
-from hamail.cli.restore_audit import audited
+from hamail.cli.procedures import Terminal
 from hamail.cli.views.layout import Table, Text
 from hamail.cli.views.text_formatting import pluralize
 from hamail.core.wording.render import format_bytes
@@ -108,7 +110,10 @@ def _restore_user(
                 app.confirm(f"Add {pluralize(missing, 'mail')} to {where}?", yes)
                 details = {"user": work.old.name, "to": request.to, "folder": request.folder, "mails": missing}
                 details |= {"group": store.group.name, "search": shlex.join(request.search)}
-                with store.locked(progress), audited(app, backup=backup.id[:ID_CHARACTERS], **details):
+                with (
+                    store.locked(progress),
+                    audited(app.client, Terminal(app), backup=backup.id[:ID_CHARACTERS], **details),
+                ):
                     restored = work.add_missing()
                 app.print(f"Restored {pluralize(restored, 'mail')} into {where}.", "green")
     result = {"missing": missing, "restored": restored, "into": work.parent, "damage": work.damage}

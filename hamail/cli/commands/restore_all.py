@@ -8,20 +8,23 @@ from pathlib import Path
 import click
 from msgspec import Struct
 
-from hamail.admin.backup import databases, sql_scripts
+from hamail.admin.backup import databases
 from hamail.admin.backup import restore_all as steps
+from hamail.admin.backup.audit import audited
+from hamail.admin.backup.choices import choose_group, choose_resource, open_repository
 from hamail.admin.backup.group_services import GroupServices
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, RepositoryError
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
 from hamail.admin.backup.run import warnings_of
 from hamail.admin.local_node import own_name
+from hamail.admin.mail_store import sql_scripts
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.cli.app import App, ExitCode, stack_decorators
-from hamail.cli.backup_options import choose_group, choose_resource, open_repository, working_on_store
-from hamail.cli.restore_audit import audited
+from hamail.cli.backup_options import working_on_store
+from hamail.cli.procedures import Terminal
 from hamail.cli.root_command_helpers import STEP_ERRORS, as_setup_error, running_as_root
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.core.wording.render import format_elapsed
@@ -76,7 +79,7 @@ def restore_all(app: App, options: Options) -> None:
         app.abort(ExitCode.USAGE, "this machine is not set up", hint="Name the repository's secret: --secret FILE")
     with running_as_root(app, "restore --all"):
         if not options.dry_run:
-            _mount_after_power_cut(app, choose_group(app, app.client.state(), options.group), options.yes)
+            _mount_after_power_cut(app, choose_group(app.client.state(), options.group), options.yes)
     with working_on_store(app, "restore --all", options.group) as (store, progress), store.locked(progress):
         PairRestore(app, options, store, progress).run()
 
@@ -167,7 +170,7 @@ class PairRestore:
         has_room = self._check_room()
         backup = self.restore.journal.backup
         self._confirm(has_room)
-        with audited(self.app, backup=backup.id[:ID_CHARACTERS], group=backup.group):
+        with audited(self.app.client, Terminal(self.app), backup=backup.id[:ID_CHARACTERS], group=backup.group):
             outage_ms = self._restore(has_room)
         self._report(outage_ms)
 

@@ -10,6 +10,7 @@ from hamail.admin.backup.bare_machine import OldMachine
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
+from hamail.admin.mail_store.packages import installed_packages
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.setup.migration import service_control
 from hamail.admin.setup.node_provisioning import FileLayout, require_not_set_up
@@ -136,7 +137,7 @@ def _choose(repository: Repository, options: Options) -> Backup:
 
 
 def _require_packages(manifest: Manifest) -> None:
-    installed = bare_machine.installed_packages()
+    installed = installed_packages()
     if missing := [name for name in manifest.packages if installed and name not in installed]:
         hint = f"First run: DEBIAN_FRONTEND=noninteractive apt install {shlex.join(missing)}"
         raise SetupError("this machine lacks packages that the old server had; nothing was changed", hint, (*missing,))

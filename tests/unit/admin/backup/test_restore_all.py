@@ -8,10 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail.admin.backup import databases, restore_all, sql_scripts
+from hamail.admin.backup import databases, restore_all
 from hamail.admin.backup.manifest import FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, RepositoryError
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
+from hamail.admin.mail_store import sql_scripts
 from hamail.services.drbd import state
 from hamail.services.filesystem import restore_detection
 from hamail.system.errors import SetupError

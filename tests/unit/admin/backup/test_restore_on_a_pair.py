@@ -6,10 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import group_services, sql_scripts
+from hamail.admin.backup import group_services
 from hamail.admin.backup.manifest import Dump, Manifest
 from hamail.admin.backup.repository import Backup
 from hamail.admin.backup.restore_all import Journal
+from hamail.admin.mail_store import sql_scripts
 from hamail.cli.commands import restore_all as command
 from hamail.config.cluster import parse_cluster
 from hamail.core.model.api_requests import ClearRequest

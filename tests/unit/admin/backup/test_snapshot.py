@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from hamail.admin.backup import link_tree, snapshot
-from hamail.admin.backup.manifest import FOLDER, TREE, Manifest, User
-from hamail.admin.mail_store.users import ATTACHMENTS
+from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
+from hamail.admin.mail_store.users import ATTACHMENTS, User
 from hamail.admin.setup.migration.folder_copier import FolderCopier
 from hamail.services.dovecot.stale_locks import StaleLockSearch
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids

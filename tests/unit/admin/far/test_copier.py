@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup.manifest import User
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.copier import Copier
 from hamail.admin.far.link import Standing
 from hamail.admin.far.merge import refuse_emptied
+from hamail.admin.mail_store.users import User
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
 from hamail.system.errors import HamailError, SetupError

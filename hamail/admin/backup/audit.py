@@ -4,20 +4,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from hamail.api.client import ControlError
-from hamail.cli.app import App
+from hamail.admin.procedure.model import Console
+from hamail.api.client import ControlClient, ControlError
 from hamail.monitoring.audit_trail import RESTORE_PATH, RestoreNote
 
 
 @contextmanager
-def audited(app: App, **details: Any) -> Iterator[None]:
+def audited(cluster: ControlClient, console: Console, **details: Any) -> Iterator[None]:
     """Record the start and the end of the block, with fields of RestoreNote. A restore goes ahead without hamaild."""
 
     def record(step: str) -> None:
         try:
-            app.client.post(RESTORE_PATH, RestoreNote(step=step, **details), RestoreNote)
+            cluster.post(RESTORE_PATH, RestoreNote(step=step, **details), RestoreNote)
         except ControlError as error:
-            app.warn([f"The audit trail does not show that the restore has {step}: {error}"])
+            console.warn(f"The audit trail does not show that the restore has {step}: {error}")
 
     record("started")
     try:
