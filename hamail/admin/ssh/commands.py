@@ -1,0 +1,62 @@
+"""The command lines of ssh. Each of them keeps a server's address from being read as an option."""
+
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from hamail.system.install_record import HOME
+
+# The rest of root's own SSH configuration still applies, so it can set a port or a jump host.
+KEY_OPTIONS = (
+    "BatchMode=yes",
+    "IdentitiesOnly=yes",
+    "IdentityAgent=none",
+    "ControlPath=none",
+    "ClearAllForwardings=yes",
+    "ForwardX11=no",
+    "StrictHostKeyChecking=yes",
+    "GlobalKnownHostsFile=none",
+    "UpdateHostKeys=no",
+    "ConnectTimeout=10",
+    "ServerAliveInterval=5",
+    "LogLevel=ERROR",
+)
+
+
+def module_command(module: str, *arguments: str) -> list[str]:
+    """Return the words that run one of hamail's modules on a server."""
+    return [f"{HOME}/bin/python", "-I", "-m", module, *arguments]
+
+
+def with_key(address: str, *, key: Path, known_hosts: Path, host_alias: str, options: Sequence[str] = ()) -> list[str]:
+    """Log in as root with hamail's key, and accept only the host key that `known_hosts` has for `host_alias`.
+
+    The caller appends the words for the forced command. `options` override the usual ones.
+    """
+    all_options = [*options, f'UserKnownHostsFile="{known_hosts}"', f"HostKeyAlias={host_alias}", *KEY_OPTIONS]
+    flags = [f"-o{option}" for option in all_options]
+    return ["/usr/bin/ssh", "-Ta", "-i", str(key), "-l", "root", *flags, "--", address]
+
+
+def with_own_login(address: str, remote_command: Sequence[str]) -> list[str]:
+    """Run a command as root, with the administrator's own keys or password. The agent is not forwarded."""
+    options = ["-oConnectTimeout=10", "-oServerAliveInterval=15"]
+    if not sys.stdin.isatty():
+        options.append("-oBatchMode=yes")
+    return ["ssh", "-Ta", "-l", "root", *options, "--", address, shlex.join(remote_command)]
+
+
+def for_sftp(login: str, *, port: str = "", key: str = "", known_hosts: str = "", log: str) -> list[str]:
+    """Reach the SFTP server of `login`, which is USER@HOST. Without the files `key` and `known_hosts`, root's are used.
+
+    The errors of ssh are written to the file `log`.
+    """
+    words = ["ssh", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=30", "-E", log]
+    if port:
+        words += ["-p", port]
+    if key:
+        words += ["-F/dev/null", "-oIdentitiesOnly=yes", "-i", key]
+    if known_hosts:
+        words += ["-oStrictHostKeyChecking=yes", "-oUpdateHostKeys=no", f"-oUserKnownHostsFile={known_hosts}"]
+    return [*words, "-s", "--", login, "sftp"]

@@ -1,0 +1,53 @@
+"""Reaches the forced command on another mail server, with the keys that `hamailctl sync enable` has exchanged.
+
+hamaild supplies the addresses, but a wrong address leads nowhere, because the host key is tied to the node's name.
+"""
+
+import re
+
+from hamail.admin.ssh import commands, single
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.services.mail import shared_files
+from hamail.system.errors import SetupError
+from hamail.system.programs import read_head
+
+MODULE = "hamail.admin.sync"  # It answers the requests. Its argument is the name of the node that asks.
+
+
+def require_mail_server(spec: ClusterSpec, node: str) -> None:
+    if node not in spec.nodes or spec.nodes[node].witness:
+        raise SetupError(f"{node} is not a mail server of this cluster, and sync works only between mail servers")
+
+
+def is_trusted(node: str) -> bool:
+    return f"hamail-{node} " in read_head(shared_files.KNOWN_HOSTS)
+
+
+def send(node: str, address: str, request: bytes) -> bytes:
+    """Send a request with this node's key for sync, and return the answer. Raises HamailError."""
+    if not is_trusted(node) or not re.fullmatch(r"\w[\w.:-]*", address):
+        raise SetupError(f"sync is not set up with it. Run: hamailctl sync enable {address}")
+    known_hosts = shared_files.KNOWN_HOSTS
+    key = known_hosts.with_name("key")
+    command = commands.with_key(address, key=key, known_hosts=known_hosts, host_alias=f"hamail-{node}")
+    try:
+        return single.exchange([*command, "false"], request)  # `false` runs only if the key has no forced command.
+    except SetupError as error:
+        raise SetupError(_explained(error.reason, address)) from None
+
+
+def send_with_own_login(own_name: str, address: str, request: bytes) -> bytes:
+    """Like `send`, for a node with which sync is not set up. It has no time limit, because ssh may ask questions."""
+    command = commands.with_own_login(address, commands.module_command(MODULE, own_name))
+    return single.exchange(command, request, limit_s=None)
+
+
+def _explained(cause: str, address: str) -> str:
+    set_up_again = f"If it was reinstalled, run: hamailctl sync enable {address}"
+    if "No module named" in cause:
+        return "its hamail is too old for sync: upgrade it"
+    if "Permission denied" in cause:
+        return f"{cause} Check PermitRootLogin there. {set_up_again}"
+    if "Host key" in cause:
+        return f"{cause} {set_up_again}"
+    return cause
