@@ -6,8 +6,7 @@ from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.mail_store.store import Store
-from hamail.admin.sync.server import LISTS
-from hamail.services.mail.shared_files import Search
+from hamail.services.mail.shared_files import FILE_FINDERS, Search
 
 ETC = Path("/etc")
 # A cluster that is set up again gets new certificates and a new log. The old CA would only help an intruder.
@@ -22,7 +21,7 @@ def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> li
     mounts = [str(mount) for mount in (*store.mounts, *store.other_mounts)]
     named = {
         file
-        for service, files_of in LISTS.items()
+        for service, files_of in FILE_FINDERS.items()
         for config in store.configs(service)
         for file in files_of(config, mounts, for_backup=True)
     }

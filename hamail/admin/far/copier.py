@@ -20,7 +20,6 @@ from hamail.admin.far.link import Link, Refusal, Standing, own_folder
 from hamail.admin.local_node import own_name
 from hamail.admin.mail_store.store import Store, open_store
 from hamail.admin.mail_store.users import User
-from hamail.admin.sync.server import LISTS
 from hamail.api.client import ControlClient
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.ocf.codes import Failure
@@ -28,6 +27,7 @@ from hamail.services.backup.readings import one_line
 from hamail.services.far.agent import CopierNote
 from hamail.services.job import scheduler
 from hamail.services.job.schedule import Job
+from hamail.services.mail.shared_files import FILE_FINDERS
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
@@ -224,7 +224,9 @@ class Copier:
             (self.accounts_error, self.accounts_due_s) = self.refreshing.result()
             self.refreshing = None
         mounts = [str(mount) for mount in self.store.mounts]
-        found = (f for kind, find in LISTS.items() for one in self.store.configs(kind) for f in find(one, mounts))
+        found = (
+            f for kind, find in FILE_FINDERS.items() for one in self.store.configs(kind) for f in find(one, mounts)
+        )
         look = changes.digest(str(file.resolve()) for file in found)
         self.introduced |= self.record.users.keys()
         is_due = look != self.accounts_for or self.users.keys() - self.introduced or boottime_s() > self.accounts_due_s

@@ -9,7 +9,7 @@ from pathlib import Path
 from hamail.admin.mail_store import sql_scripts
 from hamail.admin.mail_store.store import Progress, Store, spare_bytes
 from hamail.admin.setup.databases import Database, all_running_databases, database_from_resource
-from hamail.admin.sync.server import LISTS
+from hamail.services.mail.shared_files import FILE_FINDERS
 from hamail.system import processes
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.programs import read_head
@@ -27,7 +27,9 @@ def live_folders(store: Store) -> list[Path]:
 
 def _is_used_for_mail(store: Store, kind: str) -> bool:
     mounts = [str(mount) for mount in store.mounts]
-    files = (file for name, find in LISTS.items() for config in store.configs(name) for file in find(config, mounts))
+    files = (
+        file for name, find in FILE_FINDERS.items() for config in store.configs(name) for file in find(config, mounts)
+    )
     setting = re.compile(rf"(?m)^[^#\n]*(\b{DRIVERS[kind]}:|driver\s*=\s*{DRIVERS[kind]})")
     return any(setting.search(read_head(file)) for file in files)
 

@@ -40,7 +40,6 @@ BACKUPS = Path("/var/backups/hamail")
 BACKUPS_KEPT = 100
 SETTLED_S = 3  # Postfix waits until main.cf has been unchanged for two seconds.
 CONFIG = {"hamail:postfix": ("config_dir", postfix.CONFIG), "hamail:dovecot": ("config_file", dovecot.CONFIG)}
-LISTS = {"postfix": shared_files.postfix_files, "dovecot": shared_files.dovecot_files}
 
 
 class Version(Struct, frozen=True):
@@ -128,7 +127,8 @@ class Server:
         """Return the real paths of the shared files, and the links that lead to them."""
         search = shared_files.Search(self._mounts, visited)
         services = self._services(groups)
-        named = {str(path) for one in services for path in LISTS[one.agent](one.config, self._mounts, visited)}
+        finders = shared_files.FILE_FINDERS
+        named = {str(path) for one in services for path in finders[one.agent](one.config, self._mounts, visited)}
         for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
             named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
         ways = [(path, step) for path in named for step in search.trace(path)]

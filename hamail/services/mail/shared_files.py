@@ -251,6 +251,10 @@ def dovecot_files(
     return search.result()
 
 
+# For each program, the function that lists the files which its configuration names.
+FILE_FINDERS = {"postfix": postfix_files, "dovecot": dovecot_files}
+
+
 def _has_settings(path: Path, content: bytes) -> bool:
     return path.suffix in (".cf", ".conf", ".ext") and b"\0" not in content
 
