@@ -73,20 +73,23 @@ class Terminal:
         return ask_node_name(question)
 
 
-def run_procedure(app: App, make: Callable[[Context], Procedure[Result]], *, yes: bool) -> Result:
+def run_procedure(
+    app: App, make: Callable[[Context], Procedure[Result]], *, yes: bool, needs_installation: bool = True
+) -> Result:
     """Run a procedure as root on this machine, and return its result. An error ends the command."""
     app.is_mutating = True
     terminal = Terminal(app)
     try:
-        return runner.run(make, context_of_this_machine(app.client, terminal), yes=yes)
+        context = context_of_this_machine(app.client, terminal, needs_installation=needs_installation)
+        return runner.run(make, context, yes=yes)
     finally:
         terminal.progress("")
 
 
-def show_plan(app: App, make: Callable[[Context], SomeProcedure]) -> SomeProcedure:
+def show_plan(app: App, make: Callable[[Context], SomeProcedure], *, needs_installation: bool = True) -> SomeProcedure:
     """Print a procedure's plan for --dry-run. Return the checked procedure, from which a command can build its JSON."""
     terminal = Terminal(app)
-    procedure = make(context_of_this_machine(app.client, terminal))
+    procedure = make(context_of_this_machine(app.client, terminal, needs_installation=needs_installation))
     try:
         runner.dry_run(procedure)
     finally:

@@ -6,7 +6,7 @@ its record counts only while it is locked. What outlasts the process is kept wit
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -35,8 +35,10 @@ def running(work: UnfinishedWork) -> Iterator[None]:
 
 
 def forget(procedure: str, group: str = "") -> None:
-    with suppress(FileNotFoundError):
-        _file(procedure, group).unlink()
+    file = _file(procedure, group)
+    # In a service's sandbox the folder is read-only, and there even the removal of a missing file fails.
+    if file.exists():
+        file.unlink(missing_ok=True)
         RealDisk().sync_directory(FOLDER)
 
 

@@ -8,14 +8,17 @@ from hamail.system import install_record
 from hamail.system.errors import SetupError
 
 
-def require_root(command: str = "this command") -> None:
+def require_root(command: str = "this command", *, needs_installation: bool = True) -> None:
     """Refuse unless the user is root and hamail is completely installed."""
     if not Machine.is_root():
         raise SetupError(f"{command} must run as root; nothing was changed", "Run it as root")
+    if not needs_installation:
+        return
     if problem := install_record.installation_problem():
         raise SetupError(f"{problem.reason}; nothing was changed", problem.hint, tuple(problem.reasons))
 
 
-def context_of_this_machine(cluster: ControlClient, console: Console) -> Context:
-    require_root()
+def context_of_this_machine(cluster: ControlClient, console: Console, *, needs_installation: bool = True) -> Context:
+    """Without `needs_installation`, an interrupted upgrade is no obstacle, so that certificates are still renewed."""
+    require_root(needs_installation=needs_installation)
     return Context(cluster=cluster, machine=machine_with_long_timeouts(), console=console)
