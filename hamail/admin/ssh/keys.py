@@ -25,12 +25,14 @@ def new_private_key() -> str:
 
 
 def public_key_of(private_key: str) -> str:
-    """Return the type and the public half of a key in OpenSSH's format, such as "ssh-ed25519 AAAA..."."""
+    """Return the type and the public half of a private key, such as "ssh-ed25519 AAAA...". Raises SetupError."""
+    is_openssh = "BEGIN OPENSSH" in private_key
+    load = serialization.load_ssh_private_key if is_openssh else serialization.load_pem_private_key
     try:
-        key = serialization.load_ssh_private_key(private_key.encode(), password=None)
+        key = load(private_key.encode(), password=None).public_key()
+        return key.public_bytes(serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH).decode()
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise SetupError("the SSH key must be a private key without a passphrase") from None
-    return key.public_key().public_bytes(serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH).decode()
 
 
 def ensure_key(file: Path) -> str:

@@ -86,18 +86,16 @@ class Session:
         try:
             line = self._exchange(request, arguments)
             error, hint, encoded = decode(line, tuple[str, str, msgspec.Raw])
-            if error:
-                raise self._refusal(error, hint)
-            result: Result = decode(encoded, request.result_type)
-        except Refusal:
-            raise
+            if not error:
+                result: Result = decode(encoded, request.result_type)
+                return result
         except Broken as broken:
             self.close()
             raise Broken(f"{self.server}: {broken.reason}") from None
         except BaseException:
             self.close()  # A late answer must not be taken for that of the next request.
             raise
-        return result
+        raise self._refusal(error, hint)
 
     def _exchange(self, request: Request[..., Any], arguments: object) -> bytes:
         if self._is_closed:
