@@ -11,10 +11,19 @@ from hamail.config.rules import copies
 from hamail.core.explain.group_status import floating_addresses
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, ResourceSpec, Timings
 from hamail.core.model.dns_names import split
+from hamail.core.model.group_parts import (
+    GroupParts,
+    agent_type,
+    is_auxiliary,
+    is_far_copy,
+    is_file_system,
+    is_own_address,
+    is_unit,
+)
 from hamail.core.model.state import ClusterState
 from hamail.core.resource_order import ready_to_start
 from hamail.core.wording.render import format_two_units
-from hamail.services.backup.settings import AGENT_NAME, secret_file
+from hamail.services.backup.settings import secret_file
 from hamail.system.text.markup import (
     Block,
     Code,
@@ -220,13 +229,10 @@ def _whole_cluster_procedures(spec: ClusterSpec) -> Iterator[Block]:
     )
 
 
-def _resources_of(group: GroupSpec, agent: str) -> list[ResourceSpec]:
-    return [resource for resource in group.resources if resource.agent == agent]
-
-
 def _names_step(groups: Iterable[GroupSpec], place: str) -> ProcedureStep:
     """Return the step that makes sure that mail programs find the server in `place`."""
-    names = [name for g in groups for r in _resources_of(g, registry.DNS_AGENT) for name in split(r.parameters["name"])]
+    resources = [resource for group in groups for resource in GroupParts(group).dns_names]
+    names = [name for resource in resources for name in split(resource.parameters["name"])]
     if not names:
         return ProcedureStep(f"Unless a floating address has moved, point the name that mail programs use at {place}")
     command = f"dig +short {' '.join(names)}"
@@ -274,7 +280,7 @@ def _sites_section(spec: ClusterSpec) -> Iterator[Block]:
 
 def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
     for group in spec.groups.values():
-        for far in _resources_of(group, registry.FAR_AGENT):
+        for far in filter(is_far_copy, group.resources):
             server = far.parameters["server"]
             which = f" --group {group.name}" if len(spec.groups) > 1 else ""
             yield from _procedure(
@@ -312,12 +318,7 @@ def _manual_takeover_section(spec: ClusterSpec) -> Iterator[Block]:
 
 def _manual_failover_section(spec: ClusterSpec, group: GroupSpec) -> Iterator[Block]:
     """Yield the exact commands that start this group's resources by hand, and those that stop them again."""
-    resources = [
-        resource
-        for wave in _start_stages(group)
-        for resource in wave
-        if resource.agent not in registry.AUXILIARY_AGENTS
-    ]
+    resources = [resource for wave in _start_stages(group) for resource in wave if not is_auxiliary(resource)]
     where = f"Choose ONE of {', '.join(group.nodes)}; all commands as root there."
     yield from _procedure(
         f"Manual failover of {group.name} without hamail",
@@ -338,7 +339,7 @@ def _manual_failover_section(spec: ClusterSpec, group: GroupSpec) -> Iterator[Bl
 
 
 def _restore_section(spec: ClusterSpec, repositories: Mapping[str, str]) -> Iterator[Block]:
-    found = [(group, r.name) for group in spec.groups.values() for r in group.resources if r.agent == AGENT_NAME]
+    found = [(group, backup.name) for group in spec.groups.values() for backup in GroupParts(group).backups]
     yield Heading("Backups")
     if not found:
         yield Paragraph(("hamail makes no backups of this cluster. To start them:", Code("hamailctl backup setup")))
@@ -360,7 +361,7 @@ def _restore_section(spec: ClusterSpec, repositories: Mapping[str, str]) -> Iter
         ProcedureStep("As root on the active node", f'hamailctl restore --all{which} --at "…"', "The mail is restored"),
         ProcedureStep("If it was interrupted", f"hamailctl restore --all{which}", "it continues"),
     )
-    mounts = [r.parameters.get("directory", "") for r in group.resources if r.agent.lower().endswith(":filesystem")]
+    mounts = [file_system.directory for file_system in GroupParts(group).file_systems]
     bare = f"hamailctl restore --all{which} --secret /root/secret"
     yield from _procedure(
         "Scenario: all machines are lost",
@@ -399,9 +400,8 @@ def _power_off_command(device: FenceDeviceSpec, plug: str) -> str:
 
 def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
     p = resource.parameters
-    kind = resource.agent.rpartition(":")[2].lower()
     name = resource.name
-    if kind == "filesystem":
+    if is_file_system(resource):
         device = shlex.quote(p.get("device", "DEVICE"))
         directory = shlex.quote(p.get("directory", "DIRECTORY"))
         fstype = f"-t {shlex.quote(p['fstype'])} " if p.get("fstype") else ""
@@ -409,7 +409,7 @@ def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
         yield ProcedureStep(
             f"{name}: mount", f"mount {fstype}{options}{device} {directory}", f"findmnt {directory} shows it"
         )
-    elif kind == "vip":
+    elif is_own_address(resource):
         interface = p.get("interface") or "$CARD"
         addresses = p.get("address", "").split()
         if addresses and not p.get("interface"):
@@ -452,12 +452,11 @@ def _find_interface_command(address: str) -> str:
 
 def _stop_step(resource: ResourceSpec) -> ProcedureStep:
     p = resource.parameters
-    kind = resource.agent.rpartition(":")[2].lower()
     name = resource.name
-    if kind == "filesystem":
+    if is_file_system(resource):
         directory = shlex.quote(p.get("directory", "DIRECTORY"))
         return ProcedureStep(f"{name}: unmount", f"umount {directory}", f"findmnt {directory} shows nothing")
-    if kind == "vip":
+    if is_own_address(resource):
         interface = p.get("interface")
         command = "; ".join(
             f"ip address del {a} dev {interface}" if interface else f"ip address flush to {a.partition('/')[0]}"
@@ -479,9 +478,9 @@ def _stop_step(resource: ResourceSpec) -> ProcedureStep:
 
 def _systemd_unit(resource: ResourceSpec) -> str:
     """Return the systemd unit that runs a resource, or "" if there is none or its name is unknown."""
-    kind = resource.agent.rpartition(":")[2].lower()
+    kind = agent_type(resource)
     unit = resource.parameters.get("unit", "")
-    if kind not in UNITS and kind != "systemd":
+    if kind not in UNITS and not is_unit(resource):
         return ""
     extra_instance = (
         kind == "postfix" and resource.parameters.get("config_dir", "/etc/postfix").rstrip("/") != "/etc/postfix"
@@ -494,7 +493,7 @@ def _systemd_unit(resource: ResourceSpec) -> str:
 
 def _agent_command(resource: ResourceSpec, action: str) -> str:
     given = " ".join(f"OCF_RESKEY_{k}={shlex.quote(v)}" for k, v in resource.parameters.items())
-    path = f"/usr/lib/ocf/resource.d/{resource.agent.removeprefix('ocf:').replace(':', '/')}"
+    path = f"/usr/lib/ocf/resource.d/{resource.agent.replace(':', '/')}"
     return f"OCF_ROOT=/usr/lib/ocf {given} {path} {action}; echo $?"
 
 
@@ -561,9 +560,9 @@ def draw_topology(state: ClusterState) -> Html:
         _draw_line(middle, 44, x[name], NODES_Y, dashed=not _format_groups_active_on(state, name)) for name in servers
     ]
     shapes += [shape for name in names for shape in _draw_node(state, name, x[name])]
-    disks = [r.parameters for g in spec.groups.values() for r in g.resources if r.agent.endswith(":filesystem")]
-    mirrored = any(r.agent == "hamail:drbd" for g in spec.groups.values() for r in g.resources)
-    if storage := "; ".join(f"{p.get('device', '?')} at {p.get('directory', '?')}" for p in disks):
+    disks = [disk for group in spec.groups.values() for disk in GroupParts(group).file_systems]
+    mirrored = any(GroupParts(group).mirrors for group in spec.groups.values())
+    if storage := "; ".join(f"{disk.device or '?'} at {disk.directory}" for disk in disks):
         shapes += [_draw_line(x[name], NODES_Y + BOX_HEIGHT, middle, STORAGE_Y) for name in servers]
         shapes.append(_draw_box(middle, STORAGE_Y, 460, 34, "#fce8e6"))
         shapes.append(

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from hamail import registry
 from hamail.config.problem import ConfigError, Problem
 from hamail.config.toml_editor import TomlEditError, TomlEditor
 from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.group_parts import mail_program_of
 from hamail.system.text.names import did_you_mean
 
 MANUAL_EDIT_HINT = "Save the output of hamailctl config show, make the change in it, and pass it with --file"
@@ -126,9 +126,6 @@ def _remove_node(editor: TomlEditor, spec: ClusterSpec, node: str) -> None:
                 editor.delete(("groups", name, "resources", resource.name, "delay", node))
 
 
-MAIL_SERVICES = tuple(service.agent for service in registry.MAIL_SERVERS.values())
-
-
 def with_database(source: str, group: GroupSpec, name: str, agent: str, parameters: Mapping[str, str]) -> str:
     """Return the configuration text with a new database resource, written as `hamailctl init` would write it.
 
@@ -140,7 +137,7 @@ def with_database(source: str, group: GroupSpec, name: str, agent: str, paramete
     for key, value in parameters.items():
         editor.put((*resources, name, "parameters", key), value)
     for service in group.resources:
-        if service.agent.removeprefix("ocf:") in MAIL_SERVICES:
+        if mail_program_of(service):
             editor.put((*resources, service.name, "after"), [*service.after, name])
     return editor.text()
 

@@ -18,7 +18,6 @@ from hamail.config.rules import copies
 from hamail.config.rules.addresses import vip_resources
 from hamail.config.rules.cluster import agent_values, formerly_accepted_secrets
 from hamail.config.rules.fencing import eligible_nodes
-from hamail.config.rules.groups import FILESYSTEM
 from hamail.config.toml_reader import did_you_mean_hint, find_values_with_characters
 from hamail.core.model.cluster_spec import (
     ADD_CHANNEL_HINT,
@@ -40,6 +39,7 @@ from hamail.core.model.fence_kinds import (
     is_unknown_agent,
     unresolved_state_when_off,
 )
+from hamail.core.model.group_parts import is_drain, is_file_system, is_own_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.ocf.parameters import PREFIX, BadParameter, Parameter, parse
 
@@ -113,7 +113,7 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
     for name, group in sorted(spec.groups.items()):
         if len(group.nodes) == 1:
             found.append(f"group {name} may run on {group.nodes[0]} only: it cannot fail over")
-        mounts = (r.name for r in group.resources if r.agent == FILESYSTEM)
+        mounts = (resource.name for resource in group.resources if is_file_system(resource))
         if not group.shared_storage and not all(underlying_drbd_devices(group, mount) for mount in mounts):
             found.append(f"group {name} mounts a file system but has shared_storage = false: is that device local?")
         if group.shared_storage and group.requires == RequiredProof.FENCING:
@@ -170,7 +170,9 @@ def _duplicate_service_warnings(spec: ClusterSpec) -> list[str]:
     found = []
     seen: dict[tuple[str, frozenset[tuple[str, str]]], tuple[GroupSpec, str]] = {}
     for name, group in sorted(spec.groups.items()):
-        for resource in (r for r in group.resources if r.agent != registry.DRAIN_AGENT):
+        for resource in group.resources:
+            if is_drain(resource):
+                continue
             service = (resource.agent, frozenset(resource.parameters.items()))
             other, same = seen.setdefault(service, (group, resource.name))
             if other is not group and set(other.nodes) & set(group.nodes):
@@ -275,7 +277,7 @@ def _parameter_problems(resource: ResourceSpec, declared: tuple[Parameter, ...])
             parse((parameter,), {PREFIX + key: value for key, value in given.items()})
         except BadParameter as error:
             yield parameter.name, error.problem
-    if resource.agent != FILESYSTEM:
+    if not is_own_file_system(resource):
         return
     device = given.get("device", "")
     options = given.get("options", "")

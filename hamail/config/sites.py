@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator
 
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.group_parts import is_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.core.model.node_report import floating_addresses
 
@@ -27,7 +28,7 @@ def layout_problems(spec: ClusterSpec) -> Iterator[tuple[str, str]]:
             what = f"site {site} has a majority of the voters ({', '.join(voters)}): if it is lost, nothing fails over"
             yield what, "put the witness in a third place, and one mail server in each site"
     for name, group in sorted(spec.groups.items()):
-        mounts = (r.name for r in group.resources if r.agent.lower().endswith(":filesystem"))
+        mounts = (resource.name for resource in group.resources if is_file_system(resource))
         shared = group.shared_storage and not all(underlying_drbd_devices(group, mount) for mount in mounts)
         if shared and spans_sites(spec, group):
             yield f"group {name} shares one disk between sites, and is lost with that disk", "mirror it with DRBD"

@@ -243,7 +243,7 @@ def _may_be_installed(program: str) -> bool:
 
 def _read_metadata(agent: str, folders: tuple[Path, ...]) -> Metadata:
     """Run the agent's action `meta-data`. Raises HamailError."""
-    provider, _, kind = agent.removeprefix("ocf:").partition(":")
+    provider, _, kind = agent.partition(":")
     path = next((f / provider / kind for f in folders if (f / provider / kind).is_file()), None)
     if path is None:
         raise HamailError(f"there is no agent {agent} on this node (looked in {', '.join(map(str, folders))})")

@@ -21,6 +21,7 @@ from hamail.core.engine.engine import Engine
 from hamail.core.model.base import GroupName, Milestone, NodeName
 from hamail.core.model.client_access import PortState
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.log_commands import Annotate
 from hamail.core.model.mailtest import (
     DEFAULT_DOVECOT_CONFIG,
@@ -37,7 +38,6 @@ from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.executor_link import call_socket_service
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc, PeerTooOld, PeerUnavailable
-from hamail.executor.resources.addresses_and_mounts import short_agent_name
 from hamail.monitoring.probe import connection, port_check
 from hamail.monitoring.probe.connection import ProbedService
 from hamail.system.tasks import BackgroundLoop, Supervisor
@@ -199,11 +199,11 @@ class MailTestRunner:
         # copy of the Raft log may lag behind the requesting node's copy.
         if group is None or group.owner != self._engine.me:
             return MailTest(result="skipped", why=f"{request.group} is not active on {self._engine.me} any more")
-        spec = self._engine.state.spec.groups[request.group]
+        parts = GroupParts(self._engine.state.spec.groups[request.group])
         order = MailTestOrder(
             to=request.to,
-            postfix=_parameter_values(spec, "hamail:postfix", "config_dir", DEFAULT_POSTFIX_FOLDER),
-            dovecot=_parameter_values(spec, "hamail:dovecot", "config_file", DEFAULT_DOVECOT_CONFIG)[0],
+            postfix=tuple(server.config for server in parts.postfix) or (DEFAULT_POSTFIX_FOLDER,),
+            dovecot=parts.dovecot[0].config if parts.dovecot else DEFAULT_DOVECOT_CONFIG,
         )
         try:
             return await call_socket_service(self._socket, order, MailTest, TIMEOUT_S)
@@ -214,8 +214,3 @@ class MailTestRunner:
         except (msgspec.DecodeError, ValueError):
             why = f"the test ended without a result. On {self._engine.me}: journalctl -u hamail-mailtest"
         return MailTest(result="failed", why=why)
-
-
-def _parameter_values(group: GroupSpec, agent: str, parameter: str, default: str) -> tuple[str, ...]:
-    found = tuple(r.parameters.get(parameter) or default for r in group.resources if short_agent_name(r.agent) == agent)
-    return found or (default,)

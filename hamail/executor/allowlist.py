@@ -14,11 +14,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from hamail.core.model.cluster_spec import ResourceSpec
-from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of, short_agent_name
+from hamail.core.model.group_parts import DRILL_AGENT, has_own_agent, is_drill, is_job
+from hamail.executor.resources.addresses_and_mounts import mount_of
 from hamail.system.trusted_files import Untrusted, trusted_path
 
 EVERYTHING = "*"
-DRILL_AGENT = "hamail:drill"
 DRILLS_FORBIDDEN = "drills are not allowed on this node: set [allow] drills = true in its node.toml"
 # The special values of the mail agents' parameter `unit`, which do not name a systemd unit.
 _UNIT_KEYWORDS = frozenset({"auto", "none"})
@@ -52,22 +52,22 @@ class Policy:
     drills: bool = False
 
     def refuse_agent(self, agent: str) -> str:
-        if short_agent_name(agent) == DRILL_AGENT and not self.drills:
+        if agent == DRILL_AGENT and not self.drills:
             return DRILLS_FORBIDDEN
-        if _matches(short_agent_name(agent), self.agents):
+        if _matches(agent, self.agents):
             return ""
         return f"agent {agent} is not allowed on this node: name it in allow.agents of node.toml"
 
     def refuse_resource(self, spec: ResourceSpec) -> str:
         """Return why a resource's parameters are not allowed, or "". This inspects the folders above a mount point."""
-        if short_agent_name(spec.agent) == DRILL_AGENT:
+        if is_drill(spec):
             return f"{DRILL_AGENT} is only for drills and cannot be a resource: see hamailctl drill"
         given = spec.parameters
         mount = mount_of(spec)
         refused = self._refuse_mount_or_unit(spec)
         if not refused and mount is not None and EVERYTHING not in self.mounts:
             refused = _why_mount_point_unsafe(Path(os.path.normpath(mount.directory)))
-        if refused or not is_hamail_agent(spec.agent):
+        if refused or not has_own_agent(spec):
             return refused
         for key in ("config_dir", "config_file", "certificates"):
             refused = refused or self._refuse_configuration(given.get(key, ""))
@@ -114,8 +114,8 @@ class Policy:
         mount = mount_of(spec)
         unit = spec.parameters.get("unit", "")
         refused = self._refuse_mount(mount.device, mount.directory) if mount is not None else ""
-        keyword = unit in _UNIT_KEYWORDS and short_agent_name(spec.agent) != "hamail:job"
-        if refused or not is_hamail_agent(spec.agent) or not unit or keyword:
+        keyword = unit in _UNIT_KEYWORDS and not is_job(spec)
+        if refused or not has_own_agent(spec) or not unit or keyword:
             return refused
         return self._refuse_unit(unit)
 

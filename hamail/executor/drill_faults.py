@@ -12,7 +12,8 @@ from collections.abc import Callable, Coroutine
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.drills import DRILL_MS_MAX, DRILL_MS_MIN, Fault
 from hamail.core.model.executor_messages import AnyNotice, FaultResult, InjectFault, SwitchPowerForDrill, UndoFault
-from hamail.executor.allowlist import DRILL_AGENT, DRILLS_FORBIDDEN, Policy
+from hamail.core.model.group_parts import DRILL_AGENT
+from hamail.executor.allowlist import DRILLS_FORBIDDEN, Policy
 from hamail.executor.fencing.requests import FenceRequests
 from hamail.executor.resources.addresses_and_mounts import mount_of
 from hamail.executor.resources.group_driver import GroupDriver

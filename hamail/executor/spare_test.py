@@ -16,6 +16,7 @@ from hamail.core.executor.group import RunningGroup
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import GroupName, ResourceName
 from hamail.core.model.cluster_spec import GROUPS_MAX, GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, resource_kind
 from hamail.core.model.resource_reports import (
     CAUSE_MAIL_OUTSIDE,
@@ -24,7 +25,6 @@ from hamail.core.model.resource_reports import (
     SpareFault,
     SpareFlaw,
 )
-from hamail.executor.resources.addresses_and_mounts import is_hamail_agent
 from hamail.executor.resources.resource import ResourceTools
 from hamail.executor.runner.agents import (
     DEGRADED,
@@ -41,7 +41,6 @@ from hamail.executor.runner.agents import (
 )
 from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResult, list_pids
 from hamail.ocf.disk_space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
-from hamail.registry import DNS_AGENT, DRAIN_AGENT
 from hamail.system.tasks import Supervisor
 
 PREEMPTING_REQUESTS = (a.StartGroup, a.PrepareStart, a.StopGroup, a.RestartResource, a.ChangeGroup, a.CleanUp)
@@ -107,7 +106,9 @@ class SpareChecks:
         """Run the drain's action for a group that is expected here. The move goes on whatever the result is."""
         group = request.group
         action = "hold" if request.on else "release"
-        for spec in (r for r in group.resources if r.agent == DRAIN_AGENT and NAME.fullmatch(group.name)):
+        if not NAME.fullmatch(group.name):
+            return
+        for spec in GroupParts(group).drains:
             try:
                 async with self._holding:
                     ended = await self._run_agent(group, spec, action, niceness=0)
@@ -175,13 +176,13 @@ class SpareChecks:
         found = []
         proposed = self._request is not None and self._request.proposed
         for spec in group.resources:
-            if resource_kind(spec) is ResourceKind.JOB and not proposed and spec.agent != DNS_AGENT:
+            if resource_kind(spec) is ResourceKind.JOB and not proposed and not is_dns_name(spec):
                 continue  # A fault would hold up a move, although the group can run without its jobs.
             blind = spec.name in lacking_storage and (
-                resource_kind(spec) is ResourceKind.STORAGE or not is_hamail_agent(spec.agent)
+                resource_kind(spec) is ResourceKind.STORAGE or not has_own_agent(spec)
             )
             fault = await self._test_resource(group, spec, blind=blind)
-            if fault is not None and spec.agent == DNS_AGENT:
+            if fault is not None and is_dns_name(spec):
                 # A name that cannot be changed is a reason to refuse a new configuration, but never a failover.
                 text = fault.text if isinstance(fault, SpareFlaw) else fault.detail
                 fault = (

@@ -21,6 +21,7 @@ from hamail.core.model.fence_kinds import (
     unsafe_parameter,
     why_agent_does_not_fence,
 )
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.wording.render import format_elapsed
 from hamail.services.base.checks import CheckResult, CheckResults, Findings, fail, ok, unknown, warn
 
@@ -62,7 +63,7 @@ def check_device_exists(f: Findings) -> CheckResults:
 def _how_to_rely_on_copies(groups: list[GroupSpec]) -> str:
     """Return the changes after which the first group on DRBD would need no fence, or "" if there is no such group."""
     for group in groups:
-        if group.requires is not RequiredProof.COPIES and any(r.agent == "hamail:drbd" for r in group.resources):
+        if group.requires is not RequiredProof.COPIES and GroupParts(group).mirrors:
             first = "".join(f"{'.'.join(path)}: {cause}. " for path, cause in copies.obstacles(group))
             return (
                 f"{first}{'After that, for' if first else 'For'} an automatic failover without a device, run hamailctl "

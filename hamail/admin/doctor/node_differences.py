@@ -9,8 +9,8 @@ from pathlib import PurePath
 
 from cryptography import x509
 
-from hamail import registry
 from hamail.core.model.base import KEY_GROUP
+from hamail.core.model.group_parts import is_basic_mail_resource
 from hamail.services.base.checks import CheckResults, Findings, fail, format_by_node, ok, unknown, warn
 
 EXPIRY_WARN_DAYS = 21
@@ -19,7 +19,6 @@ FILES_SHOWN_MAX = 6
 # System users whose ids may differ between nodes if hamail does not manage their service (such as PostgreSQL), because
 # the service's files then never move to another node.
 NODE_LOCAL_USERS = ("_rspamd", "postgres", "mysql")
-MAIL_AGENTS = tuple(f":{name}" for name in ("filesystem", "vip", "drain", "dns", *registry.MAIL_SERVERS))
 
 
 def check_users(f: Findings) -> CheckResults:
@@ -29,7 +28,9 @@ def check_users(f: Findings) -> CheckResults:
     if len(machines) < 2:
         return
     mismatch = False
-    only_mail = all(r.agent.endswith(MAIL_AGENTS) for group in f.spec.groups.values() for r in group.resources)
+    only_mail = all(
+        is_basic_mail_resource(resource) for group in f.spec.groups.values() for resource in group.resources
+    )
     local = {name for name in NODE_LOCAL_USERS if only_mail and all(name in m.users for m in machines.values())}
     for name in sorted({name for m in machines.values() for name in m.users} - local):
         ids = {node: f"{m.users[name].uid}:{m.users[name].gid}" for node, m in machines.items() if name in m.users}

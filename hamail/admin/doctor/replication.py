@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from hamail.config.rules.fencing import UNBOUNDED_LOSS_REASON, resources_with_unbounded_loss
 from hamail.core.model.cluster_spec import GroupSpec, RequiredProof
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import DovecotSurvey, MachineFacts, PostfixSurvey, unpack_survey
 from hamail.services.base.checks import CheckResults, Findings, fail, format_by_node, ok, unknown, values_differ, warn
-from hamail.services.postfix.settings import CONFIG
 
 UNPROTECTED = 'with requires = "copies", a lost server could go on writing there after the failover'
 
@@ -76,13 +76,12 @@ def check_data_is_mirrored(f: Findings) -> CheckResults:
 
 def _mail_paths(group: GroupSpec, machine: MachineFacts) -> Iterator[tuple[str, bool]]:
     """Yield the group's queues and mailbox folders, each with whether it is on the storage of any group."""
-    folders = {
-        r.parameters.get("config_dir", CONFIG).rstrip("/") for r in group.resources if r.agent == "hamail:postfix"
-    }
+    parts = GroupParts(group)
+    folders = {server.config for server in parts.postfix}
     instances = unpack_survey(machine.postfix.settings, list[PostfixSurvey]) if machine.postfix else None
     yield from ((one.queue, one.stored) for one in instances or () if one.folder in folders)
     survey = unpack_survey(machine.dovecot.settings, DovecotSurvey) if machine.dovecot else None
-    if survey and any(r.agent == "hamail:dovecot" for r in group.resources):
+    if survey and parts.dovecot:
         yield from ((path, True) for path in survey.stored)
         # A spare cannot list Dovecot's users, so it also reports folders that nobody uses.
         yield from ((path, False) for path in survey.outside if survey.listed)

@@ -10,6 +10,13 @@ from typing import TypeVar
 
 from hamail import registry, services
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import (
+    agent_type,
+    has_own_mail_agent,
+    is_replicated_by_hamail,
+    mail_program_of,
+    own_service_of,
+)
 from hamail.core.model.machine_facts import (
     LINES_MAX,
     STATE_FOLDER,
@@ -92,8 +99,6 @@ def _parse_apt_config(dump: str) -> dict[str, str]:
 # Maps a resource agent to the systemd units that it runs. The doctor checks that none of these units starts at boot,
 # because only hamail may start them.
 
-UNITS_BY_AGENT = {service.agent: service.units for service in registry.SERVICES}
-UNITS_BY_AGENT |= {f"heartbeat:{name}": service.units for name, service in registry.MAIL_SERVERS.items()}
 HAMAIL_UNITS = ("hamaild.service", "hamail-executor.service")
 
 
@@ -104,9 +109,11 @@ def group_units(groups: tuple[GroupSpec, ...]) -> tuple[str, ...]:
         if own and own not in ("auto", "none"):
             found.append(own if "." in own else f"{own}.service")
         elif not own or own == "auto":
-            found += UNITS_BY_AGENT.get(resource.agent, ())
+            program = mail_program_of(resource)
+            if service := own_service_of(resource) or registry.MAIL_SERVERS.get(program):
+                found += service.units
             folder = resource.parameters.get("config_dir", "").rstrip("/")
-            if resource.agent == "hamail:postfix" and folder not in ("", postfix_settings.CONFIG):
+            if program == "postfix" and has_own_mail_agent(resource) and folder not in ("", postfix_settings.CONFIG):
                 found += postfix_facts.unit_names(folder)
     return tuple(dict.fromkeys(found))
 
@@ -137,7 +144,7 @@ def replication_facts(groups: tuple[GroupSpec, ...], host: Host | None = None) -
     """Return how each replicated resource is set up on this machine. A key is "GROUP/RESOURCE"."""
     found = {}
     for group in groups:
-        for resource in (resource for resource in group.resources if resource.agent in registry.REPLICATED_AGENTS):
+        for resource in filter(is_replicated_by_hamail, group.resources):
             try:
                 facts = _inspect_replica(host or Host(), resource)
             except (ProgramError, Failure, OSError, ValueError) as error:
@@ -147,7 +154,7 @@ def replication_facts(groups: tuple[GroupSpec, ...], host: Host | None = None) -
 
 
 def _inspect_replica(host: Host, resource: ResourceSpec) -> CopyFacts:
-    kind = resource.agent.partition(":")[2]
+    kind = agent_type(resource)
     parameters = resource.parameters
     program = "/sbin/drbdadm" if kind == "drbd" else services.part(kind, "settings").server_program(parameters)
     if not (host.path(program).exists() or host.path(f"/usr{program}").exists()):
@@ -254,8 +261,12 @@ def other_mail_servers(groups: tuple[GroupSpec, ...]) -> dict[str, ProgramFacts]
 
     Postfix and Dovecot are read together elsewhere, because they share sockets.
     """
-    used = {resource.agent for group in groups for resource in group.resources}
-    others = (s for s in registry.MAIL_SERVERS.values() if s.agent in used and s.name not in ("postfix", "dovecot"))
+    used = {own_service_of(resource) for group in groups for resource in group.resources}
+    others = (
+        service
+        for name, service in registry.MAIL_SERVERS.items()
+        if service in used and name not in ("postfix", "dovecot")
+    )
     return {service.name: services.part(service.name, "settings").facts(groups) for service in others}
 
 

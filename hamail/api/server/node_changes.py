@@ -7,7 +7,6 @@ import re
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from hamail import registry
 from hamail.api import http_server
 from hamail.api.server.backend_interface import Backend
 from hamail.api.server.query_handlers import require_node
@@ -19,6 +18,7 @@ from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec
 from hamail.core.model.dns_names import ADDRESSES
+from hamail.core.model.group_parts import is_dns_name, is_replicated_by_hamail
 from hamail.core.model.log_commands import ChangeNodes
 from hamail.core.model.preflight import NodesPreview
 from hamail.core.model.reason import Reason, Text, reason
@@ -203,12 +203,14 @@ def _resources_without_replication(spec: ClusterSpec) -> dict[tuple[str, str], t
 
     The replication settings contain node names, so they are expected to differ. So are the addresses of a DNS name.
     """
-    each = (
-        (group.name, replace(r, parameters=r.parameters | {ADDRESSES: ""}) if r.agent == registry.DNS_AGENT else r)
-        for group in spec.groups.values()
-        for r in group.resources
-    )
-    return {(group, r.name): (replace(r, replicated=UNSET), r.replication is None) for group, r in each}
+    found = {}
+    for group in spec.groups.values():
+        for resource in group.resources:
+            compared = replace(resource, replicated=UNSET)
+            if is_dns_name(resource):
+                compared = replace(compared, parameters=resource.parameters | {ADDRESSES: ""})
+            found[group.name, resource.name] = (compared, resource.replication is None)
+    return found
 
 
 def _ip_versions(spec: ClusterSpec) -> set[int]:
@@ -228,7 +230,7 @@ def _warnings(state: ClusterState, after: ClusterSpec, status: Status, body: Nod
         if body.what == "remove" and spares == [name]:
             found.append(reason("nodes.no_standby_after", group=group.name))
         for resource in state.spec.groups[group.name].resources:
-            if moves and resource.replication is not None and resource.agent not in registry.REPLICATED_AGENTS:
+            if moves and resource.replication is not None and not is_replicated_by_hamail(resource):
                 found.append(reason("nodes.replication_addresses", node=name, group=group.name, resource=resource.name))
     for node in status.nodes if body.what == "remove" else ():
         missed = tuple(n for n in sorted(after.nodes) if state.roster.changed.get(n, 0) > node.applied)

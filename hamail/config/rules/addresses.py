@@ -4,12 +4,12 @@ import ipaddress
 from collections.abc import Iterator
 
 from hamail.config.problem import KeyPath, ProblemCollector, dotted
-from hamail.config.rules.cluster import nodes_by_address
+from hamail.config.rules.cluster import nodes_by_address, reserved_addresses
 from hamail.config.rules.fencing import eligible_nodes
 from hamail.config.toml_reader import IPAddress, parse_ip
 from hamail.core.model import hosting_provider
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
-from hamail.core.model.node_report import floating_addresses
+from hamail.core.model.group_parts import is_own_address
 
 VIP = "hamail:vip"
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
@@ -19,7 +19,7 @@ def vip_resources(spec: ClusterSpec) -> Iterator[tuple[GroupSpec, ResourceSpec, 
     """Yield each hamail:vip resource with its group and the key path of its parameters."""
     for name, group in sorted(spec.groups.items()):
         for resource in group.resources:
-            if resource.agent == VIP:
+            if is_own_address(resource):
                 yield group, resource, ("groups", name, "resources", resource.name, "parameters")
 
 
@@ -82,7 +82,7 @@ def public_address_problem(text: str) -> str:
 
 
 def check_public_addresses(spec: ClusterSpec, problems: ProblemCollector) -> None:
-    floating = {parse_ip(text) for group in spec.groups.values() for text in floating_addresses(group)}
+    floating = set(map(parse_ip, reserved_addresses(spec)))
     owners = nodes_by_address(spec)
     for name, node in sorted(spec.nodes.items()):
         path = ("nodes", name, "public_address")

@@ -7,7 +7,6 @@ from hamail.config.toml_reader import IPAddress, parse_ip, refuse_curly_quotes
 from hamail.core import timing
 from hamail.core.model import cluster_spec as c
 from hamail.core.model.cluster_spec import GROUPS_MAX, RESOURCES_MAX, ClusterSpec
-from hamail.core.model.node_report import floating_addresses
 from hamail.core.wording import render_reason
 from hamail.system.text.names import is_always_refused_secret, looks_secret
 
@@ -71,6 +70,20 @@ def nodes_by_address(spec: ClusterSpec) -> dict[IPAddress, str]:
     return {address: name for address, name in found.items() if address is not None}
 
 
+def reserved_addresses(spec: ClusterSpec) -> list[str]:
+    """Return the floating addresses that may be neither a node's public address nor the gateway.
+
+    This covers fewer agents than `GroupParts` does, because a configuration that was accepted must stay valid.
+    """
+    found = []
+    for group in spec.groups.values():
+        for resource in group.resources:
+            if resource.agent.endswith((":vip", ":IPaddr2")):
+                listed = resource.parameters.get("address", resource.parameters.get("ip", ""))
+                found += [word.partition("/")[0] for word in listed.split()]
+    return found
+
+
 def check_gateway_is_external(spec: ClusterSpec, problems: ProblemCollector) -> None:
     """Refuse a gateway ping target that is an address of this cluster.
 
@@ -81,7 +94,7 @@ def check_gateway_is_external(spec: ClusterSpec, problems: ProblemCollector) -> 
     servers = [node for node in spec.nodes.values() if not node.witness]
     own = [text for node in servers for text in (node.address, node.optional_second_address or "")]
     own += [text for node in servers for text in node.public_addresses]
-    own += [text for group in spec.groups.values() for text in floating_addresses(group)]
+    own += reserved_addresses(spec)
     for text in spec.gateway.addresses:
         if parse_ip(text) is not None and parse_ip(text) in map(parse_ip, own):
             problems.add(("gateway", "ping"), f"{text} belongs to this cluster; name a router or a machine beyond it")

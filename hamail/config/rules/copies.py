@@ -6,16 +6,21 @@ if all of the group's data is in synchronous copies.
 
 from collections.abc import Iterator
 
-from hamail import registry
 from hamail.config.problem import ProblemCollector
 from hamail.core import resource_order
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, RequiredProof, ResourceSpec
+from hamail.core.model.group_parts import (
+    has_own_mail_agent,
+    is_file_system,
+    is_replicated_by_hamail,
+    is_unit,
+    own_service_of,
+)
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
 
 # The key below [groups.NAME] that rules the group out, and the cause.
 Obstacle = tuple[tuple[str, ...], str]
-UNIT_AGENT = "hamail:systemd"
 DECLARE_STATELESS = "if it keeps no data, or keeps it on the mirrored disk, add stateless = true"
 
 
@@ -57,27 +62,23 @@ def obstacles(group: GroupSpec) -> Iterator[Obstacle]:
 
 def _why_data_is_unprotected(group: GroupSpec, resource: ResourceSpec) -> str:
     if (replication := resource.replication) is not None:
-        if resource.agent not in registry.REPLICATED_AGENTS:
+        if not is_replicated_by_hamail(resource):
             return f"hamail cannot tell whether {resource.agent} waits for its copy"
         return "`loss` allows an old copy to take over; remove it" if replication.has_loss_limit else ""
-    if _is_file_system(resource):
+    if is_file_system(resource):
         device = resource.parameters.get("device", "its device")
         return "" if _is_mirrored(group, resource) else f"{device} is not on a disk that hamail:drbd mirrors"
-    if resource.agent in registry.MAIL_AGENTS:
+    if has_own_mail_agent(resource):
         on_storage = _starts_after_file_system(group, resource.name)
         return "" if on_storage else "its mail must be on the mirrored disk; name that file system in `after`"
     if effective_kinds(group.resources)[resource.name] is ResourceKind.STORAGE and not underlying_drbd_devices(
         group, resource.name
     ):
         return "this storage does not start after a disk that hamail:drbd mirrors"
-    if (resource.agent == UNIT_AGENT or resource.agent not in registry.BY_AGENT) and not resource.stateless:
+    if (is_unit(resource) or own_service_of(resource) is None) and not resource.stateless:
         program = resource.parameters.get("unit", resource.agent)
         return f"hamail cannot tell where {program} keeps its data; {DECLARE_STATELESS}"
     return ""
-
-
-def _is_file_system(resource: ResourceSpec) -> bool:
-    return resource.agent.rpartition(":")[2].lower() == "filesystem"
 
 
 def _is_mirrored(group: GroupSpec, resource: ResourceSpec) -> bool:
@@ -94,4 +95,4 @@ def _is_mirrored(group: GroupSpec, resource: ResourceSpec) -> bool:
 
 def _starts_after_file_system(group: GroupSpec, name: str) -> bool:
     below = resource_order.all_dependencies(group.resources, name)
-    return any(_is_file_system(other) for other in group.resources if other.name in below)
+    return any(is_file_system(other) for other in group.resources if other.name in below)

@@ -2,14 +2,22 @@
 
 import re
 
-from hamail import registry
 from hamail.config.problem import ProblemCollector, dotted
 from hamail.config.toml_reader import did_you_mean_hint, path_problem
 from hamail.core import resource_order
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import (
+    GroupParts,
+    is_far_copy,
+    is_file_system,
+    is_job,
+    is_mirror,
+    is_own_file_system,
+    is_scheduled,
+    own_service_of,
+)
 from hamail.system.text.names import is_always_refused_secret
 
-FILESYSTEM = "hamail:filesystem"
 _AGENT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _FSTAB_TAG = re.compile(r'(UUID|LABEL|PARTUUID|PARTLABEL|ID)="?([^"]+)"?', re.IGNORECASE)
 _PATH_PARAMETERS = ("device", "directory")
@@ -76,10 +84,10 @@ def check_parameters(spec: ClusterSpec, problems: ProblemCollector) -> None:
                     problems.add(
                         (*path, key), "a secret must not be written here; give the agent a file that only root reads"
                     )
-                elif resource.agent == FILESYSTEM and key == "device" and (tag := _FSTAB_TAG.fullmatch(value)):
+                elif is_own_file_system(resource) and key == "device" and (tag := _FSTAB_TAG.fullmatch(value)):
                     link = f"/dev/disk/by-{tag[1].lower()}/{tag[2]}"
                     problems.add((*path, key), f"{value!r} only works in fstab; write {link!r}")
-                elif resource.agent == FILESYSTEM and key in _PATH_PARAMETERS and (why := path_problem(value)):
+                elif is_own_file_system(resource) and key in _PATH_PARAMETERS and (why := path_problem(value)):
                     problems.add((*path, key), why)
 
 
@@ -88,7 +96,7 @@ def check_no_shared_devices(spec: ClusterSpec, problems: ProblemCollector) -> No
     seen: dict[tuple[str, str], str] = {}
     for name, group in sorted(spec.groups.items()):
         for resource in group.resources:
-            if resource.agent != FILESYSTEM:
+            if not is_own_file_system(resource):
                 continue
             here = ("groups", name, "resources", resource.name)
             for key in _PATH_PARAMETERS:
@@ -105,17 +113,17 @@ def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:
     everything = [resource for group in spec.groups.values() for resource in group.resources]
     units = [resource.parameters.get("unit", "").removesuffix(".service") for resource in everything]
     for name, group in sorted(spec.groups.items()):
-        for job in (resource for resource in group.resources if resource.agent in registry.JOB_AGENTS):
+        for job in filter(is_scheduled, group.resources):
             path = ("groups", name, "resources", job.name)
             if job.critical:
                 problems.add((*path, "critical"), "a job never moves its group: remove `critical`")
-            if not any(other.agent.lower().endswith(":filesystem") for other in group.resources):
+            if not any(map(is_file_system, group.resources)):
                 problems.add(path, f"a job records its runs on its group's file system, and {name} has none")
             for other in resource_order.direct_dependents(group.resources, job.name):
                 problems.add((*path[:-1], other.name, "after"), f"{job.name} is a job, and nothing can wait for a job")
-            if job.agent == registry.FAR_AGENT and sum(r.agent == job.agent for r in group.resources) > 1:
+            if is_far_copy(job) and sum(map(is_far_copy, group.resources)) > 1:
                 problems.add(path, "a group can have only one far copy")
-            if job.agent != "hamail:job":
+            if not is_job(job):
                 continue
             if bool(job.parameters.get("at")) == bool(job.parameters.get("every")):
                 problems.add((*path, "parameters"), 'needs either `at`, such as "03:30", or `every`, such as "1h"')
@@ -127,7 +135,7 @@ def check_drains(spec: ClusterSpec, problems: ProblemCollector) -> None:
     """Refuse a second drain in a group, and a drain that could hold up its group."""
     for name, group in sorted(spec.groups.items()):
         path = ("groups", name, "resources")
-        for number, drain in enumerate(r for r in group.resources if r.agent == registry.DRAIN_AGENT):
+        for number, drain in enumerate(GroupParts(group).drains):
             if number:
                 problems.add(
                     (*path, drain.name), "a group needs only one drain, which covers all its Postfix instances"
@@ -138,9 +146,7 @@ def check_drains(spec: ClusterSpec, problems: ProblemCollector) -> None:
                 problems.add((*path, other.name, "after"), f"{drain.name} is a drain, and nothing can wait for a drain")
 
 
-DRBD = "hamail:drbd"
 _DRBD_DEVICE = re.compile(r"/dev/drbd[0-9]+")
-TWO_NODE_AGENTS = tuple(service.agent for service in registry.SERVICES if service.single_copy_only)
 
 
 def check_replicated_resources(spec: ClusterSpec, problems: ProblemCollector) -> None:
@@ -149,10 +155,11 @@ def check_replicated_resources(spec: ClusterSpec, problems: ProblemCollector) ->
             if resource.replication is None:
                 continue
             path = ("groups", name, "resources", resource.name)
-            if resource.agent in TWO_NODE_AGENTS and len(group.nodes) > 2:
+            service = own_service_of(resource)
+            if service is not None and service.single_copy_only and len(group.nodes) > 2:
                 problems.add((*path, "agent"), f"{resource.agent} works with two nodes; {name} has {len(group.nodes)}")
             for node in resource.replication.delays_ms:
-                if resource.agent == DRBD:
+                if is_mirror(resource):
                     problems.add((*path, "delay"), "a DRBD disk cannot lag; only databases can")
                 elif node not in group.nodes:
                     problems.add(
@@ -172,12 +179,11 @@ def check_drbd_devices(spec: ClusterSpec, problems: ProblemCollector) -> None:
     for name, group in sorted(spec.groups.items()):
         for resource in group.resources:
             device = resource.parameters.get("device", "")
-            mounts = resource.agent.rpartition(":")[2].lower() == "filesystem"
-            if mounts and device.startswith("/dev/drbd") and not _depends_on_drbd(group, resource):
+            if is_file_system(resource) and device.startswith("/dev/drbd") and not _depends_on_drbd(group, resource):
                 problems.add(
                     ("groups", name, "resources", resource.name, "parameters", "device"),
                     f"{device} is a DRBD device: a failover could mount an old copy, and mail would be lost. "
-                    f"Add a resource with the agent {DRBD} and this device, and name it in `after`",
+                    f"Add a resource with the agent hamail:drbd and this device, and name it in `after`",
                 )
 
 
@@ -187,7 +193,7 @@ def _depends_on_drbd(group: GroupSpec, resource: ResourceSpec) -> bool:
     A device name that may be a symlink counts as a match here. `hamailctl doctor` checks such names on the nodes.
     """
     below = resource_order.all_dependencies(group.resources, resource.name)
-    disks = [r.parameters.get("device", "") for r in group.resources if r.name in below and r.agent == DRBD]
+    disks = [mirror.parameters.get("device", "") for mirror in GroupParts(group).mirrors if mirror.name in below]
     device = resource.parameters["device"]
     return any(
         disk == device or not (_DRBD_DEVICE.fullmatch(disk) and _DRBD_DEVICE.fullmatch(device)) for disk in disks

@@ -7,8 +7,8 @@ from hamail.config.toml_reader import parse_ip
 from hamail.core import resource_order
 from hamail.core.model import dns_names
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.hosting_provider import COMMAND, COMMAND_PATTERN, COMMANDS_FOLDER
-from hamail.registry import DNS_AGENT
 
 NAMES_MAX = 10
 SECONDS_MAX = 86_400
@@ -39,16 +39,20 @@ def _parameter_problems(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 def check_names(spec: ClusterSpec, problems: ProblemCollector) -> None:
     seen: dict[str, str] = {}
-    for group, one in ((g, r) for _, g in sorted(spec.groups.items()) for r in g.resources if r.agent == DNS_AGENT):
-        path = ("groups", group.name, "resources", one.name)
-        for key, why in _parameter_problems(one.parameters):
+    groups = [group for _, group in sorted(spec.groups.items())]
+    resources = [(group, resource) for group in groups for resource in GroupParts(group).dns_names]
+    for group, resource in resources:
+        path = ("groups", group.name, "resources", resource.name)
+        for key, why in _parameter_problems(resource.parameters):
             problems.add((*path, "parameters", key), why)
-        for name in dns_names.split(one.parameters.get("name", "")):
+        for name in dns_names.split(resource.parameters.get("name", "")):
             if (other := seen.setdefault(name, dotted(path))) != dotted(path):
                 problems.add((*path, "parameters", "name"), f"{name} is also a name of {other}")
         if lacking := [node for node in group.nodes if node in spec.nodes and not spec.nodes[node].public_address]:
             problems.add(path, f"the name cannot point at {' or '.join(lacking)}: each node needs a public_address")
-        if one.critical:
+        if resource.critical:
             problems.add((*path, "critical"), "a name never moves its group: remove `critical`")
-        for dependent in resource_order.direct_dependents(group.resources, one.name):
-            problems.add((*path[:-1], dependent.name, "after"), f"nothing can wait for {one.name}, which is a DNS name")
+        for dependent in resource_order.direct_dependents(group.resources, resource.name):
+            problems.add(
+                (*path[:-1], dependent.name, "after"), f"nothing can wait for {resource.name}, which is a DNS name"
+            )

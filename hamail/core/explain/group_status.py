@@ -10,8 +10,9 @@ from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model.base import GroupName, Milestone, NodeName, ResourceName
 from hamail.core.model.client_access import describe_outages
 from hamail.core.model.cluster_spec import GroupSpec, RateLimit
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.reason import Reason, Text, reason, reason_code
-from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, resource_kind
+from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
 from hamail.core.model.resource_reports import CopyReport, Data, Link, Peer, Role, without_resource_name
 from hamail.core.model.state import ClusterState, CopyRecord, FailureRecord, Phase
 from hamail.core.model.status import Candidate, CopyView, FailoverLimitView, FailureView, PolicyView, Status
@@ -27,16 +28,8 @@ NOT_WORKING_STATES = ("failed", "down", "starting", "stopping")
 
 
 def floating_addresses(spec: GroupSpec) -> tuple[str, ...]:
-    """Return the group's IP addresses without prefix lengths.
-
-    The parameter is named `address` in hamail's agent and `ip` in Pacemaker's agents.
-    """
-    given = (
-        r.parameters.get("address") or r.parameters.get("ip", "")
-        for r in spec.resources
-        if resource_kind(r) is ResourceKind.ADDRESS
-    )
-    return tuple(dict.fromkeys(word.partition("/")[0] for text in given for word in text.replace(",", " ").split()))
+    """Return the group's IP addresses without prefix lengths."""
+    return tuple(dict.fromkeys(GroupParts(spec).written_addresses))
 
 
 def resources_without_storage(spec: GroupSpec, states: Mapping[ResourceName, str]) -> dict[ResourceName, ResourceName]:

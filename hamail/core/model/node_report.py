@@ -11,6 +11,7 @@ from hamail import registry
 from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.executor_messages import WatchdogStatus
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.resource_reports import SpareFlaw, Trouble
 
@@ -50,7 +51,6 @@ class NodeReport(Struct, frozen=True, kw_only=True):
 
 
 # The key in `ProgramFacts.settings` under which a node reports the ports that clients use at a floating address.
-
 PORTS_KEY = "hamail_ports"
 # For a group without a floating address, the ports are reported at these addresses. NAT may hide the real ones.
 ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - Nothing is bound here.
@@ -67,14 +67,15 @@ class MailPort(Struct, frozen=True):
 
 
 def floating_addresses(group: GroupSpec) -> list[str]:
-    given = (r.parameters for r in group.resources if r.agent.endswith((":vip", ":IPaddr2")))
-    return [word.partition("/")[0] for each in given for word in each.get("address", each.get("ip", "")).split()]
+    """Return the group's floating addresses as `MailPort` names them. Other nodes compare them as text."""
+    return GroupParts(group).written_addresses
 
 
 def public_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> list[str]:
     """Return the public addresses of these nodes, or [] if the group's clients use a floating address instead."""
-    used = () if floating_addresses(group) else (spec.nodes[name] for name in nodes if name in spec.nodes)
-    return [address for node in used for address in node.public_addresses]
+    if floating_addresses(group):
+        return []
+    return [address for name in nodes if name in spec.nodes for address in spec.nodes[name].public_addresses]
 
 
 def client_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> list[str]:
@@ -95,18 +96,31 @@ def offered_ports(
     `public` are the active node's public addresses, if the group has no floating address.
     """
     machines = [report.machine for report in reports if report.machine]
-    floating, found = floating_addresses(group), {}
+    floating = floating_addresses(group)
+    programs = GroupParts(group).mail_programs
+    found = {}
     for program, service in registry.MAIL_SERVERS.items():
-        if service.port and any(r.agent.endswith(f":{program}") for r in group.resources):
-            reported: list[MailPort] = []
-            for facts in filter(None, (machine.program(program) for machine in machines)):
-                # Decoding fails for a node with an older hamail, because that node reports no ports.
-                with contextlib.suppress(msgspec.DecodeError):
-                    reported = reported or msgspec.json.decode(facts.settings.get(PORTS_KEY, ""), type=list[MailPort])
-            here = [port for port in reported if port.address in floating]
-            here += ports_at((port for port in reported if port.address in ANY_ADDRESS), public)
-            found[program] = here or [MailPort(address, *service.port) for address in floating or public or [""]]
+        if not service.port or program not in programs:
+            continue
+        reported = _reported_ports(machines, program)
+        offered = [port for port in reported if port.address in floating]
+        offered += ports_at((port for port in reported if port.address in ANY_ADDRESS), public)
+        addresses = floating or public or [""]
+        found[program] = offered or [MailPort(address, *service.port) for address in addresses]
     return found
+
+
+def _reported_ports(machines: Iterable[MachineFacts], program: str) -> list[MailPort]:
+    """Return the program's ports according to the first machine that reports any."""
+    for machine in machines:
+        facts = machine.program(program)
+        if facts is None:
+            continue
+        # Decoding fails for a node with an older hamail, because that node reports no ports.
+        with contextlib.suppress(msgspec.DecodeError):
+            if ports := msgspec.json.decode(facts.settings.get(PORTS_KEY, ""), type=list[MailPort]):
+                return ports
+    return []
 
 
 def pack_ports(ports: list[MailPort]) -> dict[str, str]:

@@ -20,6 +20,7 @@ from hamail.core.model.client_access import (
     PortState,
     describe_ports,
 )
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.state import Phase
@@ -208,12 +209,11 @@ class GroupWatch:
         """True if the group's Dovecot is down or being restarted. Its ports show that before the executor does."""
         had, has = (any(p.service not in DELIVERY_PROTOCOLS for p in ports) for ports in (self._missing, self._ports))
         held = self._engine.local.held.get(self._group)
-        resources = self._engine.spec.groups[self._group].resources
         if (had and not has) or held is None:
             return True
         away = {name for name, state in held.resources.items() if state not in ("up", "degraded")}
         away |= {name for name, trouble in held.troubles.items() if trouble.cause == "restarting"}
-        return any(r.name in away and r.agent.endswith(":dovecot") for r in resources)
+        return any(server.resource.name in away for server in GroupParts(self._engine.spec.groups[self._group]).dovecot)
 
     def _find_missing(self) -> list[MailPort]:
         """Return the ports that the group has had on any node, and that this node does not offer now."""

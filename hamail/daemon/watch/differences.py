@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from hamail import registry
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import GroupName, NodeName, ResourceName
+from hamail.core.model.group_parts import has_own_mail_agent
 from hamail.core.model.peer_messages import DigestsRequest, DigestsResponse
 from hamail.core.model.state import Phase
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
@@ -142,7 +142,9 @@ class DifferenceWatch(BackgroundLoop):
         spec = self._engine.state.spec.groups.get(group)
         resources = spec.resources if spec else ()
         return {
-            r.name: self._folder / f"digests.{group}.{r.name}" for r in resources if r.agent in registry.MAIL_AGENTS
+            resource.name: self._folder / f"digests.{group}.{resource.name}"
+            for resource in resources
+            if has_own_mail_agent(resource)
         }
 
     def _read(self, group: GroupName) -> Digests:

@@ -11,6 +11,7 @@ from pathlib import Path
 from hamail import registry
 from hamail.core.model.base import ResourceName
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import mail_program_of
 from hamail.core.model.node_report import MailPort, NodeReport, floating_addresses, offered_ports
 from hamail.daemon.node_reports import ReportCollector
 from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS, PROTOCOLS
@@ -46,18 +47,24 @@ def read_listeners(addresses: list[str], folder: Path = PROC_NET, *, nat: bool =
 
 
 def offers_mail(group: GroupSpec, public: Sequence[str]) -> bool:
-    agents = tuple(f":{name}" for name in registry.MAIL_SERVERS)
-    return bool(floating_addresses(group) or public) and any(
-        r.critical and r.agent.endswith(agents) for r in group.resources
-    )
+    """True if the group has an address for its clients, and a critical mail server."""
+    if not floating_addresses(group) and not public:
+        return False
+    return any(resource.critical and mail_program_of(resource) for resource in group.resources)
 
 
 def resource_of(group: GroupSpec, port: MailPort) -> ResourceName:
     """Return the name of the group's resource that speaks the port's protocol, or "" if the group has none."""
-    smtp = port.service in DELIVERY_PROTOCOLS
-    programs = (s.name for s in registry.MAIL_SERVERS.values() if s.port and (s.port[1] in DELIVERY_PROTOCOLS) == smtp)
-    agents = tuple(f":{program}" for program in programs)
-    return next((r.name for r in group.resources if r.critical and r.agent.endswith(agents)), "")
+    port_takes_mail = port.service in DELIVERY_PROTOCOLS
+    for resource in group.resources:
+        service = registry.MAIL_SERVERS.get(mail_program_of(resource))
+        if not resource.critical or service is None or service.port is None:
+            continue
+        _, protocol = service.port
+        server_takes_mail = protocol in DELIVERY_PROTOCOLS
+        if server_takes_mail == port_takes_mail:
+            return resource.name
+    return ""
 
 
 def can_replace(other: MailPort, port: MailPort) -> bool:

@@ -1,12 +1,10 @@
 """Extracts the IP addresses and the mount from a resource's configuration, so that the executor can verify them."""
 
-import ipaddress
 from dataclasses import dataclass
 
+from hamail.core.model import group_parts
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
-
-_ADDRESS_KEYS = ("address", "ip")
 
 
 @dataclass(frozen=True)
@@ -16,27 +14,18 @@ class MountPoint:
 
 
 def short_agent_name(agent: str) -> str:
-    """Return an agent's name as "provider:type", without any "ocf:" prefix."""
-    return agent.removeprefix("ocf:")
+    """Return an agent's name as "provider:type", which is the only form that the configuration allows."""
+    return agent
 
 
 def is_hamail_agent(agent: str) -> bool:
     """True for hamail's own agents, whose results are trusted more than those of third-party agents."""
-    return short_agent_name(agent).startswith("hamail:")
+    return group_parts.is_own_agent_name(agent)
 
 
 def addresses_of(spec: ResourceSpec) -> frozenset[str]:
     """Return the IP addresses of an address resource in canonical form. Other resources have none."""
-    if resource_kind(spec) is not ResourceKind.ADDRESS:
-        return frozenset()
-    words = " ".join(spec.parameters.get(key, "") for key in _ADDRESS_KEYS).replace(",", " ").split()
-    found = set()
-    for word in words:
-        try:
-            found.add(str(ipaddress.ip_address(word.partition("/")[0])))
-        except ValueError:
-            continue  # Skip an invalid address. The agent's own validation reports it.
-    return frozenset(found)
+    return frozenset(group_parts.addresses_of(spec))
 
 
 def mount_of(spec: ResourceSpec) -> MountPoint | None:
@@ -48,4 +37,4 @@ def mount_of(spec: ResourceSpec) -> MountPoint | None:
 
 
 def addresses_of_group(group: GroupSpec) -> frozenset[str]:
-    return frozenset().union(*(addresses_of(r) for r in group.resources))
+    return frozenset(group_parts.GroupParts(group).floating_addresses)

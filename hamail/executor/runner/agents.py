@@ -10,14 +10,14 @@ import msgspec
 
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import POSTFIX_FOLDER, GroupParts, has_own_mail_agent, is_drain, is_unit
 from hamail.core.model.resource_reports import CopyInstructions, CopyReport
 from hamail.executor.allowlist import Policy
-from hamail.executor.resources.addresses_and_mounts import addresses_of_group, mount_of, short_agent_name
+from hamail.executor.resources.addresses_and_mounts import addresses_of_group, mount_of
 from hamail.executor.runner.job_runner import Job, JobResult, JobRunner
 from hamail.executor.runner.metadata import METADATA_BYTES_MAX, BadMetadata, Metadata, parse
 from hamail.executor.runner.process_sets import ProcessSets
 from hamail.ocf.trouble import CAUSES
-from hamail.registry import DRAIN_AGENT
 from hamail.system.errors import HamailError
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
@@ -110,10 +110,11 @@ class AgentContext:
         points = (mount.directory for mount in map(mount_of, group.resources) if mount is not None)
         mounts = tuple(point for point in points if point.isprintable())
         resources = tuple(
-            r.parameters.get("unit", "?") if r.agent == "hamail:systemd" else r.agent for r in group.resources
+            resource.parameters.get("unit", "?") if is_unit(resource) else resource.agent
+            for resource in group.resources
         )
-        instances = (r for r in group.resources if short_agent_name(r.agent) == "hamail:postfix")
-        postfix = tuple(r.parameters.get("config_dir") or "/etc/postfix" for r in instances)
+        instances = [server.resource for server in GroupParts(group).postfix if has_own_mail_agent(server.resource)]
+        postfix = tuple(instance.parameters.get("config_dir") or POSTFIX_FOLDER for instance in instances)
         addresses = tuple(sorted(addresses_of_group(group)))
         return replace(self, mounts=mounts, addresses=addresses, resources=resources, postfix=postfix)
 
@@ -165,7 +166,7 @@ class AgentCatalog:
 
     def locate(self, name: str) -> Path:
         """Return the path of the agent "provider:type". Raises AgentError if it is missing, forbidden or untrusted."""
-        provider, _, kind = short_agent_name(name).partition(":")
+        provider, _, kind = name.partition(":")
         if not _AGENT_PART.fullmatch(provider) or not _AGENT_PART.fullmatch(kind):
             raise AgentError(f"{name!r} is not an agent name of the form provider:type")
         if refused := self._policy.refuse_agent(name):
@@ -297,7 +298,7 @@ def action_environment(
         "OCF_RESKEY_CRM_meta_hamail_resources": " ".join(context.resources),
         "OCF_RESKEY_CRM_meta_hamail_progress": "1",
         **(_replica_environment(context.copy or CopyInstructions()) if spec.replication is not None else {}),
-        **(_drain_environment(context) if spec.agent == DRAIN_AGENT else {}),
+        **(_drain_environment(context) if is_drain(spec) else {}),
         **{f"OCF_RESKEY_{key}": value for key, value in spec.parameters.items()},
     }
 

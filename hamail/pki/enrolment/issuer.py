@@ -21,6 +21,7 @@ from hamail.config.problem import ConfigError
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, secret_files
+from hamail.core.model.group_parts import has_own_agent, is_backup, is_mirror
 from hamail.pki.authority import PkiError, public_pem, sign_database_certificate, verified_key_from_request
 from hamail.pki.ca_store import CaStore, CertificateStatus, NodeCertificateReport, RotationPhase, fingerprint
 from hamail.pki.enrolment.messages import (
@@ -295,14 +296,15 @@ class Issuer:
             if node in spec.fence_executors(device, target)
             for file in device.secret_files.values()
         }
-        own = (r for group in spec.groups.values() if node in group.nodes for r in group.resources)
-        for r in own:
-            named = [r.parameters.get(key) for key in ("credentials_file", "probe_password_file")]
-            if r.agent == "hamail:drbd":
-                named = [drbd_secret_file(r.parameters.get("resource", ""))]
-            elif r.agent == "hamail:backup":  # See `secret_file` in hamail.services.backup.settings.
-                named = [str(SECRETS_FOLDER / (r.name if r.name.startswith("backup") else f"backup-{r.name}"))]
-            files |= {file for file in named if file and r.agent.startswith("hamail:") and Path(file).exists()}
+        resources = [resource for group in spec.groups.values() if node in group.nodes for resource in group.resources]
+        for resource in filter(has_own_agent, resources):
+            named = [resource.parameters.get(key) for key in ("credentials_file", "probe_password_file")]
+            if is_mirror(resource):
+                named = [drbd_secret_file(resource.parameters.get("resource", ""))]
+            elif is_backup(resource):  # See `secret_file` in hamail.services.backup.settings.
+                name = resource.name if resource.name.startswith("backup") else f"backup-{resource.name}"
+                named = [str(SECRETS_FOLDER / name)]
+            files |= {file for file in named if file and Path(file).exists()}
         channels = spec.notify.channels.values() if spec.notify else ()
         files |= {file for channel in channels for file in secret_files(channel).values() if Path(file).exists()}
         found = {}

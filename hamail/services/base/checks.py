@@ -11,6 +11,7 @@ from hamail import registry
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec, Timings
+from hamail.core.model.group_parts import GroupParts, is_replicated_by_hamail, mail_program_of
 from hamail.core.model.machine_facts import CopyFacts, MachineFacts, ProgramFacts
 from hamail.core.model.node_report import NodeReport, public_addresses
 from hamail.core.model.status import Status
@@ -158,9 +159,6 @@ class DnsFacts(Struct, frozen=True, kw_only=True):
         return self.answers.get(f"{name.rstrip('.').lower()} {kind}", NOT_ASKED)
 
 
-MAIL_SERVER_AGENTS = {name: (f"hamail:{name}", f"heartbeat:{name}") for name in registry.MAIL_SERVERS}
-
-
 class ServedCertificate(Struct, frozen=True, kw_only=True):
     """The certificate served on a port of a floating address. If `der` is None, `why` explains why there is none."""
 
@@ -223,20 +221,28 @@ class Findings(Struct, frozen=True, kw_only=True):
 
     def resources(self, *agents: str) -> tuple[tuple[str, ResourceSpec], ...]:
         """Return each resource that uses one of these agents, paired with the name of its group."""
-        return tuple(
-            (name, r) for name, group in sorted(self.spec.groups.items()) for r in group.resources if r.agent in agents
-        )
+        return self.resources_where(lambda resource: resource.agent in agents)
 
-    def replica_facts(self, *agents: str) -> Iterator[tuple[str, str, dict[NodeName, CopyFacts]]]:
+    def resources_where(self, is_wanted: Callable[[ResourceSpec], object]) -> tuple[tuple[str, ResourceSpec], ...]:
+        """Return each resource that passes a test from `group_parts`, paired with the name of its group."""
+        groups = sorted(self.spec.groups.items())
+        return tuple((name, resource) for name, group in groups for resource in group.resources if is_wanted(resource))
+
+    def group_parts(self) -> list[GroupParts]:
+        return [GroupParts(group) for _, group in sorted(self.spec.groups.items())]
+
+    def replica_facts(
+        self, is_wanted: Callable[[ResourceSpec], bool] = is_replicated_by_hamail
+    ) -> Iterator[tuple[str, str, dict[NodeName, CopyFacts]]]:
         """Yield (group name, resource name, each node's report on its replica) for each replicated resource."""
-        for group, resource in self.resources(*(agents or registry.REPLICATED_AGENTS)):
+        for group, resource in self.resources_where(is_wanted):
             machines = {node: self.machine(node) for node in self.spec.groups[group].nodes}
             key = f"{group}/{resource.name}"
             yield group, resource.name, {n: m.copies[key] for n, m in machines.items() if m and key in m.copies}
 
     def uses_mail_server(self, program: str) -> bool:
         """Return whether any resource group runs this mail program (Postfix or Dovecot)."""
-        return bool(self.resources(*MAIL_SERVER_AGENTS[program]))
+        return any(program in parts.mail_programs for parts in self.group_parts())
 
     def program_facts(self, node: NodeName, program: str) -> ProgramFacts | None:
         facts = self.machine(node)
@@ -257,14 +263,11 @@ class Findings(Struct, frozen=True, kw_only=True):
 
     def vips(self) -> tuple[str, ...]:
         """Return the floating addresses without their prefix lengths."""
-        given = [r.parameters.get("address", "") for _, r in self.resources("hamail:vip")]
-        given += [r.parameters.get("ip", "") for _, r in self.resources("heartbeat:IPaddr2")]
-        addresses = " ".join(given).split()
-        return tuple(dict.fromkeys(word.partition("/")[0] for word in addresses))
+        return tuple(dict.fromkeys(address for parts in self.group_parts() for address in parts.written_addresses))
 
     def public_addresses(self) -> dict[str, NodeName]:
         """Return the node of each public address at which clients reach a mail group without a floating address."""
-        groups = {name for name, _ in self.resources(*(a for each in MAIL_SERVER_AGENTS.values() for a in each))}
+        groups = {name for name, _ in self.resources_where(mail_program_of)}
         places = ((self.spec.groups[name], node) for name in sorted(groups) for node in self.spec.groups[name].nodes)
         return {address: node for group, node in places for address in public_addresses(self.spec, group, node)}
 
@@ -280,8 +283,7 @@ class Findings(Struct, frozen=True, kw_only=True):
 
     def mount_points(self) -> tuple[str, ...]:
         """Return the folders at which the groups mount their storage."""
-        found = self.resources("hamail:filesystem", "heartbeat:Filesystem")
-        return tuple(r.parameters.get("directory", "").rstrip("/") for _, r in found if r.parameters.get("directory"))
+        return tuple(disk.directory.rstrip("/") for parts in self.group_parts() for disk in parts.file_systems)
 
     def is_on_storage(self, path: str) -> bool:
         """True if the path is on storage that a group mounts, and therefore moves with the group."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import psutil
 
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import LINES_MAX
 from hamail.core.model.resource_kinds import ResourceKind, interface_for, resource_kind
 from hamail.services.vip.settings import drops_foreign_addresses
@@ -39,11 +40,7 @@ WATCHDOG_NAME_PARTS = ("softdog", "_wdt", "wdt_", "watchdog", "iTCO", "sp5100_tc
 
 def floating_addresses(groups: tuple[GroupSpec, ...]) -> tuple[str, ...]:
     """Return the groups' floating addresses without their prefix lengths."""
-    found = []
-    for r in (r for g in groups for r in g.resources):
-        kind = r.agent.partition(":")[2]
-        given = {"vip": r.parameters.get("address", ""), "IPaddr2": r.parameters.get("ip", "")}.get(kind, "")
-        found += [word.partition("/")[0] for word in given.replace(",", " ").split()]
+    found = [address for group in groups for address in GroupParts(group).written_addresses]
     return tuple(dict.fromkeys(found))
 
 

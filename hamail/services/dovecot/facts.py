@@ -14,6 +14,7 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import PATHS_MAX, CertificateFacts, DovecotSurvey
 from hamail.core.model.node_report import MailPort
 from hamail.core.model.reason import Reason, reason
@@ -49,14 +50,14 @@ REMOTE_FILE_SYSTEMS = ("nfs", "cifs", "smb", "fuse", "autofs", "ceph")
 
 
 def config_file(groups: tuple[GroupSpec, ...]) -> str:
-    given = (r.parameters.get("config_file") for g in groups for r in g.resources if r.agent == "hamail:dovecot")
-    return next(filter(None, given), CONFIG)
+    """Return the first configuration file that a Dovecot resource names, or else the usual one."""
+    servers = [server for group in groups for server in GroupParts(group).dovecot]
+    return next((server.config for server in servers if server.resource.parameters.get("config_file")), CONFIG)
 
 
 def config_files(groups: tuple[GroupSpec, ...]) -> set[str]:
     """Return the configuration file of every Dovecot instance in these groups."""
-    resources = (r for g in groups for r in g.resources if r.agent == "hamail:dovecot")
-    return {r.parameters.get("config_file") or CONFIG for r in resources}
+    return {server.config for group in groups for server in GroupParts(group).dovecot}
 
 
 def reported_settings(groups: tuple[GroupSpec, ...]) -> dict[str, str]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamail.config.toml_reader import parse_ip
+from hamail.core.model.group_parts import is_file_system, is_mirror
 from hamail.core.model.machine_facts import STATE_FOLDER, DrbdFacts, underlying_drbd_devices
 from hamail.ocf.replica import Mistake
 from hamail.services.base import conflicting_software
@@ -24,7 +25,6 @@ from hamail.services.drbd.settings import ConfigSection
 from hamail.system.host import Host
 from hamail.system.programs import ProgramError, read_head
 
-DRBD = "hamail:drbd"
 DEVICE = re.compile(r"drbd\d+")
 ENCRYPTING_LINK = re.compile(r"(?m)^DEVTYPE=(wireguard|macsec|ovpn)")
 SLOW_KIB = 1024  # A resync rate below this many KiB per second is reported as too slow. DRBD's default is 250.
@@ -213,7 +213,7 @@ def _walk_lower_devices(link: Path) -> Iterator[str]:
 
 
 def check_connections(f: Findings) -> CheckResults:
-    for group, name, copies in f.replica_facts(DRBD):
+    for group, name, copies in f.replica_facts(is_mirror):
         known = {node: facts.drbd for node, facts in copies.items() if facts.drbd}
         ends = {node: " and ".join(facts.addresses) for node, facts in known.items() if facts.addresses}
         if values_differ(ends):
@@ -262,7 +262,7 @@ def check_devices_managed(f: Findings) -> CheckResults:
 
     Without that resource, a failover could mount an outdated replica.
     """
-    for group, resource in f.resources("hamail:filesystem", "heartbeat:Filesystem"):
+    for group, resource in f.resources_where(is_file_system):
         key = f"{group}/{resource.name}"
         path = resource.parameters.get("device", "")
         ours = underlying_drbd_devices(f.spec.groups[group], resource.name)
@@ -272,7 +272,7 @@ def check_devices_managed(f: Findings) -> CheckResults:
         for device in sorted(found - ours):
             what = f"{path} is" if path.startswith("/dev/drbd") else f"{path} is on {device},"
             text = f"{what} a DRBD device that hamail does not manage: an old copy could be mounted, and mail be lost"
-            yield fail(key, text, f"add a resource with the agent {DRBD} for {device}, and name it in `after`")
+            yield fail(key, text, f"add a resource with the agent hamail:drbd for {device}, and name it in `after`")
         if found and found <= ours:
             yield ok(key, f"hamail manages the DRBD beneath it ({', '.join(sorted(found))})")
 
@@ -282,5 +282,5 @@ def check_state_folder(f: Findings) -> CheckResults:
         if devices := machine.on_drbd.get(STATE_FOLDER):
             text = f"{STATE_FOLDER} is on {devices[0]}: DRBD would wait for hamail's log, and the log for DRBD"
             yield fail(node, text, f"on {node}: move {STATE_FOLDER} to a disk that is not mirrored")
-        elif f.resources(DRBD):
+        elif f.resources_where(is_mirror):
             yield ok(node, f"{STATE_FOLDER} is not on DRBD")

@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import is_own_file_system
 from hamail.core.wording import render
 from hamail.pki.enrolment.messages import drbd_secret_file
 from hamail.services.base.setup_host import Machine
@@ -485,7 +486,7 @@ def plan_retirement(machine: Machine, group: GroupSpec, resource: ResourceSpec) 
     """Check, without changing anything, that the backing disk could be used directly once DRBD is removed."""
     name = resource.parameters["resource"]
     device = resource.parameters["device"]
-    mounted = (r.parameters["device"] for r in group.resources if r.agent.endswith("hamail:filesystem"))
+    mounted = (other.parameters["device"] for other in group.resources if is_own_file_system(other))
     if machine.real_path(device) not in map(machine.real_path, mounted):
         raise SetupError(
             f"no file system of {group.name} is directly on {device}, so nothing could use that disk without DRBD",

@@ -1,5 +1,6 @@
 """Checks for `hamailctl doctor` that both servers see the same mail disk, and that nothing else uses or bypasses it."""
 
+from hamail.core.model.group_parts import is_file_system
 from hamail.core.model.machine_facts import MachineFacts, StorageFacts, underlying_drbd_devices
 from hamail.core.model.resource_reports import CAUSE_STORAGE_HELD
 from hamail.services.base.checks import CheckResult, CheckResults, Findings, fail, format_by_node, ok, unknown, warn
@@ -21,8 +22,8 @@ def _unchecked_result(f: Findings, name: str, node: str) -> CheckResult:
 def _file_systems(f: Findings) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
     """Return ("group/resource", device, nodes) for each file system."""
     return tuple(
-        (f"{group}/{r.name}", r.parameters.get("device", ""), f.spec.groups[group].nodes)
-        for group, r in f.resources("hamail:filesystem", "heartbeat:Filesystem")
+        (f"{group}/{resource.name}", resource.parameters.get("device", ""), f.spec.groups[group].nodes)
+        for group, resource in f.resources_where(is_file_system)
     )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import LINES_MAX, StorageFacts, underlying_drbd_devices
 from hamail.ocf.commands import parse_assignments
 from hamail.services.filesystem.mountpoint import FOLDER_OPEN_FLAGS, FS_IMMUTABLE_FL, inode_flags
@@ -27,10 +28,9 @@ FSTAB = Path("/etc/fstab")
 def file_systems(groups: tuple[GroupSpec, ...]) -> dict[str, tuple[str, str]]:
     """Map "group/resource" to (device, directory), for hamail's file system agent and for Pacemaker's."""
     return {
-        f"{g.name}/{r.name}": (r.parameters.get("device", ""), r.parameters.get("directory", "").rstrip("/"))
-        for g in groups
-        for r in g.resources
-        if r.agent.partition(":")[2].lower() == "filesystem" and r.parameters.get("directory")
+        f"{group.name}/{disk.resource.name}": (disk.device, disk.directory.rstrip("/"))
+        for group in groups
+        for disk in GroupParts(group).file_systems
     }
 
 

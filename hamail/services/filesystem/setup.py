@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts, is_own_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.core.model.node_report import NodeReport
 from hamail.core.wording import render
@@ -39,7 +40,7 @@ class Storage(Struct, frozen=True, kw_only=True):
 
 
 def group_storages(group: GroupSpec) -> list[Storage]:
-    found = (resource.parameters for resource in group.resources if resource.agent == FILESYSTEM)
+    found = (resource.parameters for resource in group.resources if is_own_file_system(resource))
     return [
         Storage(device=p["device"], mount=p["directory"].rstrip("/"), fstype=p.get("fstype", "ext4")) for p in found
     ]
@@ -283,8 +284,8 @@ def plan_growth(machine: Machine, group: GroupSpec, me: str, reports: Mapping[st
     Raises SetupError if another server of the group could not mount the larger file system.
     """
     found = []
-    mirrors = {machine.real_path(r.parameters["device"]): r for r in group.resources if r.agent == drbd_setup.AGENT}
-    names = [resource.name for resource in group.resources if resource.agent == FILESYSTEM]
+    mirrors = {machine.real_path(disk.parameters["device"]): disk for disk in GroupParts(group).mirrors}
+    names = [resource.name for resource in group.resources if is_own_file_system(resource)]
     for name, storage in zip(names, group_storages(group), strict=True):
         if not is_mounted(machine, storage):
             raise SetupError(f"{storage.device} is not mounted at {storage.mount}", "See: hamailctl status")

@@ -5,9 +5,9 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from hamail import registry
 from hamail.core.model import node_report
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import (
     DKIM_KEYS_MAX,
     FILES_MAX,
@@ -70,7 +70,7 @@ def with_ports_and_surveys(
     )
     config = dovecot_facts.read_config(host, file) if imap and imap.settings else ConfigBlock()
     floating = [address for group in groups for address in node_report.floating_addresses(group)]
-    mail_groups = (group for group in groups if any(r.agent in registry.MAIL_AGENTS for r in group.resources))
+    mail_groups = (group for group in groups if GroupParts(group).mail_programs)
     if not all(map(node_report.floating_addresses, mail_groups)):
         floating += node_report.ANY_ADDRESS
     if smtp and instances:
@@ -107,8 +107,7 @@ def config_digests(groups: tuple[GroupSpec, ...]) -> tuple[dict[str, str], int]:
 
 
 def _mount_points(groups: tuple[GroupSpec, ...]) -> list[str]:
-    storage = (r for g in groups for r in g.resources if r.agent.lower().endswith(":filesystem"))
-    return [r.parameters["directory"] for r in storage if r.parameters.get("directory")]
+    return [disk.directory for group in groups for disk in GroupParts(group).file_systems]
 
 
 # The code below reads the DKIM keys that OpenDKIM signs with. Only their public halves are reported.

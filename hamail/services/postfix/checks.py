@@ -13,9 +13,9 @@ from ipaddress import ip_interface
 
 from msgspec import structs
 
+from hamail.core.model.group_parts import is_basic_mail_resource
 from hamail.core.model.machine_facts import MachineFacts, PostfixSurvey, SmtpClientFacts, unpack_survey
 from hamail.services.base.checks import (
-    MAIL_SERVER_AGENTS,
     CheckResult,
     CheckResults,
     Fault,
@@ -329,7 +329,7 @@ def _split_off_outside_transport(editor: PostfixEditor, service: MasterService) 
     "mail that was accepted stays on the dead node",
 )
 def check_queue(f: Findings) -> CheckResults:
-    managed = {r.parameters.get("config_dir", "").rstrip("/") for _, r in f.resources(*MAIL_SERVER_AGENTS["postfix"])}
+    managed = {server.config for parts in f.group_parts() for server in parts.postfix}
     paths: dict[str, dict[str, str]] = {}
     for node, subject, instance in _instance_surveys(f):
         if instance.folder not in {CONFIG, *managed}:
@@ -377,11 +377,8 @@ def _move_queue(editor: PostfixEditor) -> None:
     "after a move mail is deferred, or leaves unsigned",
 )
 def check_filters(f: Findings) -> CheckResults:
-    mail = (*MAIL_SERVER_AGENTS["postfix"], *MAIL_SERVER_AGENTS["dovecot"])
-    basic = (*mail, "hamail:vip", "hamail:drain", "hamail:filesystem", "heartbeat:IPaddr2", "heartbeat:Filesystem")
-    starts_more = any(
-        r.agent not in (*basic, "hamail:dns") for group in f.spec.groups.values() for r in group.resources
-    )
+    resources = [resource for group in f.spec.groups.values() for resource in group.resources]
+    starts_more = not all(map(is_basic_mail_resource, resources))
     for node, subject, instance in _instance_surveys(f):
         missing = ", ".join(peer for peer, there in instance.peers.items() if not there)
         active = any(storage.mounted for storage in f.machines()[node].storage.values())

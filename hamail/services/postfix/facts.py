@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import PATHS_MAX, CertificateFacts, PostfixSurvey, SmtpClientFacts
 from hamail.core.model.node_report import MailPort
 from hamail.ocf.measurements import Values
@@ -72,8 +73,7 @@ class PeerService(NamedTuple):
 
 def config_folders(groups: tuple[GroupSpec, ...]) -> list[str]:
     """Return the configuration folders of the groups' Postfix instances, the main one first."""
-    given = [r.parameters.get("config_dir") for g in groups for r in g.resources if r.agent.endswith(":postfix")]
-    folders = {(folder or CONFIG).rstrip("/") for folder in given or [CONFIG]}
+    folders = {server.config for group in groups for server in GroupParts(group).postfix} or {CONFIG}
     return sorted(folders, key=lambda folder: (folder != CONFIG, folder))
 
 

@@ -1,9 +1,9 @@
 """Doctor's checks that a floating address stays on its interface, and that clients can reach it there."""
 
+from hamail.core.model.group_parts import is_address
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.services.base.checks import CheckResults, Findings, ok, warn
 
-VIP = "hamail:vip"
 OWN_COMMAND = 'provider = "command" in its parameters (/usr/share/doc/hamail/docs/guides/hosting-providers.md)'
 # The hosting providers whose networks ignore ARP announcements, because they route addresses themselves. Each maps to
 # (the provider's full name, advice on how to move an address there).
@@ -50,11 +50,11 @@ def check_hosting_provider(f: Findings) -> CheckResults:
             text = (
                 f"is in the network of {name}, which ignores addresses that machines announce: no client reaches them"
             )
-            yield warn(node, text, f"{VIP} needs {instead}")
+            yield warn(node, text, f"hamail:vip needs {instead}")
         else:
             yield ok(node, "is not at a hosting provider that is known to ignore announced addresses")
 
-    addresses = [resource for _, resource in f.resources(VIP, "heartbeat:IPaddr2")]
+    addresses = [resource for _, resource in f.resources_where(is_address)]
     announced = any(not resource.parameters.get("provider") for resource in addresses)
     if addresses:
         yield from f.check_each_machine(one)

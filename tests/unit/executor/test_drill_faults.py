@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.drills import Fault
@@ -18,7 +17,8 @@ from hamail.core.model.executor_messages import (
     SwitchPowerForDrill,
     UndoFault,
 )
-from hamail.executor.allowlist import ALLOW_ALL, DRILL_AGENT, DRILLS_FORBIDDEN, Policy
+from hamail.core.model.group_parts import DRILL_AGENT
+from hamail.executor.allowlist import ALLOW_ALL, DRILLS_FORBIDDEN, Policy
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import META, World, root_folder, world, write_agent
 
@@ -142,7 +142,6 @@ async def test_without_root_s_word_nothing_is_done(w: World) -> None:
 def test_the_fault_is_no_resource(tmp_path: Path, expect_message) -> None:
     spec = ResourceSpec(name="x", agent=DRILL_AGENT)
     expect_message(ALLOW_ALL.refuse_resource(spec))
-    expect_message(ALLOW_ALL.refuse_resource(replace(spec, agent=f"ocf:{DRILL_AGENT}")))
     bound = Policy(agents=("hamail:*",), mounts=(), units=(), secrets=(), fence_parameters=())
     expect_message(bound.refuse_agent(DRILL_AGENT), "drills =")
     assert ALLOW_ALL.refuse_agent(DRILL_AGENT) == ""

@@ -324,6 +324,6 @@ async def test_root_can_allow_more_in_node_toml() -> None:
         secrets=("/etc/keys",),
         fence_parameters=("ssh_options", "plug"),
     )
-    assert more.refuse_agent("ocf:heartbeat:IPaddr2") == "" and more.refuse_agent("heartbeat:anything")
+    assert more.refuse_agent("heartbeat:IPaddr2") == "" and more.refuse_agent("heartbeat:anything")
     given = {"ssh_options": "-o X=y"}
     assert more.refuse_fence("fence_virsh", given, {"n1": "my machine"}, {"password": "/etc/keys/x"}) == ""

@@ -3,7 +3,7 @@
 import ipaddress
 
 from hamail.core.model import dns_names
-from hamail.registry import DNS_AGENT
+from hamail.core.model.group_parts import is_dns_name
 from hamail.services.base.checks import (
     CheckResult,
     CheckResults,
@@ -144,7 +144,11 @@ def _check_each_server_receives(f: Findings, dns: DnsFacts, domain: str, hosts: 
 
 def moving_names(f: Findings) -> list[str]:
     """Return the names that `hamail:dns` points at the active node."""
-    return [name for _, r in f.resources(DNS_AGENT) for name in dns_names.split(r.parameters.get("name", ""))]
+    return [
+        name
+        for _, resource in f.resources_where(is_dns_name)
+        for name in dns_names.split(resource.parameters.get("name", ""))
+    ]
 
 
 def _check_without_mx(f: Findings, dns: DnsFacts, domain: str, remedy: str) -> CheckResult:
