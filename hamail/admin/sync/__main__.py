@@ -1,35 +1,46 @@
 """Answers one request of the node that is named as the argument. sshd runs this as the forced command of its key.
 
-`hamailctl backup setup` also hands over its secret in this way.
+`hamailctl backup setup` also hands over its secret in this way. So this is the only module of sync that knows backups.
 Without an argument, this only completes a sync that a power cut has interrupted.
 """
 
 import sys
 
-import msgspec
-
 from hamail.admin import local_node
 from hamail.admin.backup import setup as backup_setup
+from hamail.admin.ssh import single
+from hamail.admin.ssh.peers import require_mail_server
 from hamail.admin.sync import files, peers
-from hamail.admin.sync.server import Answer, Request, Server
+from hamail.admin.sync.messages import SYNC, Answer, Request
+from hamail.admin.sync.server import Server
 from hamail.api.client import ControlClient
-from hamail.system.errors import HamailError
+
+HANDOVER = single.SingleRequest[backup_setup.Handover, Answer](backup_setup.PREFIX)
 
 
 def main(peer: str = "") -> None:
     if not peer:
         files.finish(peers.JOURNAL)
         return
-    try:
+    single.serve_once(handlers_for(peer))
+
+
+def handlers_for(peer: str) -> list[single.Handler]:
+    """Return the table of all that another mail server may ask."""
+
+    def this_server() -> Server:
         server = Server(local_node.own_name(), ControlClient())
-        peers.require_mail_server(server.state.spec, peer)
-        if (request := sys.stdin.buffer.read()).startswith(backup_setup.PREFIX):
-            answer = backup_setup.receive(server.state.spec, server.name, request)
-        else:
-            answer = server.answer(msgspec.json.decode(request, type=Request))
-    except (HamailError, OSError, msgspec.DecodeError) as error:
-        answer = Answer(error=str(error))
-    sys.stdout.buffer.write(b"\n" + msgspec.json.encode(answer))
+        require_mail_server(server.state.spec, peer)
+        return server
+
+    def answer_sync(request: Request) -> Answer:
+        return this_server().answer(request)
+
+    def receive_secret(handover: backup_setup.Handover) -> Answer:
+        server = this_server()
+        return backup_setup.receive(server.state.spec, server.name, HANDOVER.encode(handover))
+
+    return [SYNC.answered_by(answer_sync), HANDOVER.answered_by(receive_secret)]
 
 
 if __name__ == "__main__":

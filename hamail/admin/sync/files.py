@@ -21,6 +21,7 @@ from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
 
 DRAFT = ".{}.hamail-sync"
+PATH_CHARS_MAX = 4096
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -34,6 +35,15 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 Entries = dict[str, Entry]  # The keys are paths.
+# For each path, whether a draft takes its place. Otherwise the file is deleted. The journal is this, as JSON.
+Steps = dict[str, bool]
+
+
+def is_plain_path(path: str) -> bool:
+    """True for a printable, absolute path without detours such as "..". Only those can be compared with rules."""
+    if len(path) > PATH_CHARS_MAX or not path.isprintable() or not path.startswith("/"):
+        return False
+    return not any(part in ("", ".", "..") for part in path[1:].split("/"))
 
 
 def read(name: str) -> Entry:
@@ -45,9 +55,11 @@ def read(name: str) -> Entry:
             content = os.readlink(os.fsencode(path.name), dir_fd=folder)
         elif stat.S_ISREG(found.st_mode):
             with os.fdopen(os.open(path.name, safe_walk.FILE, dir_fd=folder), "rb") as file:
-                found, content = os.fstat(file.fileno()), file.read()
-        owners = _name(pwd.getpwuid, found.st_uid), _name(grp.getgrgid, found.st_gid)
-        return Entry(found.st_mode, content, *owners, found.st_mtime)
+                found = os.fstat(file.fileno())
+                content = file.read()
+        owner = _name(pwd.getpwuid, found.st_uid)
+        group = _name(grp.getgrgid, found.st_gid)
+        return Entry(found.st_mode, content, owner, group, found.st_mtime)
     return Entry()
 
 
@@ -61,12 +73,13 @@ def _name(find: Callable[[int], Sequence[Any]], number: int) -> str:
 def ids_of(path: str, entry: Entry) -> tuple[int, int]:
     try:
         uid = int(entry.owner) if entry.owner.isdigit() else pwd.getpwnam(entry.owner).pw_uid
-        return uid, int(entry.group) if entry.group.isdigit() else grp.getgrnam(entry.group).gr_gid
-    except KeyError:
+        gid = int(entry.group) if entry.group.isdigit() else grp.getgrnam(entry.group).gr_gid
+    except (KeyError, ValueError):
         raise SetupError(f"{path} belongs to {entry.owner}:{entry.group}: create that user and group first") from None
+    return uid, gid
 
 
-def write_drafts(entries: Entries) -> dict[str, bool]:
+def write_drafts(entries: Entries) -> Steps:
     """Create missing folders, and write each file durably beside its place. Return the steps for `put_in_place`."""
     steps = {name: bool(entry.mode) for name, entry in sorted(entries.items()) if not stat.S_ISDIR(entry.mode)}
     try:
@@ -96,18 +109,18 @@ def _write_draft(path: Path, entry: Entry) -> None:
                     file.write(entry.content)
                 os.fchown(handle, *ids)
                 os.fchmod(handle, stat.S_IMODE(entry.mode))
-                os.utime(handle, (entry.mtime_s,) * 2)
+                os.utime(handle, (entry.mtime_s, entry.mtime_s))
                 os.fsync(handle)
         os.fsync(folder)
 
 
-def _discard_drafts(steps: dict[str, bool]) -> None:
+def _discard_drafts(steps: Steps) -> None:
     for path in map(Path, steps):
         with suppress(OSError), safe_walk.open_folder(path.parent) as folder:
             os.unlink(DRAFT.format(path.name), dir_fd=folder)
 
 
-def put_in_place(steps: dict[str, bool]) -> None:
+def put_in_place(steps: Steps) -> None:
     """Rename each draft, and delete each file whose step is False. Steps that were done before are skipped."""
     for name, has_draft in steps.items():
         path = Path(name)
@@ -132,7 +145,8 @@ def replace_all(entries: Entries, journal: Path) -> None:
     except OSError:
         journal.unlink(missing_ok=True)
         _discard_drafts(steps)
-        put_in_place(write_drafts({name: old[name] for name in steps if read(name) != old[name]}))
+        replaced = {name: old[name] for name in steps if read(name) != old[name]}
+        put_in_place(write_drafts(replaced))
         raise
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -140,6 +154,6 @@ def replace_all(entries: Entries, journal: Path) -> None:
 
 def finish(journal: Path) -> None:
     if journal.exists():
-        put_in_place(msgspec.json.decode(journal.read_bytes()))
+        put_in_place(msgspec.json.decode(journal.read_bytes(), type=Steps))
         journal.unlink()
         RealDisk().sync_directory(journal.parent)

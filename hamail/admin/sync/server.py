@@ -1,92 +1,77 @@
-"""One mail server's part of a sync: it describes its files, hands them out, and tests and installs new ones.
+"""One server's part of a sync: it describes its files, hands them out, and tests and installs new ones.
 
 hamaild only names the groups, and where they run. It is not trusted with the choice of files or with their content.
+Whoever asks, a file's content is handed out only if this server's own settings name that file.
 """
 
-import fcntl
 import hashlib
 import os
 import shutil
 import stat
 import time
 import zlib
+from collections.abc import Iterable
 from contextlib import suppress
-from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.sync import files, trial
+from hamail.admin.sync import files, old_files, system_users, trial
 from hamail.admin.sync.files import Entries, Entry
+from hamail.admin.sync.messages import Answer, Request, Version, Versions
 from hamail.admin.sync.peers import JOURNAL, STATE
 from hamail.admin.sync.trial import Service
 from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
-from hamail.core.model.node_report import floating_addresses
+from hamail.core.model.group_parts import GroupParts
 from hamail.services.base.mail_agent_helpers import is_local_host
-from hamail.services.dovecot import settings as dovecot
 from hamail.services.mail import shared_files
-from hamail.services.postfix import settings as postfix
+from hamail.system import locks
 from hamail.system.errors import HamailError, SetupError
-from hamail.system.host import Host, is_below
+from hamail.system.host import is_below
 from hamail.system.programs import read_head
 from hamail.system.trusted_files import trusted_path
 
+__all__ = ["BACKUPS", "Answer", "Request", "Server", "Version", "digest", "services_of"]
+
 BACKUPS = Path("/var/backups/hamail")
-BACKUPS_KEPT = 100
+LOCK_WAIT_S = 100
 SETTLED_S = 3  # Postfix waits until main.cf has been unchanged for two seconds.
-CONFIG = {"hamail:postfix": ("config_dir", postfix.CONFIG), "hamail:dovecot": ("config_file", dovecot.CONFIG)}
+UNIT_NOT_INSTALLED = 5  # An exit code of systemctl.
+# These two files are in STATE, and are replaced together with the files that they describe.
+VERSIONS = "versions.json"
+DUE_RELOAD = "reload.json"
+WITHHELD = Entry(stat.S_IFREG | 0o600, b"\0")  # This stands in for a file's content in a diff.
 
 
-class Version(Struct, frozen=True):
-    """A state of a file. `seen` is a version vector: for each node, the last of its changes that this state follows."""
+class DueReload(Struct, frozen=True):
+    """Files that were installed, and that the running programs have not loaded yet."""
 
-    digest: str = ""  # This is "" if the file is missing.
-    seen: dict[str, int] = {}
-    mtime_s: float = 0
-
-
-class Request(Struct, frozen=True, kw_only=True):
-    action: Literal["describe", "read", "test and read", "install"]
     groups: list[str]
-    only: list[str] = []  # If any are given, only files at or below these paths are listed.
-    digests: dict[str, str] = {}  # The files in question, with the digests that they must still have.
-    entries: Entries = {}
-    versions: dict[str, Version] = {}  # The versions to be recorded.
-    keep: list[str] = []  # The settings that the source's rules leave to each node. Those rules may be new.
-    compile: bool = False
-    despite_outage: bool = False  # True if the files are wanted even while their node shuts out its users.
+    paths: list[str]
 
 
-class Answer(Struct, frozen=True, kw_only=True):
-    versions: dict[str, Version] = {}
-    outdated: list[str] = []  # The compiled lookup tables that are older than their sources.
-    accounts: dict[str, tuple[int, int, str]] = {}  # Each system user's ids, and a digest of the password's hash.
-    entries: Entries = {}
-    keep: list[str] = []
-    installed: bool = False
-    backup: str = ""
-    error: str = ""
-
-
-def services_of(group: GroupSpec) -> list[Service]:
-    found = ((r.agent, r.parameters.get(CONFIG[r.agent][0])) for r in group.resources if r.agent in CONFIG)
-    addresses = " ".join(floating_addresses(group))
-    return [Service(a.partition(":")[2], os.path.normpath(given or CONFIG[a][1]), addresses) for a, given in found]
+def services_of(group: GroupSpec, *, running: bool = False) -> list[Service]:
+    parts = GroupParts(group)
+    addresses = " ".join(parts.floating_addresses)
+    return [Service(server.program, server.config, addresses, running) for server in parts.mail_servers]
 
 
 def digest(path: str, entry: Entry) -> str:
-    content = shared_files.comparable(Path(path), entry.content) if stat.S_ISREG(entry.mode) else entry.content
+    """Return a digest of all that must be equal in this file, or "" if it is missing."""
+    if not entry.mode:
+        return ""
+    content = entry.content
+    if stat.S_ISREG(entry.mode):
+        content = shared_files.comparable(Path(path), content)
     if path.endswith("/main.cf") and "mydestination" not in shared_files.read_rules().keep:
-        content += " ".join(
-            name for name, needed in shared_files.destinations(entry.content).items() if needed
-        ).encode()
+        domains = [name for name, is_needed in shared_files.destinations(entry.content).items() if is_needed]
+        content += " ".join(domains).encode()
     attributes = f"{entry.mode} {entry.owner} {entry.group}\n".encode()
-    return hashlib.sha256(attributes + content).hexdigest() if entry.mode else ""
+    return hashlib.sha256(attributes + content).hexdigest()
 
 
 class Server:
@@ -94,165 +79,205 @@ class Server:
         self.name = name
         self._client = client
         self.state = client.state()
-        storage = (r for g in self.state.spec.groups.values() for r in g.resources)
-        self._mounts = [r.parameters["directory"] for r in storage if r.agent.lower().endswith(":filesystem")]
+        groups = self.state.spec.groups.values()
+        self._mounts = [storage.directory for group in groups for storage in GroupParts(group).file_systems]
 
     def answer(self, request: Request) -> Answer:
         """Carry out a request. An error is returned in the answer."""
         try:
-            with (STATE / "lock").open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            with locks.locked(STATE / "lock", wait_s=LOCK_WAIT_S):
                 files.finish(JOURNAL)
-                if wrong := shared_files.read_rules().wrong:
-                    raise SetupError(f"{shared_files.RULES}:{wrong[0]}: write add PATH, skip PATH or keep SETTING")
+                self._reload_if_due()
+                _require_valid_rules()
                 if request.action == "describe":
                     return self._describe(request)
-                return self._install(request) if request.action == "install" else self._read(request)
+                if request.action == "read":
+                    return self._read(request)
+                if request.action == "test and read":
+                    return self._test_and_read(request)
+                return self._install(request)
         except (HamailError, OSError) as error:
             return Answer(error=str(error))
 
-    def _services(self, groups: list[str]) -> list[Service]:
-        if unknown := set(groups) - self.state.spec.groups.keys():
-            raise SetupError(f"there is no group {min(unknown)} yet")
-        found = [
-            service._replace(running=self.state.group(group).owner == self.name)
-            for group in groups
-            for service in services_of(self.state.spec.groups[group])
-        ]
-        for service in found:  # Otherwise hamaild could name a configuration that it has written itself.
-            trusted_path(Path(service.config, "main.cf" if service.agent == "postfix" else ""))
-        return found
-
     def listed_files(self, groups: list[str], only: list[str], visited: set[str] | None = None) -> set[str]:
-        """Return the real paths of the shared files, and the links that lead to them."""
+        """Return the real paths of the files that this server's settings name, and the links that lead to them."""
         search = shared_files.Search(self._mounts, visited)
-        services = self._services(groups)
-        finders = shared_files.FILE_FINDERS
-        named = {str(path) for one in services for path in finders[one.agent](one.config, self._mounts, visited)}
+        named = set[str]()
+        for service in self._services(groups):
+            find_files = shared_files.FILE_FINDERS[service.program]
+            named.update(map(str, find_files(service.config, self._mounts, visited)))
         for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
             named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
-        ways = [(path, step) for path in named for step in search.trace(path)]
-        return {step for path, step in ways for top in only or ["/"] if is_below(path, top) or is_below(step, top)}
+        listed = set()
+        for path in named:
+            for step in search.trace(path):
+                if any(is_below(path, top) or is_below(step, top) for top in only or ["/"]):
+                    listed.add(step)
+        return listed
+
+    def files_it_has_had(self, paths: set[str]) -> set[str]:
+        """Return those of the paths that have a history on this server. None of them is opened."""
+        recorded = _recorded_versions()
+        return {path for path in paths if recorded.get(path, Version()).seen}
+
+    def _services(self, groups: Iterable[str]) -> list[Service]:
+        services = []
+        for name in groups:
+            if name not in self.state.spec.groups:
+                raise SetupError(f"there is no group {name} yet")
+            services += services_of(self.state.spec.groups[name], running=self._runs_here(name))
+        for service in services:  # Otherwise hamaild could name a configuration that it has written itself.
+            trusted_path(service.main_file)
+        return services
+
+    def _runs_here(self, group: str) -> bool:
+        return self.state.group(group).owner == self.name
 
     def _running_users_of(self, paths: Entries) -> list[str]:
         """Return the groups that run here and use one of these files, or would find it in one of their folders."""
         self.state = self._client.state()  # A group may have arrived in the meantime.
         places = {*paths, *(str(Path(path).parent) for path in paths)}
-        found = []
-        for group in self.state.spec.groups:
-            if self.state.group(group).owner == self.name:
-                self.listed_files([group], [], visited := set[str]())
-                found += [group] if visited & places else []
+        users = []
+        for group in filter(self._runs_here, self.state.spec.groups):
+            visited = set[str]()
+            self.listed_files([group], [], visited)
+            if visited & places:
+                users.append(group)
+        return users
+
+    def _affected_services(self, groups: list[str], changed: Entries) -> list[Service]:
+        return self._services(sorted({*groups, *self._running_users_of(changed)}))
+
+    def _entries(self, paths: Iterable[str]) -> Entries:
+        """Read those of the paths at which this server could have a shared file or link."""
+        search = shared_files.Search(self._mounts)
+        found = {}
+        for path in filter(files.is_plain_path, paths):
+            folder = str(Path(path).parent)
+            if search.is_excluded(path) or search.trace(folder) != [folder]:
+                continue
+            if any(parent.is_file() for parent in Path(path).parents):
+                continue
+            entry = files.read(path)
+            if stat.S_IFMT(entry.mode) in (0, stat.S_IFREG, stat.S_IFLNK):
+                found[path] = entry
         return found
 
-    def _entries(self, paths: set[str]) -> Entries:
-        """Read those of the paths that this node shares."""
-        search = shared_files.Search(self._mounts)
-        direct = (p for p in paths if search.trace(str(Path(p).parent)) == [str(Path(p).parent)])
-        possible = (path for path in direct if not any(folder.is_file() for folder in Path(path).parents))
-        found = {path: files.read(path) for path in possible if not search.is_excluded(path)}
-        return {path: e for path, e in found.items() if stat.S_IFMT(e.mode) in (0, stat.S_IFREG, stat.S_IFLNK)}
-
     def _unchanged(self, digests: dict[str, str]) -> Entries:
-        found = self._entries(set(digests))
+        """Read the files. Raises SetupError unless each still has its digest."""
+        found = self._entries(digests)
         for path, wanted in digests.items():
             if path not in found or digest(path, found[path]) != wanted:
                 raise SetupError(f"{path} has changed meanwhile; try again")
         return found
 
-    def _recorded(self) -> dict[str, Version]:
-        with suppress(FileNotFoundError, msgspec.DecodeError):
-            return msgspec.json.decode((STATE / "versions.json").read_bytes(), type=dict[str, Version])
-        return {}
-
-    def _record(self, versions: dict[str, Version], entries: Entries) -> None:
-        content = msgspec.json.encode(self._recorded() | versions)
-        record = Entry(stat.S_IFREG | 0o600, content, str(os.geteuid()), str(os.getegid()), time.time())
-        files.replace_all(entries | {str(STATE / "versions.json"): record}, JOURNAL)
-
     def _describe(self, request: Request) -> Answer:
-        recorded = self._recorded()
-        versions = {}
+        recorded = _recorded_versions()
         # A reinstalled node has a new key. Its files must not seem to follow those of the node that it replaces.
         author = f"{self.name} {zlib.crc32(read_head(STATE / 'key.pub').encode())}"
-        for path, entry in self._entries(self.listed_files(request.groups, request.only) | {*request.digests}).items():
-            old = recorded.get(path, Version())
-            now = digest(path, entry)
-            # The time is used as the counter, so that a node that was restored from a backup repeats no number.
-            mine = {author: max(old.seen.get(author, 0) + 1, time.time_ns() // 1000)}
-            versions[path] = old if now == old.digest else Version(now, old.seen | mine, entry.mtime_s)
+        paths = self.listed_files(request.groups, request.only) | set(request.digests)
+        versions = {}
+        for path, entry in self._entries(paths).items():
+            versions[path] = _present_version(path, entry, recorded.get(path, Version()), author)
         if recorded | versions != recorded:
-            self._record(versions, {})
-        hashes = dict(line.split(":")[:2] for line in read_head(Path("/etc/shadow")).splitlines() if ":" in line)
-        accounts = {
-            user.name: (user.uid, user.gid, hashlib.sha256(hashes.get(user.name, "").encode()).hexdigest())
-            for user in Host().accounts
-            if user.is_person or user.name in ("postfix", "vmail")
-        }
-        outdated = {} if request.only else trial.tables_to_compile(self._services(request.groups), self._mounts, {})
-        return Answer(versions=versions, outdated=sorted(outdated), accounts=accounts)
+            _record(versions, {})
+        outdated = [] if request.only else trial.tables_to_compile(self._services(request.groups), self._mounts, {})
+        return Answer(versions=versions, outdated=sorted(outdated), accounts=system_users.own_accounts())
+
+    def _unnamed(self, groups: list[str], entries: Entries) -> list[str]:
+        """Return the existing files among these that this server's settings do not name."""
+        listed = self.listed_files(groups, [])
+        return sorted(path for path, entry in entries.items() if entry.mode and path not in listed)
 
     def _read(self, request: Request) -> Answer:
-        if request.action == "test and read":
-            try:
-                flaws = trial.try_files(self._services(request.groups), self._mounts, None)[1]
-            except SetupError as error:
-                flaws = {str(error): True}
-            if any(flaws.values()):
-                raise SetupError(f"its own configuration fails the test: {'; '.join(flaws)}")
-            if not request.despite_outage:
-                self._require_served_clients(request.groups)
         found = self._unchanged(request.digests)
-        folders = {str(folder) for path, entry in found.items() if entry.mode for folder in Path(path).parents[:-1]}
-        found |= {folder: files.read(folder) for folder in folders}
+        for path in self._unnamed(request.groups, found):
+            found[path] = WITHHELD
+        return Answer(entries=found)
+
+    def _test_and_read(self, request: Request) -> Answer:
+        try:
+            _, flaws = trial.try_files(self._services(request.groups), self._mounts, None)
+        except SetupError as error:
+            raise SetupError(f"its own configuration fails the test: {error}") from None
+        if any(flaw.shuts_out_users for flaw in flaws):
+            raise SetupError(f"its own configuration fails the test: {'; '.join(flaw.text for flaw in flaws)}")
+        if not request.despite_outage:
+            self._require_served_clients(request.groups)
+        found = self._unchanged(request.digests)
+        unnamed = self._unnamed(request.groups, found)
+        if unnamed:
+            raise SetupError(f"its settings do not name {unnamed[0]}. Run hamailctl sync on {self.name} itself")
+        existing = [Path(path) for path, entry in found.items() if entry.mode]
+        for folder in {str(parent) for path in existing for parent in path.parents[:-1]}:
+            found[folder] = files.read(folder)
         return Answer(entries=found, keep=shared_files.read_rules().keep)
 
     def _require_served_clients(self, groups: list[str]) -> None:
         """Raise SetupError if this node shuts out users. The new files may be the cause, and the spare the cure."""
-        running = [name for name in groups if self.state.group(name).owner == self.name]
+        running = list(filter(self._runs_here, groups))
         for name in running:
             self._client.preflight("switchover", name, examine=False)  # This runs the deep monitors at once.
         for group in self._client.status().groups:
-            failing = any(trouble.outage for trouble in group.troubles.values())
-            if group.name in running and (failing or (group.clients and group.clients.state == "not served")):
+            has_outage = any(trouble.outage for trouble in group.troubles.values())
+            is_not_served = group.clients is not None and group.clients.state == "not served"
+            if group.name in running and (has_outage or is_not_served):
                 raise SetupError(
                     f"{group.name} does not serve all its clients here, and the changed files may be the cause. "
                     "See hamailctl status. To copy them anyway, use --only FILE or --force"
                 )
 
     def _install(self, request: Request) -> Answer:
-        old = self._unchanged(request.digests)
-        new = {path: entry for path, entry in request.entries.items() if stat.S_ISDIR(entry.mode)}
-        new = {path: new[path] for path in new if any(is_below(file, path) for file in old) and not Path(path).exists()}
+        new = self._own_form_of(request)
         versions = dict(request.versions)
-        keep = request.keep + shared_files.read_rules().keep
-        for path, present in old.items():
-            entry = replace(request.entries[path], mtime_s=min(request.entries[path].mtime_s, time.time() - SETTLED_S))
-            if stat.S_ISREG(entry.mode) and stat.S_ISREG(present.mode):
-                content = shared_files.with_own_settings(Path(path), entry.content, present.content, keep)
-                entry = replace(entry, content=content)
-            self._refuse_foreign_addresses(Path(path), entry.content, present.content)
-            versions[path] = replace(versions[path], digest=digest(path, entry))
-            new[path] = entry
-        if not (new or request.compile):
-            self._record(versions, {})
+        for path in request.digests:
+            versions[path] = replace(versions[path], digest=digest(path, new[path]))
+        if not new and not request.compile:
+            _record(versions, {})
             return Answer()
-        compiled = self._test(self._services(sorted({*request.groups, *self._running_users_of(new)})), new)
-        backup = _back_up(self._unchanged(request.digests))
+        compiled = self._test(self._affected_services(request.groups, new), new)
+        backup = old_files.keep(self._unchanged(request.digests), BACKUPS)
+        due_reload = _state_file(DUE_RELOAD, DueReload(request.groups, sorted(new)))
         try:
-            self._record(versions, new | compiled)
+            _record(versions, new | compiled | due_reload)
         except (HamailError, OSError):
             with suppress(SetupError):  # If nothing has changed, the retries must not push out the real backups.
                 if backup and self._unchanged(request.digests):
                     shutil.rmtree(backup)
             raise
-        for expired in sorted(set(BACKUPS.glob("sync-*")) - {Path(backup)})[: 1 - BACKUPS_KEPT] if backup else ():
-            shutil.rmtree(expired, ignore_errors=True)
-        return Answer(installed=True, backup=backup, error=self._reload(request.groups, new))
+        if backup:
+            old_files.remove_oldest(Path(backup))
+        try:
+            self._reload_if_due()
+        except (HamailError, OSError) as error:
+            return Answer(installed=True, backup=backup, error=str(error))
+        return Answer(installed=True, backup=backup)
+
+    def _own_form_of(self, request: Request) -> Entries:
+        """Return the new files with this server's own settings in them, and the folders that they need."""
+        old = self._unchanged(request.digests)
+        if not old.keys() <= request.entries.keys() & request.versions.keys():
+            raise SetupError("the request lacks some of the files that it names")
+        new = {}
+        for path, entry in request.entries.items():
+            is_needed_folder = stat.S_ISDIR(entry.mode) and any(is_below(file, path) for file in old)
+            if is_needed_folder and not Path(path).exists():
+                new[path] = entry
+        keep = request.keep + shared_files.read_rules().keep
+        settled_s = time.time() - SETTLED_S
+        for path, present in old.items():
+            entry = request.entries[path]
+            content = entry.content
+            if stat.S_ISREG(entry.mode) and stat.S_ISREG(present.mode):
+                content = shared_files.with_own_settings(Path(path), content, present.content, keep)
+            self._refuse_foreign_addresses(Path(path), content, present.content)
+            new[path] = replace(entry, content=content, mtime_s=min(entry.mtime_s, settled_s))
+        return new
 
     def _refuse_foreign_addresses(self, path: Path, new: bytes, old: bytes) -> None:
         """Raise SetupError if a service would have to use an address that only the other server has."""
-        floating = {ip_address(one) for group in self.state.spec.groups.values() for one in floating_addresses(group)}
+        groups = self.state.spec.groups.values()
+        floating = {ip_address(address) for group in groups for address in GroupParts(group).floating_addresses}
         added = shared_files.bound_addresses(path, new) - shared_files.bound_addresses(path, old)
         for setting, address in sorted(added):
             with suppress(ValueError):  # The test of the new files judges what is no address at all.
@@ -266,42 +291,71 @@ class Server:
         """Return the files that are compiled from the new ones. Raises SetupError if the new files fail the test."""
         try:
             compiled, flaws = trial.try_files(services, self._mounts, new)
-        except HamailError as error:
+        except SetupError as error:
             raise SetupError(f"the new files fail the test: {error}") from None
+        if not flaws:
+            return compiled
         # A flaw that this node has anyway, such as a missing plugin, must not keep new accounts from arriving.
+        known = set[str]()
         with suppress(HamailError):
-            for known in trial.try_files(services, self._mounts, None)[1] if flaws else ():
-                flaws.pop(known, None)
-        if flaws:
-            raise SetupError(f"the new files fail the test: {'; '.join(flaws)}")
+            _, present_flaws = trial.try_files(services, self._mounts, None)
+            known = {flaw.text for flaw in present_flaws}
+        new_flaws = [flaw.text for flaw in flaws if flaw.text not in known]
+        if new_flaws:
+            raise SetupError(f"the new files fail the test: {'; '.join(new_flaws)}")
         return compiled
 
-    def _reload(self, groups: list[str], changed: Entries) -> str:
-        """Reload the programs that run here and belong to these groups or use these files. Return any errors."""
-        commands: list[tuple[str, ...]] = [
-            ("systemctl", "try-reload-or-restart", name) for name in trial.filters_of(changed)
-        ]
+    def _reload_if_due(self) -> None:
+        """Reload the programs after an installation, even one that was interrupted. A failure is raised only once."""
+        file = STATE / DUE_RELOAD
+        if not file.exists():
+            return
         try:
-            for service in self._services(sorted({*groups, *self._running_users_of(changed)})):
-                if service.running:
-                    program = "postfix" if service.agent == "postfix" else "doveadm"
-                    commands.append((program, "-c", service.config, "reload"))
-            for command in commands:
-                trial.run(*command).check((0, 5))  # For systemctl, 5 means that the filter is not installed.
-        except HamailError as error:
-            return f"the files were installed, but the reload failed: {error}"
-        return ""
+            due = msgspec.json.decode(file.read_bytes(), type=DueReload)
+            self._reload(due)
+        except (HamailError, msgspec.DecodeError) as error:
+            file.unlink()
+            raise SetupError(f"the files were installed, but the reload failed: {error}") from None
+        file.unlink()
+
+    def _reload(self, due: DueReload) -> None:
+        """Reload the programs that run here and belong to these groups or use these files."""
+        changed = dict.fromkeys(due.paths, Entry())
+        for unit in trial.filters_of(changed):
+            trial.run("systemctl", "try-reload-or-restart", unit).check((0, UNIT_NOT_INSTALLED))
+        for service in self._affected_services(due.groups, changed):
+            if service.running:
+                program = "postfix" if service.program == "postfix" else "doveadm"
+                trial.run(program, "-c", service.config, "reload").check()
 
 
-def _back_up(entries: Entries) -> str:
-    """Keep the files that are about to be replaced, and return their folder, or "" if there are none."""
-    if not any(entry.mode for entry in entries.values()):
-        return ""
-    folder = BACKUPS / f"sync-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3]
-    folder.mkdir(0o700, parents=True)
-    try:
-        files.put_in_place(files.write_drafts({f"{folder}{path}": entry for path, entry in entries.items()}))
-    except OSError as error:
-        shutil.rmtree(folder)  # Otherwise the empty folders of failed attempts would push out the real backups.
-        raise SetupError(f"the old files cannot be kept in {BACKUPS}: {error.strerror}") from None
-    return str(folder)
+def _require_valid_rules() -> None:
+    wrong_lines = shared_files.read_rules().wrong
+    if wrong_lines:
+        raise SetupError(f"{shared_files.RULES}:{wrong_lines[0]}: write add PATH, skip PATH or keep SETTING")
+
+
+def _present_version(path: str, entry: Entry, recorded: Version, author: str) -> Version:
+    present_digest = digest(path, entry)
+    if present_digest == recorded.digest:
+        return recorded
+    # The time is used as the counter, so that a node that was restored from a backup repeats no number.
+    counter = max(recorded.seen.get(author, 0) + 1, time.time_ns() // 1000)
+    return Version(present_digest, recorded.seen | {author: counter}, entry.mtime_s)
+
+
+def _recorded_versions() -> Versions:
+    """If the record is lost, every file counts as one that has never been equal on two servers."""
+    with suppress(FileNotFoundError, msgspec.DecodeError):
+        return msgspec.json.decode((STATE / VERSIONS).read_bytes(), type=Versions)
+    return {}
+
+
+def _record(versions: Versions, entries: Entries) -> None:
+    """Record the versions and install the entries, in one piece."""
+    files.replace_all(entries | _state_file(VERSIONS, _recorded_versions() | versions), JOURNAL)
+
+
+def _state_file(name: str, value: object) -> Entries:
+    content = msgspec.json.encode(value)
+    return {str(STATE / name): Entry(stat.S_IFREG | 0o600, content, str(os.geteuid()), str(os.getegid()), time.time())}

@@ -1,22 +1,23 @@
-"""Compares the files of two mail servers, decides which may be copied, and copies them."""
+"""Compares the files of two servers, and copies them.
 
-import difflib
-import re
+Only the source's own settings decide which files leave it. A path that only the target names can at most be deleted.
+"""
+
 import stat
-from typing import Any, Literal
+from typing import Literal
 
-import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
-from hamail.admin.sync import peers
-from hamail.admin.sync.files import Entry
-from hamail.admin.sync.server import Answer, Request, Server, Version
+from hamail.admin.ssh import peers
+from hamail.admin.sync import conflicts, system_users
+from hamail.admin.sync.answers import checked_answer
+from hamail.admin.sync.conflicts import Conflict
+from hamail.admin.sync.diffs import render_diff
+from hamail.admin.sync.messages import SYNC, Answer, Request, Version, Versions
+from hamail.admin.sync.server import Server
 from hamail.system.errors import HamailError
 
-# Matches a line of a diff that names a secret, holds a password's hash, or has `user:password` outside a setting.
-_SECRET = re.compile(r"(?im)passw|secret|token|pw\b|dnpass|\$\w+\$|^[^=\n]*\w:[^\s/]|\w:\S+@")
-Conflict = Literal["", "newer", "both"]
+PATHS_NAMED_MAX = 5
 
 
 class Change(Struct, kw_only=True):
@@ -35,134 +36,196 @@ class Transfer(Struct, kw_only=True):
     groups: list[str]
     changes: list[Change] = []
     accounts: list[str] = []  # For each system user that differs, the command that fixes it.
+    own_files: list[str] = []  # The files that only a far server's own settings name. They are left alone.
     copied: bool = False
     backup: str = ""  # The folder on the target that holds the replaced files.
     error: str = ""
 
 
-def find_conflict(source: Version, target: Version, *, trust_times: bool) -> Conflict:
-    """Return why a file must not replace its different counterpart on the target, or "" if it is the newer one."""
-
-    def follows(one: Version, other: Version) -> bool:
-        return one.seen != other.seen and all(one.seen.get(node, 0) >= n for node, n in other.seen.items())
-
-    # A file that the target has already agreed on with another node never gives way to a new server's younger one.
-    never_equal = source.digest and len(target.seen) == 1 and not source.seen.keys() & target.seen.keys()
-    if follows(source, target) or (trust_times and never_equal and source.mtime_s > target.mtime_s):
-        return ""
-    return "newer" if follows(target, source) else "both"
-
-
-def render_diff(path: str, old: Entry, new: Entry) -> str:
-    """Return the changed lines, unless they may hold a secret."""
-    before, after = (entry.content.decode(errors="replace").splitlines() for entry in (old, new))
-    text = "\n".join(line for line in list(difflib.unified_diff(before, after, n=0))[2:] if not line.startswith("@@"))
-    closed = any((e.mode and not e.mode & stat.S_IROTH) or re.search(b"\0|PRIVATE KEY", e.content) for e in (old, new))
-    if text and (closed or _SECRET.search(f"{path}\n{text}")):
-        return "(not shown, because it may hold secrets)"
-    return text or f"{stat.filemode(new.mode)} {new.owner}:{new.group}"
-
-
 class Pair:
-    """Carries out one Transfer. Either node, or both, may be reached over SSH. The methods raise HamailError."""
+    """Carries out one Transfer. Either node, or both, may be reached over SSH. The methods raise HamailError.
+
+    A target that is no node of the cluster is a far server. The source is then this node, and a subclass supplies
+    `_address` and `_send`. A far server takes over the source's history of each file, and adds nothing to it.
+    """
 
     def __init__(self, here: Server, transfer: Transfer) -> None:
         self._here = here
         self.transfer = transfer
-        self.ours: dict[str, Version] = {}
-        self._theirs: dict[str, Version] = {}
+        self.ours: Versions = {}
+        self._theirs: Versions = {}
+        self._trust_times = False
+        self._is_far = transfer.target not in here.state.spec.nodes
+        self._is_first_copy = False  # True for a far server that has only the files which its packages have brought.
 
     def _address(self, node: str) -> str:
         return self._here.state.spec.nodes[node].address
 
     def _send(self, node: str, request: bytes) -> bytes:
-        return peers.ask(node, self._address(node), request)
+        return peers.send(node, self._address(node), request)
 
-    def _ask(self, node: str, action: Any, **fields: Any) -> Answer:
-        request = Request(action=action, groups=self.transfer.groups, **fields)
+    def _ask(self, node: str, request: Request) -> Answer:
         try:
             if node == self._here.name:
                 answer = self._here.answer(request)
             else:
-                answer = msgspec.json.decode(self._send(node, msgspec.json.encode(request)), type=Answer)
-        except (HamailError, msgspec.DecodeError) as error:
-            answer = Answer(error=str(error))
+                answer = checked_answer(request, self._send(node, SYNC.encode(request)))
+        except HamailError as error:
+            answer = Answer(error=error.reason)
         if answer.error and not answer.installed:
             raise HamailError(f"{node}: {answer.error}")
         return answer
+
+    def _describe(self, node: str, only: list[str], also: set[str]) -> Answer:
+        digests = dict.fromkeys(sorted(also), "")
+        return self._ask(node, Request(action="describe", groups=self.transfer.groups, only=only, digests=digests))
+
+    def _record(self, node: str, paths: list[str]) -> None:
+        self._ask(node, Request(action="install", groups=self.transfer.groups, versions=self._agreed(paths)))
 
     def compare(self, only: list[str], *, trust_times: bool) -> None:
         """Find the changes. Both nodes also record which files are equal, so that they later know who changed one."""
         source = self.transfer.source
         target = self.transfer.target
-        ours = self._ask(source, "describe", only=only)
-        theirs = self._ask(target, "describe", only=only, digests=dict.fromkeys(ours.versions, ""))
-        if theirs.versions.keys() - ours.versions.keys():
-            ours = self._ask(source, "describe", only=only, digests=dict.fromkeys(theirs.versions, ""))
-        self.ours = ours.versions
+        ours = self._describe(source, only, also=set())
+        theirs = self._describe(target, only, also=set(ours.versions))
+        self._trust_times = trust_times
         self._theirs = theirs.versions
-        equal = []
+        self._is_first_copy = self._is_far and all(map(self._is_homemade, self._theirs))
+        self.ours = ours.versions | self._missing_on_source(self._theirs.keys() - ours.versions.keys(), only)
+        if self._is_far:
+            self.transfer.own_files = sorted(self._theirs.keys() - self.ours.keys())
         for path in sorted(self.ours.keys() & self._theirs.keys()):
-            new = self.ours[path]
-            old = self._theirs[path]
-            if new.digest != old.digest:
-                action: Any = "replace" if new.digest and old.digest else "add" if new.digest else "delete"
-                conflict = find_conflict(new, old, trust_times=trust_times)
-                self.transfer.changes.append(Change(path=path, action=action, conflict=conflict))
-            elif new.seen != old.seen:
-                equal.append(path)
+            if self.ours[path].digest != self._theirs[path].digest:
+                self.transfer.changes.append(self._change_of(path))
         self.transfer.changes += [Change(path=path, action="compile") for path in theirs.outdated]
-        for node in (source, target) if equal else ():
-            self._ask(node, "install", versions=self._agreed(equal))
-        for name, (uid, gid, password) in ours.accounts.items():
-            there = theirs.accounts.get(name)
-            if there is None:
-                self.transfer.accounts.append(
-                    f"on {target}: groupadd -g {gid} {name}; useradd -mu {uid} -g {gid} {name}"
-                )
-            elif there[:2] != (uid, gid):
-                self.transfer.accounts.append(f"on {target}: usermod -u {uid} -g {gid} {name}, and chown its files")
-            if there is None or there[2] != password:
-                pipe = f"getent shadow {name} | cut -d: -f1,2 | ssh {self._address(target)}"
-                self.transfer.accounts.append(f"on {source}: {pipe} chpasswd -e")
+        self._record_equal_files()
+        self.transfer.accounts += system_users.fixing_commands(
+            ours.accounts, theirs.accounts, source=source, target=target, address=self._address(target)
+        )
 
-    def _agreed(self, paths: list[str]) -> dict[str, Version]:
-        """Return versions with the source's content that follow the changes of both nodes."""
-        both = {path: [*self.ours[path].seen.items(), *self._theirs[path].seen.items()] for path in paths}
-        return {path: replace(self.ours[path], seen=dict(sorted(seen))) for path, seen in both.items()}
+    def _missing_on_source(self, paths: set[str], only: list[str]) -> Versions:
+        """Return the source's versions of those of the target's files that may be deleted there."""
+        if self._is_far:
+            received = {path for path in paths if not self._is_homemade(path)}
+            paths = self._here.files_it_has_had(received)
+        if not paths:
+            return {}
+        versions = self._describe(self.transfer.source, only, also=paths).versions
+        return {path: version for path, version in versions.items() if path in paths and not version.digest}
+
+    def _is_homemade(self, path: str) -> bool:
+        return conflicts.is_homemade(self._theirs[path], self.transfer.target)
+
+    def _change_of(self, path: str) -> Change:
+        conflict = self._conflict_of(path)
+        if not self._theirs[path].digest:
+            return Change(path=path, action="add", conflict=conflict)
+        if not self.ours[path].digest:
+            return Change(path=path, action="delete", conflict=conflict)
+        return Change(path=path, action="replace", conflict=conflict)
+
+    def _conflict_of(self, path: str) -> Conflict:
+        if self._is_first_copy:
+            return ""
+        if self._is_far:
+            return conflicts.find_far_conflict(self.ours[path], self._theirs[path], self.transfer.target)
+        return conflicts.find_conflict(self.ours[path], self._theirs[path], trust_times=self._trust_times)
+
+    def _newly_equal_files(self) -> list[str]:
+        paths = sorted(self.ours.keys() & self._theirs.keys())
+        equal = [path for path in paths if self.ours[path].digest == self._theirs[path].digest]
+        return [path for path in equal if self.ours[path].seen != self._theirs[path].seen]
+
+    def _record_equal_files(self) -> None:
+        paths = self._newly_equal_files()
+        if not paths:
+            return
+        if self._is_first_copy and self.transfer.changes:
+            return  # `copy` records them. If it fails, the next attempt is still the first copy.
+        if not self._is_far:
+            self._record(self.transfer.source, paths)
+        self._record(self.transfer.target, paths)
+
+    def _agreed(self, paths: list[str]) -> Versions:
+        """Return the versions that the target has once these files are equal."""
+        if self._is_far:
+            return {path: self.ours[path] for path in paths}
+        return {path: conflicts.merged(self.ours[path], self._theirs[path]) for path in paths}
 
     def is_disputed(self, path: str, pairs: list["Pair"]) -> bool:
         """True if another group's active node has a different version of this file, which is not known to be older."""
         ours = self.ours.get(path, Version())
-        others = (pair.ours[path] for pair in pairs if path in pair.ours)
-        return any(other.digest != ours.digest and find_conflict(ours, other, trust_times=False) for other in others)
+        others = [pair.ours[path] for pair in pairs if path in pair.ours]
+        return any(other.digest != ours.digest and not conflicts.follows(ours, other) for other in others)
 
     def require_all_compared(self) -> None:
         """Raise HamailError if the source has a file for which the target has no place."""
-        if paths := sorted(path for path in self.ours.keys() - self._theirs.keys() if self.ours[path].digest):
+        paths = sorted(path for path in self.ours.keys() - self._theirs.keys() if self.ours[path].digest)
+        if paths:
             raise HamailError(
-                f"{self.transfer.target}: {', '.join(paths)} cannot be copied, because a skip rule, "
+                f"{self.transfer.target}: {_listed(paths)} cannot be copied, because a skip rule, "
                 "or a folder, file or link that the other server does not have, is in the way"
             )
 
     def add_diffs(self) -> None:
-        changes = {change.path: change for change in self.transfer.changes if change.action != "compile"}
-        new, old = (
-            self._ask(node, "read", digests={path: versions[path].digest for path in changes}).entries
-            for node, versions in ((self.transfer.source, self.ours), (self.transfer.target, self._theirs))
-        )
-        for path, change in changes.items():
-            change.diff = render_diff(path, old[path], new[path])
+        changes = [change for change in self.transfer.changes if change.action != "compile"]
+        paths = [change.path for change in changes]
+        groups = self.transfer.groups
+        new = self._ask(self.transfer.source, Request(action="read", groups=groups, digests=_digests(self.ours, paths)))
+        old_digests = _digests(self._theirs, paths)
+        old = self._ask(self.transfer.target, Request(action="read", groups=groups, digests=old_digests))
+        for change in changes:
+            change.diff = render_diff(change.path, old.entries[change.path], new.entries[change.path])
 
-    def copy(self, changes: list[Change], *, despite_outage: bool) -> None:
-        source = self.transfer.source
+    def copy(self, changes: list[Change], *, despite_outage: bool, force: bool = False) -> None:
+        """Test and apply the changes. Without `force`, conflicts are left alone, and named in the transfer's error."""
         target = self.transfer.target
         paths = [change.path for change in changes if change.action != "compile"]
-        new, old = ({path: versions[path].digest for path in paths} for versions in (self.ours, self._theirs))
-        read = self._ask(source, "test and read", digests=new, despite_outage=despite_outage) if paths else Answer()
-        content = {"entries": read.entries, "keep": read.keep, "versions": self._agreed(paths)}
-        answer = self._ask(target, "install", digests=old, compile=True, **content)
+        in_conflict = [] if force else [path for path in paths if self._conflict_of(path)]
+        if len(in_conflict) < len(changes):
+            self._install([path for path in paths if path not in in_conflict], despite_outage=despite_outage)
+        if in_conflict and not self.transfer.error:
+            self.transfer.error = (
+                f"{target}: {_listed(in_conflict)} may be newer there, and was left alone. "
+                f"Fetch what you need from {target}, and then run on {self.transfer.source}: hamailctl sync --force"
+            )
+
+    def _install(self, paths: list[str], *, despite_outage: bool) -> None:
+        target = self.transfer.target
+        read = self._test_and_read(paths, despite_outage=despite_outage)
+        also_equal = self._newly_equal_files() if self._is_first_copy else []
+        request = Request(
+            action="install",
+            groups=self.transfer.groups,
+            digests=_digests(self._theirs, paths),
+            entries={path: entry for path, entry in read.entries.items() if path in paths or stat.S_ISDIR(entry.mode)},
+            versions=self._agreed(paths + also_equal),
+            keep=read.keep,
+            compile=True,
+        )
+        answer = self._ask(target, request)
         self.transfer.copied = True
         self.transfer.backup = answer.backup
-        self.transfer.error = answer.error and f"{target}: {answer.error}"
-        self._ask(source, "install", versions=self._agreed(paths))
+        if answer.error:
+            self.transfer.error = f"{target}: {answer.error}"
+        if not self._is_far:
+            self._record(self.transfer.source, paths)
+
+    def _test_and_read(self, paths: list[str], *, despite_outage: bool) -> Answer:
+        if not paths:
+            return Answer()
+        digests = _digests(self.ours, paths)
+        groups = self.transfer.groups
+        request = Request(action="test and read", groups=groups, digests=digests, despite_outage=despite_outage)
+        return self._ask(self.transfer.source, request)
+
+
+def _digests(versions: Versions, paths: list[str]) -> dict[str, str]:
+    return {path: versions[path].digest for path in paths}
+
+
+def _listed(paths: list[str]) -> str:
+    named = ", ".join(paths[:PATHS_NAMED_MAX])
+    more = len(paths) - PATHS_NAMED_MAX
+    return f"{named} and {more} more" if more > 0 else named

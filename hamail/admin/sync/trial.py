@@ -5,14 +5,14 @@ path, and nothing that they write is kept.
 """
 
 import ctypes
-import multiprocessing
 import os
 import re
 import shutil
 import tempfile
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
+
+import msgspec
 
 from hamail.admin.installation.files import AGENTS
 from hamail.admin.sync import files
@@ -24,20 +24,40 @@ from hamail.services.mail import shared_files
 from hamail.services.postfix.diagnose import COMPILED_TABLE_SUFFIXES
 from hamail.system import mounts as mount_table
 from hamail.system import programs
-from hamail.system.errors import SetupError
+from hamail.system.errors import HamailError, SetupError
+from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 CLONE_NEWNS = 0x20000
 OVERLAY = "hamail-trial"
 PROGRAM_S = 120
+TRIAL_S = 240
 FILTER_CHECKS = {"opendkim": ("opendkim", "-n"), "opendmarc": ("opendmarc", "-n"), "rspamd": ("rspamadm", "configtest")}
-Flaws = dict[str, bool]  # Each flaw's text, and whether its service would shut out all users.
+_COMPILED_TABLE = re.compile(rf"\b({'|'.join(COMPILED_TABLE_SUFFIXES)}):(/[^\s,{{}}]+)")
+# The table of this setting contains the keys and certificates that its source names.
+SNI_SETTING = "tls_server_sni_maps"
 
 
 class Service(NamedTuple):
-    agent: str  # Either "postfix" or "dovecot".
+    program: str  # Either "postfix" or "dovecot".
     config: str  # Postfix's folder, or Dovecot's main file.
     addresses: str  # The floating addresses of its group.
     running: bool = False  # True if its group is active on this node.
+
+    @property
+    def main_file(self) -> Path:
+        return Path(self.config, "main.cf") if self.program == "postfix" else Path(self.config)
+
+
+class Flaw(NamedTuple):
+    """Something that an agent reports about a service that would start."""
+
+    text: str
+    shuts_out_users: bool
+
+
+class TrialResult(NamedTuple):
+    compiled: Entries
+    flaws: list[Flaw]
 
 
 def run(*words: str, **environment: str) -> programs.Result:
@@ -49,38 +69,79 @@ def filters_of(paths: Entries) -> list[str]:
     return [name for name in shared_files.FILTERS if any(name.removeprefix("open") in path for path in paths)]
 
 
-def tables_to_compile(services: list[Service], mounts: list[str], changed: Entries) -> dict[str, tuple[str, ...]]:
-    """Map each compiled lookup table that is missing or outdated to the command that writes it.
-
-    An outdated table of a running service is left alone, because the administrator may still be editing its source.
-    """
-    found = dict[str, tuple[str, ...]]()
+def tables_to_compile(services: list[Service], mounts: list[str], changed: Entries) -> dict[str, list[str]]:
+    """Map each compiled lookup table that is missing or outdated to the command that writes it."""
+    commands = dict[str, list[str]]()
     search = shared_files.Search(mounts)
-    for folder, running in ((s.config, s.running) for s in services if s.agent == "postfix"):
-        for name, value in shared_files.postfix_settings(folder):
-            for kind, source in re.findall(rf"\b({'|'.join(COMPILED_TABLE_SUFFIXES)}):(/[^\s,{{}}]+)", value):
+    for service in services:
+        if service.program != "postfix":
+            continue
+        for setting, value in shared_files.postfix_settings(service.config):
+            for kind, source in _COMPILED_TABLE.findall(value):
                 table = source + COMPILED_TABLE_SUFFIXES[kind]
-                has_keys = name == "tls_server_sni_maps"
-                program = ("postalias",) if name.startswith("alias_") else ("postmap", *["-F"] * has_keys)
-                if search.add(source) and search.trace(table):
-                    outdated = not Path(table).exists() or (
-                        not running and Path(table).stat().st_mtime < Path(source).stat().st_mtime
-                    )
-                    if outdated or search.trace(source)[-1] in changed or (has_keys and changed):
-                        found.setdefault(table, (*program, "-c", folder, f"{kind}:{source}"))
-    return found
+                if not search.add(source) or not search.trace(table):
+                    continue
+                has_new_source = search.trace(source)[-1] in changed
+                may_have_new_keys = setting == SNI_SETTING and bool(changed)
+                if has_new_source or may_have_new_keys or _is_outdated(Path(table), Path(source), service):
+                    commands.setdefault(table, [*_compiler_for(setting), "-c", service.config, f"{kind}:{source}"])
+    return commands
 
 
-def try_files(services: list[Service], mounts: list[str], entries: Entries | None) -> tuple[Entries, Flaws]:
+def _is_outdated(table: Path, source: Path, service: Service) -> bool:
+    if not table.exists():
+        return True
+    if service.running:
+        return False  # The administrator may still be editing the source.
+    return table.stat().st_mtime < source.stat().st_mtime
+
+
+def _compiler_for(setting: str) -> list[str]:
+    if setting.startswith("alias_"):
+        return ["postalias"]
+    return ["postmap", "-F"] if setting == SNI_SETTING else ["postmap"]
+
+
+def try_files(services: list[Service], mounts: list[str], entries: Entries | None) -> TrialResult:
     """Return the files that were compiled from `entries`, and the flaws that the agents report with them in place.
 
-    With None, the present files are tested as they are. Raises SetupError if a service would not start.
+    With None, the present files are tested as they are. Raises SetupError if a service would not start, and another
+    HamailError if the test has no result. The child closes all descriptors, so it keeps no lock if its parent dies.
     """
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
-        return child.submit(_try_here, services, mounts, entries).result()
+    with os.fdopen(os.memfd_create("hamail-trial"), "rb") as result:
+        result_path = Path(f"/proc/{os.getpid()}/fd/{result.fileno()}")
+
+        def try_in_child() -> str:
+            try:
+                result_path.write_bytes(msgspec.json.encode(_try_here(services, mounts, entries)))
+            except (HamailError, OSError) as error:
+                return str(error)
+            return ""
+
+        try:
+            error = run_with_deadline(try_in_child, TRIAL_S)
+        except ProbeHung:
+            raise HamailError(f"the test of the files did not end within {TRIAL_S} s") from None
+        except ProbeFailed as failure:
+            raise HamailError(f"the test of the files was killed or has crashed ({failure})") from None
+        if error:
+            raise SetupError(error)
+        return msgspec.json.decode(result.read(), type=TrialResult)
 
 
-def _try_here(services: list[Service], mounts: list[str], entries: Entries | None) -> tuple[Entries, Flaws]:
+def _try_here(services: list[Service], mounts: list[str], entries: Entries | None) -> TrialResult:
+    _enter_namespace(mounts)
+    compiled = []
+    if entries is not None:
+        _cover(list(entries))
+        files.put_in_place(files.write_drafts(entries))
+        compiled = _compile_tables(services, mounts, entries) + _compile_sieve_scripts(entries)
+        _check_filters(entries)
+    flaws = [flaw for service in services for flaw in _validate(service, mounts)]
+    return TrialResult({path: files.read(path) for path in compiled}, list(dict.fromkeys(flaws)))
+
+
+def _enter_namespace(mounts: list[str]) -> None:
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
         raise SetupError(f"there is no mount namespace for the test: {os.strerror(ctypes.get_errno())}")
     run("mount", "--make-rslave", "/").check()
@@ -89,48 +150,90 @@ def _try_here(services: list[Service], mounts: list[str], entries: Entries | Non
     # This hides the agents' notes, so that results of this test are not mistaken for results of the real files.
     saved_state.RUN.mkdir(0o700, exist_ok=True)
     run("mount", "-t", "tmpfs", "-o", "mode=0700", "tmpfs", str(saved_state.RUN)).check()
-    compiled = []
-    if entries is not None:
-        _cover(list(entries))
-        files.put_in_place(files.write_drafts(entries))
-        for table, command in tables_to_compile(services, mounts, entries).items():
-            compiled.append(os.path.realpath(table))
-            _cover([table, compiled[-1]])
-            run(*command).check()
-        for script in (name for name in entries if name.endswith(".sieve") and programs.is_installed("sievec")):
-            # A script may need an extension that only the running Dovecot has. Dovecot then compiles it itself.
-            if Path(script).parent.stat().st_uid == 0 and not run("sievec", script).code:
-                compiled.append(f"{script.removesuffix('.sieve')}.svbin")
-        for name in FILTER_CHECKS.keys() & filters_of(entries):
-            if programs.is_installed(FILTER_CHECKS[name][0]) and (done := run(*FILTER_CHECKS[name])).code:
-                raise SetupError(f"{name} would not start: {done.last_line}")
-    flaws = dict(flaw for service in services for flaw in _validate(service, mounts).items())
-    return {name: files.read(name) for name in compiled}, flaws
 
 
-def _cover(names: list[str]) -> None:
+def _cover(paths: list[str]) -> None:
     """Lay an overlay over the nearest existing folder of each of these files, unless it has one already."""
-    for folder in sorted({next(p for p in Path(name).parents if p.exists()).resolve() for name in names}):
+    for folder in sorted({_nearest_folder(Path(path)) for path in paths}):
         if folder == folder.parent or re.search(r"[,:\\\"]", str(folder)):
             raise SetupError(f"new files cannot be tested directly in {folder}: create their folder by hand")
-        if (holder := mount_table.mount_of(str(folder))) and holder.source == OVERLAY:
+        holder = mount_table.mount_of(str(folder))
+        if holder is None or holder.source != OVERLAY:
+            _mount_overlay(folder)
+
+
+def _nearest_folder(path: Path) -> Path:
+    return next(parent for parent in path.parents if parent.exists()).resolve()
+
+
+def _mount_overlay(folder: Path) -> None:
+    upper = tempfile.mkdtemp(dir=saved_state.RUN)
+    work = tempfile.mkdtemp(dir=saved_state.RUN)
+    top = tempfile.mkdtemp(dir=saved_state.RUN)
+    os.chown(upper, folder.stat().st_uid, folder.stat().st_gid)
+    shutil.copymode(folder, upper)
+    run("mount", "-t", "overlay", "-o", f"lowerdir={folder},upperdir={upper},workdir={work}", OVERLAY, top).check()
+    inner_mounts = {Path(mount.point) for mount in mount_table.mounts() if mount.point.startswith(f"{folder}/")}
+    for inner in sorted(inner_mounts):
+        run("mount", "--bind", str(inner), f"{top}/{inner.relative_to(folder)}").check()
+    run("mount", "--rbind", top, str(folder)).check()
+
+
+def _compile_tables(services: list[Service], mounts: list[str], entries: Entries) -> list[str]:
+    compiled = []
+    for table, command in tables_to_compile(services, mounts, entries).items():
+        real_path = os.path.realpath(table)
+        _cover([table, real_path])
+        run(*command).check()
+        compiled.append(real_path)
+    return compiled
+
+
+def _compile_sieve_scripts(entries: Entries) -> list[str]:
+    if not programs.is_installed("sievec"):
+        return []
+    compiled = []
+    for script in entries:
+        if not script.endswith(".sieve") or Path(script).parent.stat().st_uid != 0:
             continue
-        upper, work, top = (tempfile.mkdtemp(dir=saved_state.RUN) for _ in range(3))
-        os.chown(upper, folder.stat().st_uid, folder.stat().st_gid)
-        shutil.copymode(folder, upper)
-        run("mount", "-t", "overlay", "-o", f"lowerdir={folder},upperdir={upper},workdir={work}", OVERLAY, top).check()
-        for inner in sorted({Path(m.point) for m in mount_table.mounts() if m.point.startswith(f"{folder}/")}):
-            run("mount", "--bind", str(inner), f"{top}/{inner.relative_to(folder)}").check()
-        run("mount", "--rbind", top, str(folder)).check()
+        # A script may need an extension that only the running Dovecot has. Dovecot then compiles it itself.
+        if run("sievec", script).code == 0:
+            compiled.append(f"{script.removesuffix('.sieve')}.svbin")
+    return compiled
 
 
-def _validate(service: Service, mounts: list[str]) -> Flaws:
+def _check_filters(entries: Entries) -> None:
+    for name in filters_of(entries):
+        command = FILTER_CHECKS.get(name)
+        if command is None or not programs.is_installed(command[0]):
+            continue
+        done = run(*command)
+        if done.code:
+            raise SetupError(f"{name} would not start: {_cause_of(done)}")
+
+
+def _validate(service: Service, mounts: list[str]) -> list[Flaw]:
     """Run the test that hamail runs on a spare every minute."""
-    meta = {"evidence": "spare", "mounts": "\n".join(mounts), "addresses": service.addresses}
-    given = {f"CRM_meta_hamail_{key}": value for key, value in meta.items()} | {"CRM_meta_timeout": "60000"}
-    given["config_dir" if service.agent == "postfix" else "config_file"] = service.config
-    done = run(f"{AGENTS}/{service.agent}", "validate-all", **{f"OCF_RESKEY_{k}": v for k, v in given.items()})
-    reason = done.last_line.removeprefix("ocf-exit-reason:")
-    if done.code not in (Code.SUCCESS, Code.DEGRADED):
+    config_parameter = "config_dir" if service.program == "postfix" else "config_file"
+    parameters = {
+        config_parameter: service.config,
+        "CRM_meta_timeout": "60000",
+        "CRM_meta_hamail_evidence": "spare",
+        "CRM_meta_hamail_mounts": "\n".join(mounts),
+        "CRM_meta_hamail_addresses": service.addresses,
+    }
+    environment = {f"OCF_RESKEY_{name}": value for name, value in parameters.items()}
+    done = run(f"{AGENTS}/{service.program}", "validate-all", **environment)
+    if done.code == Code.SUCCESS:
+        return []
+    reason = _cause_of(done).removeprefix("ocf-exit-reason:")
+    if done.code != Code.DEGRADED:
         raise SetupError(reason)
-    return dict.fromkeys(reason.split("; ") if done.code else [], OUTAGE.format(outage="") in done.stdout)
+    shuts_out_users = OUTAGE.format(outage="") in done.stdout
+    return [Flaw(text, shuts_out_users) for text in reason.split("; ")]
+
+
+def _cause_of(done: programs.Result) -> str:
+    if done.code < 0:
+        return f"{done.program} was killed by signal {-done.code}"
+    return done.last_line if done.output else f"{done.program} ended with {done.code}"

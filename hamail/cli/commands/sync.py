@@ -103,9 +103,10 @@ def _copy(app: App, pairs: list[Pair], flag: dict[str, bool], *, despite_outage:
         app.is_mutating = True
     for pair in work:
         with _noting_errors(app, pair.transfer):
-            pair.copy(changes := due(pair), despite_outage=despite_outage)
+            pair.copy(changes := due(pair), despite_outage=despite_outage, force=flag["force"])
             done.update(key(pair, change) for change in changes)
-            app.print(f"{pair.transfer.target} has tested and applied the changes.", "green")
+            if pair.transfer.copied:
+                app.print(f"{pair.transfer.target} has tested and applied the changes.", "green")
             if backup := pair.transfer.backup:
                 app.print(f"To get an old file back, run there: cp -a {backup}/FILE /FILE")
     left = [(pair, change) for pair in pairs for change in pair.transfer.changes if key(pair, change) not in done]

@@ -8,10 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.sync import files, server
+from hamail.admin.sync import files, old_files, server
+from hamail.admin.sync.conflicts import find_conflict
+from hamail.admin.sync.diffs import render_diff
 from hamail.admin.sync.files import Entry
 from hamail.admin.sync.server import Request, Server, Version
-from hamail.admin.sync.transfer import find_conflict, render_diff
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.mail import shared_files
 from hamail.system.errors import SetupError
@@ -116,10 +117,9 @@ def test_a_domain_is_copied_and_each_node_keeps_its_name_in_mydestination(tmp_pa
 
 
 def test_a_failed_backup_leaves_no_folder_that_would_push_out_a_real_one(tmp_path, monkeypatch):
-    monkeypatch.setattr(server, "BACKUPS", tmp_path)
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
     with pytest.raises(SetupError):
-        server._back_up({"/etc/aliases": entry("old")})
+        old_files.keep({"/etc/aliases": entry("old")}, tmp_path)
     assert not content(tmp_path)
 
 

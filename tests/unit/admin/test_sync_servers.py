@@ -52,7 +52,7 @@ class Cluster:
         patch.setattr(shared_files, "RULES", self.live / "sync.conf")
         patch.setattr(peers, "KNOWN_HOSTS", folder)
         patch.setattr(local_node, "own_name", lambda: self.here)
-        patch.setattr(peers, "ask", self._ask)
+        patch.setattr("hamail.admin.ssh.peers.send", self._ask)
         patch.setattr(trial, "try_files", self._try_files)
         patch.setattr(trial, "run", lambda *words: self.reloaded.append((self.answering, words[2][-1])) or Mock())
         patch.setattr(command, "running_as_root", lambda *_: contextlib.nullcontext())
@@ -67,7 +67,7 @@ class Cluster:
             self.compiled += [(self.answering, table) for table in trial.tables_to_compile(services, mounts, entries)]
             if any((self.answering, service.config[-1]) in self.broken for service in services):
                 raise SetupError("it would not start")
-        return {}, {}
+        return {}, []
 
     def install(self, node):
         shutil.rmtree(self.folder / node, ignore_errors=True)
@@ -235,7 +235,7 @@ def test_a_file_that_has_no_place_on_the_spare_is_reported_and_the_others_are_co
 
 
 def test_attempts_that_keep_failing_do_not_push_out_the_backups(cluster, monkeypatch):
-    monkeypatch.setattr(server, "BACKUPS_KEPT", 2)
+    monkeypatch.setattr("hamail.admin.sync.old_files.SYNCS_KEPT", 2)
     cluster.write("n3", "backups/sync-1/precious", "")
     cluster.write("n3", "backups/sync-2/precious", "")
     cluster.write("n1", "a/table", "new")

@@ -1,0 +1,54 @@
+"""Checks the answers of another machine, which may be less trusted than this one, before anything uses them."""
+
+import math
+import re
+
+from msgspec.structs import replace
+
+from hamail.admin.ssh.wire import Broken, harmless
+from hamail.admin.sync.files import is_plain_path
+from hamail.admin.sync.messages import SYNC, Answer, Request, Version
+
+FILES_MAX = 100_000
+AUTHORS_MAX = 1000
+AUTHOR_CHARS_MAX = 300
+COUNTER_MAX = 1 << 62
+MODE_MAX = 0o177777
+_DIGEST = re.compile(r"([0-9a-f]{64})?")
+_TABLE = re.compile(r"/\S{1,4096}")
+_BACKUP = re.compile(r"(/\w[\w.-]{0,100}){1,20}/sync-[\d-]{1,30}", re.ASCII)
+
+
+def checked_answer(request: Request, data: bytes) -> Answer:
+    """Return the answer to a request. Raises Broken if no hamail would have given it."""
+    answer = SYNC.decode_answer(data)
+    if len(answer.versions) + len(answer.outdated) > FILES_MAX:
+        raise Broken(f"it names more than {FILES_MAX} files")
+    for path, version in answer.versions.items():
+        _require(path, is_proper=is_plain_path(path) and _is_possible(version))
+    for table in answer.outdated:
+        _require(table, is_proper=bool(_TABLE.fullmatch(table)) and table.isprintable())
+    for path, entry in answer.entries.items():
+        _require(path, is_proper=is_plain_path(path) and 0 <= entry.mode <= MODE_MAX)
+    if request.action in ("read", "test and read") and not answer.error:
+        for path in request.digests:
+            _require(path, is_proper=path in answer.entries)
+    # The backup's folder is shown in a command for root.
+    backup = answer.backup if _BACKUP.fullmatch(answer.backup) else ""
+    return replace(answer, backup=backup, installed=answer.installed and request.action == "install")
+
+
+def _require(path: str, *, is_proper: bool) -> None:
+    if not is_proper:
+        raise Broken(f"its answer about {harmless(path, 200)} is not valid")
+
+
+def _is_possible(version: Version) -> bool:
+    if not _DIGEST.fullmatch(version.digest) or not math.isfinite(version.mtime_s):
+        return False
+    if len(version.seen) > AUTHORS_MAX:
+        return False
+    for author, counter in version.seen.items():
+        if len(author) > AUTHOR_CHARS_MAX or not author.isprintable() or not 0 <= counter <= COUNTER_MAX:
+            return False
+    return True

@@ -1,0 +1,54 @@
+"""Decides whether a file may replace its counterpart on another server."""
+
+from typing import Literal
+
+from msgspec.structs import replace
+
+from hamail.admin.sync.messages import Version
+
+# "newer" if only the target has changed the file, and "both" if it is not known which file is the newer one.
+Conflict = Literal["", "newer", "both"]
+
+
+def follows(later: Version, earlier: Version) -> bool:
+    """True if `later` has seen all changes that led to `earlier`, and more."""
+    has_seen_all = all(later.seen.get(author, 0) >= counter for author, counter in earlier.seen.items())
+    return has_seen_all and later.seen != earlier.seen
+
+
+def find_conflict(source: Version, target: Version, *, trust_times: bool) -> Conflict:
+    """Return why a file must not replace its different counterpart on the target, or "" if it is the newer one."""
+    if follows(source, target):
+        return ""
+    if follows(target, source):
+        return "newer"
+    # A file that the target has already agreed on with another node never gives way to a new server's younger one.
+    was_never_equal = len(target.seen) == 1 and not source.seen.keys() & target.seen.keys()
+    if trust_times and was_never_equal and source.digest and source.mtime_s > target.mtime_s:
+        return ""
+    return "both"
+
+
+def find_far_conflict(source: Version, far: Version, server: str) -> Conflict:
+    """Like `find_conflict`. Times decide only about a file that the far server has not received from any node."""
+    has_lost_it = not far.digest and server in _servers_in(far)
+    if has_lost_it:
+        return ""
+    return find_conflict(source, far, trust_times=is_homemade(far, server))
+
+
+def merged(source: Version, target: Version) -> Version:
+    """Return the source's version as one that follows the changes of both servers."""
+    authors = sorted(source.seen.keys() | target.seen.keys())
+    seen = {author: max(source.seen.get(author, 0), target.seen.get(author, 0)) for author in authors}
+    return replace(source, seen=seen)
+
+
+def is_homemade(version: Version, server: str) -> bool:
+    """True if no other server has had a part in this version."""
+    return _servers_in(version) <= {server}
+
+
+def _servers_in(version: Version) -> set[str]:
+    """An author is a server's name, followed by a number for its installation."""
+    return {author.rpartition(" ")[0] for author in version.seen}

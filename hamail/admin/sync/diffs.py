@@ -1,0 +1,47 @@
+"""Shows how two files differ, without secrets and without signs that control a terminal."""
+
+import difflib
+import re
+import stat
+
+from hamail.admin.ssh.wire import harmless
+from hamail.admin.sync.files import Entry
+
+# The time for a comparison and for the search for secrets can grow with the square of these.
+LINES_MAX = 5000
+LINE_CHARS_MAX = 2000
+SECRET = "(not shown, because it may hold secrets)"  # noqa: S105 - This stands in for a secret.
+TOO_LARGE = "(not shown, because it is too large)"
+# Matches a line of a diff that names a secret, holds a password's hash, or has `user:password` outside a setting.
+_SECRET_LINE = re.compile(r"(?im)passw|secret|token|pw\b|dnpass|\$\w+\$|^[^=\n]*\w:[^\s/]|\w:\S+@")
+
+
+def render_diff(path: str, old: Entry, new: Entry) -> str:
+    """Return the changed lines, or the new owner and mode if no line differs."""
+    if old.content == new.content:
+        return _attributes(new)
+    if _is_closed(old) or _is_closed(new):
+        return SECRET
+    before = old.content.decode(errors="replace").splitlines()
+    after = new.content.decode(errors="replace").splitlines()
+    if len(set(before) ^ set(after)) > LINES_MAX or max(len(before), len(after)) > 20 * LINES_MAX:
+        return TOO_LARGE
+    lines = list(difflib.unified_diff(before, after, n=0))[2:]
+    changed = [line for line in lines if not line.startswith("@@")]
+    if not changed:
+        return _attributes(new)
+    if len(changed) > LINES_MAX or max(map(len, changed)) > LINE_CHARS_MAX:
+        return TOO_LARGE
+    if _SECRET_LINE.search("\n".join([path, *changed])):
+        return SECRET
+    return "\n".join(harmless(line.replace("\t", "    "), LINE_CHARS_MAX) for line in changed)
+
+
+def _is_closed(entry: Entry) -> bool:
+    if entry.mode and not entry.mode & stat.S_IROTH:
+        return True
+    return b"\0" in entry.content or b"PRIVATE KEY" in entry.content
+
+
+def _attributes(entry: Entry) -> str:
+    return harmless(f"{stat.filemode(entry.mode)} {entry.owner}:{entry.group}")

@@ -1,0 +1,50 @@
+"""Compares the system users of two servers. Sync does not copy them, but shows the commands that would."""
+
+import hashlib
+import re
+import shlex
+from pathlib import Path
+
+from hamail.admin.ssh.wire import harmless
+from hamail.admin.sync.messages import Account
+from hamail.system.host import Host
+from hamail.system.programs import read_head
+
+SHADOW = Path("/etc/shadow")
+MAIL_USERS = ("postfix", "vmail")
+_USER_NAME = re.compile(r"\w[\w.@$\\ -]{0,255}")
+
+
+def own_accounts() -> dict[str, Account]:
+    """Return the people and the users that own mail."""
+    hashes = {}
+    for line in read_head(SHADOW).splitlines():
+        name, _, rest = line.partition(":")
+        hashes[name] = rest.partition(":")[0]
+    accounts = {}
+    for user in Host().accounts:
+        if user.is_person or user.name in MAIL_USERS:
+            password_digest = hashlib.sha256(hashes.get(user.name, "").encode()).hexdigest()
+            accounts[user.name] = Account(user.uid, user.gid, password_digest)
+    return accounts
+
+
+def fixing_commands(
+    wanted: dict[str, Account], present: dict[str, Account], *, source: str, target: str, address: str
+) -> list[str]:
+    """Return the commands that give the target the source's users. No text of the target appears in them."""
+    commands = []
+    login = shlex.quote(harmless(address).lstrip("-"))
+    for name, account in wanted.items():
+        if not _USER_NAME.fullmatch(name):
+            continue
+        user = shlex.quote(name)
+        ids = f"{account.uid} -g {account.gid}"
+        there = present.get(name)
+        if there is None:
+            commands.append(f"on {target}: groupadd -g {account.gid} {user}; useradd -mu {ids} {user}")
+        elif (there.uid, there.gid) != (account.uid, account.gid):
+            commands.append(f"on {target}: usermod -u {ids} {user}, and chown its files")
+        if there is None or there.password_digest != account.password_digest:
+            commands.append(f"on {source}: getent shadow {user} | cut -d: -f1,2 | ssh {login} chpasswd -e")
+    return commands
