@@ -323,6 +323,13 @@ def _mask_control_characters(answer: bytes) -> bytes:
 
 
 def _unreachable_message(path: Path, error: OSError) -> str:
+    from hamail.system import work_records  # Imported late, so that every command starts quickly.
+
+    if str(path) == messages.DEFAULT_SOCKET and (unfinished := work_records.read_all()):
+        work = unfinished[0]
+        if work.running:
+            return f"hamaild is not running, because hamailctl {work.procedure} is at work on this machine"
+        return f"hamailctl {work.procedure} is UNFINISHED, and hamaild is not running. To finish it: {work.command}"
     if error.errno == errno.ENOENT and str(path) == messages.DEFAULT_SOCKET and _is_not_set_up():
         from hamail.system import install_record
 

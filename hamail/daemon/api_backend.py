@@ -35,6 +35,8 @@ from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.model.status import STATUS_SCHEMA, DeadPath, GroupView, NodeView, Status
 from hamail.core.model.thresholds import Reading
+from hamail.core.model.unfinished_work import UnfinishedWork
+from hamail.core.model.unfinished_work import as_reason as work_as_reason
 from hamail.core.orders import config_effects, preflight
 from hamail.core.orders.config_effects import node_change_hints
 from hamail.core.quorum import failure_detector
@@ -46,6 +48,7 @@ from hamail.core.wording import render_reason
 from hamail.daemon.config_checks import ConfigChecks, config_size_problem
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.node_reports import ReportCollector
+from hamail.monitoring import unfinished_work
 from hamail.monitoring.alerts import majority, pending
 from hamail.monitoring.alerts.tracker import AlertTracker
 
@@ -73,6 +76,7 @@ class DaemonBackend:
         self._revoked = revoked
         self.readings: Callable[[], tuple[Reading, ...]] = tuple
         self.jobs: Callable[[], tuple[JobView, ...]] = tuple
+        self.work_records: Callable[[], tuple[UnfinishedWork, ...]] = tuple
         self._board = AlertTracker()
         self.dead_paths: Callable[[], tuple[DeadPath, ...]] = tuple
         self.notify: Callable[[], NotifyView | None] = lambda: None
@@ -90,7 +94,10 @@ class DaemonBackend:
         known = explain_why.explain_group(self.state(), self._engine.facts(), group)
         status = self._status_without_alerts()
         view = next((view for view in status.groups if view.name == group), None)
-        return known if status.quorum or view is None else majority.why_without_majority(view, status, known)
+        if view is not None and not status.quorum:
+            known = majority.why_without_majority(view, status, known)
+        unfinished = unfinished_work.find_all(status, self.state(), self.work_records())
+        return (*(work_as_reason(work) for work in unfinished if work.group in ("", group)), *known)
 
     def explain_entry(self, number: LogIndex) -> Why | None:
         state = self.state()
@@ -208,6 +215,7 @@ class DaemonBackend:
     def status(self) -> Status:
         """Return the cluster's status with its alerts. Call this regularly, because it also tracks each alert's age."""
         status = self._status_without_alerts()
+        status = replace(status, unfinished=unfinished_work.find_all(status, self.state(), self.work_records()))
         return replace(status, alerts=self._board.update(pending.pending_alerts(status), status.at_ms))
 
     def _status_without_alerts(self) -> Status:

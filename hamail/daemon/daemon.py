@@ -43,6 +43,7 @@ from hamail.daemon.watch.differences import DifferenceWatch
 from hamail.daemon.watch.measurement_collector import DiskSpaceWatch, ReadingsCollector
 from hamail.daemon.watch.network import NetworkPathWatch
 from hamail.daemon.watch.port_prober import PortProber
+from hamail.daemon.watch.work_reports import work_route
 from hamail.executor.allowlist import Policy
 from hamail.monitoring.audit_trail import FILE_NAME, TrailWriter
 from hamail.system import tasks
@@ -149,6 +150,8 @@ class Daemon:
         )
         self.backend.readings = self.readings.current
         self.backend.jobs = self.readings.jobs
+        self.backend.work_records = self.readings.work.all
+        self.control.add_routes(work_route(self.readings.refresh_work))
         ports = PortProber(self.engine, self.rpc, self.reports, node.state_dir)
         self.clients = ClientWatch(self.shell, self.rpc, self.reports, ports, self.readings.current)
         self.reports.recheck_spares = self.clients.recheck_spares

@@ -50,6 +50,7 @@ from hamail.executor.runner.job_runner import JobRunner
 from hamail.executor.runner.process_sets import ProcessSets
 from hamail.executor.spare_test import SpareChecks
 from hamail.executor.watchdog import Watchdog
+from hamail.system import holds
 from hamail.system.disk import Disk, RealDisk, write_atomically
 from hamail.system.tasks import Supervisor
 
@@ -63,6 +64,7 @@ class CheckpointFile:
 
     def __init__(self, path: Path, boot_id: str, disk: Disk | None = None) -> None:
         self._path = path
+        self.folder = path.parent
         self._disk = disk or RealDisk()
         self._boot_id = boot_id
         self.checkpoint = self._read()
@@ -147,7 +149,10 @@ class Executor:
         self.watchdog = watchdog
         self._checkpoint_file = checkpoint_file
         agents = AgentCatalog(settings.agent_dirs, processes, sets, settings.policy)
-        self._tools = ResourceTools(processes, sets, agents, state_dir=settings.state_dir)
+        holds_dir = checkpoint_file.folder / holds.FOLDER_NAME
+        with contextlib.suppress(OSError):  # Without the folder, only `restore --all` and the like cannot run.
+            holds_dir.mkdir(0o700, exist_ok=True)
+        self._tools = ResourceTools(processes, sets, agents, state_dir=settings.state_dir, holds_dir=holds_dir)
         self._fences = FenceRequests(processes, sets, self.send_notice, settings.policy)
         self._drills = DrillFaults(
             settings.policy, agents, processes, sets, self._fences, self._driver_if_up, self.send_notice
@@ -211,8 +216,15 @@ class Executor:
             self.feed()
             if count % ticks == 0 and self._is_stray_scan_due():
                 self._begin_stray_scan()
+            if count % ticks == 0:
+                self._review_holds()
             count += 1
             await asyncio.sleep(pause_s)
+
+    def _review_holds(self) -> None:
+        for group in self._core.held.values():
+            if group.state == "up":
+                self._drivers[group.resources.handle].hold_keeper.review()
 
     def feed(self) -> None:
         """Feed the watchdog, but only while every running group has a lease deadline that has not passed."""

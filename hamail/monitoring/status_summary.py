@@ -25,12 +25,14 @@ from hamail.core.wording.render import (
     format_time,
     format_two_units,
 )
+from hamail.monitoring import unfinished_work
 from hamail.monitoring.alerts import clients, groups, majority, missing_spares
 from hamail.monitoring.backup_summary import backup_details, compare_objectives
 from hamail.monitoring.far_copies import far_details
 
 # Maps critical alerts to the short phrases that appear in the summary line of a group that is still running.
 SHORT_ALERT_TEXTS = {
+    unfinished_work.ALERT: "work on it is unfinished",
     "storage-full": "its storage is FULL",
     "storage-low": "its storage is almost full",
     "database-disk-low": "the disk of its database is almost full",
@@ -75,7 +77,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     Every pending alert appears in exactly one line. If a group is down, the alert about that is its headline.
     """
 
-    headlines: tuple[SummaryLine, ...]  # One line for each group, the worst first. It is never empty.
+    # Any unfinished work, and then one line for each group, the worst first. It is never empty.
+    headlines: tuple[SummaryLine, ...]
     causes: tuple[SummaryLine, ...]  # The problems and notes, the worst first.
 
     @property
@@ -91,7 +94,15 @@ def summarize(status: Status) -> Summary:
     for note in _note_lines(status) if status.quorum else ():
         repeats = any(line.alert and line.step.endswith(note.step) for line in (*headlines, *causes))
         causes.append(replace(note, step="") if repeats and note.level is Level.NOTE else note)
-    return Summary(headlines=_worst_first(headlines), causes=_worst_first(causes))
+    work = [line for line in causes if line.alert == unfinished_work.ALERT]
+    causes = [_not_past_work(line, status) for line in causes if line not in work]
+    headlines = [_not_past_work(line, status) for line in headlines]
+    return Summary(headlines=(*work, *_worst_first(headlines)), causes=_worst_first(causes))
+
+
+def _not_past_work(line: SummaryLine, status: Status) -> SummaryLine:
+    """Redirect the advice of a line that does not come from an alert. That of alerts is redirected already."""
+    return line if line.alert else replace(line, step=unfinished_work.redirected(line.step, line.group, status))
 
 
 def _worst_first(lines: list[SummaryLine]) -> tuple[SummaryLine, ...]:
@@ -161,6 +172,8 @@ def _service_state(group: GroupView, status: Status) -> tuple[Level, str]:
             Level.WARNING,
             f"{name} was active on {owner}, which has been silent for {format_two_units(silent.silent_ms)}",
         )
+    if unfinished_work.held_for(group):
+        return Level.CRITICAL, f"{name} is held on {owner}: its storage is mounted, and its mail services are down"
     down = {resource for resource, trouble in group.troubles.items() if trouble.down}
     failed = [resource for resource, state in group.resources.items() if state == "failed" or resource in down]
     if storage := groups.failed_storage_resource(group):

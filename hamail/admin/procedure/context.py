@@ -1,8 +1,11 @@
 """Gives procedures the real machine, if this user may change it."""
 
+from contextlib import suppress
+
 from hamail.admin.procedure.model import Console, Context
 from hamail.admin.setup.migration.service_control import machine_with_long_timeouts
-from hamail.api.client import ControlClient
+from hamail.api.client import ControlClient, ControlError
+from hamail.core.model.unfinished_work import API_PATH
 from hamail.services.base.setup_host import Machine
 from hamail.system import install_record
 from hamail.system.errors import SetupError
@@ -21,4 +24,9 @@ def require_root(command: str = "this command", *, needs_installation: bool = Tr
 def context_of_this_machine(cluster: ControlClient, console: Console, *, needs_installation: bool = True) -> Context:
     """Without `needs_installation`, an interrupted upgrade is no obstacle, so that certificates are still renewed."""
     require_root(needs_installation=needs_installation)
-    return Context(cluster=cluster, machine=machine_with_long_timeouts(), console=console)
+
+    def report_work() -> None:
+        with suppress(ControlError):  # hamaild may be stopped. It reads the records when it starts.
+            cluster.get(API_PATH, dict[str, object])
+
+    return Context(cluster=cluster, machine=machine_with_long_timeouts(), console=console, report_work=report_work)

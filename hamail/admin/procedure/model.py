@@ -40,6 +40,7 @@ class Context:
     cluster: ControlClient
     machine: Machine
     console: Console
+    report_work: Callable[[], None] = lambda: None  # This is called when the record of unfinished work has changed.
 
 
 @dataclass(frozen=True)

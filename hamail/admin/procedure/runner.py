@@ -109,7 +109,9 @@ def _run_steps(procedure: Procedure[Any], plan: Plan, before_step: Callable[[Ste
             try:
                 before_step(step)
                 if step.no_return and not is_recorded:
+                    record.callback(procedure.context.report_work)
                     record.enter_context(work_records.running(_as_work(procedure)))
+                    procedure.context.report_work()
                     is_recorded = True
                 has_changed = has_changed or step.changes
                 procedure.console.progress(step.name)

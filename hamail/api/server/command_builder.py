@@ -11,6 +11,7 @@ from hamail.api.server.previews import run_preflight
 from hamail.api.server.query_handlers import require_group, require_node
 from hamail.core.model import api_requests as r
 from hamail.core.model import log_commands as c
+from hamail.core.model import unfinished_work
 from hamail.core.model.admin_command_table import ORDER_BY_TYPE
 from hamail.core.model.base import NodeName, RequestId
 from hamail.core.model.cluster_spec import ClusterSpec
@@ -18,6 +19,7 @@ from hamail.core.model.drills import TEXT_CHARS_MAX
 from hamail.core.model.log_commands import AnyCommand
 from hamail.core.model.preflight import Preflight, PreflightRequest
 from hamail.core.model.reason import Reason, Text, reason
+from hamail.core.model.state import TimedSetting
 from hamail.monitoring.alerts import missing_spares
 from hamail.system.text.names import clean_one_line
 
@@ -104,13 +106,10 @@ class CommandBuilder:
             case r.ClearRequest():
                 return c.ClearFailures(**head, group=group(body.group), epoch=state.group(body.group).epoch)
             case r.BanRequest():
-                found = self._preflight(body, group=group(body.group), to=body.node)
-                enforce_preflight(found, body.force, reason("order.no_ban", group=body.group, node=body.node), head)
-                return c.SetBan(
-                    **head, group=body.group, node=body.node, until_ms=expiry_time_ms(head["at_ms"], body.for_ms)
-                )
+                return self._build_ban(body)
             case r.UnbanRequest():
-                return c.LiftBan(**head, group=group(body.group), node=node(body.node))
+                self._refuse_if_set_for_work(body, state.group(group(body.group)).bans.get(body.node))
+                return c.LiftBan(**head, group=body.group, node=node(body.node))
             case r.QuarantineRequest():
                 return c.LiftQuarantine(**head, node=node(body.node))
             case r.FenceRequest():
@@ -183,6 +182,24 @@ class CommandBuilder:
         assert term is not None, "the preflight refuses a group that is not stopped"
         return c.RequestStart(**head, group=group, since=term.since, target=body.to)
 
+    def _build_ban(self, body: r.BanRequest) -> AnyCommand:
+        group = require_group(self._state, body.group)
+        until_ms = expiry_time_ms(self._head["at_ms"], body.for_ms)
+        ban = c.SetBan(**self._head, group=group, node=body.node, until_ms=until_ms)
+        if body.work:  # A procedure takes the group's last spare away on purpose.
+            return replace(ban, reason=unfinished_work.as_reason(body.work))
+        self._refuse_if_set_for_work(body, self._state.group(group).bans.get(body.node))
+        found = self._preflight(body, group=group, to=body.node)
+        enforce_preflight(found, body.force, reason("order.no_ban", group=group, node=body.node), self._head)
+        return ban
+
+    def _refuse_if_set_for_work(
+        self, body: r.BanRequest | r.UnbanRequest | r.ScopedMaintenanceRequest, setting: TimedSetting | None
+    ) -> None:
+        """Only a procedure may change what it has set. A node with an older hamail would serve a half-changed store."""
+        if not body.work and (work := unfinished_work.work_behind(setting, body.group)):
+            raise self._refusal(reason("order.rejected"), unfinished_work.as_reason(work))
+
     def _build_standby(self, body: r.StandbyRequest) -> AnyCommand:
         node = require_node(self._state, body.node)
         if self._state.spec.nodes[node].witness:
@@ -202,6 +219,7 @@ class CommandBuilder:
             return c.SetMaintenance(**self._head, on=body.on, since=since, until_ms=until_ms)
         group = body.group and require_group(self._state, body.group)
         node = body.node and require_node(self._state, body.node)
+        self._refuse_if_set_for_work(body, self._state.group(group).maintenance)
         return c.SetScopedMaintenance(**self._head, on=body.on, group=group, node=node, until_ms=until_ms)
 
     def _build_fence(self, node: NodeName) -> AnyCommand:

@@ -52,6 +52,11 @@ REFUTED_FENCE_ADVICE = (
 
 # All kinds of alerts by name, in display order. Never change a name, because users' monitoring rules refer to it.
 KINDS: dict[str, AlertKind] = {
+    "work-unfinished": _critical_kind(
+        "group or node",
+        "a command that changes a server was interrupted, or is still running. A warning while it runs with mail up",
+        "run the command that the alert names",
+    ),
     "fail-stop": _critical_kind(
         "node",
         (

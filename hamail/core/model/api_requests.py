@@ -2,11 +2,12 @@
 
 from typing import Literal, TypeAlias
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from hamail.core.model.base import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
 from hamail.core.model.drills import DrillRecord, Fault
 from hamail.core.model.log_commands import CopyAction
+from hamail.core.model.unfinished_work import UnfinishedWork
 
 
 class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -14,6 +15,12 @@ class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     request: RequestId = ""
     reason: str = ""
+
+
+class RestrictionRequest(Request, frozen=True, kw_only=True):
+    """The base of the requests with which a procedure keeps a group on its node, or lets it go."""
+
+    work: UnfinishedWork | UnsetType = UNSET  # An administrator's own request leaves this out.
 
 
 class MoveRequest(Request, frozen=True, kw_only=True):
@@ -98,14 +105,14 @@ class CancelRequest(Request, frozen=True, kw_only=True):
     order: LogIndex
 
 
-class BanRequest(Request, frozen=True, kw_only=True):
+class BanRequest(RestrictionRequest, frozen=True, kw_only=True):
     group: GroupName
     node: NodeName
     for_ms: int  # How long the ban lasts from now, by the clock of the node that receives the request.
     force: bool = False  # Proceed even if the preflight checks warn.
 
 
-class UnbanRequest(Request, frozen=True, kw_only=True):
+class UnbanRequest(RestrictionRequest, frozen=True, kw_only=True):
     group: GroupName
     node: NodeName
 
@@ -116,7 +123,7 @@ class QuarantineRequest(Request, frozen=True, kw_only=True):
     node: NodeName
 
 
-class ScopedMaintenanceRequest(Request, frozen=True, kw_only=True):
+class ScopedMaintenanceRequest(RestrictionRequest, frozen=True, kw_only=True):
     """Switch maintenance on or off for one group or one node. Exactly one of the two is named."""
 
     on: bool

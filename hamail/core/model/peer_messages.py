@@ -17,6 +17,7 @@ from hamail.core.model.notifications import Notification, NotifierState, SendRes
 from hamail.core.model.reason import Reason
 from hamail.core.model.resource_reports import CopyReport, DiskTest, SpareFlaw, Trouble
 from hamail.core.model.thresholds import Reachability, Reading
+from hamail.core.model.unfinished_work import UnfinishedWork
 
 
 class Message(Struct, frozen=True, kw_only=True, tag_field="type", omit_defaults=True):
@@ -162,6 +163,7 @@ class ReadingsReport(Message, frozen=True, kw_only=True, tag="readings"):
 
     readings: tuple[Reading, ...] = ()
     jobs: tuple[JobReport, ...] = ()  # All that the sender knows about jobs and backups.
+    work: tuple[UnfinishedWork, ...] = ()  # The work that is running or was interrupted on the sender.
     # True if the sender has just started, and wants all readings that the receiver knows.
     asks: bool = False
 

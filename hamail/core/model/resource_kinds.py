@@ -66,6 +66,19 @@ def service_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
     return {name for name, part in effective_kinds(resources).items() if part is ResourceKind.SERVICE}
 
 
+def holdable_resources(resources: tuple[ResourceSpec, ...]) -> list[ResourceName]:
+    """Return the services and jobs that are down while their group is held.
+
+    Replicated databases stay up, because their copies depend on them.
+    """
+    services = service_resources(resources)
+    return [
+        resource.name
+        for resource in resources
+        if resource.agent in registry.JOB_AGENTS or (resource.name in services and not resource.replication)
+    ]
+
+
 Address: TypeAlias = IPv4Interface | IPv6Interface
 
 

@@ -5,9 +5,10 @@ The agent server loads this module, so it must not import the types of the confi
 
 from enum import StrEnum
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from hamail.core.model.base import NodeName, ResourceName
+from hamail.core.model.unfinished_work import UnfinishedWork
 
 
 class Role(StrEnum):
@@ -162,6 +163,7 @@ class Trouble(Struct, frozen=True, kw_only=True):
     since_ms: int = 0  # When the problem began, as Unix time in milliseconds.
     given_up: bool = False  # True if the resource is down, and hamail has stopped trying to start it.
     outage: str = ""  # What no user can do: mail | delivery | login | mailbox | tls; "" if some users are served.
+    work: UnfinishedWork | UnsetType = UNSET  # Set while the resource is held down for this work.
 
 
 def mail_outside_storage(troubles: dict[str, dict[str, Trouble]]) -> dict[str, str]:

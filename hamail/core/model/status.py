@@ -27,6 +27,7 @@ from hamail.core.model.state import (
     TimedSetting,
 )
 from hamail.core.model.thresholds import Reading
+from hamail.core.model.unfinished_work import UnfinishedWork
 
 # The version of the status JSON format. Version 2 replaced the fields `warnings` and `problems` with `alerts`.
 STATUS_SCHEMA = 2
@@ -264,6 +265,7 @@ class Status(Struct, frozen=True, kw_only=True):
     scheduled: tuple[ScheduledMove, ...] = ()
     incidents: tuple[Incident, ...] = ()  # Only the open incidents.
     notify: NotifyView | None = None  # None if no channel is configured.
+    unfinished: tuple[UnfinishedWork, ...] = ()  # The commands that are changing a server, or were interrupted.
     alerts: tuple[Alert, ...] = ()  # The pending alerts, worst first.
 
     @property

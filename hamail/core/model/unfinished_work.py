@@ -1,8 +1,21 @@
 """Work that a command has begun on a server and has not finished (ADR 61)."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from msgspec import Struct
 
 from hamail.core.model.base import GroupName, NodeName
+from hamail.core.model.reason import Reason, reason
+
+if TYPE_CHECKING:  # Import for type checks only, so that the agent server need not load the state's types.
+    from hamail.core.model.state import GroupState, TimedSetting
+
+API_PATH = "work"  # The route in the control API.
+RESTORE = "restore --all"
+# hamail 0.3.0 recorded an unfinished restore only as a maintenance with this reason. Logs may still contain it.
+RESTORE_REASON_OF_0_3_0 = "a restore is unfinished; to complete it: hamailctl restore --all"
 
 
 class UnfinishedWork(Struct, frozen=True, kw_only=True):
@@ -12,3 +25,35 @@ class UnfinishedWork(Struct, frozen=True, kw_only=True):
     group: GroupName = ""  # Empty if the work belongs to the node, and not to a group.
     since_ms: int = 0
     running: bool = False  # True while a process is still working on it.
+    # False if mail may be started although the work is unfinished. Otherwise no advice may lead past the work.
+    comes_first: bool = True
+
+
+def work_on_group(procedure: str, group: GroupName, since_ms: int = 0) -> UnfinishedWork:
+    command = f"hamailctl {procedure} --group {group}"
+    return UnfinishedWork(procedure=procedure, command=command, group=group, since_ms=since_ms)
+
+
+def as_reason(work: UnfinishedWork) -> Reason:
+    """Return the work as the reason of a ban. Every version of hamail stores that in the log as it is."""
+    return reason("work.unfinished", procedure=work.procedure, command=work.command, node=work.node)
+
+
+def work_behind(setting: TimedSetting | None, group: GroupName) -> UnfinishedWork | None:
+    """Return the work for which a group's ban or maintenance was set, or None if an administrator has set it."""
+    if setting is None:
+        return None
+    if setting.reason == RESTORE_REASON_OF_0_3_0:
+        return work_on_group(RESTORE, group, setting.since_ms)
+    match setting.reason:
+        case Reason("work.unfinished", {"procedure": str(procedure), "command": str(command), "node": str(node)}):
+            return UnfinishedWork(
+                procedure=procedure, command=command, node=node, group=group, since_ms=setting.since_ms
+            )
+    return None
+
+
+def work_in_log(state: GroupState, group: GroupName) -> UnfinishedWork | None:
+    """Return the work for which the group is kept on one node."""
+    found = (work_behind(setting, group) for setting in (*state.bans.values(), state.maintenance))
+    return next(filter(None, found), None)

@@ -19,9 +19,11 @@ from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.jobs import BackupFacts, FarFacts, JobFailure, JobView
 from hamail.core.model.peer_messages import AnyMessage, ReadingsReport
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
+from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.core.quorum.cluster_clock import TOLERANCE_MS
 from hamail.daemon.watch.job_reports import JobKey, JobReports
 from hamail.daemon.watch.network import GatewayWatch, own_macs
+from hamail.daemon.watch.work_reports import WorkReports
 from hamail.monitoring.alerts import thresholds
 from hamail.monitoring.alerts.groups import STORAGE_FULL
 from hamail.monitoring.alerts.jobs import age_readings
@@ -182,6 +184,7 @@ class DiskSpaceWatch(BackgroundLoop):
 
 
 MEASURE_INTERVAL_S = 10.0
+RUNNING_WORK_INTERVAL_S = 1.0  # A procedure that is killed cannot report that.
 # This node sends its measurements to its peers at this interval, and whenever an alert level changes.
 SEND_INTERVAL_S = 29.0
 NODE_READING_TTL_S = 100.0  # A node's measurements expire after this time if the node sends no new ones.
@@ -209,6 +212,7 @@ class ReadingsCollector:
             thresholds.ReadingKey, tuple[Reading, float]
         ] = {}  # The latest measurements of all nodes, each with the time at which it expires.
         self._jobs = JobReports(room.path / "jobs.json")
+        self.work = WorkReports(engine.me)
         self._own: tuple[Reading, ...] = ()
         self._full: dict[thresholds.ReadingKey, float] = {}
         self._heard: set[NodeName] = set()
@@ -240,10 +244,9 @@ class ReadingsCollector:
         without a gap.
         """
         if message.asks:
-            self._send(
-                sender, ReadingsReport(readings=tuple(r for r in self.current() if r.node), jobs=self._jobs.all())
-            )
+            self._send(sender, self._report(tuple(reading for reading in self.current() if reading.node)))
             return
+        self.work.learn(sender, message.work)
         self._jobs.learn(message.jobs[:READINGS_MAX], self._engine.at_ms)
         first = sender not in self._heard
         self._heard.add(sender)
@@ -286,7 +289,12 @@ class ReadingsCollector:
         while True:
             self._measure_now.clear()
             await self.measure()
-            await wait_for_event(self._measure_now, MEASURE_INTERVAL_S / (2 if self._gauges.fars else 1))
+            await wait_for_event(self._measure_now, self._interval_s())
+
+    def _interval_s(self) -> float:
+        if any(work.running for work in self.work.own):
+            return RUNNING_WORK_INTERVAL_S
+        return MEASURE_INTERVAL_S / 2 if self._gauges.fars else MEASURE_INTERVAL_S
 
     async def _ask_peers(self) -> None:
         for _ in range(STARTUP_TRIES):
@@ -316,12 +324,27 @@ class ReadingsCollector:
         if engine.caught_up:  # An earlier configuration from the log may lack a job.
             fars = self._gauges.far_copies(engine.at_ms - max(0, engine.clocks.ahead_ms(engine.me)))
             news |= self._jobs.update(engine.state, self._gauges.failures, self._gauges.backups, engine.at_ms, fars)
+        news |= await self.work.read_own()
+        if news or time.monotonic() - self._sent_s >= SEND_INTERVAL_S:
+            self._tell_peers()
+
+    async def refresh_work(self) -> tuple[UnfinishedWork, ...]:
+        """Read this node's records of work now, because a procedure has begun or ended, and return them."""
+        if await self.work.read_own():
+            self._tell_peers()
+        return self.work.own
+
+    def _tell_peers(self) -> None:
         # Send measurements only if the cluster has moved past the oldest protocol version (edition 0). Before that, a
         # peer may still run hamail 0.1.0, which would close the connection on this message.
-        if engine.state.edition and (news or time.monotonic() - self._sent_s >= SEND_INTERVAL_S):
-            self._sent_s = time.monotonic()
-            for peer in engine.members.peers:
-                self._send(peer, ReadingsReport(readings=self._own, jobs=self._jobs.all()))
+        if not self._engine.state.edition:
+            return
+        self._sent_s = time.monotonic()
+        for peer in self._engine.members.peers:
+            self._send(peer, self._report(self._own))
+
+    def _report(self, readings: tuple[Reading, ...]) -> ReadingsReport:
+        return ReadingsReport(readings=readings, jobs=self._jobs.all(), work=self.work.own)
 
     def _was_measured_while_storage_full(self, reading: Reading) -> bool:
         """True if this storage measurement was taken while the storage was full.

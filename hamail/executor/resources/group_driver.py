@@ -17,6 +17,7 @@ from hamail.core.model.resource_reports import CopyInstructions
 from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of
 from hamail.executor.resources.dns import DnsResource
 from hamail.executor.resources.drain import DrainResource
+from hamail.executor.resources.hold_keeper import HoldKeeper
 from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.promotable import PromotableResource
 from hamail.executor.resources.resource import Resource, ResourceTools, failure_of, shows_running
@@ -48,6 +49,7 @@ class GroupDriver:
         self._copies = copies or {}
         self._agents: dict[str, tuple[Path, Metadata]] = {}  # The path and meta-data of each validated agent.
         self._refused_jobs: dict[str, str] = {}  # Why a job cannot be used on this node, by its name.
+        self.hold_keeper = HoldKeeper(tools.holds_dir, context.epoch, lambda: self.spec, lambda: self.resources)
 
     async def perform(self, action: fx.GroupAction[Any]) -> object:
         match action:
@@ -64,6 +66,7 @@ class GroupDriver:
             case fx.StartResource():
                 return await self._start(action.resource)
             case fx.StopResource():
+                self.hold_keeper.interrupt()
                 resource = self.resources[action.resource]
                 if action.leaving and isinstance(resource, DrainResource):
                     return await resource.drain(action.leaving)
@@ -98,6 +101,7 @@ class GroupDriver:
             resource.begin_monitoring(effect.after_ms)
 
     def close(self) -> None:
+        self.hold_keeper.interrupt()
         for resource in self.resources.values():
             resource.close()
 
@@ -207,6 +211,7 @@ class GroupDriver:
         return [name for name, found in zip(self.resources, here, strict=True) if found]
 
     async def _start(self, name: str) -> fx.StartResult:
+        self.resources[name].find_hold = partial(self.hold_keeper.hold_for, name)
         result = await self.resources[name].start()
         return fx.StartResult(
             ok=result.severity is Severity.OK,

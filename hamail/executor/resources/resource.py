@@ -14,7 +14,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -24,8 +24,10 @@ from msgspec import structs
 from hamail.core.executor import events
 from hamail.core.executor.events import ResourceFailure, ResourceState
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.group_parts import mail_server_of
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import Trouble
+from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.executor.clock import wall_ms
 from hamail.executor.resources import external_restart, kernel_checks
 from hamail.executor.resources.addresses_and_mounts import MountPoint, addresses_of, is_hamail_agent, mount_of
@@ -52,6 +54,7 @@ from hamail.ocf.codes import LONG_ACTIONS
 from hamail.ocf.parameters import FALSE_WORDS
 from hamail.services.filesystem.claim_file import Claim
 from hamail.services.job import units as job_units
+from hamail.system.holds import FOLDER_NAME, Hold
 from hamail.system.tasks import Supervisor
 
 
@@ -60,6 +63,15 @@ def failure_of(name: str, result: ActionResult) -> ResourceFailure:
     # fatal, because no stop can remove that process.
     fatal = result.severity in (Severity.HARD, Severity.FATAL) or bool(result.stuck)
     return ResourceFailure(name, result.detail, fatal, result.cause, result.affects_all_nodes)
+
+
+def _own_result(action: str, exit_code: int, detail: str) -> ActionResult:
+    """Return the result of an action for which no agent was run."""
+    return ActionResult(action=action, exit_code=exit_code, detail=detail, timed_out=False, took_ms=0)
+
+
+async def _no_hold() -> None:
+    return None
 
 
 def shows_running(probe: ActionResult) -> bool:
@@ -165,6 +177,7 @@ class ResourceTools:
     agents: AgentCatalog
     in_use: ServicesInUse = field(default_factory=ServicesInUse)
     state_dir: Path = Path("/var/lib/hamail")
+    holds_dir: Path = Path("/run/hamail-executor", FOLDER_NAME)
 
 
 class Resource:
@@ -181,6 +194,10 @@ class Resource:
         self.kind: ResourceKind = resource_kind(spec)
         self._state = ResourceState.DOWN
         self.trouble: Trouble | None = None  # The reason why the resource is degraded, or None if it is not.
+        self.hold: UnfinishedWork | None = None  # The work for which the resource is held down (see `hold_keeper`).
+        self.find_hold: Callable[[], Awaitable[Hold | None]] = _no_hold
+        self._is_stopped_for_hold = False
+        self._has_been_held = False
         self._path = path
         self._metadata = metadata
         self._context = context
@@ -216,25 +233,92 @@ class Resource:
         self._report(events.StateChanged(state))
 
     async def start(self) -> ActionResult:
-        """Run the agent's start and verify it. If both succeed, the resource is up and its processes are watched."""
+        """Run the agent's start and verify it. If both succeed, the resource is up and its processes are watched.
+
+        A resource that is held counts as up without being started.
+        """
         async with self._busy:
             self.state = ResourceState.STARTING
-            self._problems.clear()
-            self._inconclusive.reset()
-            self.trouble = None
-            with self._tools.in_use.starting(self.spec.agent):
-                result = await self._run("start", self.timeout_ms("start"), keep_children=True)
-            if result.severity is Severity.OK and (missing := await self._verify_start(result)):
-                detail = f"its start reported success, but {missing}"
-                result = replace(result, exit_code=GENERIC, detail=detail)
-            if result.severity is Severity.OK:
-                self.state = ResourceState.UP
-                self._watch_processes(result)
-                self._update_health(result, 0)
-            else:
+            try:
+                hold = await self.find_hold()
+            except OSError as error:
                 self.state = ResourceState.FAILED
-                self._record_result(result)
-            return result
+                return _own_result("start", GENERIC, f"the storage cannot be read: {error.strerror or error}")
+            if hold is not None:
+                await self._hold_down(hold.work)
+                return _own_result("start", SUCCESS, "it is held")
+            return await self._start()
+
+    async def _start(self) -> ActionResult:
+        self._problems.clear()
+        self._inconclusive.reset()
+        self.trouble = None
+        with self._tools.in_use.starting(self.spec.agent):
+            result = await self._run("start", self.timeout_ms("start"), keep_children=True)
+        if result.severity is Severity.OK and (missing := await self._verify_start(result)):
+            detail = f"its start reported success, but {missing}"
+            result = replace(result, exit_code=GENERIC, detail=detail)
+        self.hold = None
+        if result.severity is Severity.OK:
+            self.state = ResourceState.UP
+            self._watch_processes(result)
+            self._update_health(result, 0)
+        else:
+            self.state = ResourceState.FAILED
+            self._record_result(result)
+        return result
+
+    async def hold_down(self, work: UnfinishedWork) -> list[str]:
+        """Stop the resource for a hold, although it goes on counting as up. Return what remains of it."""
+        if self.hold and self._is_stopped_for_hold:
+            return []
+        async with self._busy:
+            if self.state is ResourceState.DOWN:
+                return []  # Its next start meets the hold.
+            had_failed = self.state is ResourceState.FAILED
+            left = await self._hold_down(work)
+            if had_failed:
+                self._report(events.Recovered(0))
+            return left
+
+    async def _hold_down(self, work: UnfinishedWork) -> list[str]:
+        """The stop also runs for a resource that has never started, because it keeps systemd from starting it."""
+        self.hold = work
+        self._has_been_held = True
+        if self._restart_check is not None:
+            self._restart_check.cancel()
+            self._restart_check = None
+        self._unwatch()
+        self._problems.clear()
+        self.state = ResourceState.UP
+        # With this cause, hamaild of any version expects the ports to be closed, and moves nothing.
+        self.trouble = Trouble(
+            text=f"it is held down until this command has finished: {work.command}",
+            cause="restarting",
+            shared=True,
+            since_ms=wall_ms(),
+            outage="mail" if mail_server_of(self.spec) else "",
+            work=work,
+        )
+        self._report(events.Degraded(self.trouble))
+        left = await self._stop_and_verify(None)
+        self._is_stopped_for_hold = not left
+        return left
+
+    async def release(self) -> str:
+        """Start a resource that was held. Return why it has failed, or "". hamaild then repairs it as usual."""
+        if self.hold is None:
+            return ""
+        async with self._busy:
+            if self.hold is None or self.state is not ResourceState.UP:
+                return ""
+            self._is_stopped_for_hold = False
+            result = await self._start()
+            self._report(events.Degraded(self.trouble))
+            if result.severity is Severity.OK:
+                return ""
+            self._report(failure_of(self.spec.name, result))
+            return result.detail
 
     async def prepare_start(self) -> None:
         """Let the agent prepare for a start that may follow soon (see hamail.ocf.saved_state)."""
@@ -266,26 +350,31 @@ class Resource:
             self._unwatch()
             self.state = ResourceState.STOPPING
             self.trouble = None
-            began_s = time.monotonic()
-            limit_ms = self.timeout_ms("stop") if budget_ms is None else min(budget_ms, self.timeout_ms("stop"))
-            grace_ms = GRACE_MS if budget_ms is None else FORCED_GRACE_MS
-            if self._mount is not None:
-                await self._kill_jobs()
-            result = await self._run("stop", limit_ms, grace_ms=grace_ms)
-            self._record_result(result)
-            await self._kill_leftovers(TERM_GRACE_MS if budget_ms is None else 0)
-            spent_ms = (time.monotonic() - began_s) * 1000
-            rest_ms = VERIFY_WAIT_MS if budget_ms is None else min(VERIFY_WAIT_MS, budget_ms - spent_ms)
-            left = await self._wait_for_release(rest_ms)
-            if not left:
-                probe_ms = self.timeout_ms("monitor")
-                left = await self._confirm_stopped(result, probe_ms if budget_ms is None else min(budget_ms, probe_ms))
-            if left:
-                self.state = ResourceState.FAILED
-                return [f"{result.detail}", *left] if result.exit_code != SUCCESS else left
-            self._forget_processes()
-            self.state = ResourceState.DOWN
-            return []
+            self.hold = None
+            left = await self._stop_and_verify(budget_ms)
+            self.state = ResourceState.FAILED if left else ResourceState.DOWN
+            return left
+
+    async def _stop_and_verify(self, budget_ms: int | None) -> list[str]:
+        self._is_stopped_for_hold = False
+        began_s = time.monotonic()
+        limit_ms = self.timeout_ms("stop") if budget_ms is None else min(budget_ms, self.timeout_ms("stop"))
+        grace_ms = GRACE_MS if budget_ms is None else FORCED_GRACE_MS
+        if self._mount is not None:
+            await self._kill_jobs()
+        result = await self._run("stop", limit_ms, grace_ms=grace_ms)
+        self._record_result(result)
+        await self._kill_leftovers(TERM_GRACE_MS if budget_ms is None else 0)
+        spent_ms = (time.monotonic() - began_s) * 1000
+        rest_ms = VERIFY_WAIT_MS if budget_ms is None else min(VERIFY_WAIT_MS, budget_ms - spent_ms)
+        left = await self._wait_for_release(rest_ms)
+        if not left:
+            probe_ms = self.timeout_ms("monitor")
+            left = await self._confirm_stopped(result, probe_ms if budget_ms is None else min(budget_ms, probe_ms))
+        if left:
+            return [f"{result.detail}", *left] if result.exit_code != SUCCESS else left
+        self._forget_processes()
+        return []
 
     async def _kill_jobs(self) -> None:
         """Kill the group's jobs, and the backups and restores that were started by hand, so that none holds a mount."""
@@ -352,6 +441,8 @@ class Resource:
     def begin_monitoring(self, first_after_ms: int) -> None:
         """Start the recurring monitor after `first_after_ms`, so that the monitors do not all run at once."""
         self.end_monitoring()
+        if self._has_been_held:  # In maintenance, hamaild has not been told of the hold's beginning or end.
+            self._report(events.Degraded(self.trouble))
         loop = partial(self._monitor_forever, first_after_ms)
         self._monitor = self._tasks.restart_on_failure(f"the monitor of {self.spec.name}", loop)
 
@@ -497,6 +588,11 @@ class Resource:
     async def monitor_once(self, level: int = 0) -> ActionResult:
         """Run one recurring monitor, and report a failure or a recovery."""
         async with self._busy:
+            if self.hold:
+                probe = await self._run("monitor", self.timeout_ms("monitor"), interval_ms=0)
+                if shows_running(probe):
+                    self._is_stopped_for_hold = False  # Someone has started it by hand, so it is stopped again.
+                return _own_result("monitor", SUCCESS, "it is held")
             result = await self._run("monitor", self.timeout_ms("monitor"), interval_ms=self._interval_ms, level=level)
             self._handle_monitor_result(result, level)
             return result

@@ -19,6 +19,7 @@ from hamail.core.model.status import Status
 from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_time
+from hamail.monitoring import unfinished_work
 from hamail.monitoring.alerts import jobs, missing_spares, thresholds
 from hamail.monitoring.alerts.copies import replica_alerts
 from hamail.monitoring.alerts.groups import down_in_maintenance_text, group_alerts, without_shared_disk_side_effects
@@ -43,7 +44,9 @@ def pending_alerts(status: Status) -> tuple[Alert, ...]:
 
     A node that cannot reach a majority of the voters returns only alerts about itself.
     """
-    found = [*quorum_alerts(status), *manual_takeover_alerts(status), *certificate_alerts(status)]
+    found = list(unfinished_work.work_alerts(status))
+    status = unfinished_work.without_held_resources(status)
+    found += [*quorum_alerts(status), *manual_takeover_alerts(status), *certificate_alerts(status)]
     if reaches_majority(status) and not status.fault:
         found += thresholds.merge_reading_alerts(list(_node_and_group_alerts(status)), status)
         found += jobs.job_alerts(status)
@@ -54,6 +57,7 @@ def pending_alerts(status: Status) -> tuple[Alert, ...]:
             text = f"incident {incident.id} has been open since {format_time(incident.opened_ms)}: {incident.title}"
             found.append(make_alert("incident-open", str(incident.id), text))
     found = [adapt_advice_for_witness(a, status) for a in without_shared_disk_side_effects(found, status)]
+    found = [with_next_step(a, unfinished_work.redirected(a.next_step, a.subject, status)) for a in found]
     return tuple(sorted(found, key=lambda a: (a.severity != "critical", _ORDER[a.name], a.subject)))
 
 

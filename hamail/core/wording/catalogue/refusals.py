@@ -11,6 +11,7 @@ WORDING = {
     "order.upgrading": (
         "this has to wait until every node has reported that it runs hamail {version} or later: see hamailctl doctor"
     ),
+    "work.unfinished": "hamailctl {procedure} is unfinished<< on {node}>>; to finish it: {command}",
     "order.no_move": "{group} cannot be moved now",
     "order.no_failover": "{group} cannot be taken from {owner}{owner:|nobody} now",
     "order.no_restart": "{subject} cannot be restarted now",

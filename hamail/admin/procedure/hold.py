@@ -1,0 +1,248 @@
+"""The one way in which a procedure keeps mail stopped: on this node, with the storage mounted (ADR 61).
+
+The executor stops and starts the services. The other nodes are banned meanwhile, so that nothing moves the group, and
+so that a node with an older hamail cannot start it. The bans carry the work as data, which is how `status` knows of it.
+Every method can be repeated, also by a new process or on another node.
+"""
+
+import os
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from hamail.admin import local_node
+from hamail.admin.mail_store.store import describe_store
+from hamail.admin.procedure.model import Procedure
+from hamail.api.client import RequestRefused, SurelyNotDone
+from hamail.api.messages import DURATION_MS_MAX
+from hamail.config.node_settings import load_node
+from hamail.core.model.api_requests import (
+    AnyOrder,
+    BanRequest,
+    ClearRequest,
+    ScopedMaintenanceRequest,
+    StartRequest,
+    UnbanRequest,
+)
+from hamail.core.model.manual_takeover import taken_over_by
+from hamail.core.model.state import ClusterState, GroupState, Phase
+from hamail.core.model.unfinished_work import UnfinishedWork, work_behind, work_in_log
+from hamail.core.state import placement_vetoes
+from hamail.core.wording import render_reason
+from hamail.system import holds, locks
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.errors import SetupError
+from hamail.system.holds import Hold
+from hamail.system.waiting import wait_until
+
+WAIT_S = 900.0  # A start may include a check of the file system, or the recovery of a database.
+POLL_S = 0.2
+# These restrictions keep a group away from a node. An administrator has set them, so only an administrator lifts them.
+DELIBERATE_VETOES = ("veto.witness", "veto.not_listed", "veto.standby", "veto.banned", "veto.maintenance")
+
+
+def request_folder() -> Path:
+    return load_node(local_node.NODE_CONFIG).executor_dir / holds.FOLDER_NAME
+
+
+class GroupHold:
+    """Call `check` while planning. The steps then call `begin`, usually `mark_storage`, `release` and `end`."""
+
+    def __init__(self, procedure: Procedure[Any], group: str) -> None:
+        self._cluster = procedure.cluster
+        self._machine = procedure.machine
+        self._group = group
+        self._me = local_node.own_name()
+        self._work = UnfinishedWork(
+            procedure=procedure.name,
+            command=procedure.command,
+            node="" if procedure.group else self._me,
+            group=group,
+            since_ms=int(time.time() * 1000),
+        )
+        self._request = procedure.resources.enter_context(ExitStack())
+        self._request_id = ""
+        self._has_cleared = False
+
+    def is_mounted_here(self) -> bool:
+        state = self._state()
+        return state.phase is Phase.ACTIVE and state.owner == self._me
+
+    def was_begun(self) -> bool:
+        """True if an earlier run of this procedure, on any node, has left the group held."""
+        work = self._earlier_work()
+        return work is not None and work.procedure == self._work.procedure
+
+    def _earlier_work(self) -> UnfinishedWork | None:
+        mark = holds.read_mark(self._mounts(), self._group) if self.is_mounted_here() else None
+        return mark.work if mark else work_in_log(self._state(), self._group)
+
+    def check(self) -> list[str]:
+        """Refuse unless the group can be held here. Return what `begin` does besides stopping the services."""
+        work = self._earlier_work()
+        if work and work.procedure != self._work.procedure:
+            raise SetupError(f"{work.procedure} is unfinished on {self._group}", f"Finish it first: {work.command}")
+        if node := taken_over_by(self._state()):
+            raise SetupError(f"{node} has taken over by hand", "First run there: hamailctl takeover --end")
+        status = self._cluster.status()
+        if not status.quorum:
+            raise SetupError(f"{self._me} cannot reach a majority of the cluster", "See: hamailctl status")
+        if self.is_mounted_here() and self._can_executor_hold():
+            return []
+        state = self._state()
+        owner = state.owner or ""
+        if owner != self._me and state.phase is Phase.ACTIVE and status.is_alive(owner):
+            raise SetupError(f"the mail is not on {self._me}: {self._group} is active on {owner}, so run this there")
+        self._require_right_to_start()
+        actions = []
+        if not self._can_executor_hold():
+            actions.append("restart hamail-executor, which still runs an older version")
+        if state.maintenance and not work_behind(state.maintenance, self._group):
+            actions.append(f"end the maintenance of {self._group}")
+        if owner and not status.is_alive(owner):
+            actions.append(f"have the cluster make sure that {owner} is off")
+        return [*actions, f"start {self._group} on {self._me} without its mail services"]
+
+    def _require_right_to_start(self) -> None:
+        state = self._cluster.state()
+        if state.maintenance.on:
+            hint = "End it first: hamailctl maintenance off"
+            raise SetupError(f"{self._group} cannot be started while the cluster is in maintenance", hint)
+        is_our_ban = work_behind(self._state().bans.get(self._me), self._group) is not None
+        for veto in placement_vetoes.vetoes(state, self._group, self._me):
+            if veto.code in DELIBERATE_VETOES and not (veto.code == "veto.banned" and is_our_ban):
+                raise SetupError(f"{self._group} cannot be started on {self._me}: {render_reason(veto)}")
+
+    def announce(self) -> None:
+        """Let the cluster know of the work, and keep the group from moving. Mail keeps running."""
+        self._ban_other_nodes(self._cluster.state())
+
+    def begin(self, keeps_running: tuple[str, ...] = ()) -> None:
+        """Return when the storage is mounted here, and all services but `keeps_running` have verifiably stopped.
+
+        Until `mark_storage` is called, the services start again as soon as this process ends.
+        """
+        self.announce()
+        if not self._can_executor_hold():
+            self._restart_executor()
+        self._ask(Hold(work=self._work, keeps_running=keeps_running))
+        if not wait_until(self._bring_here, WAIT_S, POLL_S):
+            raise SetupError(f"{self._group} has not started on {self._me}", f"See why: hamailctl why {self._group}")
+        if problems := self._problems():
+            raise SetupError("; ".join(problems))
+
+    def mark_storage(self) -> None:
+        """Keep the services down until `release`, even after a kill or a power cut, and on any node."""
+        mark = msgspec.json.encode(Hold(work=self._work))
+        write_atomically(RealDisk(), self._mounts()[0] / holds.MARK, mark)
+
+    def release(self) -> tuple[str, ...]:
+        """Let the services run again, and return the errors of those that did not start."""
+        if not self.is_mounted_here():
+            return ()
+        for mount in self._mounts():
+            (mount / holds.MARK).unlink(missing_ok=True)
+            RealDisk().sync_directory(mount)
+        if not self._can_executor_hold():
+            return ()
+        self._ask(Hold(work=self._work, is_release=True))
+        if not wait_until(self._answer, WAIT_S, POLL_S):
+            raise SetupError("hamail-executor does not answer", "See why: journalctl -u hamail-executor")
+        return self._problems()
+
+    def end(self) -> None:
+        """Let the group move again. After this, the cluster no longer knows of the work."""
+        self._withdraw_request()
+        state = self._state()
+        if work_behind(state.maintenance, self._group):
+            self._end_maintenance()
+        for node, ban in state.bans.items():
+            if work_behind(ban, self._group):
+                self._cluster.send_order(UnbanRequest(group=self._group, node=node, work=self._work))
+
+    def _state(self) -> GroupState:
+        return self._cluster.state().group(self._group)
+
+    def _mounts(self) -> tuple[Path, ...]:
+        return describe_store(self._cluster.state(), self._group).mounts
+
+    def _can_executor_hold(self) -> bool:
+        """After an upgrade, the old executor keeps running for as long as it has a group."""
+        return request_folder().is_dir()
+
+    def _restart_executor(self) -> None:
+        """The request is in place before the new executor starts, so that one cannot start the services."""
+        self._machine.run_checked("systemctl", "stop", "hamail-executor.service")
+        request_folder().mkdir(0o700, exist_ok=True)
+        self._ask(Hold(work=self._work))
+        self._machine.run_checked("systemctl", "start", "hamail-executor.service")
+
+    def _ban_other_nodes(self, cluster: ClusterState) -> None:
+        state = cluster.group(self._group)
+        for node in cluster.spec.groups[self._group].nodes:
+            if node == self._me or node in state.bans:
+                continue
+            ban = BanRequest(group=self._group, node=node, for_ms=DURATION_MS_MAX, work=self._work)
+            if node == state.owner:
+                self._try(ban)  # This is refused in some phases of a move. `_bring_here` repeats it.
+            else:
+                self._cluster.send_order(ban)
+
+    def _bring_here(self) -> bool:
+        """Remove what keeps the group from starting on this node. Return True once the executor has answered."""
+        cluster = self._cluster.state()
+        state = cluster.group(self._group)
+        self._ban_other_nodes(cluster)
+        if work_behind(state.bans.get(self._me), self._group):
+            self._try(UnbanRequest(group=self._group, node=self._me, work=self._work))
+        if state.phase is Phase.ACTIVE and state.owner == self._me:
+            answer = self._answer()
+            return answer is not None and answer.epoch == state.epoch
+        if state.phase is Phase.BLOCKED:
+            hint = f"Make sure that {state.owner} is off, then: hamailctl fence confirm {state.owner}"
+            raise SetupError(f"nothing proves that {state.owner} has stopped {self._group}", hint)
+        if state.maintenance:
+            self._end_maintenance()
+        if state.stopped:
+            self._try(StartRequest(group=self._group, force=True, reason=self._work.command))
+        elif state.phase is Phase.IDLE and self._me in state.failed_on:
+            self._start_once_more()
+        return False
+
+    def _start_once_more(self) -> None:
+        """The group may have failed here only because its services did not start, which now does not matter."""
+        if self._has_cleared:
+            raise SetupError(f"{self._group} cannot start on {self._me}", f"See why: hamailctl why {self._group}")
+        self._cluster.send_order(ClearRequest(group=self._group, reason=self._work.command))
+        self._has_cleared = True
+
+    def _end_maintenance(self) -> None:
+        self._cluster.send_order(ScopedMaintenanceRequest(on=False, group=self._group, work=self._work))
+
+    def _try(self, order: AnyOrder) -> None:
+        with suppress(RequestRefused, SurelyNotDone):
+            self._cluster.send_order(order)
+
+    def _ask(self, hold: Hold) -> None:
+        """Replace the request. The former one stays locked, so that there is no moment without a request."""
+        self._request_id = os.urandom(8).hex()
+        request = msgspec.json.encode(replace(hold, id=self._request_id))
+        self._request.enter_context(locks.published(holds.request_file(request_folder(), self._group), request))
+
+    def _withdraw_request(self) -> None:
+        holds.request_file(request_folder(), self._group).unlink(missing_ok=True)
+        self._request.close()
+
+    def _answer(self) -> holds.Answer | None:
+        answer = holds.read_answer(request_folder(), self._group)
+        return answer if answer and answer.id == self._request_id else None
+
+    def _problems(self) -> tuple[str, ...]:
+        answer = self._answer()
+        if answer is None:
+            raise SetupError(f"{self._group} has been started again meanwhile")
+        return answer.problems

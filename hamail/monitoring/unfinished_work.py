@@ -1,0 +1,117 @@
+"""Finds the cluster's unfinished work, raises its alert, and keeps other advice from leading past it (ADR 61)."""
+
+import re
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
+
+from hamail.core.model.alerts import Alert, make_alert, with_next_step
+from hamail.core.model.manual_takeover import groups_taken_over, taken_over_by
+from hamail.core.model.state import ClusterState, Phase, Severity
+from hamail.core.model.status import GroupView, Status
+from hamail.core.model.unfinished_work import UnfinishedWork, as_reason, work_in_log
+
+ALERT = "work-unfinished"
+END_TAKEOVER = "takeover --end"
+# These commands lift the restrictions with which procedures keep mail from running.
+LIFTS_A_RESTRICTION = re.compile(r"hamailctl (maintenance off|start|unban|unstandby)\b")
+
+
+def find_all(status: Status, state: ClusterState, records: Iterable[UnfinishedWork]) -> tuple[UnfinishedWork, ...]:
+    """Return each piece of work once. `records` are those that the nodes have reported."""
+    found = list(_recorded(status, records))
+    # A node's record knows more than the traces that the same work has left on a group.
+    for work in _on_groups(status, state):
+        if not any(_is_same_work(known, work) for known in found):
+            found.append(work)
+    return tuple(found)
+
+
+def _is_same_work(known: UnfinishedWork, other: UnfinishedWork) -> bool:
+    is_same_place = known.group == other.group if known.group else known.node == other.node
+    return known.procedure == other.procedure and is_same_place
+
+
+def _recorded(status: Status, records: Iterable[UnfinishedWork]) -> Iterator[UnfinishedWork]:
+    nodes = {node.name for node in status.nodes}
+    for work in records:
+        if status.is_alive(work.node) or (work.node in nodes and not work.running and not work.group):
+            yield work
+
+
+def _on_groups(status: Status, state: ClusterState) -> Iterator[UnfinishedWork]:
+    for group in status.groups:
+        work = held_for(group) if _is_served_by_owner(group, status) else None
+        work = work or work_in_log(state.group(group.name), group.name)
+        if work and not work.node and _is_served_by_owner(group, status):
+            work = replace(work, node=group.owner or "")
+        if work:
+            yield replace(work, running=False, command=_shortest_command(work, status))
+        if takeover := _half_ended_takeover(group, status, state):
+            yield takeover
+
+
+def _is_served_by_owner(group: GroupView, status: Status) -> bool:
+    return group.phase is Phase.ACTIVE and status.is_alive(group.owner or "") and not group.denied
+
+
+def _shortest_command(work: UnfinishedWork, status: Status) -> str:
+    return work.command if len(status.groups) > 1 else work.command.removesuffix(f" --group {work.group}")
+
+
+def _half_ended_takeover(group: GroupView, status: Status, state: ClusterState) -> UnfinishedWork | None:
+    """The log still has the takeover, although its node no longer runs the group by hand."""
+    name = taken_over_by(state.group(group.name))
+    node = next((node for node in status.nodes if node.name == name and node.alive), None)
+    if node is None or group.name in groups_taken_over(node.cause):
+        return None
+    return UnfinishedWork(procedure=END_TAKEOVER, command=f"hamailctl {END_TAKEOVER}", node=node.name)
+
+
+def held_for(group: GroupView) -> UnfinishedWork | None:
+    """Return the work for which the group's active node holds its services down."""
+    return next((trouble.work for trouble in group.troubles.values() if trouble.work), None)
+
+
+def without_held_resources(status: Status) -> Status:
+    """Hide the faults that only follow from a hold, because one cause gives one alert."""
+    groups = []
+    for group in status.groups:
+        troubles = {name: trouble for name, trouble in group.troubles.items() if not trouble.work}
+        groups.append(replace(group, troubles=troubles, clients=None) if held_for(group) else group)
+    return replace(status, groups=tuple(groups))
+
+
+def work_alerts(status: Status) -> Iterator[Alert]:
+    """Yield one alert for each group or node with unfinished work."""
+    for subject in dict.fromkeys(work.group or work.node for work in status.unfinished):
+        work = next(work for work in status.unfinished if subject == (work.group or work.node))
+        is_held = any(held and held.procedure == work.procedure for held in map(held_for, status.groups))
+        text = f"hamailctl {work.procedure} is {'running' if work.running else 'UNFINISHED'}"
+        if work.node:
+            text += f" on {work.node}"
+        if is_held:
+            text += ", so mail is DOWN"
+        alert = with_next_step(make_alert(ALERT, subject, text, as_reason(work)), next_step(work, status))
+        yield replace(alert, severity=Severity.WARNING) if work.running and not is_held else alert
+
+
+def next_step(work: UnfinishedWork, status: Status) -> str:
+    nodes = [work.node]
+    if not work.node:
+        group = next(group for group in status.groups if group.name == work.group)
+        nodes = [node for node in group.nodes if status.is_alive(node)] or list(group.nodes)
+    step = work.command if status.node in nodes else f"on {' or '.join(nodes)}: {work.command}"
+    return f"wait, or follow it: {step}" if work.running else step
+
+
+def redirected(step: str, subject: str, status: Status) -> str:
+    """Replace advice that would let mail run although work is unfinished. `subject` is what the advice is about."""
+    if not status.unfinished or not LIFTS_A_RESTRICTION.search(step):
+        return step
+    group = subject.partition("/")[0]
+    is_about_a_group = any(view.name == group for view in status.groups)
+    for work in status.unfinished:
+        if work.comes_first and not (work.group and is_about_a_group and work.group != group):
+            return next_step(work, status)
+    return step

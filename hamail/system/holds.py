@@ -1,0 +1,110 @@
+"""The files through which a procedure has the executor hold a group's services down (ADR 61).
+
+A request is on the node, and counts only while its writer lives. A mark is on the group's storage, so it also counts
+after a kill or a power cut, and on any node. While there is a request, it decides. Only root can write either.
+"""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, work_on_group
+from hamail.system import locks
+
+FOLDER_NAME = "holds"  # An executor that can hold services creates this folder in its run folder.
+REQUEST_SUFFIX = ".request"
+MARK = ".hamail-hold"
+MARK_BYTES_MAX = 1 << 16
+# hamail 0.3.0 wrote no mark. These two files show that its `restore --all` has left the storage half replaced.
+RESTORE_JOURNAL = ".hamail-restore/journal.json"
+OLDER_DATA_MARK = ".hamail-older-data"
+
+
+class Hold(Struct, frozen=True, kw_only=True):
+    work: UnfinishedWork
+    id: str = ""  # The answer to a request repeats this.
+    keeps_running: tuple[str, ...] = ()  # These resources are not held.
+    is_release: bool = False  # True for a request that all services run again.
+
+    def covers(self, resource: str) -> bool:
+        return not self.is_release and resource not in self.keeps_running
+
+
+class Answer(Struct, frozen=True, kw_only=True):
+    """The executor has carried out a request. `problems` names the services that did not stop or did not start."""
+
+    id: str
+    epoch: int
+    problems: tuple[str, ...] = ()
+
+
+class RestoreProgress(Struct, frozen=True):
+    """The part of a restore's journal that shows whether the storage is half replaced."""
+
+    unpacked: bool = False
+    loaded: bool = False
+    uses_mark: bool = False
+
+
+def request_file(folder: Path, group: str) -> Path:
+    return folder / f"{group}{REQUEST_SUFFIX}"
+
+
+def answer_file(folder: Path, group: str) -> Path:
+    return folder / f"{group}.answer"
+
+
+def read_request(folder: Path, group: str) -> Hold | None:
+    file = request_file(folder, group)
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Hold) if locks.is_locked(file) else None
+    except FileNotFoundError:
+        return None
+
+
+def read_answer(folder: Path, group: str) -> Answer | None:
+    try:
+        return msgspec.json.decode(answer_file(folder, group).read_bytes(), type=Answer)
+    except FileNotFoundError:
+        return None
+
+
+def read_mark(mounts: Iterable[Path], group: str) -> Hold | None:
+    """Return the hold that the storage asks for. Raises OSError, and blocks if the storage hangs."""
+    restore = Hold(work=work_on_group(RESTORE, group))
+    for mount in mounts:
+        try:
+            if (content := _read_own_file(mount / MARK, MARK_BYTES_MAX)) is not None:
+                return msgspec.json.decode(content, type=Hold)
+            if _is_half_restored_without_mark(mount):
+                return restore
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return restore  # The file is damaged. `restore --all --cancel` leads out of that.
+    return None
+
+
+def _is_half_restored_without_mark(mount: Path) -> bool:
+    content = _read_own_file(mount / RESTORE_JOURNAL, -1)
+    if content is None:
+        return False
+    progress = msgspec.json.decode(content, type=RestoreProgress)
+    if progress.loaded or progress.uses_mark:
+        return False
+    # A journal without `unpacked` is that of a restore which deletes first. Otherwise, the swap begins with the mark
+    # for older data, and the next start of Dovecot removes that. So a store that has been in use since is left running.
+    return not progress.unpacked or os.path.lexists(mount / OLDER_DATA_MARK)
+
+
+def _read_own_file(path: Path, bytes_max: int) -> bytes | None:
+    """Return None unless the file is there and ours. The top folder of a storage may belong to the mail's owner."""
+    try:
+        status = path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if status.st_uid != os.geteuid():
+        return None
+    with path.open("rb") as file:
+        return file.read(bytes_max)
