@@ -37,6 +37,7 @@ from hamail.executor.runner.agents import (
     action_environment,
     describe_outcome,
     exit_reason,
+    parse_findings,
     severity,
 )
 from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResult, list_pids
@@ -219,7 +220,7 @@ class SpareChecks:
             if ended.exit_code == DEGRADED:
                 outage = "".join(_OUTAGE_LINE.findall(ended.stdout)[-1:])
                 text = exit_reason(ended.stderr) or describe_outcome(action, ended)
-                return SpareFlaw(resource=spec.name, text=text, outage=outage)
+                return SpareFlaw(resource=spec.name, text=text, outage=outage, findings=parse_findings(ended.stdout))
             if ended.exit_code == UNIMPLEMENTED or severity(ended.exit_code) is Severity.OK:
                 return None
             if blind:

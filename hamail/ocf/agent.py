@@ -78,6 +78,8 @@ MONITORS = frozenset({"monitor", "status"})
 HINT = "hamail-watch: pid={pid} start={start}"
 CAUSE = "hamail-cause: {cause}"
 OUTAGE = "hamail-outage: {outage}"
+SUMMARY = "hamail-summary: {summary}"
+FINDINGS = "hamail-findings: {ids}"
 WARNING = "hamail-warning: {line}"
 
 
@@ -252,10 +254,7 @@ class Agent:
             call = Call(name, environ, parse(self.parameters, environ), action.timeout_s * 1000)
             return action.run(call) or Code.SUCCESS
         except Failure as failure:
-            if failure.cause:
-                print(CAUSE.format(cause=failure.cause), flush=True)  # noqa: T201 - this is the OCF protocol
-            if failure.outage:
-                print(OUTAGE.format(outage=failure.outage), flush=True)  # noqa: T201 - this is the OCF protocol
+            _print_facts_about(failure)
             reason = failure.reason
             code = failure.code
         except Exception as error:
@@ -277,3 +276,20 @@ class Agent:
 
 def _parse_number(text: str) -> int | None:
     return int(text) if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX else None
+
+
+def _print_facts_about(failure: Failure) -> None:
+    """Print what programs need to know about a failure, so that none of them has to parse its reason."""
+    lines = []
+    if failure.summary:
+        # A summary may quote a log or a client, whose line breaks must not begin further lines of the protocol.
+        one_line = " ".join(failure.summary.split())
+        lines.append(SUMMARY.format(summary=printable(one_line)))
+    if failure.findings:
+        lines.append(FINDINGS.format(ids=" ".join(failure.findings)))
+    if failure.cause:
+        lines.append(CAUSE.format(cause=failure.cause))
+    if failure.outage:
+        lines.append(OUTAGE.format(outage=failure.outage))
+    for line in lines:
+        print(line, flush=True)  # noqa: T201 - this is the OCF protocol

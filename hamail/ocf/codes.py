@@ -48,6 +48,8 @@ class Failure(HamailError):
     """
 
     outage: Outage | None = None
+    summary: str = ""  # A shorter `reason`, for a message that has already said that the service runs but is faulty.
+    findings: tuple[str, ...] = ()  # The id of each fault, if `reason` lists faults. See `hamail.ocf.trouble.combine`.
 
     def __init__(self, code: Code, reason: str, cause: str = "") -> None:
         super().__init__(reason)

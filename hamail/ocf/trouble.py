@@ -6,8 +6,10 @@ depend only on the code, so that no program has to parse a sentence.
 """
 
 import json
-from collections.abc import Iterable
+import zlib
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Self
 
 from hamail.ocf.codes import Code, Failure, Outage
 
@@ -68,11 +70,47 @@ class Trouble(Failure):
         assert cause in CAUSES, cause
         self.outage = outage
 
+    @classmethod
+    def in_server(cls, server: str, cause: str, detail: str, outage: Outage | None = None, *, effect: str = "") -> Self:
+        """Return the trouble "SERVER runs, but EFFECT DETAIL". `effect` ends with a colon or a full stop.
+
+        The summary leaves out the effect, because hamail words that itself when it reports an outage.
+        """
+        what = f"{effect} {detail}" if effect else detail
+        trouble = cls(cause, f"{server} runs, but {what}", outage)
+        trouble.summary = f"{server}: {detail}"
+        return trouble
+
+    def extended(self, addition: str, outage: Outage | None, cause: str = "") -> "Trouble":
+        """Return this trouble with more text at its end, with this outage, and with another cause if one is given."""
+        longer = Trouble(cause or self.cause, self.reason + addition, outage)
+        longer.summary = self.summary + addition if self.summary else ""
+        longer.findings = self.findings
+        return longer
+
+
+def combine(troubles: Sequence[Trouble], shown_max: int | None = None) -> Trouble:
+    """Return one trouble that lists these, and has the cause and the outage of the first.
+
+    Its findings let hamail see whether a spare has only faults that the active node has too.
+    """
+    reasons = list(dict.fromkeys(trouble.reason for trouble in troubles))
+    combined = Trouble(troubles[0].cause, "; ".join(reasons[:shown_max]), troubles[0].outage)
+    combined.findings = tuple(f"{zlib.crc32(ascii(reason).encode()):08x}" for reason in reasons)
+    return combined
+
 
 def encode(troubles: Iterable[Trouble]) -> str:
     """Return the troubles as text, so that a child process can return them or a note can keep them."""
-    return json.dumps([(one.cause, one.reason, one.outage) for one in troubles])
+    return json.dumps([(each.cause, each.reason, each.outage, each.summary, each.findings) for each in troubles])
 
 
 def decode(text: str) -> list[Trouble]:
-    return [Trouble(cause, reason, outage and Outage(outage)) for cause, reason, outage in json.loads(text)]
+    troubles = []
+    for cause, reason, outage, *more in json.loads(text):
+        trouble = Trouble(cause, reason, Outage(outage) if outage else None)
+        if more:  # A note that hamail 0.3.0 has written ends after the outage.
+            trouble.summary, findings = more
+            trouble.findings = tuple(findings)
+        troubles.append(trouble)
+    return troubles

@@ -3,7 +3,6 @@
 The services still run, so the group moves only to a spare that is known to be better, and only once for each outage.
 """
 
-import re
 from collections.abc import Iterable
 
 from msgspec import Struct
@@ -29,10 +28,6 @@ AFTER_SWITCHOVER_MS = 60_000  # An outage that begins this soon after a switchov
 SHARED_AFTER_SWITCHOVER_MS = 20_000  # The same, for a cause that usually affects all nodes, such as a database.
 FOLLOWED_MS = 600_000  # An outage that begins this soon after a move for an outage has followed the group.
 BUSY_CAUSES = frozenset({"busy", "overloaded", "logins-used-up"})
-# Matches how an agent begins to describe an outage. The reports of the outage say the same before they quote it.
-_AGENT_PREAMBLE = re.compile(
-    r"^(\w+) runs, but (?:(?:is slow or refuses[\w ]*|nobody can log in|no mailbox opens)[.:] )?"
-)
 # With one of these problems, the stop could end in a fence, or the group could not start or would lose mail elsewhere.
 RISKY_CAUSES = frozenset(
     {
@@ -78,7 +73,7 @@ def faults_inside(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
     return tuple(
         ClientOutage(
             kind=t.outage,
-            text=_AGENT_PREAMBLE.sub(r"\1: ", t.text),
+            text=t.summary or t.text,
             resource=name,
             since_ms=t.since_ms,
             shared=t.shared,

@@ -136,10 +136,15 @@ class SpareFlaw(Struct, frozen=True, kw_only=True, omit_defaults=True):
     text: str
     resource: ResourceName = ""
     outage: str = ""  # What no user could do after a move, from `hamail.ocf.codes.Outage`; "" if only some are hit.
+    findings: tuple[str, ...] = ()  # The id of each fault that `text` lists. Agents need not name any.
 
     def is_part_of(self, trouble: "Trouble | None") -> bool:
-        """True if the active node's agent reports all of these findings too."""
-        return trouble is not None and set(self.text.split("; ")) <= set(trouble.text.split("; "))
+        """True if the active node's agent certainly reports all of these faults too."""
+        if trouble is None:
+            return False
+        if self.findings and trouble.findings:
+            return set(self.findings) <= set(trouble.findings)
+        return self.text == trouble.text
 
 
 def describe_flaws(flaws: tuple[SpareFlaw, ...]) -> str:
@@ -158,6 +163,8 @@ class DiskTest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Trouble(Struct, frozen=True, kw_only=True):
     text: str  # The description of the problem, from the resource's agent or from the failing program.
     cause: str = ""  # A cause from the table in hamail.ocf.trouble; "" if the agent named none.
+    summary: str = ""  # The agent's shorter form of `text`, which a report of an outage quotes; "" if it gave none.
+    findings: tuple[str, ...] = ()  # The id of each fault that `text` lists. Agents need not name any.
     shared: bool = False  # True if the other nodes would have the same problem, so a move would not help.
     down: bool = False  # True if the resource is down despite restarts; False if it runs but is degraded.
     since_ms: int = 0  # When the problem began, as Unix time in milliseconds.

@@ -39,6 +39,9 @@ _WATCH_LINE = re.compile(r"^hamail-watch: pid=(\d{1,9}) start=(\d{1,20})\s*$", r
 _CGROUP_LINE = re.compile(r"^hamail-cgroup: (\S.{0,500}?)\s*$", re.MULTILINE)
 _CAUSE_LINE = re.compile(r"^hamail-cause: ([a-z][a-z-]{0,63})\s*$", re.MULTILINE)
 _OUTAGE_LINE = re.compile(r"^hamail-outage: ([a-z]{1,32})\s*$", re.MULTILINE)
+_SUMMARY_LINE = re.compile(r"^hamail-summary: (.+)$", re.MULTILINE)
+# A line with more than 32 ids is ignored, because a part of the list would understate a spare's faults.
+_FINDINGS_LINE = re.compile(r"^hamail-findings:((?: [\w-]{1,32}){1,32})$", re.MULTILINE | re.ASCII)
 # These causes shut out all users by definition, even if the agent does not report that.
 _OUTAGE_OF_CAUSE = {"logins-used-up": "login"}
 _COPY_LINE = re.compile(r"^hamail-copy: (.{2,4000})$", re.MULTILINE)
@@ -133,6 +136,8 @@ class ActionResult:
     reason: str = ""  # The reason that the agent printed, without the exit status.
     cause: str = ""  # The code of the problem's cause: a key of `hamail.ocf.trouble.CAUSES`, or "".
     outage: str = ""  # What no user can do: a value of `hamail.ocf.codes.Outage`, or "".
+    summary: str = ""  # The agent's shorter form of `reason`, or "".
+    findings: tuple[str, ...] = ()  # The id of each fault that `reason` lists.
     warnings: tuple[str, ...] = ()  # Messages for the administrator. A successful action can have them too.
     copy: CopyReport | None = None
 
@@ -348,6 +353,7 @@ def parse_replica_report(stdout: str) -> CopyReport | None:
 def parse_result(action: str, finished: JobResult) -> ActionResult:
     """Parse an agent's result: the exit code, the reason, and the processes and cgroups that should be watched."""
     watched = tuple((int(pid), int(start)) for pid, start in _WATCH_LINE.findall(finished.stdout)[:WATCHED_MAX])
+    cause = _last_match(_CAUSE_LINE, finished.stdout)
     return ActionResult(
         action=action,
         exit_code=finished.exit_code,
@@ -359,11 +365,22 @@ def parse_result(action: str, finished: JobResult) -> ActionResult:
         left_behind=finished.left_behind,
         stuck=finished.stuck,
         reason=exit_reason(finished.stderr),
-        cause=(cause := (_CAUSE_LINE.findall(finished.stdout) or [""])[-1]),
-        outage=(_OUTAGE_LINE.findall(finished.stdout) or [_OUTAGE_OF_CAUSE.get(cause, "")])[-1],
+        cause=cause,
+        outage=_last_match(_OUTAGE_LINE, finished.stdout) or _OUTAGE_OF_CAUSE.get(cause, ""),
+        summary=_printable(_last_match(_SUMMARY_LINE, finished.stdout)),
+        findings=parse_findings(finished.stdout),
         warnings=warnings(finished.stderr),
         copy=parse_replica_report(finished.stdout),
     )
+
+
+def parse_findings(stdout: str) -> tuple[str, ...]:
+    return tuple(_last_match(_FINDINGS_LINE, stdout).split())
+
+
+def _last_match(pattern: re.Pattern[str], stdout: str) -> str:
+    found = pattern.findall(stdout)
+    return found[-1] if found else ""
 
 
 def describe_outcome(action: str, finished: JobResult) -> str:

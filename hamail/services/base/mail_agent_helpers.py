@@ -139,17 +139,25 @@ class MailServerProfile:
             return Failure(Code.GENERIC, f"{runs}, but {self.fails}: {error}")
         cause, detail = search()
         if cause:
-            return self.trouble_with_cause(call, cause, f"{self.degraded}: {detail}")
+            return self.trouble_with_cause(call, cause, detail, effect=f"{self.degraded}:")
         if error.kind is NoAnswerKind.SAID:
             return self.trouble_with_cause(call, refusal, str(error))
         if error.kind is NoAnswerKind.UNASKED:
             return Failure(Code.UNKNOWN, f"{runs}; cannot check whether {self.works}: {error}")
         return unresponsive.classify_unresponsive_service(self.note_name(call), f"{runs}, but {error}", processes)
 
-    def trouble_with_cause(self, call: Call, cause: str, detail: str, outage: Outage | None = None) -> Trouble:
+    def trouble_with_cause(
+        self, call: Call, cause: str, detail: str, outage: Outage | None = None, *, effect: str = ""
+    ) -> Trouble:
         """Return the exception for a running server with a known fault, and reset the timer of its unresponsiveness."""
         unresponsive.record_answer(self.note_name(call))
-        return Trouble(cause, f"{self.name} runs, but {detail}", outage)
+        return Trouble.in_server(self.name, cause, detail, outage, effect=effect)
+
+    def with_known_fault(self, call: Call, found: Trouble) -> Trouble:
+        """Like `trouble_with_cause`, for a fault that a search has found."""
+        trouble = self.trouble_with_cause(call, found.cause, found.reason, found.outage)
+        trouble.findings = found.findings
+        return trouble
 
 
 def _missing_mount(call: Call) -> str:

@@ -121,13 +121,15 @@ class ClientChecks(NamedTuple):
         error = self.error
         probe.doubts_hashes = self._hashes_are_in_doubt(errors)
         for missing in pam.missing_modules(pam.PamUse(*loaded["pam"])):
-            raise Trouble(missing.cause, f"Dovecot runs, but {missing.reason}", missing.outage)
+            raise Trouble.in_server("Dovecot", missing.cause, missing.reason, missing.outage)
         served = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
         if self.greeted and error and (isinstance(error, ServerFault) or error.kind is NoAnswerKind.BROKEN):
             lines = logged_errors(self.socket, CRASH_LOG_WINDOW_S)
             # If the account's own data is fine, the fault is in a step that all logins share.
             if lines and cause_in_log(lines)[0] not in BUSY and isinstance(probe.visit(self.test_account), Working):
-                raise Trouble("configuration", f"Dovecot runs, but nobody can log in: {lines[-1]}", Outage.LOGIN)
+                raise Trouble.in_server(
+                    "Dovecot", "configuration", lines[-1], Outage.LOGIN, effect="nobody can log in:"
+                )
         return served
 
     def _hashes_are_in_doubt(self, errors: list[LoggedError]) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hamail.ocf import saved_state
 from hamail.ocf.codes import Outage
-from hamail.ocf.trouble import Trouble
+from hamail.ocf.trouble import Trouble, combine
 from hamail.ocf.unmounted_paths import is_below, is_missing
 from hamail.services.base.mail_agent_helpers import ProgramRunner
 from hamail.services.dovecot import pam
@@ -55,8 +55,8 @@ def check_flaws(file: str, values: ConfigBlock, seconds: float, unmounted: Seque
         *pam.missing_modules(pam.pam_use(config)),
         *_sieve_scripts(config, file, ask, unmounted),
     ]
-    if found := sorted(found, key=lambda flaw: flaw.outage is None):
-        raise Trouble(found[0].cause, "; ".join(dict.fromkeys(flaw.reason for flaw in found)), found[0].outage)
+    if found:
+        raise combine(sorted(found, key=lambda flaw: flaw.outage is None))
 
 
 def _certificates(config: ConfigBlock, folder: Path, unmounted: Sequence[str]) -> Flaws:

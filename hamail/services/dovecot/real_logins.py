@@ -48,8 +48,10 @@ def check_sessions_start(base: str, note: str, errors: Sequence[LoggedError]) ->
     saved = {"at_s": now_s, "counted": sum(at_s >= now_s for at_s, _, _ in log), "total": total}
     write_note(note, json.dumps(saved | {"refused": [*refused], "blocked": [*blocked]}))
     if len(refused) >= USERS_MIN:
-        text = f"Dovecot runs, but has refused {len(refused)} users with the right password, and has let nobody in"
-        raise Trouble("temporary-failure", f"{text}: {log[-1][2]}", Outage.LOGIN if len(refused) > sessions else None)
+        text = f"has refused {len(refused)} users with the right password, and has let nobody in"
+        raise Trouble.in_server(
+            "Dovecot", "temporary-failure", f"{text}: {log[-1][2]}", Outage.LOGIN if len(refused) > sessions else None
+        )
 
 
 def _refusals(errors: Sequence[LoggedError]) -> list[tuple[float, str, str]]:
@@ -80,6 +82,6 @@ def check_remote_clients(running: RunningDovecot, config: str, note: str, closed
         if not all(map(is_local_host, addresses)):
             write_note(note)
         elif closed and seen:
-            text = f"Dovecot runs, but clients on other machines cannot log in any more, because of {closed}"
+            text = f"clients on other machines cannot log in any more, because of {closed}"
             # Local sessions may come from a new proxy on this node, through which all users get in.
-            raise Trouble("configuration", text, None if addresses else Outage.LOGIN)
+            raise Trouble.in_server("Dovecot", "configuration", text, None if addresses else Outage.LOGIN)

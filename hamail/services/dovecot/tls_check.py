@@ -41,8 +41,8 @@ def check_tls(listeners: Sequence[Listener], config: str) -> bool:
     if not (reasons := logged or [text for text in errors.values() if "ALERT" in text]):
         return False
     shut_out = {one.protocol for one in errors} - working - {"lmtp"}
-    text = f"Dovecot runs, but TLS fails at {', '.join(one.endpoint for one in errors)}: {reasons[-1]}"
-    raise Trouble("tls", text.partition(": user=<")[0], Outage.TLS if shut_out else None)
+    text = f"TLS fails at {', '.join(one.endpoint for one in errors)}: {reasons[-1]}"
+    raise Trouble.in_server("Dovecot", "tls", text.partition(": user=<")[0], Outage.TLS if shut_out else None)
 
 
 def _shake_hands(listener: Listener) -> bool:

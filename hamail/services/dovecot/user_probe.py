@@ -184,8 +184,8 @@ class UserProbe:
         texts += [read_head(Path(file)) for file in files]
         if not any(re.search(r"(?m)^(?!#).*allow_(real_)?nets\b", text) for text in texts):
             where = f" ({', '.join(files)})" if files else ""
-            text = f"Dovecot runs, but its {kind} database{where} does not return {user} or any other known user"
-            raise Vanished("configuration" if files else "database", text, Outage.LOGIN)
+            text = f"its {kind} database{where} does not return {user} or any other known user"
+            raise Vanished.in_server("Dovecot", "configuration" if files else "database", text, Outage.LOGIN)
 
     def _open(self, user: str, fields: dict[str, str], in_passdb: bool) -> Working | Skipped:
         """Open the user's inbox, but only if it exists, because Dovecot would otherwise create it."""
@@ -196,7 +196,7 @@ class UserProbe:
         folder = places.get(MAILBOXES) or f"{home}/Maildir"
         if MAILBOXES in places and (actual := self._mail_elsewhere(user, folder, was)):
             text = f"the mail of {user} is in {actual}, but Dovecot now expects it in {folder}"
-            raise Misplaced("configuration", f"Dovecot runs, but {text}", Outage.MAILBOX)
+            raise Misplaced.in_server("Dovecot", "configuration", text, Outage.MAILBOX)
         if not (_is_mailbox(folder) and Path(places.get(INBOX, folder)).exists()):
             return Skipped.NO_MAILBOX
         # Opening an inbox may rebuild its index or rewrite an mbox file, which must not be cut off. So for an mbox,
@@ -262,7 +262,8 @@ def _count_mails(maildir: str) -> int:
 
 def _login_fault(user: str, error: str, cause: str = "") -> Trouble:
     cause = cause or next((name for name, pattern in CAUSES.items() if pattern.search(error)), "database")
-    return Trouble(cause, f"Dovecot runs, but nobody can log in. The lookup of {user} fails: {error}", Outage.LOGIN)
+    detail = f"The lookup of {user} fails: {error}"
+    return Trouble.in_server("Dovecot", cause, detail, Outage.LOGIN, effect="nobody can log in.")
 
 
 def _mailbox_fault(user: str, error: str, same_uid: bool = False) -> Trouble:
@@ -272,8 +273,9 @@ def _mailbox_fault(user: str, error: str, same_uid: bool = False) -> Trouble:
     if CAUSES["permissions"].search(error):
         # If the same uid has opened this mailbox before, the permissions on the storage have changed for both nodes.
         cause = "temporary-failure" if same_uid else "permissions"
-    text = f"Dovecot runs, but no mailbox opens. For {user}: {error}"
-    return Trouble(cause if cause not in ("", "milter") else "configuration", text, Outage.MAILBOX)
+    if cause in ("", "milter"):
+        cause = "configuration"
+    return Trouble.in_server("Dovecot", cause, f"For {user}: {error}", Outage.MAILBOX, effect="no mailbox opens.")
 
 
 def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:

@@ -477,11 +477,11 @@ def check_service(call: Call, settings: PostfixSettings, master: Process) -> Non
         named = find_hidden_trouble(call, settings) if trouble.cause == "tls" else None
         outages.make_all_due(call.text("config_dir"))
         found = outages.explain(running_instance(call, settings), named if named and named.outage else trouble)
-        raise SERVER.trouble_with_cause(call, found.cause, found.reason, found.outage) from None
+        raise SERVER.with_known_fault(call, found) from None
     unresponsive.record_answer(SERVER.note_name(call))
     due = call.level >= DEEP_CHECK_LEVEL and any(outages.is_due(call.text("config_dir"), c) for c in outages.PAUSES_S)
     if due and (hidden := find_hidden_trouble(call, settings)):
-        raise SERVER.trouble_with_cause(call, hidden.cause, hidden.reason, hidden.outage)
+        raise SERVER.with_known_fault(call, hidden)
 
 
 def find_hidden_trouble(call: Call, settings: PostfixSettings) -> Trouble | None:
@@ -538,7 +538,7 @@ def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) 
         if isinstance(error, TlsFailed) and not (found and found.outage):
             found = outages.explain(running, Trouble("tls", str(error), Outage.TLS))
         if found and found.outage:
-            return SERVER.trouble_with_cause(call, found.cause, found.reason, found.outage)
+            return SERVER.with_known_fault(call, found)
     search = partial(find_trouble, running, call.remaining_s(SEARCH_RESERVE_S))
     refusal = "temporary-failure" if 400 <= error.code < 500 and " 4.3.5 " not in str(error) else "configuration"
     failure = SERVER.classify_bad_answer(call, error, running.processes, search, refusal)
@@ -547,15 +547,16 @@ def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) 
     certain = client_view.SYSTEM_ERROR.search(str(error)) or failure.cause == "storage-full"
     logged = outages.last_error(running, outages.FAULT if certain else outages.BLOCKED)
     if certain:
-        text = failure.reason if "its log shows" in failure.reason else failure.reason + logged
+        certain_outage = failure.extended("" if "its log shows" in failure.reason else logged, Outage.MAIL)
         if found and found.cause == "configuration":  # A fault in this node's files, such as a missing table.
-            return Trouble(found.cause, text if found.reason in text else f"{text}; {found.reason}", Outage.MAIL)
-        return Trouble(failure.cause, text, Outage.MAIL)
+            addition = "" if found.reason in certain_outage.reason else f"; {found.reason}"
+            return certain_outage.extended(addition, Outage.MAIL, found.cause)
+        return certain_outage
     cause = "permissions" if "Permission denied" in logged else "configuration"
     known = failure.cause not in {"slow", "overloaded", "configuration"}
     if logged and known:
-        return Trouble(failure.cause, failure.reason + logged, Outage.MAIL)
-    return Trouble(cause, f"Postfix runs, but {error}{logged}", Outage.MAIL) if logged else failure
+        return failure.extended(logged, Outage.MAIL)
+    return Trouble.in_server("Postfix", cause, f"{error}{logged}", Outage.MAIL) if logged else failure
 
 
 def listener_to_check(call: Call, settings: PostfixSettings) -> Listener | None:

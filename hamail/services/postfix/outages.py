@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hamail.ocf.codes import Failure, Outage
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
-from hamail.ocf.trouble import Trouble, decode, encode
+from hamail.ocf.trouble import Trouble, combine, decode, encode
 from hamail.ocf.unmounted_paths import is_below
 from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, is_local_host, is_taken
 from hamail.services.postfix import client_view, dependency_probes, diagnose, flaws, traffic
@@ -53,12 +53,7 @@ def worst(searches: Sequence[Search], seconds: float) -> Trouble | None:
                 if trouble.outage:
                     return trouble
                 lesser.append(trouble)
-    return _combine(lesser) if lesser else None
-
-
-def _combine(found: Sequence[Trouble]) -> Trouble:
-    reasons = list(dict.fromkeys(trouble.reason for trouble in found))
-    return Trouble(found[0].cause, "; ".join(reasons[:FLAWS_SHOWN]), found[0].outage)
+    return combine(lesser, FLAWS_SHOWN) if lesser else None
 
 
 def _in_child(search: Search) -> list[Trouble]:
@@ -166,7 +161,7 @@ def last_error(running: RunningPostfix, pattern: str | re.Pattern[str]) -> str:
 def explain(running: RunningPostfix, trouble: Trouble) -> Trouble:
     """Add Postfix's own last error to a fault that a test connection has met."""
     detail = last_error(running, "TLS|certificate|private key" if trouble.cause == "tls" else "SASL:|no SASL")
-    return Trouble(trouble.cause, trouble.reason + detail, trouble.outage)
+    return trouble.extended(detail, trouble.outage)
 
 
 def is_due(folder: str, check: str) -> bool:
@@ -265,7 +260,7 @@ def check_spare(instance: PostfixInstance, unmounted: Sequence[str], resources: 
             if not _starts_with_group(instance, helper.setting, unmounted):
                 found.append(Trouble("milter", problem, None if isinstance(problem, Late) else filters[helper]))
     if found:
-        raise _combine(sorted(found, key=lambda trouble: not trouble.outage))
+        raise combine(sorted(found, key=lambda trouble: not trouble.outage), FLAWS_SHOWN)
 
 
 def _starts_with_group(instance: PostfixInstance, endpoint: str, unmounted: Sequence[str]) -> bool:

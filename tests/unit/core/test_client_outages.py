@@ -217,6 +217,7 @@ def test_clear_ends_the_outage_of_a_missing_listener_at_once_but_only_until_the_
 
 
 STALE = Trouble(text="virtual.db is older than virtual", cause="configuration")
+TWO_FAULTS = Trouble(text=f"aliases.db is missing; {STALE.text}", cause="configuration", findings=("a", "b"))
 LESSER = SpareFlaw(text=STALE.text, resource="postfix")
 
 
@@ -231,6 +232,10 @@ LESSER = SpareFlaw(text=STALE.text, resource="postfix")
         ((), replace(BLOCKED, partial=True), LESSER, {"users", "settings"}),
         ((), replace(BLOCKED, busy=True), LESSER, {"users", "settings"}),
         ((STALE,), None, LESSER, {"settings"}),
+        ((TWO_FAULTS,), None, replace(LESSER, findings=("b",)), {"settings"}),
+        ((TWO_FAULTS,), None, replace(LESSER, findings=("b", "c")), {"users", "settings"}),
+        ((TWO_FAULTS,), None, LESSER, {"users", "settings"}),  # The spare's executor names no findings.
+        ((replace(TWO_FAULTS, findings=()),), None, replace(LESSER, findings=("b",)), {"users", "settings"}),
         ((STALE,), None, replace(LESSER, text=f"{STALE.text}; aliases.db is missing"), {"users", "settings"}),
     ],
 )
@@ -241,3 +246,10 @@ def test_a_switchover_is_refused_only_for_what_it_could_make_worse(troubles, out
     assert verdicts == {
         name: PreflightVerdict.WARNING if name in refused else PreflightVerdict.NOTE for name in ("users", "settings")
     }
+
+
+def test_an_outage_quotes_the_summary_of_the_agent_or_else_its_whole_text():
+    (whole,) = client_view(active(), facts(MILTER), "mail").outages
+    (short,) = client_view(active(), facts(replace(MILTER, summary="short")), "mail").outages
+    assert whole.text == MILTER.text
+    assert short == replace(whole, text="short")

@@ -2,9 +2,11 @@
 
 import pytest
 
+from hamail.executor.runner.agents import ActionResult, parse_result
+from hamail.executor.runner.job_runner import JobResult
 from hamail.ocf.agent import Call
-from hamail.ocf.codes import Code, Failure
-from hamail.ocf.trouble import CAUSES, Trouble
+from hamail.ocf.codes import Code, Failure, Outage
+from hamail.ocf.trouble import CAUSES, Trouble, combine, decode, encode
 from tests.unit.services.support import answering, call
 
 
@@ -44,3 +46,43 @@ def test_a_spare_node_is_asked_as_such() -> None:
     environ = {"OCF_RESKEY_CRM_meta_hamail_evidence": "spare"}
     call(answering(lambda given: seen.append((given.spare, given.preparing))), "validate-all", environ)  # type: ignore[arg-type]
     assert seen == [(True, False)]
+
+
+def as_the_executor_reads(trouble: Trouble) -> ActionResult:
+    def run(given: Call) -> None:
+        raise trouble
+
+    answer = call(answering(run), "monitor")  # type: ignore[arg-type]
+    return parse_result("monitor", JobResult(exit_code=answer.code, stdout=answer.out))
+
+
+def test_the_summary_reaches_the_executor_as_one_line() -> None:
+    trouble = Trouble.in_server("Dovecot", "database", "x\nhamail-outage: tls", effect="y:").extended(" z", None)
+    result = as_the_executor_reads(trouble)
+    assert result.summary == "Dovecot: x hamail-outage: tls z"
+    assert result.outage == ""
+
+
+def test_a_fault_has_the_same_id_in_every_list_even_if_it_is_not_shown() -> None:
+    first, second, third = (Trouble("configuration", reason) for reason in "abc")
+    active = as_the_executor_reads(combine([first, second], shown_max=1)).findings
+    assert set(as_the_executor_reads(combine([second])).findings) < set(active)
+    assert not set(as_the_executor_reads(combine([second, third])).findings) <= set(active)
+
+
+def test_a_list_of_too_many_faults_counts_as_unknown() -> None:
+    troubles = [Trouble("configuration", str(number)) for number in range(33)]
+    assert len(as_the_executor_reads(combine(troubles[:32])).findings) == 32
+    assert as_the_executor_reads(combine(troubles)).findings == ()
+
+
+def test_a_note_keeps_everything_about_a_trouble() -> None:
+    trouble = Trouble.in_server("Postfix", "milter", "x", Outage.MAIL)
+    trouble.findings = ("1", "2")
+    (kept,) = decode(encode([trouble]))
+    assert vars(kept) == vars(trouble)
+
+
+def test_a_note_of_0_3_0_is_read() -> None:
+    (kept,) = decode('[["milter", "x", "mail"]]')
+    assert (kept.cause, kept.reason, kept.outage, kept.summary) == ("milter", "x", Outage.MAIL, "")

@@ -10,6 +10,7 @@ import hamail
 
 DECIDING = ("core/", "monitoring/", "api/", "daemon/", "admin/drills/", "cli/", "admin/doctor/")
 PARSING = re.compile(r"(starts|ends)with|r?(partition|split|find)|remove(prefix|suffix)")
+MATCHING = re.compile(r"search|(full)?match|findall|finditer|split")
 SENTENCE = re.compile(
     r"(.*\.)?(sentence|reason|why|why_not|detail|next_step|refusal|stays|doubt|note)|.*\.(text|rule|error)"
     r"|(.*\.)?(say|statement|remedy)\(.*\)|str\(error\)"
@@ -21,15 +22,18 @@ ALLOWED = {
     "f'{event.actor} ' not in sentence",
     "text.removeprefix(f'{resource}: ')",
     "'its log shows' in failure.reason",
+    "found.reason in certain_outage.reason",
+    # These only find the commands in a sentence, to mark them on the page or to say on which node they are run.
+    "COMMAND.split(sentence)",
+    "NOT_ON_A_WITNESS.search(found.next_step)",
     # This only chooses the words of a subject line.
     "text[:end.start()].rpartition(': ')",
     # An agent lists its findings in one line, with semicolons between them. They are only compared with each other.
     "reason.split('; ')",
-    "self.text.split('; ')",
-    "trouble.text.split('; ')",
     # These are Postfix's words.
     "'too many' in line.lower()",
     "' 4.3.5 ' not in str(error)",
+    "client_view.SYSTEM_ERROR.search(str(error))",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == dissolve_command(n.name)",
     # These are restic's words.
@@ -58,6 +62,12 @@ def parses(node, deciding):
     match node:
         case ast.Call(func=ast.Attribute(value=ast.Name(id="re")), args=[_, text]):
             return is_sentence(text)
+        case ast.Call(func=ast.Attribute(value=ast.Name(id="re"), attr="sub" | "subn"), args=[_, _, text, *_]):
+            return is_sentence(text)
+        case ast.Call(func=ast.Attribute(attr="sub" | "subn"), args=[_, text]):
+            return is_sentence(text)
+        case ast.Call(func=ast.Attribute(attr=method), args=[text]) if MATCHING.fullmatch(method) and is_sentence(text):
+            return True
         case ast.Call(func=ast.Attribute(value=text, attr=method), args=[part, *_]) if PARSING.fullmatch(method):
             return is_sentence(text) or (deciding and is_prose(part))
         case ast.Compare(left=part, ops=[ast.In() | ast.NotIn()], comparators=[text]):
@@ -83,6 +93,17 @@ def test_nothing_parses_a_sentence():
     assert not found, "\n".join(found)
 
 
+def test_the_core_has_no_pattern_for_words():
+    """A pattern with a space between two words can only be meant for a sentence, whatever its variable is called."""
+    found = []
+    for path in Path(hamail.__file__).parent.glob("core/**/*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Call(func=ast.Attribute(value=ast.Name(id="re")), args=[pattern, *_]) if is_prose(pattern):
+                    found.append(f"{path}:{node.lineno}")
+    assert not found
+
+
 @pytest.mark.parametrize(
     "code",
     [
@@ -93,6 +114,10 @@ def test_nothing_parses_a_sentence():
         "' is running' in rival",
         "link.why == revocation_of(peer)",
         "re.search(pattern, move.detail)",
+        "re.sub(pattern, '', trouble.text)",
+        "_PREAMBLE.sub('', trouble.text)",
+        "_PREAMBLE.match(trouble.text)",
+        "flaw.text.split('; ')",
     ],
 )
 def test_the_search_finds(code):
