@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail.core.engine.engine import Engine
-from hamail.core.model.base import GroupName, Milestone, NodeName
+from hamail.core.model.base import Epoch, GroupName, Milestone, NodeName
 from hamail.core.model.client_access import PortState
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
@@ -52,7 +52,8 @@ LOG_WAIT_S = 3600.0
 
 def probe_targets(spec: GroupSpec, report: NodeReport | None, public: Sequence[str] = ()) -> tuple[ProbedService, ...]:
     """Return the ports to probe: for each mail program, one port that clients reach."""
-    best = map(connection.first_usable_port, offered_ports(spec, [report] if report else [], public).values())
+    reports = [report] if report else []
+    best = [connection.first_usable_port(ports) for ports in offered_ports(spec, reports, public).values()]
     return tuple(connection.service_for_port(port) for port in best if port and port.address)
 
 
@@ -76,23 +77,23 @@ class MailBannerProber(BackgroundLoop):
 
     async def _run(self) -> None:
         engine = self._shell.engine
-        self._seen_epochs = {name: g.epoch for name, g in engine.state.groups.items()}
+        self._seen_epochs = {name: group.epoch for name, group in engine.state.groups.items()}
         while True:
-            for name, g in engine.state.groups.items():
-                if g.phase is not Phase.ACTIVE or g.owner is None or name not in engine.state.spec.groups:
-                    continue
-                timed = self._seen_epochs.get(name) != g.epoch and should_probe(
-                    engine.me, g.owner, self._shell.health().leader
-                )
-                self._seen_epochs[name] = g.epoch
-                if timed or name not in self._owner_reports:
-                    self._owner_reports.setdefault(name, None)
-                    spec = engine.state.spec.groups[name]
-                    work = (
-                        self._record_first_answer(spec, g.owner, g.epoch) if timed else self.probe_group(spec, g.owner)
-                    )
-                    self._tasks.report_on_failure(f"probe of {name}", work)
+            for name, group in engine.state.groups.items():
+                if group.phase is Phase.ACTIVE and group.owner is not None and name in engine.state.spec.groups:
+                    self._probe_if_new(engine.state.spec.groups[name], group.owner, group.epoch)
             await self._shell.wait_applied(engine.state.applied, LOG_WAIT_S)
+
+    def _probe_if_new(self, spec: GroupSpec, owner: NodeName, epoch: Epoch) -> None:
+        """Time the first answer of a group that has moved. For a group that is seen first, only learn its ports."""
+        name = spec.name
+        has_moved = self._seen_epochs.get(name) != epoch
+        self._seen_epochs[name] = epoch
+        if has_moved and should_probe(self._shell.engine.me, owner, self._shell.health().leader):
+            self._tasks.report_on_failure(f"probe of {name}", self._record_first_answer(spec, owner, epoch))
+        elif name not in self._owner_reports:
+            self._tasks.report_on_failure(f"probe of {name}", self.probe_group(spec, owner))
+        self._owner_reports.setdefault(name, None)
 
     async def probe_group(self, spec: GroupSpec, owner: NodeName) -> int | None:
         """Wait until each mail service of the group sends its banner, and return that time.
@@ -115,13 +116,14 @@ class MailBannerProber(BackgroundLoop):
 
     async def _wait_for_banners(self, services: tuple[ProbedService, ...]) -> int | None:
         # Dovecot comes first. Without its SASL socket, a connection would make Postfix pause that port for a minute.
-        for service in sorted(services, key=lambda one: one.name in connection.DELIVERY_PROTOCOLS):
+        for service in sorted(services, key=lambda service: service.name in connection.DELIVERY_PROTOCOLS):
             if not await _wait_for_banner(service, self._tasks):
                 return None
         return self._shell.time_ms()
 
     async def _record_first_answer(self, spec: GroupSpec, owner: NodeName, epoch: int) -> None:
-        if (at_ms := await self.probe_group(spec, owner)) is None:
+        at_ms = await self.probe_group(spec, owner)
+        if at_ms is None:
             return
         command = Annotate(at_ms=at_ms, group=spec.name, epoch=epoch, stamps={Milestone.ANSWERED: at_ms})
         if self._shell.consensus is not None:
@@ -136,7 +138,8 @@ async def _wait_for_banner(service: ProbedService, tasks: Supervisor) -> bool:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_UP_S):
             while True:
-                if (await port_check.knock(service.host, service.port, CONNECT_TIMEOUT_S)).state is PortState.WORKS:
+                knocked = await port_check.knock(service.host, service.port, CONNECT_TIMEOUT_S)
+                if knocked.state is PortState.WORKS:
                     talk = port_check.Conversation(service, 0)
                     ended = tasks.report_on_failure(f"greeting of {service.endpoint}", talk.run())
                     either: list[asyncio.Future[Any]] = [ended, talk.greeted]
@@ -173,12 +176,10 @@ class MailTestRunner:
             return MailTest(result="skipped", why=f"{request.group} is not active on any node: see hamailctl status")
         if owner == self._engine.me:
             return replace(await self._run_locally(request), node=owner)
+        forwarded = PeerMailTestRequest(nonce=0, request=request)
         try:
-            test = (
-                await self._rpc.ask(
-                    owner, PeerMailTestRequest(nonce=0, request=request), PeerMailTestResponse, TIMEOUT_S + 5
-                )
-            ).test
+            answer = await self._rpc.ask(owner, forwarded, PeerMailTestResponse, TIMEOUT_S + 5)
+            test = answer.test
         except PeerTooOld:
             why = f"{owner} is active and runs hamail 0.1.0. Run the test after the upgrade"
             test = MailTest(result="skipped", why=why)

@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Iterable
 
 from hamail.core.executor.group import RunningGroup
-from hamail.core.model import executor_messages as a
+from hamail.core.model import executor_messages as messages
 from hamail.core.model.base import GroupName, ResourceName
 from hamail.core.model.cluster_spec import GROUPS_MAX, GroupSpec, ResourceSpec
 from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name
@@ -44,7 +44,14 @@ from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResul
 from hamail.ocf.disk_space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
 from hamail.system.tasks import Supervisor
 
-PREEMPTING_REQUESTS = (a.StartGroup, a.PrepareStart, a.StopGroup, a.RestartResource, a.ChangeGroup, a.CleanUp)
+PREEMPTING_REQUESTS = (
+    messages.StartGroup,
+    messages.PrepareStart,
+    messages.StopGroup,
+    messages.RestartResource,
+    messages.ChangeGroup,
+    messages.CleanUp,
+)
 # The value of the agents' variable hamail_evidence while hamail tests whether this node could take over.
 SPARE = "spare"
 # The time limit for one agent action during the test. An agent that takes longer is reported as late.
@@ -65,7 +72,7 @@ class SpareChecks:
         self,
         tools: ResourceTools,
         context: Callable[[str, int, str], AgentContext],
-        tell: Callable[[a.AnyNotice], None],
+        tell: Callable[[messages.AnyNotice], None],
     ) -> None:
         """`context(group name, epoch, value of the variable hamail_evidence)` builds the facts passed to an agent."""
         self._tools = tools
@@ -73,7 +80,7 @@ class SpareChecks:
         self._send_notice = tell
         self._tasks = Supervisor()
         self._task: asyncio.Task[None] | None = None
-        self._request: a.CheckSpare | None = None
+        self._request: messages.CheckSpare | None = None
         # An earlier `df` process that was killed, but may still be hanging on a dead disk.
         self._stuck: asyncio.subprocess.Process | None = None
         # The faults of earlier tests whose processes are still stuck in the kernel, keyed by their process set's name.
@@ -81,7 +88,7 @@ class SpareChecks:
         self._holding = asyncio.Lock()  # A release must not overtake its hold.
         tools.processes.watch.on_change = self._agent_server_changed
 
-    def begin(self, request: a.CheckSpare, held: Iterable[RunningGroup]) -> str:
+    def begin(self, request: messages.CheckSpare, held: Iterable[RunningGroup]) -> str:
         """Start a test. Return "" if a `SpareChecked` will follow, or else the reason for refusing."""
         groups = {group.spec.name: group.state for group in held}
         if len(request.groups) > GROUPS_MAX or any(not NAME.fullmatch(group.name) for group in request.groups):
@@ -89,7 +96,7 @@ class SpareChecks:
         if self._tools.processes.watch.is_unresponsive and not request.proposed:
             fault: tuple[SpareFault, ...] = (SpareFault(detail=SERVER_UNRESPONSIVE),)
             faults = {group.name: fault for group in request.groups}
-            asyncio.get_running_loop().call_soon(self._send_notice, a.SpareChecked(id=request.id, faults=faults))
+            asyncio.get_running_loop().call_soon(self._send_notice, messages.SpareChecked(id=request.id, faults=faults))
         elif busy := sorted(name for name, state in groups.items() if state in ("starting", "stopping")):
             self._report_unfinished(request, f"{busy[0]} is {groups[busy[0]]} here just now")
         # Refuse a second test while one is running. Only a test of a proposed configuration may replace the running
@@ -103,7 +110,7 @@ class SpareChecks:
             self._task.add_done_callback(self._on_task_done)
         return ""
 
-    async def hold_senders(self, request: a.HoldSenders) -> None:
+    async def hold_senders(self, request: messages.HoldSenders) -> None:
         """Run the drain's action for a group that is expected here. The move goes on whatever the result is."""
         group = request.group
         action = "hold" if request.on else "release"
@@ -119,7 +126,7 @@ class SpareChecks:
             if problem:
                 log.warning("%s of %s could not %s senders: %s", spec.name, group.name, action, problem)
 
-    def cancel_if_preempted(self, request: a.AnyRequest) -> None:
+    def cancel_if_preempted(self, request: messages.AnyRequest) -> None:
         """Cancel a running test if the request starts or stops resources, because the test may hold files open."""
         if isinstance(request, PREEMPTING_REQUESTS):
             self._cancel("a group is about to start or stop here")
@@ -128,7 +135,7 @@ class SpareChecks:
         """Ask hamaild to request a new takeover test, because the agent server has stopped or resumed answering."""
         if self._tools.processes.watch.is_unresponsive:
             self._cancel(SERVER_UNRESPONSIVE)
-        asyncio.get_running_loop().call_soon(self._send_notice, a.SpareChecked(id=RETEST_REQUEST_ID, faults={}))
+        asyncio.get_running_loop().call_soon(self._send_notice, messages.SpareChecked(id=RETEST_REQUEST_ID, faults={}))
 
     def close(self) -> None:
         self._cancel("the executor is stopping")
@@ -138,22 +145,25 @@ class SpareChecks:
         request = self._request
         task = self._task
         if request is not None and task is not None:
-            self._request = self._task = None
+            self._request = None
+            self._task = None
             task.cancel()
             self._report_unfinished(request, why)
 
-    def _report_unfinished(self, request: a.CheckSpare, why: str) -> None:
-        notice = a.SpareChecked(id=request.id, faults={}, unfinished=why)
+    def _report_unfinished(self, request: messages.CheckSpare, why: str) -> None:
+        notice = messages.SpareChecked(id=request.id, faults={}, unfinished=why)
         # Delay the notice by one turn of the event loop, so that hamaild first gets the `Accepted` reply.
         asyncio.get_running_loop().call_soon(self._send_notice, notice)
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         """Answer the request even if its task has failed because of a bug."""
-        if task.cancelled() or (error := task.exception()) is None or self._task is not task:
+        if task.cancelled():
             return
-        self._cancel(f"internal error: {error!r}")
+        error = task.exception()
+        if error is not None and self._task is task:
+            self._cancel(f"internal error: {error!r}")
 
-    async def _check(self, request: a.CheckSpare, held: frozenset[GroupName]) -> None:
+    async def _check(self, request: messages.CheckSpare, held: frozenset[GroupName]) -> None:
         faults: dict[GroupName, tuple[SpareFault, ...]] = {}
         flaws: dict[GroupName, tuple[SpareFlaw, ...]] = {}
         unfinished = ""
@@ -162,14 +172,15 @@ class SpareChecks:
                 disks = () if request.proposed else await self._test_disks()
                 for group in request.groups:
                     found = await self._test_group(group, here=group.name in held)
-                    faults[group.name] = disks + tuple(f for f in found if isinstance(f, SpareFault))
-                    flaws[group.name] = tuple(f for f in found if isinstance(f, SpareFlaw))
+                    faults[group.name] = disks + tuple(result for result in found if isinstance(result, SpareFault))
+                    flaws[group.name] = tuple(result for result in found if isinstance(result, SpareFlaw))
         except TimeoutError:
             faults = {}
             flaws = {}
             unfinished = f"it took more than {CHECK_TIMEOUT_S:g} s"
-        self._request = self._task = None
-        self._send_notice(a.SpareChecked(id=request.id, faults=faults, flaws=flaws, unfinished=unfinished))
+        self._request = None
+        self._task = None
+        self._send_notice(messages.SpareChecked(id=request.id, faults=faults, flaws=flaws, unfinished=unfinished))
 
     async def _test_group(self, group: GroupSpec, *, here: bool) -> tuple[SpareFault | SpareFlaw, ...]:
         """Test each resource of a group. `here` means that the group runs on this node, so its storage is mounted."""
@@ -179,20 +190,13 @@ class SpareChecks:
         for spec in group.resources:
             if resource_kind(spec) is ResourceKind.JOB and not proposed and not is_dns_name(spec):
                 continue  # A fault would hold up a move, although the group can run without its jobs.
-            blind = spec.name in lacking_storage and (
-                resource_kind(spec) is ResourceKind.STORAGE or not has_own_agent(spec)
-            )
-            fault = await self._test_resource(group, spec, blind=blind)
-            if fault is not None and is_dns_name(spec):
-                # A name that cannot be changed is a reason to refuse a new configuration, but never a failover.
-                text = fault.text if isinstance(fault, SpareFlaw) else fault.detail
-                fault = (
-                    SpareFault(resource=spec.name, detail=text)
-                    if proposed
-                    else SpareFlaw(resource=spec.name, text=text)
-                )
-            if fault is not None:
-                found.append(fault)
+            may_need_storage = resource_kind(spec) is ResourceKind.STORAGE or not has_own_agent(spec)
+            fault = await self._test_resource(group, spec, blind=may_need_storage and spec.name in lacking_storage)
+            if fault is None:
+                continue
+            if is_dns_name(spec):
+                fault = _weigh_fault_of_name(spec, fault, proposed=proposed)
+            found.append(fault)
         return tuple(sorted(found, key=lambda fault: fault.resource == MAIL_FOLDERS_LABEL))
 
     async def _test_resource(
@@ -208,19 +212,16 @@ class SpareChecks:
         """
         action = "validate-all"
         name = _process_set_name(group, spec)
-        if (hung := self._hung.pop(name, None)) is not None and list_pids(self._tools.sets.get(name)) != []:
+        hung = self._hung.pop(name, None)
+        if hung is not None and list_pids(self._tools.sets.get(name)) != []:
             # The previous test of this resource still hangs on dead storage. Return that test's fault again, because a
             # new agent process would only hang as well.
             self._hung[name] = hung
             return hung
         try:
             ended = await self._run_agent(group, spec, action)
-            if ended.exit_code == DEGRADED and f"hamail-cause: {CAUSE_MAIL_OUTSIDE}" in ended.stdout.splitlines():
-                return SpareFault(resource=MAIL_FOLDERS_LABEL, detail=exit_reason(ended.stderr))
             if ended.exit_code == DEGRADED:
-                outage = "".join(_OUTAGE_LINE.findall(ended.stdout)[-1:])
-                text = exit_reason(ended.stderr) or describe_outcome(action, ended)
-                return SpareFlaw(resource=spec.name, text=text, outage=outage, findings=parse_findings(ended.stdout))
+                return _describe_degraded(spec, ended)
             if ended.exit_code == UNIMPLEMENTED or severity(ended.exit_code) is Severity.OK:
                 return None
             if blind:
@@ -288,6 +289,30 @@ class SpareChecks:
                 self._stuck = child
 
 
+def _describe_degraded(spec: ResourceSpec, ended: JobResult) -> SpareFault | SpareFlaw:
+    """Return what it means that `validate-all` has found a resource that would start, but would be degraded."""
+    reason = exit_reason(ended.stderr)
+    if f"hamail-cause: {CAUSE_MAIL_OUTSIDE}" in ended.stdout.splitlines():
+        return SpareFault(resource=MAIL_FOLDERS_LABEL, detail=reason)
+    outages = _OUTAGE_LINE.findall(ended.stdout)
+    return SpareFlaw(
+        resource=spec.name,
+        text=reason or describe_outcome("validate-all", ended),
+        outage=outages[-1] if outages else "",
+        findings=parse_findings(ended.stdout),
+    )
+
+
+def _weigh_fault_of_name(
+    spec: ResourceSpec, found: SpareFault | SpareFlaw, *, proposed: bool
+) -> SpareFault | SpareFlaw:
+    """A name in the DNS that cannot be changed is a reason to refuse a new configuration, but never a failover."""
+    text = found.text if isinstance(found, SpareFlaw) else found.detail
+    if proposed:
+        return SpareFault(resource=spec.name, detail=text)
+    return SpareFlaw(resource=spec.name, text=text)
+
+
 def _process_set_name(group: GroupSpec, spec: ResourceSpec) -> str:
     """Return the name of the set that tracks the processes of a resource's test.
 
@@ -306,9 +331,9 @@ def full_disks(table: str) -> tuple[SpareFault, ...]:
     found: dict[str, str] = {}
     for line in table.splitlines()[1:]:
         where, *numbers = line.rsplit(maxsplit=3)
-        room, files, files_free = (int(n) if n.isdigit() else None for n in numbers)
-        if room is not None and room < DISK_BYTES_MIN >> 10:
-            found[where] = f"{where} is full: {room // 1024} MiB are left"
+        free_kib, files, files_free = (int(number) if number.isdigit() else None for number in numbers)
+        if free_kib is not None and free_kib < DISK_BYTES_MIN // 1024:
+            found[where] = f"{where} is full: {free_kib // 1024} MiB are left"
         # Check the free inodes only if the file system reports a total, because some file systems do not count inodes.
         elif files and files_free is not None and files_free < DISK_FILES_MIN:
             found[where] = f"{where} has no room for more files: {files_free} are left"
@@ -317,10 +342,10 @@ def full_disks(table: str) -> tuple[SpareFault, ...]:
 
 def dependent_on_storage(resources: tuple[ResourceSpec, ...]) -> frozenset[ResourceName]:
     """Return the resources that depend on a storage resource of their group, directly or indirectly."""
-    needs = {r.name: r.after for r in resources}
-    parts = effective_kinds(resources)
-    found = {name for name, part in parts.items() if part is ResourceKind.STORAGE}
-    storage = frozenset(found)
-    while more := {name for name, after in needs.items() if name not in found and found.intersection(after)}:
-        found |= more
-    return frozenset(found - storage) | {name for name in storage if storage.intersection(needs[name])}
+    storage = {name for name, kind in effective_kinds(resources).items() if kind is ResourceKind.STORAGE}
+    needs = {resource.name: set(resource.after) for resource in resources}
+    reached = set(storage)
+    for _ in resources:  # No chain of dependencies is longer than the group.
+        reached |= {name for name in needs if needs[name] & reached}
+    stacked_storage = {name for name in storage if needs[name] & storage}
+    return frozenset((reached - storage) | stacked_storage)

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from hamail.core.model.client_access import (
     PortState,
     describe_ports,
 )
+from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
@@ -44,9 +46,22 @@ JUST_STARTED_MS = 10_000
 ANSWER_S = 15.0
 HEARTBEAT_WAIT_S = 0.5  # The time in which a change reaches the other nodes with a heartbeat.
 CERTIFICATE_MARGIN_S = 3600  # A spare's certificate must be valid for this long, because its reading may be old.
+ERRORS_CHARS_MAX = 400
 NOT_CONNECTED = frozenset({PortState.BLOCKED, PortState.REFUSED})
+RUNNING_STATES = ("up", "degraded")
 
-Results = dict[MailPort, dict[NodeName, PortResult]]
+ResultsByNode = dict[NodeName, PortResult]
+Results = dict[MailPort, ResultsByNode]
+
+
+class RunningWatch(NamedTuple):
+    watch: "GroupWatch"
+    task: asyncio.Task[None]
+
+
+class SpareFirewall(NamedTuple):
+    filtered: tuple[int, ...]  # The ports that are blocked at the spare's own address.
+    closed: tuple[int, ...]  # Those of them that are open at the active node's own address.
 
 
 class ClientWatch(BackgroundLoop):
@@ -66,7 +81,7 @@ class ClientWatch(BackgroundLoop):
         self.prober = prober
         self.readings = readings
         self.ports = PublicPorts(reports)
-        self._running: dict[tuple[GroupName, Epoch], tuple[GroupWatch, asyncio.Task[None]]] = {}
+        self._running: dict[tuple[GroupName, Epoch], RunningWatch] = {}
         super().__init__("client watch")
 
     async def stop(self) -> None:
@@ -75,39 +90,56 @@ class ClientWatch(BackgroundLoop):
 
     async def recheck_spares(self) -> None:
         """Check the spares' firewalls now, because an administrator is about to move a group."""
-        await asyncio.gather(*(watch.recheck_spares() for watch, _ in self._running.values()))
+        await asyncio.gather(*(running.watch.recheck_spares() for running in self._running.values()))
 
     async def _run(self) -> None:
-        engine = self.shell.engine
         while True:
-            groups = engine.state.groups.items() if engine.caught_up else ()
-            mine = {(name, g.epoch) for name, g in groups if (g.owner, g.phase) == (engine.me, Phase.ACTIVE)}
-            for key in self._running.keys() - mine:
-                self._running.pop(key)[1].cancel()
-            for key in mine - self._running.keys():
-                watch = GroupWatch(self, *key)
-                self._running[key] = (watch, self._tasks.restart_on_failure(f"client watch of {key[0]}", watch.run))
-            await self.shell.wait_applied(engine.state.applied, ROUND_S)
+            active = self._active_here()
+            for ended in self._running.keys() - active:
+                self._running.pop(ended).task.cancel()
+            for group, epoch in active - self._running.keys():
+                watch = GroupWatch(self, group, epoch)
+                task = self._tasks.restart_on_failure(f"client watch of {group}", watch.run)
+                self._running[group, epoch] = RunningWatch(watch, task)
+            await self.shell.wait_applied(self.shell.engine.state.applied, ROUND_S)
+
+    def _active_here(self) -> set[tuple[GroupName, Epoch]]:
+        engine = self.shell.engine
+        if not engine.caught_up:
+            return set()
+        groups = engine.state.groups.items()
+        return {
+            (name, group.epoch) for name, group in groups if group.owner == engine.me and group.phase is Phase.ACTIVE
+        }
 
 
 class GroupWatch:
+    """Checks the ports of one group in rounds, for as long as the group stays active on this node."""
+
     def __init__(self, parts: ClientWatch, group: GroupName, epoch: Epoch) -> None:
         self._parts = parts
         self._engine = parts.shell.engine
         self._group = group
         self._request = PortCheckRequest(nonce=0, group=group, epoch=epoch)
         self._access = ClientAccess()
-        self._ports: dict[MailPort, int] = {}
+        self._ports: dict[MailPort, int] = {}  # The offered ports, each with its number of waiting connections.
         self._missing: list[MailPort] = []  # The ports that were offered earlier, and on which nothing listens now.
         self._failing: Results = {}
         # Since when each node has been unable to connect to a port that works for another node.
         self._shut_out_ms: dict[tuple[NodeName, MailPort], int] = {}
         self._checked: list[MailPort] = []  # The ports on which the last round had a result.
-        self._failing_since_ms = self._failed_rounds = 0
+        self._failing_since_ms = 0
+        self._failed_rounds = 0
         self._reaching: set[NodeName] = set()  # The nodes from which a port has worked.
         self._suspects: dict[NodeName, tuple[int, ...]] = {}  # The spares' closed ports, as found by the last round.
-        self._surveyed: object = None
-        self._talk_due_s = self._survey_due_s = 0.0
+        # The ports and nodes of the last survey, or None if the next round must be a survey.
+        self._surveyed: tuple[tuple[MailPort, ...], list[NodeName]] | None = None
+        self._talk_due_s = 0.0
+        self._survey_due_s = 0.0
+
+    @property
+    def _spec(self) -> GroupSpec:
+        return self._engine.spec.groups[self._group]
 
     async def run(self) -> None:
         if self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS:
@@ -123,7 +155,7 @@ class GroupWatch:
             self._publish(checked=True)
 
     def _public(self) -> list[str]:
-        return public_addresses(self._engine.spec, self._engine.spec.groups[self._group], self._engine.me)
+        return public_addresses(self._engine.spec, self._spec, self._engine.me)
 
     def _former_ports(self) -> tuple[MailPort, ...]:
         """Return the ports that the group has had on any node, at the addresses that its clients use now."""
@@ -132,14 +164,18 @@ class GroupWatch:
 
     async def _pause(self) -> None:
         """Wait for the next round. It comes early after `hamailctl clear`, and when a spare must repeat its test."""
-        engine = self._engine
         access = self._access
-        unsettled = self._failing or not self._checked or self._suspects != access.closed
-        pause_s = DOUBT_ROUND_S if access.doubt else ROUND_S / 2 if unsettled else ROUND_S
+        if access.doubt:
+            pause_s = DOUBT_ROUND_S
+        elif self._failing or not self._checked or self._suspects != access.closed:
+            pause_s = ROUND_S / 2
+        else:
+            pause_s = ROUND_S
         for _ in range(round(pause_s / DOUBT_ROUND_S)):
             await asyncio.sleep(DOUBT_ROUND_S)
-            untested = not access.retested and self._has_faults_inside()
-            if untested or client_outages.last_cleared_ms(engine.state, self._group) != access.cleared_ms:
+            if not access.retested and self._has_faults_inside():
+                return
+            if client_outages.last_cleared_ms(self._engine.state, self._group) != access.cleared_ms:
                 return
 
     def _has_faults_inside(self) -> bool:
@@ -155,7 +191,7 @@ class GroupWatch:
     def _other_nodes(self) -> list[NodeName]:
         """Return the nodes that can be asked, with the spares first."""
         rpc = self._parts.rpc
-        spares = self._engine.spec.groups[self._group].nodes
+        spares = self._spec.nodes
         able = (node for node in self._engine.members.peers if rpc.is_online(node) and rpc.understands(node, 2))
         return sorted(able, key=lambda node: (node not in spares, node))
 
@@ -168,28 +204,23 @@ class GroupWatch:
         return PortCheckResponse(nonce=0)
 
     async def _check_ports(self, assumed: tuple[MailPort, ...] = (), *, brief: bool = False) -> None:
+        """Run one round of checks, and publish its result. `assumed` is used in place of the services' settings."""
         began_ms = self._parts.shell.time_ms()
         now_s = time.monotonic()
         nodes = self._other_nodes()
         # Read the settings again before a failed conversation counts, because the port may have a new purpose.
         reread = self._failed_rounds == 1 and not _states(self._failing) <= NOT_CONNECTED
-        group = self._engine.spec.groups[self._group]
-        self._ports = await self._parts.ports.current(group, reread=reread, assumed=assumed, public=self._public())
+        self._ports = await self._parts.ports.current(self._spec, reread=reread, assumed=assumed, public=self._public())
         cleared_ms = client_outages.last_cleared_ms(self._engine.state, self._group)
         forget = self._closed_on_purpose() if cleared_ms > self._access.cleared_ms else ()
         self._missing = [port for port in self._find_missing() if port not in forget]
         ports = tuple(sorted((*self._ports, *self._missing), key=_place))[:PORTS_MAX]
-        survey = (ports, nodes) != self._surveyed or now_s >= self._survey_due_s or bool(forget)
-        talk = tuple(port for port in ports if survey or port in self._failing or self._is_talk_due(port, now_s))
-        if survey:
+
+        is_survey = (ports, nodes) != self._surveyed or now_s >= self._survey_due_s or bool(forget)
+        if is_survey:
             self._surveyed = (ports, nodes)
             self._survey_due_s = now_s + SURVEY_EVERY_S
-        if survey or now_s >= self._talk_due_s:
-            self._talk_due_s = now_s + TALK_EVERY_S
-        if self._is_dovecot_away():
-            # An smtpd exits if it cannot reach Dovecot's SASL socket, and Postfix then pauses that port for a minute.
-            talk = tuple(port for port in talk if port.service not in DELIVERY_PROTOCOLS or port in self._failing)
-            self._surveyed = None
+        talk = self._choose_conversations(ports, now_s, is_survey=is_survey)
         results: Results = {port: {} for port in ports}
 
         async def ask(node: NodeName, talk: tuple[MailPort, ...]) -> None:
@@ -197,27 +228,45 @@ class GroupWatch:
             for port, result in zip(ports, answer.results, strict=False):
                 results[port][node] = result
 
-        for batch in [nodes] if survey else [nodes[:1], nodes[1:]]:
-            talk = tuple(port for port in talk if PortState.WORKS not in _states({port: results[port]}))
-            await asyncio.gather(*(ask(node, talk) for node in batch if ports or survey))
+        # Outside a survey, the other nodes talk only to the ports that have not worked for the first node.
+        batches = [nodes] if is_survey else [nodes[:1], nodes[1:]]
+        if ports or is_survey:
+            for batch in batches:
+                talk = tuple(port for port in talk if not _works(results[port]))
+                await asyncio.gather(*(ask(node, talk) for node in batch))
         if brief and PortState.BUSY in _states(results):
             self._surveyed = None
-        self._conclude(counted := self._excuse_missing(results), began_ms)
+        counted = self._excuse_missing(results)
+        self._conclude(counted, began_ms)
         self._publish(shut_out=self._find_shut_out(counted, began_ms), cleared_ms=cleared_ms)
+
+    def _choose_conversations(
+        self, ports: tuple[MailPort, ...], now_s: float, *, is_survey: bool
+    ) -> tuple[MailPort, ...]:
+        """Return the ports that are talked to in this round, and schedule the next conversations."""
+        talk = tuple(port for port in ports if is_survey or port in self._failing or self._is_talk_due(port, now_s))
+        if is_survey or now_s >= self._talk_due_s:
+            self._talk_due_s = now_s + TALK_EVERY_S
+        if self._is_dovecot_away():
+            # An smtpd exits if it cannot reach Dovecot's SASL socket, and Postfix then pauses that port for a minute.
+            talk = tuple(port for port in talk if port.service not in DELIVERY_PROTOCOLS or port in self._failing)
+            self._surveyed = None
+        return talk
 
     def _is_dovecot_away(self) -> bool:
         """True if the group's Dovecot is down or being restarted. Its ports show that before the executor does."""
-        had, has = (any(p.service not in DELIVERY_PROTOCOLS for p in ports) for ports in (self._missing, self._ports))
-        held = self._engine.local.held.get(self._group)
-        if (had and not has) or held is None:
+        if _has_mailbox_port(self._missing) and not _has_mailbox_port(self._ports):
             return True
-        away = {name for name, state in held.resources.items() if state not in ("up", "degraded")}
+        held = self._engine.local.held.get(self._group)
+        if held is None:
+            return True
+        away = {name for name, state in held.resources.items() if state not in RUNNING_STATES}
         away |= {name for name, trouble in held.troubles.items() if trouble.cause == "restarting"}
-        return any(server.resource.name in away for server in GroupParts(self._engine.spec.groups[self._group]).dovecot)
+        return any(server.resource.name in away for server in GroupParts(self._spec).dovecot)
 
     def _find_missing(self) -> list[MailPort]:
         """Return the ports that the group has had on any node, and that this node does not offer now."""
-        group = self._engine.spec.groups[self._group]
+        group = self._spec
         offered = set(map(_place, self._ports))
         former = (port for port in self._former_ports() if _place(port) not in offered)
         addresses = floating_addresses(group) or self._public()
@@ -225,122 +274,155 @@ class GroupWatch:
 
     def _excuse_missing(self, results: Results) -> Results:
         """Give up each missing port that has a working alternative. Ignore the others while a service is down."""
-        works = [port for port in results if PortState.WORKS in _states({port: results[port]})]
-        replaced = [p for p in self._missing if p not in works and any(can_replace(other, p) for other in works)]
-        self._parts.prober.keep(self._group, kept := tuple(port for port in results if port not in replaced))
+        working = [port for port, by_node in results.items() if _works(by_node)]
+        replaced = [port for port in self._missing if port not in working and _has_alternative(port, working)]
+        kept = tuple(port for port in results if port not in replaced)
+        self._parts.prober.keep(self._group, kept)
         held = self._engine.local.held.get(self._group)
-        resources = self._engine.spec.groups[self._group].resources
-        down = not held or any(held.resources.get(r.name) not in ("up", "degraded") for r in resources if r.critical)
+        critical = [resource.name for resource in self._spec.resources if resource.critical]
+        down = not held or any(held.resources.get(name) not in RUNNING_STATES for name in critical)
         restarting = held and any(trouble.cause == "restarting" for trouble in held.troubles.values())
         excused = down or restarting or maintenance_reason(self._engine.state, self._group)
         return {port: results[port] for port in kept if not (excused and port in self._missing)}
 
     def _find_shut_out(self, results: Results, began_ms: int) -> dict[NodeName, tuple[int, ...]]:
         """Return the ports to which a node can no longer connect, although another node can."""
-        self._shut_out_ms = {
-            (node, port): self._shut_out_ms.get((node, port), began_ms)
-            for port, found in results.items()
-            for node, result in found.items()
-            if result.state in NOT_CONNECTED and port not in self._failing and not self._ports.get(port)
-        }
-        lasting = [key for key, since_ms in self._shut_out_ms.items() if began_ms - since_ms >= LASTING_MS]
-        return {node: _numbers(port for other, port in lasting if other == node) for node, _ in lasting}
+        since_ms = {}
+        for port, by_node in results.items():
+            if port in self._failing or self._ports.get(port):
+                continue  # The port fails for all nodes, or the kernel may drop connections because others are waiting.
+            for node, result in by_node.items():
+                if result.state in NOT_CONNECTED:
+                    since_ms[node, port] = self._shut_out_ms.get((node, port), began_ms)
+        self._shut_out_ms = since_ms
+        lasting: dict[NodeName, list[MailPort]] = {}
+        for (node, port), first_ms in since_ms.items():
+            if began_ms - first_ms >= LASTING_MS:
+                lasting.setdefault(node, []).append(port)
+        return {node: _numbers(ports) for node, ports in lasting.items()}
 
     def _is_talk_due(self, port: MailPort, now_s: float) -> bool:
         """Between surveys, a port that is also offered over IPv4 is only knocked on over IPv6."""
-        twin = ":" in port.address and any(p.number == port.number and ":" not in p.address for p in self._ports)
-        return now_s >= self._talk_due_s and not twin
+        over_ipv4 = {offered.number for offered in self._ports if ":" not in offered.address}
+        if ":" in port.address and port.number in over_ipv4:
+            return False
+        return now_s >= self._talk_due_s
 
     def _closed_on_purpose(self) -> tuple[MailPort, ...]:
         """Return the ports that `hamailctl clear` accepts as closed. An alert must have named them."""
         outage = self._access.outage
-        shut_out = self._access.shut_out
-        blocked = outage is not None and outage.partial and _states(self._failing) <= NOT_CONNECTED
-        failing = (port for port in self._failing if blocked or (outage is not None and port in self._missing))
-        return (*failing, *(port for node, port in self._shut_out_ms if port.number in shut_out.get(node, ())))
+        closed: list[MailPort] = []
+        if outage is not None:
+            only_blocked = outage.partial and _states(self._failing) <= NOT_CONNECTED
+            closed += [port for port in self._failing if only_blocked or port in self._missing]
+        closed += [port for node, port in self._shut_out_ms if port.number in self._access.shut_out.get(node, ())]
+        return tuple(closed)
 
     def _conclude(self, results: Results, began_ms: int) -> None:
-        states = {port: _states({port: found}) for port, found in results.items()}
-        self._reaching |= {
-            n for found in results.values() for n, r in found.items() if r.state is not PortState.UNKNOWN
-        }
-        failing = {
-            port: failures
-            for port, found in results.items()
-            if (failures := {node: result for node, result in found.items() if result.state.is_failure})
-            and states[port].isdisjoint({PortState.WORKS, PortState.BUSY})
-        }
-        # A slow answer does not end the failure of a conversation, and nothing is learned if no node could be asked.
-        undecided = {
-            port: old
-            for port, old in self._failing.items()
-            if PortState.WORKS not in (now := states.get(port, {PortState.WORKS}))
-            and (not now or (PortState.BUSY in now and not _states({port: old}) <= NOT_CONNECTED))
-        }
-        if self._failing.keys().isdisjoint(failing | undecided):
+        """Update the failing ports with the results of a round, and publish an outage once they have lasted."""
+        for by_node in results.values():
+            self._reaching |= {node for node, result in by_node.items() if result.state is not PortState.UNKNOWN}
+        failed_now = _find_failures(results)
+        failing = failed_now | self._find_undecided(results)
+        if self._failing.keys().isdisjoint(failing):
             self._failing_since_ms = began_ms
             self._failed_rounds = 0
-        self._failing = failing | undecided
-        self._failed_rounds = self._failed_rounds + bool(failing)
+        self._failing = failing
+        if failed_now:
+            self._failed_rounds += 1
         lasting = self._failed_rounds >= FAILED_ROUNDS_MIN and began_ms - self._failing_since_ms >= LASTING_MS
-        checked = [port for port, found in states.items() if found - {PortState.UNKNOWN}]
+        checked = [port for port, by_node in results.items() if _states_of_port(by_node) - {PortState.UNKNOWN}]
         # A node that may only knock on a port does not know it in rounds with a conversation, so look at two rounds.
         known = _numbers([*checked, *self._checked])
         self._checked = checked
         self._publish(
-            doubt=bool(failing) and not lasting,
-            outage=self._describe_outage(checked) if self._failing and lasting else None,
+            doubt=bool(failed_now) and not lasting,
+            outage=self._describe_outage(checked) if failing and lasting else None,
             unchecked=_numbers(port for port in results if port.number not in known and port in self._ports),
-            blind=not known and offers_mail(self._engine.spec.groups[self._group], self._public()),
+            blind=not known and offers_mail(self._spec, self._public()),
         )
+
+    def _find_undecided(self, results: Results) -> Results:
+        """Return the earlier failures that this round has neither confirmed nor ended."""
+        undecided = {}
+        for port, earlier in self._failing.items():
+            if port not in results or _works(results[port]):
+                continue
+            states = _states_of_port(results[port])
+            conversation_failed = not _states_of_port(earlier) <= NOT_CONNECTED
+            # Nothing is learned if no node could be asked, and a slow answer does not end a conversation's failure.
+            if not states or (conversation_failed and PortState.BUSY in states):
+                undecided[port] = earlier
+        return undecided
 
     def _describe_outage(self, checked: list[MailPort]) -> ClientOutage:
         failing = self._failing
-        states = _states(self._failing)
-        by_error: dict[str, list[MailPort]] = {}
-        for port, found in failing.items():
-            error = "nothing listens there any more" if port in self._missing else next(iter(found.values())).detail
-            by_error.setdefault(error, []).append(port)
-        errors = (
-            f"{describe_ports(_numbers(ports))} at {' and '.join(dict.fromkeys(p.address for p in ports))}: {error}"
-            for error, ports in by_error.items()
-        )
-        nodes = " and ".join(sorted({node for found in failing.values() for node in found}))
-        tls = states <= {PortState.TLS, PortState.EXPIRED}
+        states = _states(failing)
         working = [port for port in checked if port not in failing]
         missing = all(port in self._missing for port in failing)
-        # A spare with the same settings would not listen either.
-        alike = not any(self._engine.facts().node(spare).differences.get(self._group) for spare in self._spares())
+        if missing:  # A spare with the same settings would not listen either.
+            facts = self._engine.facts()
+            shared = not any(facts.node(spare).differences.get(self._group) for spare in self._spares())
+        else:
+            shared = PortState.EXPIRED in states and not self._spares_have_valid_certificates()
         return ClientOutage(
-            kind="tls" if tls else "connect",
-            text=f"{'; '.join(errors)[:400]} (tried from {nodes})",
-            resource=resource_of(self._engine.spec.groups[self._group], next(iter(failing))),
+            kind="tls" if states <= {PortState.TLS, PortState.EXPIRED} else "connect",
+            text=self._describe_failures(),
+            resource=resource_of(self._spec, next(iter(failing))),
             since_ms=self._failing_since_ms,
-            shared=alike if missing else PortState.EXPIRED in states and not self._spares_have_valid_certificates(),
-            # The kernel also drops connections when too many of them are waiting for the service.
-            busy=all(self._ports.get(port) or _states({port: failing[port]}) == {PortState.SILENT} for port in failing),
-            partial=all(any(can_replace(other, port) for other in working) for port in failing),
+            shared=shared,
+            busy=all(self._is_busy(port) for port in failing),
+            partial=all(_has_alternative(port, working) for port in failing),
             missing=missing,
             ports=_numbers(failing),
         )
 
+    def _is_busy(self, port: MailPort) -> bool:
+        """True if a port may fail only from load. The kernel drops connections when too many of them are waiting."""
+        return bool(self._ports.get(port)) or _states_of_port(self._failing[port]) == {PortState.SILENT}
+
+    def _describe_failures(self) -> str:
+        ports_by_error: dict[str, list[MailPort]] = {}
+        for port, by_node in self._failing.items():
+            first_result = next(iter(by_node.values()))
+            error = "nothing listens there any more" if port in self._missing else first_result.detail
+            ports_by_error.setdefault(error, []).append(port)
+        errors = []
+        for error, ports in ports_by_error.items():
+            addresses = " and ".join(dict.fromkeys(port.address for port in ports))
+            errors.append(f"{describe_ports(_numbers(ports))} at {addresses}: {error}")
+        nodes = {node for by_node in self._failing.values() for node in by_node}
+        return f"{'; '.join(errors)[:ERRORS_CHARS_MAX]} (tried from {' and '.join(sorted(nodes))})"
+
     def _spares_have_valid_certificates(self) -> bool:
-        own = (r for r in self._parts.readings() if (r.measure, r.group) == ("certificate_left", self._group))
-        return min((r.value for r in own if r.node != self._engine.me), default=0) > CERTIFICATE_MARGIN_S
+        seconds_left = [
+            reading.value
+            for reading in self._parts.readings()
+            if reading.measure == "certificate_left"
+            and reading.group == self._group
+            and reading.node != self._engine.me
+        ]
+        return min(seconds_left, default=0) > CERTIFICATE_MARGIN_S
 
     async def _check_spares(self) -> None:
         """Check the spares' firewalls. During an outage, also have each spare repeat its test once."""
-        found = {spare: await self._check_firewall(spare, _numbers(self._ports)) for spare in self._spares()}
-        closed = {spare: ports for spare, (_, ports) in found.items() if ports}
-        lasting = {s: ports for s, ports in closed.items() if s in self._suspects}
+        firewalls = {spare: await self._check_firewall(spare, _numbers(self._ports)) for spare in self._spares()}
+        filtered = {spare: firewall.filtered for spare, firewall in firewalls.items() if firewall.filtered}
+        closed = {spare: firewall.closed for spare, firewall in firewalls.items() if firewall.closed}
+        closed_twice = {spare: ports for spare, ports in closed.items() if spare in self._suspects}
         self._suspects = closed
-        self._publish(filtered={spare: ports for spare, (ports, _) in found.items() if ports}, closed=lasting)
+        self._publish(filtered=filtered, closed=closed_twice)
         if not self._failing and not self._has_faults_inside():
             self._publish(retested=())
             return
         # A change that broke this node may have been made on the spare too, after its last regular test.
-        due = (spare for spare in found if spare not in self._access.retested)
-        if tested := [spare for spare in due if (await self._ask(spare, retest=True)).tested]:
+        tested = []
+        for spare in firewalls:
+            if spare not in self._access.retested:
+                answer = await self._ask(spare, retest=True)
+                if answer.tested:
+                    tested.append(spare)
+        if tested:
             await asyncio.sleep(HEARTBEAT_WAIT_S)
             self._publish(retested=(*self._access.retested, *tested))
 
@@ -349,34 +431,66 @@ class GroupWatch:
         for spare in self._spares():
             known = self._access.closed
             filtered = self._access.filtered.get(spare, ())
-            numbers = tuple(n for n in _numbers(self._ports) if n not in filtered or n in self._suspects.get(spare, ()))
-            if (closed := (await self._check_firewall(spare, numbers))[1]) != known.get(spare, ()):
-                self._suspects = {node: ports for node, ports in (known | {spare: closed}).items() if ports}
+            skipped = set(filtered) - set(self._suspects.get(spare, ()))
+            numbers = tuple(number for number in _numbers(self._ports) if number not in skipped)
+            firewall = await self._check_firewall(spare, numbers)
+            if firewall.closed != known.get(spare, ()):
+                closed = known | {spare: firewall.closed}
+                self._suspects = {node: ports for node, ports in closed.items() if ports}
                 self._publish(closed=self._suspects)
                 await asyncio.sleep(HEARTBEAT_WAIT_S)
 
     def _spares(self) -> list[NodeName]:
-        return [node for node in self._other_nodes() if node in self._engine.spec.groups[self._group].nodes]
+        return [node for node in self._other_nodes() if node in self._spec.nodes]
 
-    async def _check_firewall(self, spare: NodeName, numbers: tuple[int, ...]) -> tuple[tuple[int, ...], ...]:
-        """Return the ports that are blocked at the spare's own address, and those of them that are open at this node's.
+    async def _check_firewall(self, spare: NodeName, numbers: tuple[int, ...]) -> SpareFirewall:
+        """Compare which of these ports are blocked at the spare's own address and at this node's.
 
         A third node checks if it can, because the mail servers often trust each other with all ports.
         """
         me = self._engine.me
         third = next((node for node in self._other_nodes() if node != spare and node in self._reaching), None)
         blocked = await self._knock(third or me, spare, numbers, PortState.BLOCKED)
-        return blocked, await self._knock(third or spare, me, blocked, PortState.WORKS, PortState.REFUSED)
+        open_here = await self._knock(third or spare, me, blocked, PortState.WORKS, PortState.REFUSED)
+        return SpareFirewall(filtered=blocked, closed=open_here)
 
     async def _knock(self, by: NodeName, at: NodeName, numbers: tuple[int, ...], *wanted: PortState) -> tuple[int, ...]:
         """Have one node knock on ports at another node's own address, and return those with a `wanted` result."""
-        ports = tuple(MailPort("", number, "") for number in numbers)
-        results = (await self._ask(by, node=at, ports=ports)).results if ports else ()
-        return tuple(number for number, result in zip(numbers, results, strict=False) if result.state in wanted)
+        if not numbers:
+            return ()
+        ports = tuple(MailPort(address="", number=number, service="") for number in numbers)
+        answer = await self._ask(by, node=at, ports=ports)
+        return tuple(number for number, result in zip(numbers, answer.results, strict=False) if result.state in wanted)
+
+
+def _find_failures(results: Results) -> Results:
+    """Return the failures of each port that has neither worked for any node nor merely been slow."""
+    failing = {}
+    for port, by_node in results.items():
+        failures = {node: result for node, result in by_node.items() if result.state.is_failure}
+        if failures and _states_of_port(by_node).isdisjoint({PortState.WORKS, PortState.BUSY}):
+            failing[port] = failures
+    return failing
+
+
+def _states_of_port(by_node: ResultsByNode) -> set[PortState]:
+    return {result.state for result in by_node.values()}
 
 
 def _states(results: Results) -> set[PortState]:
-    return {result.state for found in results.values() for result in found.values()}
+    return {state for by_node in results.values() for state in _states_of_port(by_node)}
+
+
+def _works(by_node: ResultsByNode) -> bool:
+    return PortState.WORKS in _states_of_port(by_node)
+
+
+def _has_alternative(port: MailPort, working: Iterable[MailPort]) -> bool:
+    return any(can_replace(other, port) for other in working)
+
+
+def _has_mailbox_port(ports: Iterable[MailPort]) -> bool:
+    return any(port.service not in DELIVERY_PROTOCOLS for port in ports)
 
 
 def _numbers(ports: Iterable[MailPort]) -> tuple[int, ...]:

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import time
 import zlib
+from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
@@ -46,20 +47,35 @@ class RecordedDigests(Struct):
 
 
 def describe_differences(active: Digests, spare: Digests) -> str:
-    """Name what differs on the spare, or return "". An account that only the spare has locks nobody out."""
-    found: dict[str, str] = {}
+    """Name what differs on the spare, or return ""."""
+    remarks: dict[str, str] = {}
     for resource in active.keys() & spare.keys():
-        theirs = active[resource]
-        mine = spare[resource]
-        # An empty digest stands for a node's own name, which the other node may have or lack.
-        differing = (name for name in theirs if theirs[name] and mine.get(name) not in ("", theirs[name]))
-        found |= {name: "" if name in mine else " (not on the spare)" for name in differing}
-        if len(theirs) < DIGESTS_MAX:
-            extra = (name for name in mine.keys() - theirs.keys() if not name.startswith(("user ", "group ")))
-            found |= {name: " (only on the spare)" for name in extra if mine[name]}
-    names = [f"{name[-NAME_CHARS_MAX:]}{how}" for name, how in sorted(found.items())]
-    more = len(names) - NAMES_SHOWN_MAX
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+        remarks.update(_differences(active[resource], spare[resource]))
+    names = [f"{name[-NAME_CHARS_MAX:]}{remark}" for name, remark in sorted(remarks.items())]
+    text = ", ".join(names[:NAMES_SHOWN_MAX])
+    if len(names) > NAMES_SHOWN_MAX:
+        text += f" and {len(names) - NAMES_SHOWN_MAX} more"
+    return text
+
+
+def _differences(active: dict[str, str], spare: dict[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the name of each file or account that differs, with a remark if one node lacks it.
+
+    An empty digest stands for a node's own name, which the other node may have or lack.
+    """
+    for name, digest in active.items():
+        if not digest:
+            continue
+        if name not in spare:
+            yield name, " (not on the spare)"
+        elif spare[name] not in ("", digest):
+            yield name, ""
+    if len(active) >= DIGESTS_MAX:
+        return  # The active node's list may have been cut off.
+    for name in spare.keys() - active.keys():
+        is_account = name.startswith(("user ", "group "))  # An account that only the spare has locks nobody out.
+        if spare[name] and not is_account:
+            yield name, " (only on the spare)"
 
 
 class DifferenceWatch(BackgroundLoop):
@@ -89,35 +105,61 @@ class DifferenceWatch(BackgroundLoop):
         state = self._engine.state
         me = self._engine.me
         found = {}
-        failing = list[tuple[GroupName, NodeName]]()
-        earlier = dict(self._fetched)
+        unsynced: list[tuple[GroupName, NodeName]] = []
+        fetched_before = dict(self._fetched)
         now_s = time.monotonic()
         for name, spec in state.spec.groups.items():
-            g = state.group(name)
-            if g.owner in (None, me) or me not in spec.nodes or not (mine := self._read(name)):
+            group = state.group(name)
+            if group.owner is None or group.owner == me or me not in spec.nodes:
+                continue
+            own = self._read(name)
+            if not own:
                 continue
             found[name] = self._lasting.get(name, "")
-            if g.owner is not None and g.phase is Phase.ACTIVE:
-                with contextlib.suppress(PeerUnavailable):
-                    theirs = await self._fetch(name, g.owner)
-                    found[name] = describe_differences(theirs, mine)
-                    failing += [(name, n) for n, each in ((me, mine), (g.owner, theirs)) if SYNC_PENDING in each]
+            if group.phase is not Phase.ACTIVE:
+                continue
+            try:
+                active = await self._fetch(name, group.owner)
+            except PeerUnavailable:
+                continue
+            found[name] = describe_differences(active, own)
+            if SYNC_PENDING in own:
+                unsynced.append((name, me))
+            if SYNC_PENDING in active:
+                unsynced.append((name, group.owner))
         found = {name: text for name, text in found.items() if text}
-        changed = {name for name in found if self._fetched.get(name) is not earlier.get(name)}
-        self._since_s = {name: self._since_s.get(name, now_s + SYNC_S * (name in changed)) for name in found}
-        self._failing_s = {key: self._failing_s.get(key, now_s) for key in failing}
-        # This node's digests are only as new as its last test, so a later test must confirm a difference.
-        self._lasting = {name: found[name] for name in found if self._tested_s >= self._since_s[name] + LASTING_S}
-        # A failing sync is only a warning. The check before a switchover uses the returned differences.
-        broken = (key for key, since_s in self._failing_s.items() if now_s >= since_s + SYNC_FAILING_S)
-        lasting = {name: f"new changes do not arrive, because automatic sync fails on {n}" for name, n in broken}
-        lasting |= self._lasting
-        if lasting != self._tester.differences:
-            self._tester.differences = lasting
-            self._engine.request_tick()
+        self._failing_s = {key: self._failing_s.get(key, now_s) for key in unsynced}
+        self._update_lasting(found, fetched_before, now_s)
+        self._report(now_s)
         if found:
             self._tester.test_within(RETEST_MS)
         return found
+
+    def _update_lasting(
+        self, found: dict[GroupName, str], fetched_before: dict[GroupName, DigestsResponse], now_s: float
+    ) -> None:
+        since_s = {}
+        for name in found:
+            active_has_changed = self._fetched.get(name) is not fetched_before.get(name)
+            grace_s = SYNC_S if active_has_changed else 0.0
+            since_s[name] = self._since_s.get(name, now_s + grace_s)
+        self._since_s = since_s
+        # This node's digests are only as new as its last test, so a later test must confirm a difference.
+        self._lasting = {name: text for name, text in found.items() if self._tested_s >= since_s[name] + LASTING_S}
+
+    def _report(self, now_s: float) -> None:
+        """Put the lasting differences and any failing sync into the heartbeats.
+
+        A failing sync is only a warning. The check before a switchover uses the result of `compare` instead.
+        """
+        reported = {}
+        for (name, node), since_s in self._failing_s.items():
+            if now_s >= since_s + SYNC_FAILING_S:
+                reported[name] = f"new changes do not arrive, because automatic sync fails on {node}"
+        reported |= self._lasting
+        if reported != self._tester.differences:
+            self._tester.differences = reported
+            self._engine.request_tick()
 
     async def _run(self) -> None:
         while True:
@@ -134,18 +176,17 @@ class DifferenceWatch(BackgroundLoop):
 
     async def _answer(self, request: DigestsRequest) -> DigestsResponse:
         await wait_for_event(self.refreshed, MONITORS_WAIT_S)
-        digests = {name: dict(islice(each.items(), DIGESTS_MAX)) for name, each in self._read(request.group).items()}
+        recorded = self._read(request.group)
+        digests = {resource: dict(islice(by_name.items(), DIGESTS_MAX)) for resource, by_name in recorded.items()}
         checksum = zlib.crc32(msgspec.json.encode(digests))
         return DigestsResponse(nonce=0, checksum=checksum, digests={} if checksum == request.known else digests)
 
     def _files(self, group: GroupName) -> dict[ResourceName, Path]:
         spec = self._engine.state.spec.groups.get(group)
-        resources = spec.resources if spec else ()
-        return {
-            resource.name: self._folder / f"digests.{group}.{resource.name}"
-            for resource in resources
-            if has_own_mail_agent(resource)
-        }
+        if spec is None:
+            return {}
+        names = [resource.name for resource in spec.resources if has_own_mail_agent(resource)]
+        return {name: self._folder / f"digests.{group}.{name}" for name in names}
 
     def _read(self, group: GroupName) -> Digests:
         found = {}

@@ -5,8 +5,10 @@ Not every node may reach every port. So a port can fail here only if it has work
 
 import asyncio
 import contextlib
+import threading
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -18,6 +20,7 @@ from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc
 from hamail.monitoring.probe import connection, port_check
+from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.tasks import Supervisor, run_in_thread
 
 REACHED_FILE = "ports"  # The file in the state folder that remembers the groups' ports, and which have worked.
@@ -30,7 +33,25 @@ RETEST_S = 13.0
 PORTS_MAX = 64
 PEER_REQUESTS_MAX = 64
 UNKNOWN = PortResult(PortState.UNKNOWN)
-Memory = tuple[set[str], dict[GroupName, tuple[MailPort, ...]]]
+
+
+class SavedPorts(NamedTuple):
+    """The content of REACHED_FILE."""
+
+    reached: set[str]  # The keys of what has worked from this node. See `PortKeys`.
+    last_ports: dict[GroupName, tuple[MailPort, ...]]
+
+
+class PortKeys(NamedTuple):
+    """The names under which it is remembered that a port has accepted a connection, and has served it."""
+
+    opened: str
+    served: str
+
+
+class Talk(NamedTuple):
+    epoch: Epoch
+    task: asyncio.Task[PortResult]
 
 
 class PortProber:
@@ -38,12 +59,11 @@ class PortProber:
         self._engine = engine
         self._reports = reports
         self._file = state_dir / REACHED_FILE
-        self.last_ports: dict[GroupName, tuple[MailPort, ...]] = {}  # The ports that the active node has named last.
-        self._reached: set[str] = set()
-        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
-            self._reached, self.last_ports = msgspec.json.decode(self._file.read_bytes(), type=Memory)
-        self._saved: Memory = (set(self._reached), dict(self.last_ports))
-        self._talks: dict[MailPort, tuple[Epoch, asyncio.Task[PortResult]]] = {}
+        self._saved = _load(self._file)
+        self._saving = threading.Lock()
+        self._reached = set(self._saved.reached)
+        self.last_ports = dict(self._saved.last_ports)  # The ports that the active node has named last.
+        self._talks: dict[MailPort, Talk] = {}
         self._waiting_since_s: dict[MailPort, float] = {}
         self._paused_until_s: dict[MailPort, float] = {}
         self.tasks = Supervisor()
@@ -58,11 +78,13 @@ class PortProber:
         group = spec.groups.get(request.group)
         if request.node in spec.nodes:
             public = public_addresses(spec, group, request.node) if group else []
-            address = min(public, key=lambda text: ":" in text, default=spec.nodes[request.node].address)
+            ipv4_first = sorted(public, key=lambda text: ":" in text)
+            address = ipv4_first[0] if ipv4_first else spec.nodes[request.node].address
             knocks = (port_check.knock(address, port.number, KNOCK_S) for port in ports)
             return PortCheckResponse(nonce=0, results=tuple(await asyncio.gather(*knocks)))
         allowed = client_addresses(spec, group, *group.nodes) if group else []
-        if request.node or any(p.address not in allowed or p.service not in connection.PROTOCOLS for p in ports):
+        all_allowed = all(port.address in allowed and port.service in connection.PROTOCOLS for port in ports)
+        if request.node or not all_allowed:
             return PortCheckResponse(nonce=0)
         self._reached -= {key for port in request.forget for key in self._keys(port)}
         results = await asyncio.gather(*(self._check_port(port, request) for port in ports))
@@ -72,19 +94,23 @@ class PortProber:
     def keep(self, group: GroupName, ports: tuple[MailPort, ...]) -> None:
         """Remember the group's ports, so that a missing one is noticed even after a restart or a move."""
         self.last_ports[group] = ports
-        if (self._reached, self.last_ports) != self._saved:
-            self._saved = (set(self._reached), dict(self.last_ports))
+        current = SavedPorts(set(self._reached), dict(self.last_ports))
+        if current != self._saved:
+            self._saved = current
             run_in_thread("reached ports", self._save)
 
     async def _check_port(self, port: MailPort, request: PortCheckRequest) -> PortResult:
-        opened, served = self._keys(port)
-        found = await port_check.knock(port.address, port.number, KNOCK_S if opened in self._reached else BRIEF_S)
-        if found.state is not PortState.WORKS or (port not in request.talk and port not in self._waiting_since_s):
-            return self._remember(opened, found)
-        self._reached.add(opened)
+        keys = self._keys(port)
+        knock_s = KNOCK_S if keys.opened in self._reached else BRIEF_S
+        found = await port_check.knock(port.address, port.number, knock_s)
+        wants_talk = port in request.talk or port in self._waiting_since_s
+        if found.state is not PortState.WORKS or not wants_talk:
+            return self._remember(keys.opened, found)
+        self._reached.add(keys.opened)
         if time.monotonic() < self._paused_until_s.get(port, 0) or connection.first_usable_port([port]) is None:
             return UNKNOWN
-        found = self._remember(served, await self._talk(port, request.epoch, BRIEF_S if request.brief else TALK_S))
+        talked = await self._talk(port, request.epoch, BRIEF_S if request.brief else TALK_S)
+        found = self._remember(keys.served, talked)
         if found.state is PortState.UNKNOWN:
             self._paused_until_s[port] = time.monotonic() + UNWELCOME_PAUSE_S
         return found
@@ -97,39 +123,60 @@ class PortProber:
 
     async def _talk(self, port: MailPort, epoch: Epoch, wait_s: float) -> PortResult:
         """Wait for a conversation. A slow one continues in the background, and no second one is begun meanwhile."""
-        began_in, talk = self._talks.get(port, (0, None))
-        if talk is not None and began_in != epoch:
-            talk.cancel()
-        if talk is None or talk.done() or began_in != epoch:
-            if began_in != epoch or port not in self._waiting_since_s:
-                self._waiting_since_s[port] = time.monotonic()
-            talk = self.tasks.report_on_failure(f"check of port {port.number}", self._converse(port))
-            self._talks[port] = (epoch, talk)
-        await asyncio.wait([talk], timeout=wait_s)
-        if talk.done() and not talk.cancelled():
-            return talk.result()
-        if time.monotonic() - self._waiting_since_s.get(port, time.monotonic()) < SILENT_S + port.delay_s:
+        task = self._start_or_continue_talk(port, epoch)
+        await asyncio.wait([task], timeout=wait_s)
+        if task.done() and not task.cancelled():
+            return task.result()
+        now_s = time.monotonic()
+        waited_s = now_s - self._waiting_since_s.get(port, now_s)
+        if waited_s < SILENT_S + port.delay_s:
             return PortResult(PortState.BUSY)
         return PortResult(PortState.SILENT, f"clients wait for an answer for more than {SILENT_S:g} s")
+
+    def _start_or_continue_talk(self, port: MailPort, epoch: Epoch) -> asyncio.Task[PortResult]:
+        earlier = self._talks.get(port)
+        if earlier is not None and earlier.epoch != epoch:  # The group has moved, so the wait begins again.
+            earlier.task.cancel()
+            earlier = None
+        if earlier is not None and not earlier.task.done():
+            return earlier.task
+        if earlier is None or port not in self._waiting_since_s:
+            self._waiting_since_s[port] = time.monotonic()
+        task = self.tasks.report_on_failure(f"check of port {port.number}", self._converse(port))
+        self._talks[port] = Talk(epoch, task)
+        return task
 
     async def _converse(self, port: MailPort) -> PortResult:
         found = await port_check.Conversation(connection.service_for_port(port), self._engine.at_ms).run()
         if found.state is not PortState.SILENT:
             self._waiting_since_s.pop(port, None)
-        return self._remember(self._keys(port)[1], found)
+        return self._remember(self._keys(port).served, found)
 
-    def _keys(self, port: MailPort) -> tuple[str, str]:
-        """Return the names under which it is remembered that the port has accepted a connection, and has served it.
+    def _keys(self, port: MailPort) -> PortKeys:
+        """Return the names under which the port's successes are remembered.
 
         All public addresses in other sites share their names. What has worked at one must work at the next after a
         move. An address in this node's own site does not count, because many routers do not forward from inside.
         """
         nodes = self._engine.spec.nodes
-        at = port.address
-        if owner := next((node for node in nodes.values() if at in node.public_addresses), None):
-            at = at if owner.site and owner.site == nodes[self._engine.me].site else f"IPv{6 if ':' in at else 4}"
-        return f"{at} {port.number}", f"{at} {port.number} {port.service}{' proxy' if port.proxy else ''}"
+        place = port.address
+        owner = next((node for node in nodes.values() if port.address in node.public_addresses), None)
+        if owner is not None and not (owner.site and owner.site == nodes[self._engine.me].site):
+            place = "IPv6" if ":" in port.address else "IPv4"
+        opened = f"{place} {port.number}"
+        served = f"{opened} {port.service}"
+        if port.proxy:
+            served += " proxy"
+        return PortKeys(opened, served)
 
     def _save(self) -> None:
-        with contextlib.suppress(OSError):
-            self._file.write_bytes(msgspec.json.encode(self._saved))
+        """Write the newest state. Each save has a thread of its own, and they share one temporary file."""
+        with self._saving, contextlib.suppress(OSError):
+            write_atomically(RealDisk(), self._file, msgspec.json.encode(self._saved))
+
+
+def _load(file: Path) -> SavedPorts:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=SavedPorts)
+    except (OSError, ValueError, msgspec.MsgspecError):
+        return SavedPorts(reached=set(), last_ports={})

@@ -5,8 +5,9 @@ import contextlib
 import ipaddress
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail import registry
 from hamail.core.model.base import ResourceName
@@ -23,26 +24,41 @@ RETRY_S = 15.0
 RETRY_S_MAX = 1800.0
 
 
+class ListeningSocket(NamedTuple):
+    address: ipaddress.IPv4Address | ipaddress.IPv6Address
+    port: int
+    waiting: int  # The number of connections that wait to be accepted.
+
+
+def _listening_sockets(table: Path) -> Iterator[ListeningSocket]:
+    """Read /proc/net/tcp or /proc/net/tcp6. A table that cannot be read has no sockets."""
+    with contextlib.suppress(OSError), table.open() as file:
+        next(file)  # Skip the heading.
+        for line in file:
+            _, local, _, state, queues, *_ = line.split()
+            if state != LISTENING:
+                return  # The kernel lists the listeners first, and a busy server has thousands of connections.
+            host, port = local.split(":")
+            # The kernel prints an address as words of 32 bits in the machine's byte order.
+            words = struct.unpack(f">{len(host) // 8}I", bytes.fromhex(host))
+            address = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
+            _, _, receive_queue = queues.partition(":")
+            yield ListeningSocket(address, port=int(port, 16), waiting=int(receive_queue, 16))
+
+
 def read_listeners(addresses: list[str], folder: Path = PROC_NET, *, nat: bool = False) -> dict[tuple[str, int], int]:
     """Return how many connections wait to be accepted at each (address, port) on which this machine listens.
 
     With `nat`, a router may forward these addresses to any address of this machine.
     """
     found: dict[tuple[str, int], int] = {}
-    for name in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError), (folder / name).open() as file:
-            next(file)
-            for _, local, _, state, queues, *_ in map(str.split, file):
-                if state != LISTENING:
-                    break  # The kernel lists the listeners first, and a busy server has thousands of connections.
-                host, number = local.split(":")
-                words = struct.unpack(f">{len(host) // 8}I", bytes.fromhex(host))
-                bound = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
-                anywhere = bound.is_unspecified or (nat and not bound.is_loopback)
-                for address in addresses:
-                    own = ipaddress.ip_address(address)
-                    if own == bound or (anywhere and own.version == bound.version):
-                        found[address, int(number, 16)] = int(queues.partition(":")[2], 16)
+    for listener in (*_listening_sockets(folder / "tcp"), *_listening_sockets(folder / "tcp6")):
+        bound = listener.address
+        takes_any_address = bound.is_unspecified or (nat and not bound.is_loopback)
+        for address in addresses:
+            wanted = ipaddress.ip_address(address)
+            if wanted == bound or (takes_any_address and wanted.version == bound.version):
+                found[address, listener.port] = listener.waiting
     return found
 
 
@@ -69,10 +85,17 @@ def resource_of(group: GroupSpec, port: MailPort) -> ResourceName:
 
 def can_replace(other: MailPort, port: MailPort) -> bool:
     """True if the clients of `port` could use `other`. They do not find a port with an unusual number."""
-    mine = port.service.removesuffix("s")
-    theirs = other.service.removesuffix("s")
-    findable = other.number == PROTOCOLS[other.service].port or port.number != PROTOCOLS[port.service].port
-    return other.address == port.address and findable and (mine == theirs or (mine, theirs) == ("pop3", "imap"))
+    if other.address != port.address:
+        return False
+    if _has_standard_number(port) and not _has_standard_number(other):
+        return False
+    protocol = port.service.removesuffix("s")
+    other_protocol = other.service.removesuffix("s")
+    return protocol == other_protocol or (protocol == "pop3" and other_protocol == "imap")
+
+
+def _has_standard_number(port: MailPort) -> bool:
+    return port.number == PROTOCOLS[port.service].port
 
 
 class PublicPorts:
@@ -95,26 +118,37 @@ class PublicPorts:
         if not offers_mail(group, public):
             return {}
         listeners = await asyncio.to_thread(read_listeners, [*floating_addresses(group), *public], nat=bool(public))
-        lasting = {place for place in listeners if place[1] < TEMPORARY_PORTS_FROM}
-        if not assumed and (reread or lasting - self._seen) and time.monotonic() >= self._retry_at_s:
-            if facts := (await self._reports.gather_facts()).facts:
-                self._report = NodeReport(at_ms=0, machine=facts)
-                self._seen = self._seen | lasting
-                self._pause_s = RETRY_S
-            else:
-                self._retry_at_s = time.monotonic() + self._pause_s
-                self._pause_s = min(2 * self._pause_s, RETRY_S_MAX)
+        lasting = {(address, number) for address, number in listeners if number < TEMPORARY_PORTS_FROM}
+        is_outdated = reread or not lasting <= self._seen
+        if is_outdated and not assumed and time.monotonic() >= self._retry_at_s:
+            await self._read_settings(lasting)
         ports = {(port.address, port.number): port for port in assumed or self._configured(group, public)}
-        return {
-            port: listeners[at] for at, port in sorted(ports.items()) if at in listeners and resource_of(group, port)
-        }
+        waiting = {}
+        for place, port in sorted(ports.items()):
+            if place in listeners and resource_of(group, port):
+                waiting[port] = listeners[place]
+        return waiting
+
+    async def _read_settings(self, listeners: set[tuple[str, int]]) -> None:
+        """Read the services' settings. After each failure, the pause before the next attempt doubles."""
+        gathered = await self._reports.gather_facts()
+        if gathered.facts:
+            self._report = NodeReport(at_ms=0, machine=gathered.facts)
+            self._seen |= listeners
+            self._pause_s = RETRY_S
+        else:
+            self._retry_at_s = time.monotonic() + self._pause_s
+            self._pause_s = min(2 * self._pause_s, RETRY_S_MAX)
 
     def _configured(self, group: GroupSpec, public: Sequence[str]) -> list[MailPort]:
         """Return the standard ports, at which a proxy may listen, followed by those in the services' settings."""
         if self._report is None:
             return []
-        names = (name for name in PROTOCOLS if name != "lmtp")
-        usual = [
-            MailPort(at, PROTOCOLS[name].port, name) for name in names for at in floating_addresses(group) or public
-        ]
-        return [*usual, *(port for ports in offered_ports(group, [self._report], public).values() for port in ports)]
+        addresses = floating_addresses(group) or public
+        ports = []
+        for name, protocol in PROTOCOLS.items():
+            if name != "lmtp":
+                ports += [MailPort(address, protocol.port, name) for address in addresses]
+        for offered in offered_ports(group, [self._report], public).values():
+            ports += offered
+        return ports

@@ -19,11 +19,11 @@ MAIL_LOG_STEP = "fix what the error names; the mail log has more: journalctl --f
 
 
 def client_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
-    if (view := group.clients) is None:
+    view = group.clients
+    if view is None:
         return
-    explained = {name for name, trouble in group.troubles.items() if trouble.cause in CAUSES_WITH_CRITICAL_ALERTS}
-    if outages := tuple(each for each in view.outages if not (explained if each.ports else each.resource in explained)):
-        details = "; ".join(each.text.rstrip(".") for each in outages)
+    if outages := _outages_without_other_alert(group, view):
+        details = "; ".join(outage.text.rstrip(".") for outage in outages)
         then = f"It is about to move to {view.target}" if view.target else f"It stays: {render_statement(view.stays)}"
         text = f"{group.name} runs on {owner}, but {describe_outages(outages)}: {details}. {then}"
         found = make_alert(NOT_SERVED, group.name, text, view.stays, node=owner)
@@ -38,26 +38,48 @@ def client_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
         yield make_alert("spare-ports-closed", group.name, text, nodes=" and ".join(closed))
 
 
+def _outages_without_other_alert(group: GroupView, view: ClientView) -> tuple[ClientOutage, ...]:
+    """Leave out the outages whose cause has a critical alert of its own. Any such cause explains failing ports."""
+    explained = {name for name, trouble in group.troubles.items() if trouble.cause in CAUSES_WITH_CRITICAL_ALERTS}
+    outages = []
+    for outage in view.outages:
+        has_other_alert = bool(explained) if outage.ports else outage.resource in explained
+        if not has_other_alert:
+            outages.append(outage)
+    return tuple(outages)
+
+
 def _advice(group: GroupView, view: ClientView, outage: ClientOutage, owner: str) -> str:
-    if outage.busy:
-        step = f"on {owner}: {BUSY_STEP}"
-    elif outage.missing:
-        step = f"on {owner}: restore the listener (Postfix: master.cf, inet_interfaces; Dovecot: protocols, listen; "
-        step += f"or your proxy); if you have removed it on purpose: hamailctl clear {group.name}"
-    elif outage.kind == "tls":
-        step = f"on {owner}: correct the certificate, its key or the TLS settings, then reload Postfix and Dovecot"
-    elif outage.ports:
-        step = (
-            f"on {owner}: let clients reach {describe_ports(outage.ports)}; check firewall and NAT (nft list ruleset)"
-        )
-        if outage.partial:
-            step += f"; if you have closed that on purpose: hamailctl clear {group.name}"
-    else:
-        step = f"on {owner}: {MAIL_LOG_STEP}"
-    good = (c.node for c in group.candidates if c.can_take_over and not c.flaws and c.node != owner)
-    spare = next((node for node in good if node not in view.access.filtered), None)
+    step = f"on {owner}: {_repair_step(group.name, outage)}"
+    spare = _good_spare(group, view, owner)
     if spare and reason_code(view.stays) in WORTH_A_SWITCHOVER:
         return f"{step}; or: hamailctl switchover {group.name} --to {spare}"
     if spare and reason_code(view.stays) == "clients.shared":
         return f"{step}; if the cause is only on {owner}: hamailctl switchover {group.name} --to {spare}"
     return step
+
+
+def _repair_step(group: str, outage: ClientOutage) -> str:
+    if outage.busy:
+        return BUSY_STEP
+    if outage.missing:
+        return (
+            "restore the listener (Postfix: master.cf, inet_interfaces; Dovecot: protocols, listen; or your proxy); "
+            f"if you have removed it on purpose: hamailctl clear {group}"
+        )
+    if outage.kind == "tls":
+        return "correct the certificate, its key or the TLS settings, then reload Postfix and Dovecot"
+    if not outage.ports:
+        return MAIL_LOG_STEP
+    step = f"let clients reach {describe_ports(outage.ports)}; check firewall and NAT (nft list ruleset)"
+    if outage.partial:
+        step += f"; if you have closed that on purpose: hamailctl clear {group}"
+    return step
+
+
+def _good_spare(group: GroupView, view: ClientView, owner: str) -> str | None:
+    for candidate in group.candidates:
+        is_fit = candidate.can_take_over and not candidate.flaws
+        if is_fit and candidate.node != owner and candidate.node not in view.access.filtered:
+            return candidate.node
+    return None

@@ -24,6 +24,7 @@ from hamail.daemon.watch import clients, port_prober
 from hamail.daemon.watch.public_ports import read_listeners
 from hamail.monitoring.probe.connection import service_for_port
 from hamail.monitoring.probe.port_check import Conversation, knock
+from hamail.system import disk
 from simulator.spec import cluster, with_resource
 from tests.steady import PATIENCE_S
 from tests.unit.core.facts import READY, facts
@@ -367,6 +368,23 @@ async def test_the_list_of_ports_survives_a_restart_on_the_node_that_was_asked(n
     async with serving("smtp", SMTP, tls) as (port, _):
         await checked(new_prober(), port)
     assert new_prober().last_ports == {"mail": (port,)}
+
+
+async def test_a_save_that_fails_leaves_the_former_list_of_ports(new_prober, monkeypatch):
+    def disk_is_full(*_):
+        raise OSError
+
+    port = MailPort(HERE, 25, "smtp")
+    new_prober().keep("mail", (port,))
+    monkeypatch.setattr(disk.RealFile, "write_at", disk_is_full)
+    new_prober().keep("mail", ())
+    assert new_prober().last_ports == {"mail": (port,)}
+
+
+async def test_the_list_of_ports_that_0_3_0_has_saved_is_read(new_prober, tmp_path):
+    saved = '[["127.0.0.1 25"],{"mail":[{"address":"127.0.0.1","number":25,"service":"smtp"}]}]'
+    (tmp_path / port_prober.REACHED_FILE).write_text(saved)
+    assert new_prober().last_ports == {"mail": (MailPort(HERE, 25, "smtp"),)}
 
 
 async def test_a_witness_that_no_longer_gets_through_is_reported_until_clear(net):
