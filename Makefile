@@ -9,10 +9,10 @@ IN_SITES = $(if $(SITES),--sites $(SITES))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all release-test unit-test model cluster-test profiles bench-migration bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
 
 venv: $(VENV)/stamp ## Python environment with all that development needs
 
@@ -34,6 +34,9 @@ check: venv ## style, types, import contracts, sizes, wording quoted in tests
 
 test: venv ## the quick tests, and failover, fencing and reboot on real nodes if this machine can host them
 	@$(HARNESS)
+
+test-without-root: ## make test as a new, ordinary user, in a copy of this checkout; needs root
+	@tools/test_without_root.sh '$(subst ','\'',$(TESTS))'
 
 unit-test: venv ## only the quick tests that need no lab
 	@$(HARNESS)

@@ -1,6 +1,7 @@
 #!/bin/sh
 # What the make targets need on a Debian-like machine, installed only where it is missing.
 #   setup.sh packages LIST...      the Debian packages of these lists: tests, lab, drbd, slow (needs root)
+#   setup.sh require_python PYTHON a Python that can make environments
 #   setup.sh venv PYTHON FOLDER    Python environment with the project and its development tools
 set -eu
 cd "$(dirname "$0")/.."
@@ -113,12 +114,17 @@ packages() {
     install_packages "$missing"
 }
 
-venv() {
-    python=$1 folder=$2
+require_python() {
+    python=$1
     if ! command -v "$python" >/dev/null || ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
         install_packages " python3 python3-venv"
     fi
     "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { say "Python 3.11 or later is needed" >&2; exit 1; }
+}
+
+venv() {
+    require_python "$1"
+    folder=$2
     [ -x "$folder/bin/python" ] || { say "making the Python environment $folder"; "$python" -m venv "$folder"; }
     say "installing hamail and its development tools into $folder"
     # What was tested, and nothing else: versions and hashes are in the lock.
