@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail import __version__
 from hamail.core.model.mailtest import MailTestRequest
 from hamail.daemon.mail_checks import MailTestRunner
 from hamail.daemon.peer_rpc import PeerRpc
@@ -13,7 +12,7 @@ from tests.unit.api.fake import FakeBackend
 
 @pytest.mark.parametrize(
     ("version", "result", "data"),
-    [("0.1.0", "skipped", ()), ("0.2.0", "failed", ("n1",)), (__version__, "failed", ("n1",))],
+    [("0.1.0", "skipped", ()), ("0.2.0", "failed", ("n1",)), ("0.3.0", "failed", ("n1",))],
 )
 async def test_it_says_where_to_run_the_test(version, result, data, tmp_path, expect_message):
     peers = {"n1": SimpleNamespace(heartbeat=SimpleNamespace(version=version, edition=1))}
