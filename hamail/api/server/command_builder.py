@@ -10,6 +10,7 @@ from hamail.api.server.backend_interface import Backend
 from hamail.api.server.previews import run_preflight
 from hamail.api.server.query_handlers import require_group, require_node
 from hamail.core.model import api_requests as r
+from hamail.core.model import backup_reports
 from hamail.core.model import log_commands as c
 from hamail.core.model import unfinished_work
 from hamail.core.model.admin_command_table import ORDER_BY_TYPE
@@ -135,7 +136,7 @@ class CommandBuilder:
             case r.EndDrillRequest():
                 return c.EndDrill(**head)
             case r.BackupRequest():
-                return c.RecordBackup(**head)
+                return self._build_backup_report(body)
             case r.DrillRecordRequest():
                 return c.RecordDrill(**head, record=body.record)
             case r.IncidentRequest():
@@ -149,6 +150,12 @@ class CommandBuilder:
 
     def _refusal(self, error: Reason, *reasons: Text) -> http_server.ApiError:
         return http_server.refused(error, reasons, self._head["request"])
+
+    def _build_backup_report(self, body: r.BackupRequest) -> c.RecordBackup:
+        is_trusted = body.from_spare or backup_reports.has_mail(self._state, self._backend.status().node)
+        head = self._head.copy()
+        head["at_ms"] = backup_reports.time_of_report(head["at_ms"], doubtful=not is_trusted)
+        return c.RecordBackup(**head)
 
     def _build_move(self, body: r.MoveRequest | r.FailoverRequest) -> AnyCommand:
         group = require_group(self._state, body.group)

@@ -4,18 +4,24 @@ from pathlib import Path
 
 import click
 
+from hamail.admin.metrics_file import write_metrics
 from hamail.api.client import ControlClient, ControlError
 from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app
 from hamail.cli.options import OrderOptions, with_cluster_change_options
 from hamail.cli.order_progress import print_order_json, send_order
 from hamail.cli.views.layout import Table, Text
 from hamail.core.model.api_requests import BackupRequest
+from hamail.core.model.backup_reports import has_mail
 from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING, NotifyView
 from hamail.core.model.notifications import SEND_LIMIT_S, TEST_PATH, NotifyTest, NotifyTestRequest
-from hamail.core.model.thresholds import MEASURES, ReadingsDocument
+from hamail.core.model.thresholds import MEASURES, Reading, ReadingsDocument, Threshold
 from hamail.monitoring.metrics import render_up
 from hamail.monitoring.status_summary import format_reading
-from hamail.system.disk import RealDisk, write_atomically
+
+DOUBTFUL_REPORT = (
+    "! {node} does not have the mail, so this backup may be empty, and the alert backup-doubtful is raised. "
+    "Guard your backup with `hamailctl is-active GROUP`. If it fetches the mail from the active node, add --from-spare."
+)
 
 
 @click.group(epilog=format_examples("hamailctl notify test", "hamailctl notify status"))
@@ -69,7 +75,9 @@ def test(app: App, channel: str, node: str) -> None:
     result = client.post(TEST_PATH, NotifyTestRequest(channel=channel, node=node), NotifyTest)
     app.print_json(result)
     for attempt in result.attempts:
-        words = f"{'sent, but' if attempt.sent else 'FAILED:'} {attempt.error}" if attempt.error else "sent"
+        words = "sent"
+        if attempt.error:
+            words = f"sent, but {attempt.error}" if attempt.sent else f"FAILED: {attempt.error}"
         app.print(f"{attempt.channel} from {attempt.node}: {words}", "bold red" if attempt.error else "")
     if any(attempt.error for attempt in result.attempts):
         raise SystemExit(int(ExitCode.FAILED))
@@ -113,15 +121,29 @@ def readings(app: App) -> None:
     app.print_json(ReadingsDocument(readings=found, thresholds=limits))
     order = {name: place for place, name in enumerate(MEASURES)}
     table = Table("NAME", "OF", "VALUE", "WARNING", "CRITICAL", "")
-    for r in sorted(found, key=lambda r: (order.get(r.measure, len(order)), r.group, r.resource, r.node)):
-        own = of_backups.get((r.measure, r.group, r.resource)) or limits.get(r.measure)
-        texts = [limit.text if limit else "off" for limit in (own.warning, own.critical)] if own else ["", ""]
-        of = "@".join(filter(None, (r.group and f"{r.group}/{r.resource}", r.node))) or "cluster"
-        style = {"warning": "yellow", "critical": "bold red"}.get(r.level, "")
-        table.add_row(*(Text(cell, style) for cell in (r.measure, of, format_reading(r), *texts, r.level)))
+
+    def position(reading: Reading) -> tuple[int, str, str, str]:
+        return order.get(reading.measure, len(order)), reading.group, reading.resource, reading.node
+
+    for reading in sorted(found, key=position):
+        own_limits = of_backups.get((reading.measure, reading.group, reading.resource))
+        table.add_row(*_cells(reading, own_limits or limits.get(reading.measure)))
     app.print_blocks(table)
-    if missing := [name for name in MEASURES if all(r.measure != name for r in found)]:
+    measured = {reading.measure for reading in found}
+    missing = [name for name in MEASURES if name not in measured]
+    if missing:
         app.print(f"Not measured, or not yet: {', '.join(missing)}", "dim")
+
+
+def _cells(reading: Reading, limits: Threshold | None) -> list[Text]:
+    limit_texts = ["", ""]
+    if limits:
+        limit_texts = [limit.text if limit else "off" for limit in (limits.warning, limits.critical)]
+    resource = f"{reading.group}/{reading.resource}" if reading.group else ""
+    place = "@".join(filter(None, (resource, reading.node))) or "cluster"
+    style = {"warning": "yellow", "critical": "bold red"}.get(reading.level, "")
+    cells = (reading.measure, place, format_reading(reading), *limit_texts, reading.level)
+    return [Text(cell, style) for cell in cells]
 
 
 @click.command(
@@ -148,7 +170,7 @@ def metrics(app: App, file: Path | None) -> None:
 
 def _replace_file(app: App, file: Path, text: str) -> None:
     with app.abort_on_file_error(file, ExitCode.FAILED):
-        write_atomically(RealDisk(), file, text.encode(), mode=0o644, durable=False)
+        write_metrics(file, text)
 
 
 @click.command(
@@ -156,24 +178,18 @@ def _replace_file(app: App, file: Path, text: str) -> None:
     epilog=format_examples("hamailctl backup done", 'hamailctl backup done --reason "nightly, to the NAS"'),
 )
 @with_cluster_change_options(
-    click.option("--from-spare", is_flag=True, help="This spare has fetched the mail from the active node.")
+    click.option("--from-spare", is_flag=True, help="This node has fetched the mail from the active node.")
 )
 def done(app: App, options: OrderOptions, from_spare: bool) -> None:
     """Report that a backup by your own tools has just succeeded. Put this at the end of your backup script.
 
     From then on, the alert backup-overdue is raised when the last report is older than backup_age in [thresholds],
-    by default two days. Run it on the active node or the witness. A spare has no mail, so its report is refused
-    without --from-spare.
+    by default two days. Run it on the active node. A backup on any other node may hold no mail, so its report raises
+    the alert backup-doubtful, unless you add --from-spare.
     """
-    status = app.client.status()
-    groups = app.client.state().spec.groups.values()
-    is_spare = any(status.node in one.nodes for one in groups) and all(g.owner != status.node for g in status.groups)
-    if is_spare and not from_spare:
-        app.abort(
-            ExitCode.REFUSED,
-            f"no group is active on {status.node}, so this backup may hold no mail; it is not recorded",
-            hint="Begin the backup with: hamailctl is-active GROUP &&\n"
-            "If it has fetched the mail from the active node, add --from-spare.",
-        )
-    print_order_json(app, send_order(app, options, BackupRequest()))
+    node = app.client.status().node
+    is_trusted = from_spare or has_mail(app.client.state(), node)
+    print_order_json(app, send_order(app, options, BackupRequest(from_spare=from_spare)))
     app.print("The backup is recorded.")
+    if not is_trusted:
+        click.echo(DOUBTFUL_REPORT.format(node=node), err=True)  # This also shows with --json.

@@ -345,6 +345,12 @@ KINDS: dict[str, AlertKind] = {
         "hamail has made no good backup for too long, or your own tool has reported none",
         "check the backup job; it must end with hamailctl backup done",
     ),
+    "backup-doubtful": _warning_kind(
+        "cluster",
+        "your own tool has reported its last backup from a node that did not have the mail",
+        "make the backup on the active node; if it fetches the mail from there, report it with: "
+        "hamailctl backup done --from-spare",
+    ),
     "far-copy-behind": _warning_kind(
         "far copy",
         "it lacks mail that is older than `rpo` in `[objectives]` allows, or 5 minutes",

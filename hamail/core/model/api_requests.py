@@ -154,8 +154,10 @@ class DrillRecordRequest(Request, frozen=True, kw_only=True):
     record: DrillRecord
 
 
-class BackupRequest(Request, frozen=True, kw_only=True):
+class BackupRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
     """Record that a backup has just succeeded."""
+
+    from_spare: bool = False  # This node has fetched the mail from the active node.
 
 
 class IncidentRequest(Request, frozen=True, kw_only=True):

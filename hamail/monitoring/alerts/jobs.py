@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from hamail.core.model.alerts import Alert, make_alert, with_next_step
+from hamail.core.model.backup_reports import DOUBTFUL
 from hamail.core.model.base import DAY_MS
 from hamail.core.model.jobs import BackupFacts, JobReport, JobView
 from hamail.core.model.state import ClusterState, Phase, Severity
@@ -12,6 +13,7 @@ from hamail.core.model.status import GroupView, Status
 from hamail.core.model.thresholds import DAY_S, Limit, Reading, Threshold
 from hamail.core.wording.render import format_rough_duration, format_time, format_two_units
 from hamail.monitoring.alerts import thresholds
+from hamail.monitoring.alerts.backup_reports import doubtful_report_alerts, last_report_is_doubtful
 from hamail.monitoring.far_copies import far_alerts
 
 TEST_OVERDUE_MS = 8 * DAY_MS
@@ -52,7 +54,9 @@ def backup_age(job: JobView, backup: BackupFacts, at_ms: int) -> Reading:
 def age_readings(state: ClusterState, jobs: Sequence[JobView], at_ms: int) -> list[Reading]:
     """Return the ages of the last drill, of the last `backup done`, and of each repository's newest backup."""
     found = thresholds.backup_and_drill_ages(state, at_ms)
-    if _replaces_reports(state, jobs, at_ms):
+    if last_report_is_doubtful(state, jobs):
+        found = [replace(age, where=DOUBTFUL) if age.measure == "backup_age" else age for age in found]
+    elif _replaces_reports(state, jobs, at_ms):
         found = [reading for reading in found if reading.measure != "backup_age"]
     return found + [backup_age(job, job.backup, at_ms) for job in jobs if job.backup]
 
@@ -73,6 +77,7 @@ def _replaces_reports(state: ClusterState, jobs: Sequence[JobView], at_ms: int) 
 
 
 def job_alerts(status: Status) -> Iterator[Alert]:
+    yield from doubtful_report_alerts(status)
     for group in status.groups:
         step = _step_to_resume(group, status)
         for job in (job for job in status.jobs if job.group == group.name):

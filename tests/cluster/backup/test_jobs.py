@@ -157,7 +157,7 @@ def check_guards(lab, active, spare):
     assert [code(node, "hamailctl is-active mail") for node in (active, spare, witness)] == [0, 6, 6]
     assert code(active, "runuser -u nobody -- hamailctl is-active") == 5
     assert code(active, "runuser -u nobody -g nogroup -G hamail -- hamailctl is-active") == 0
-    assert [code(node, "hamailctl backup done") for node in (active, spare, witness)] == [0, 3, 0]
+    assert [code(node, "hamailctl backup done") for node in (active, spare, witness)] == [0, 0, 0]
     assert code(spare, "hamailctl backup done --from-spare") == 0
     spare.run("mkdir -p /etc/cron.d; echo '0 3 * * * root rsync -a --delete /srv/mail/ /backup' >/etc/cron.d/mirror")
     found = json.loads(active.run("hamailctl doctor --json", check=False, timeout_s=90).stdout)

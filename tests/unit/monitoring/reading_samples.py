@@ -60,4 +60,5 @@ JOBS = [
     (repository(tested_ms=T0 - 9 * 86_400_000), "restore-test-overdue", "mail/backup", ("9 d",)),
     (far_copy(good_ms=T0 - 600_000, error="anna: no space"), "far-copy-behind", "mail/far", ("oslo", "anna")),
     (far_copy(taken_over=True), "far-copy-active", "mail/far", ("oslo",)),
+    ({"readings": (Reading(measure="backup_age", value=60, where="doubtful"),)}, "backup-doubtful", "mail-pair", ()),
 ]  # fmt: skip

@@ -1,0 +1,24 @@
+"""Builds the alert for a report of `hamailctl backup done` that did not come from the node with the mail."""
+
+from collections.abc import Iterator, Sequence
+
+from hamail.core.model import backup_reports
+from hamail.core.model.alerts import Alert, make_alert
+from hamail.core.model.jobs import JobView
+from hamail.core.model.state import ClusterState
+from hamail.core.model.status import Status
+
+
+def last_report_is_doubtful(state: ClusterState, jobs: Sequence[JobView]) -> bool:
+    """True if the last report is doubtful, and hamail has not backed up all mail itself since."""
+    if not backup_reports.is_doubtful(state.backup_ms):
+        return False
+    saved_since = {job.group for job in jobs if job.backup and job.backup.good_ms > state.backup_ms}
+    return not saved_since.issuperset(backup_reports.groups_with_mail(state))
+
+
+def doubtful_report_alerts(status: Status) -> Iterator[Alert]:
+    for reading in status.readings:
+        if reading.measure == "backup_age" and reading.where == backup_reports.DOUBTFUL:
+            text = "the last backup was reported by a node that did not have the mail, so it may be empty"
+            yield make_alert("backup-doubtful", status.cluster, text)
