@@ -1,6 +1,7 @@
 """doctor's rule that each group with Postfix has a drain, and starts in the order that the drain needs."""
 
-from hamail.core.model.resource_kinds import ResourceKind, resource_kind
+from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.resource_order import all_dependencies
 from hamail.registry import DRAIN_AGENT
 from hamail.services.base.checks import CheckResults, Findings, check, ok, warn
@@ -11,33 +12,61 @@ from hamail.services.base.checks import CheckResults, Findings, check, ok, warn
     "whether each group with Postfix has a hamail:drain, which starts after the address, which starts after Postfix",
     "a switchover breaks off the mail under way, and idle IMAP clients do not notice it",
 )
-def check_drain(f: Findings) -> CheckResults:
-    for name, group in sorted(f.spec.groups.items()):
-        if not (servers := [r.name for r in group.resources if r.agent == "hamail:postfix"]):
+def check_drain(findings: Findings) -> CheckResults:
+    for name, group in sorted(findings.spec.groups.items()):
+        if not _drainable_servers(group):
             continue
-        below = {r.name: all_dependencies(group.resources, r.name) for r in group.resources}
-        # A Postfix that starts after an address needs that address, so that order must stay.
-        addresses = [r.name for r in group.resources if resource_kind(r) is ResourceKind.ADDRESS]
-        needs = {address: [s for s in servers if address not in below[s]] for address in addresses}
-        last = [*addresses, *(s for s in servers if not any(s in first for first in needs.values()))]
-        drains = [r.name for r in group.resources if r.agent == DRAIN_AGENT]
-        steps = [
-            f"add {_quoted(lacking)} to `after` of {one}"
-            for one, first in (needs | dict.fromkeys(drains, last)).items()
-            if (lacking := [other for other in first if other not in below[one]])
-        ]
-        problem = "its resources start in an order in which a move can refuse senders or delay queued mail"
-        if not drains:
-            problem = "has no drain, so a switchover breaks off the mail under way"
-            table = f"[groups.{name}.resources.drain]"
-            steps.append(f'add {table} with agent = "{DRAIN_AGENT}" and after = [{_quoted(last)}]')
-        if bare := [node for node in group.nodes if (machine := f.machine(node)) and machine.lacks_nft]:
-            text = f"nft is missing on {' and '.join(bare)}, so a drain cannot hold new connections"
+        without_nft = _nodes_without_nft(findings, group)
+        if without_nft:
+            text = f"nft is missing on {' and '.join(without_nft)}, so a drain cannot hold new connections"
             yield warn(name, text, "install the package nftables")
-        if steps:
-            yield warn(name, problem, f"in cluster.toml, {'; '.join(steps)}; then: hamailctl config apply FILE")
-        elif not bare:
+        edits = _missing_edits(group)
+        if edits:
+            problem = "has no drain, so a switchover breaks off the mail under way"
+            if GroupParts(group).drains:
+                problem = "its resources start in an order in which a move can refuse senders or delay queued mail"
+            yield warn(name, problem, f"in cluster.toml, {'; '.join(edits)}; then: hamailctl config apply FILE")
+        elif not without_nft:
             yield ok(name, "has a drain for planned moves")
+
+
+def _drainable_servers(group: GroupSpec) -> list[str]:
+    """A drain finds a Postfix through the settings that hamail's own agent saves, so it cannot help any other."""
+    return [server.resource.name for server in GroupParts(group).postfix if has_own_agent(server.resource)]
+
+
+def _nodes_without_nft(findings: Findings, group: GroupSpec) -> list[str]:
+    found = []
+    for node in group.nodes:
+        machine = findings.machine(node)
+        if machine and machine.lacks_nft:
+            found.append(node)
+    return found
+
+
+def _missing_edits(group: GroupSpec) -> list[str]:
+    """Return the changes to cluster.toml after which Postfix starts first, then the addresses, and then a drain."""
+    parts = GroupParts(group)
+    servers = _drainable_servers(group)
+    addresses = [address.resource.name for address in parts.address_resources]
+    starts_after = {resource.name: all_dependencies(group.resources, resource.name) for resource in group.resources}
+    wanted_after = {}
+    for address in addresses:
+        # A Postfix that starts after an address needs that address, so that order must stay.
+        wanted_after[address] = [server for server in servers if address not in starts_after[server]]
+    before_an_address = {server for earlier in wanted_after.values() for server in earlier}
+    before_the_drain = addresses + [server for server in servers if server not in before_an_address]
+    for drain in parts.drains:
+        wanted_after[drain.name] = before_the_drain
+    edits = []
+    for resource, earlier in wanted_after.items():
+        lacking = [other for other in earlier if other not in starts_after[resource]]
+        if lacking:
+            edits.append(f"add {_quoted(lacking)} to `after` of {resource}")
+    if not parts.drains:
+        table = f"[groups.{group.name}.resources.drain]"
+        edits.append(f'add {table} with agent = "{DRAIN_AGENT}" and after = [{_quoted(before_the_drain)}]')
+    return edits
 
 
 def _quoted(names: list[str]) -> str:

@@ -5,7 +5,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 ESTABLISHED = 1
@@ -20,6 +20,9 @@ _DONE = 3
 _DUMP_FLAGS = 0x301
 _ACK_FLAGS = 0x5
 _TCP_INFO = 2
+_ANY_SOCKET = bytes(48)
+_BUFFER_BYTES = 1 << 16
+_ATTRIBUTE = struct.Struct("=HH")
 _HEADER = struct.Struct("=IHHII")
 _SOCKET = struct.Struct("=BB2x48s16xI")  # From inet_diag_msg: the family, the state, the identity and the inode.
 _TIMES = struct.Struct("=44xI4xI72xQ")  # From tcp_info: last_data_sent, last_data_recv and bytes_received.
@@ -40,44 +43,70 @@ class TcpSocket(NamedTuple):
 def find(*states: int) -> list[TcpSocket]:
     """Return the sockets that are in one of these states. Raises OSError."""
     mask = sum(1 << state for state in states)
-    families = (socket.AF_INET, socket.AF_INET6)
-    return [_parse(body) for family in families for body in _ask(_LIST, _DUMP_FLAGS, family, mask, bytes(48))]
+    found = []
+    for family in (socket.AF_INET, socket.AF_INET6):
+        found += [_parse(body) for body in _ask(_LIST, _DUMP_FLAGS, family, mask, _ANY_SOCKET)]
+    return found
 
 
-def reset(one: TcpSocket) -> None:
-    """Close a connection, and tell its other end. Raises OSError."""
+def reset(connection: TcpSocket) -> None:
+    """Close a connection, and notify its other end. Raises OSError."""
     try:
-        list(_ask(_DESTROY, _ACK_FLAGS, one.family, 0, one.identity))
+        list(_ask(_DESTROY, _ACK_FLAGS, connection.family, 0, connection.identity))
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ESTALE):  # These mean that it has already ended.
             raise
 
 
+def _aligned(length: int) -> int:
+    """Netlink pads each message and each attribute to a multiple of four bytes."""
+    return (length + 3) & ~3
+
+
 def _ask(kind: int, flags: int, family: int, states: int, identity: bytes) -> Iterator[bytes]:
+    """Send one request to the kernel, and yield the body of each answer."""
     request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 1 << (_TCP_INFO - 1), states) + identity
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
         link.send(_HEADER.pack(_HEADER.size + len(request), kind, flags, 0, 0) + request)
-        while data := link.recv(1 << 16):
-            while data:
-                length, answer, *_ = _HEADER.unpack_from(data)
-                body = data[_HEADER.size : length]
-                data = data[(length + 3) & ~3 :]
-                if answer in (_ERROR, _DONE):
-                    if code := -struct.unpack_from("=i", body)[0]:
-                        raise OSError(code, os.strerror(code))
-                    return
-                yield body
+        data = link.recv(_BUFFER_BYTES)
+        while data:
+            length, answer, *_ = _HEADER.unpack_from(data)
+            body = data[_HEADER.size : length]
+            if answer in (_ERROR, _DONE):
+                (negative_errno,) = struct.unpack_from("=i", body)
+                if negative_errno:
+                    raise OSError(-negative_errno, os.strerror(-negative_errno))
+                return
+            yield body
+            data = data[_aligned(length) :]
+            if not data:
+                data = link.recv(_BUFFER_BYTES)
+
+
+def _local_address(family: int, identity: bytes) -> IPv4Address | IPv6Address:
+    if family == socket.AF_INET:
+        return IPv4Address(identity[4:8])
+    address = IPv6Address(identity[4:20])
+    return address.ipv4_mapped or address
 
 
 def _parse(body: bytes) -> TcpSocket:
     family, state, identity, inode = _SOCKET.unpack_from(body)
-    address = ip_address(identity[4:8] if family == socket.AF_INET else identity[4:20])
-    address = getattr(address, "ipv4_mapped", None) or address
-    at = _SOCKET.size
-    times = (0, 0, 0)
-    while at < len(body):
-        length, kind = struct.unpack_from("=HH", body, at)
+    found = TcpSocket(
+        address=_local_address(family, identity),
+        port=int.from_bytes(identity[:2]),
+        state=state,
+        inode=inode,
+        family=family,
+        identity=identity,
+    )
+    offset = _SOCKET.size
+    while offset < len(body):
+        length, kind = _ATTRIBUTE.unpack_from(body, offset)
         if kind == _TCP_INFO:
-            times = _TIMES.unpack_from(body, at + 4)
-        at += (length + 3) & ~3
-    return TcpSocket(address, int.from_bytes(identity[:2]), state, inode, family, identity, *times)
+            sent_ms_ago, received_ms_ago, received_bytes = _TIMES.unpack_from(body, offset + _ATTRIBUTE.size)
+            return found._replace(
+                sent_ms_ago=sent_ms_ago, received_ms_ago=received_ms_ago, received_bytes=received_bytes
+            )
+        offset += _aligned(length)
+    return found

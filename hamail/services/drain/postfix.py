@@ -1,0 +1,109 @@
+"""Finds out whether a group's Postfix instances are receiving or delivering mail."""
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.ocf.agent import Call
+from hamail.ocf.saved_state import read_note
+from hamail.services.drain import sockets
+from hamail.services.drain.sockets import TcpSocket
+from hamail.services.postfix.agent import PostfixSettings, decode_settings, find_masters, find_processes
+from hamail.system.processes import Process
+
+QUIET_MS = 2000  # A connection is idle after this much silence, unless Postfix owes an answer or has a mail open.
+
+
+def instances_of(call: Call) -> list[PostfixSettings]:
+    """Return the group's Postfix instances, with the settings that their agent has saved at their start."""
+    found = []
+    for folder in call.meta("hamail_postfix").splitlines():
+        settings = decode_settings(read_note(f"postfix-{folder}"))
+        if settings:
+            found.append(settings)
+    return found
+
+
+def open_files(processes: Sequence[Process]) -> set[str]:
+    """Return the paths of the open files, and "socket:[INODE]" for each socket. A process may end meanwhile."""
+    found = set()
+    for process in processes:
+        with suppress(OSError):
+            for link in Path(f"/proc/{process.pid}/fd").iterdir():
+                with suppress(OSError):
+                    found.add(str(link.readlink()))
+    return found
+
+
+def _find_listeners(instances: Sequence[PostfixSettings]) -> list[TcpSocket]:
+    """Return the sockets on which these instances listen. Loopback is left out, because mail filters use it."""
+    own_files = set()
+    for settings in instances:
+        own_files |= open_files(find_masters(settings))
+    found = []
+    for listener in sockets.find(sockets.LISTENING):
+        if f"socket:[{listener.inode}]" in own_files and not listener.address.is_loopback:
+            found.append(listener)
+    return found
+
+
+def _accepts(listener: TcpSocket, connection: TcpSocket) -> bool:
+    if listener.port != connection.port:
+        return False
+    return listener.address.is_unspecified or listener.address == connection.address
+
+
+def _is_moving(queue: Path) -> bool:
+    """True if this queue has mail, and a mail has just entered or left it."""
+    try:
+        with os.scandir(queue) as mails:
+            has_mail = next(mails, None) is not None
+        changed_s = queue.stat().st_mtime
+    except OSError:
+        return False
+    return has_mail and abs(time.time() - changed_s) < QUIET_MS / 1000
+
+
+class Activity:
+    """The present work of a group's Postfix instances. Its methods raise OSError."""
+
+    def __init__(self, instances: Sequence[PostfixSettings]) -> None:
+        self._instances = instances
+        self.listeners = _find_listeners(instances)
+        delays_s = [listener.delay_s for settings in instances for listener in settings.listeners]
+        self.greeting_delay_s = max(delays_s, default=0)  # postscreen lets a new client wait this long.
+
+    def is_receiving(self, *, with_handshakes: bool) -> bool:
+        states = [sockets.ESTABLISHED, sockets.FIN_WAIT_1]
+        if with_handshakes:
+            states.append(sockets.SYN_RECEIVED)
+        senders = [connection for connection in sockets.find(*states) if self._is_sender(connection)]
+        if not senders:
+            return False
+        return any(map(self._is_talking, senders)) or self._has_a_mail_open()
+
+    def is_delivering(self) -> bool:
+        """A delivery that the stop cuts off would be repeated on the next node."""
+        queues = [Path(settings.folder, name) for settings in self._instances for name in ("incoming", "active")]
+        return any(map(_is_moving, queues))
+
+    def _is_sender(self, connection: TcpSocket) -> bool:
+        if connection.address.is_loopback:
+            return False
+        return any(_accepts(listener, connection) for listener in self.listeners)
+
+    def _is_talking(self, connection: TcpSocket) -> bool:
+        postfix_owes_an_answer = connection.received_ms_ago < connection.sent_ms_ago
+        quiet_ms: float = QUIET_MS
+        if not connection.received_bytes:
+            quiet_ms += 1000 * self.greeting_delay_s
+        return postfix_owes_an_answer or connection.sent_ms_ago < quiet_ms
+
+    def _has_a_mail_open(self) -> bool:
+        for settings in self._instances:
+            files = open_files(find_processes(settings))
+            if any(file.startswith(f"{settings.folder}/incoming/") for file in files):
+                return True
+        return False
