@@ -4,6 +4,7 @@ from hamail.core.executor.events import ResourceState
 from hamail.core.model.resource_reports import CAUSE_NAME_MOVING
 from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.monitoring import RETRY_S
+from hamail.executor.runner.agents import AgentContext
 
 MOVING_RETRY_S = 0.5
 
@@ -15,6 +16,10 @@ class DnsResource(JobResource):
     def begin_monitoring(self, first_after_ms: int) -> None:
         """Run the first monitor at once, because it is the one that changes the names."""
         super().begin_monitoring(0)
+
+    def update_context(self, context: AgentContext) -> None:
+        """Take note of the group's present resources, from which the agent learns whether there is a far copy."""
+        self._context = context
 
     def _retry_s(self, repeats: int) -> float:
         if self.trouble is None:

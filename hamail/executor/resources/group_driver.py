@@ -184,8 +184,9 @@ class GroupDriver:
             if spec.name in before and before[spec.name].state is not ResourceState.DOWN:
                 self.resources[spec.name] = before.pop(spec.name)
                 self.resources[spec.name].update_spec(spec)
-                if isinstance(drain := self.resources[spec.name], DrainResource):
-                    drain.update_context(self._context)
+                resource = self.resources[spec.name]
+                if isinstance(resource, DrainResource | DnsResource):
+                    resource.update_context(self._context)
             else:
                 self.resources[spec.name] = self._make_resource(spec, *self._agents[spec.agent])
         for resource in before.values():

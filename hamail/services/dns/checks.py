@@ -1,8 +1,10 @@
 """Doctor's facts and rule about the credentials of hamail:dns."""
 
-from hamail.core.model.cluster_spec import GroupSpec
+from collections.abc import Iterator
+
+from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import TEXT_CHARS_MAX, ProgramFacts
-from hamail.registry import DNS_AGENT
 from hamail.services.backup.checks import digest
 from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, values_differ, warn
 from hamail.services.dns.settings import Settings
@@ -14,30 +16,46 @@ FACTS = "dns"  # The key in MachineFacts.programs. The keys of its settings are 
 
 def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     found = {}
-    for group, resource in ((g, r) for g in groups for r in g.resources if r.agent == DNS_AGENT):
-        settings = Settings.of(resource.parameters)
-        key = f"{group.name}/{resource.name}"
-        try:
-            if settings.command:
-                require_trusted(settings.command)
-                found[f"{key} digest"] = digest(settings.secret().split())
-            else:
-                given = settings.credentials()
-                found |= {f"{key} digest": digest(map(str, given)), f"{key} primary": given.server}
-        except ProviderError as error:
-            found[f"{key} problem"] = error.reason[:TEXT_CHARS_MAX]
+    for group in groups:
+        for resource in GroupParts(group).dns_names:
+            for fact, value in _facts_of(Settings.of(resource.parameters)).items():
+                found[f"{group.name}/{resource.name} {fact}"] = value
     return ProgramFacts(settings=found)
 
 
-def _by_node(f: Findings, group: str, resource: str, fact: str) -> dict[str, str]:
-    key = f"{group}/{resource} {fact}"
-    facts = {n: f.program_facts(n, FACTS) for n in f.spec.groups[group].nodes}
-    return {node: found.settings[key] for node, found in facts.items() if found and key in found.settings}
+def _facts_of(settings: Settings) -> dict[str, str]:
+    try:
+        if settings.command:
+            require_trusted(settings.command)
+            return {"digest": digest(settings.secret().split())}
+        credentials = settings.credentials()
+    except ProviderError as error:
+        return {"problem": error.reason[:TEXT_CHARS_MAX]}
+    return {"digest": digest(map(str, credentials)), "primary": credentials.server}
 
 
-def primaries(f: Findings) -> set[str]:
+def _resources(findings: Findings) -> Iterator[tuple[GroupSpec, ResourceSpec]]:
+    for _, group in sorted(findings.spec.groups.items()):
+        for resource in GroupParts(group).dns_names:
+            yield group, resource
+
+
+def _fact_by_node(findings: Findings, group: GroupSpec, resource: ResourceSpec, fact: str) -> dict[str, str]:
+    key = f"{group.name}/{resource.name} {fact}"
+    found = {}
+    for node in group.nodes:
+        facts = findings.program_facts(node, FACTS)
+        if facts and key in facts.settings:
+            found[node] = facts.settings[key]
+    return found
+
+
+def primaries(findings: Findings) -> set[str]:
     """Return the addresses of the primary name servers that the nodes send their updates to."""
-    return {a for group, r in f.resources(DNS_AGENT) for a in _by_node(f, group, r.name, "primary").values()}
+    found: set[str] = set()
+    for group, resource in _resources(findings):
+        found.update(_fact_by_node(findings, group, resource, "primary").values())
+    return found
 
 
 @check(
@@ -45,13 +63,17 @@ def primaries(f: Findings) -> set[str]:
     "whether each mail server has the same, usable credentials file for hamail:dns",
     "after a move, the name still points at the other server",
 )
-def check_credentials(f: Findings) -> CheckResults:
-    for group, resource in f.resources(DNS_AGENT):
-        problems, digests = (_by_node(f, group, resource.name, fact) for fact in ("problem", "digest"))
+def check_credentials(findings: Findings) -> CheckResults:
+    for group, resource in _resources(findings):
+        problems = _fact_by_node(findings, group, resource, "problem")
+        digests = _fact_by_node(findings, group, resource, "digest")
         results = [warn(node, problem, f"correct that on {node}") for node, problem in problems.items()]
-        silent = (node for node in f.spec.groups[group].nodes if node not in problems | digests)
-        results += [unknown(node, "it has sent no facts about these credentials") for node in silent]
+        for node in group.nodes:
+            if node not in problems and node not in digests:
+                results.append(unknown(node, "it has sent no facts about these credentials"))
         if values_differ(digests):
             text = f"{resource.parameters.get('credentials_file')} is not the same on {' and '.join(digests)}"
-            results.append(warn(group, text, "copy the right one to the other server, with scp -p"))
-        yield from results or [ok(f"{group}/{resource.name}", "each mail server has the same credentials")]
+            results.append(warn(group.name, text, "copy the right one to the other server, with scp -p"))
+        if not results:
+            results.append(ok(f"{group.name}/{resource.name}", "each mail server has the same credentials"))
+        yield from results

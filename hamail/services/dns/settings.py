@@ -3,16 +3,17 @@
 import base64
 import ipaddress
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from hamail.core.model.dns_names import is_name, split
 from hamail.services.vip.provider.api import ProviderMisconfigured, parse_credentials, read_credentials
 
 TTL_S = 60
 GUARD_PREFIX = "_hamail."  # The guard of a name is the TXT record of this name below it.
+DEFAULT_PORT = "53"
 ALGORITHMS = ("hmac-sha256", "hmac-sha384", "hmac-sha512", "hmac-sha224", "hmac-sha1")
 
 
@@ -26,16 +27,26 @@ class Guard(Struct, frozen=True):
     far: str = ""  # The far copy that has taken over. It is another holder than the cluster.
 
     def __str__(self) -> str:
-        return " ".join(f"{key}={value}" for key in self.__struct_fields__ if (value := getattr(self, key)))
+        fields = asdict(self)
+        return " ".join(f"{key}={value}" for key, value in fields.items() if value)
 
     @classmethod
     def parse(cls, text: str) -> "Guard":
         """Return the guard in a TXT record. Any other text counts as the guard of an unknown holder."""
-        given = dict(word.partition("=")[::2] for word in text.split())
-        with suppress(KeyError, ValueError):
-            numbers = int(given.get("epoch", 0)), int(given.get("takeover", 0))
-            return cls(given["cluster"], given["group"], *numbers, given.get("far", ""))
-        return cls("?", "?")
+        fields = {}
+        for word in text.split():
+            key, _, value = word.partition("=")
+            fields[key] = value
+        try:
+            return cls(
+                cluster=fields["cluster"],
+                group=fields["group"],
+                epoch=int(fields.get("epoch", 0)),
+                takeover=int(fields.get("takeover", 0)),
+                far=fields.get("far", ""),
+            )
+        except (KeyError, ValueError):
+            return cls(cluster="?", group="?")
 
     def has_same_holder(self, other: "Guard") -> bool:
         return (self.cluster, self.group, self.far) == (other.cluster, other.group, other.far)
@@ -47,7 +58,8 @@ class Guard(Struct, frozen=True):
     def holder(self) -> str:
         if self.far:
             return f"the far copy {self.far}"
-        return f"group {self.group} of cluster {self.cluster} (epoch {self.epoch}{', by hand' * bool(self.takeover)})"
+        by_hand = ", by hand" if self.takeover else ""
+        return f"group {self.group} of cluster {self.cluster} (epoch {self.epoch}{by_hand})"
 
 
 class Records(NamedTuple):
@@ -96,23 +108,60 @@ class Settings(Struct, frozen=True, kw_only=True):
         """Read the primary, the zone and the key. Raises ProviderMisconfigured, which never quotes the secret."""
         path = self.credentials_file
         given = parse_credentials(self.secret(), path, ("server", "zone", "key", "secret"), ("algorithm", "port"))
-        zone, key, algorithm = (given.get(k, ALGORITHMS[0]).lower().rstrip(".") for k in ("zone", "key", "algorithm"))
-        server = ""
-        port = given.get("port", "53")
-        secret = b""
-        with suppress(ValueError):
-            server = str(ipaddress.ip_address(given["server"]))
-        with suppress(ValueError):
-            secret = base64.b64decode(given["secret"], validate=True)
-        outside = next((name for name in self.names if not f".{name}".endswith(f".{zone}")), "")
-        for right, problem in (
-            (server, "server must be the primary's IP address, because a failover must not depend on a resolver"),
-            (port.isdigit() and len(port) < 6 and 0 < int(port) < 65536, "port must be a number from 1 to 65535"),
-            (is_name(zone) and is_name(key), "zone and key must be names, such as example.org and hamail"),
-            (algorithm in ALGORITHMS, f"algorithm must be one of {', '.join(ALGORITHMS)}"),
-            (secret, "secret is not in Base64; copy it again from the name server's key"),
-            (not outside, f"{outside} is not in the zone {zone}; if it is a CNAME, let `name` be its target"),
-        ):
-            if not right:
-                raise ProviderMisconfigured(f"{path}: {problem}")
-        return Credentials(server, int(port), zone, key, algorithm, secret)
+        credentials = Credentials(
+            server=_address(given["server"]),
+            port=_port(given.get("port", DEFAULT_PORT)),
+            zone=_canonical(given["zone"]),
+            key=_canonical(given["key"]),
+            algorithm=_canonical(given.get("algorithm", ALGORITHMS[0])),
+            secret=_decoded(given["secret"]),
+        )
+        problem = _problem_of(credentials, self.names)
+        if problem:
+            raise ProviderMisconfigured(f"{path}: {problem}")
+        return credentials
+
+
+def is_in_zone(name: str, zone: str) -> bool:
+    return name == zone or name.endswith(f".{zone}")
+
+
+def _canonical(name: str) -> str:
+    return name.lower().rstrip(".")
+
+
+def _address(text: str) -> str:
+    """Return the address in its canonical form, or "" if the text is none."""
+    try:
+        return str(ipaddress.ip_address(text))
+    except ValueError:
+        return ""
+
+
+def _port(text: str) -> int:
+    """Return the number, or 0 if the text is none or too long."""
+    return int(text) if text.isdecimal() and len(text) <= 5 else 0
+
+
+def _decoded(secret: str) -> bytes:
+    try:
+        return base64.b64decode(secret, validate=True)
+    except ValueError:
+        return b""
+
+
+def _problem_of(credentials: Credentials, names: tuple[str, ...]) -> str:
+    if not credentials.server:
+        return "server must be the primary's IP address, because a failover must not depend on a resolver"
+    if not 0 < credentials.port < 65536:
+        return "port must be a number from 1 to 65535"
+    if not is_name(credentials.zone) or not is_name(credentials.key):
+        return "zone and key must be names, such as example.org and hamail"
+    if credentials.algorithm not in ALGORITHMS:
+        return f"algorithm must be one of {', '.join(ALGORITHMS)}"
+    if not credentials.secret:
+        return "secret is not in Base64; copy it again from the name server's key"
+    for name in names:
+        if not is_in_zone(name, credentials.zone):
+            return f"{name} is not in the zone {credentials.zone}; if it is a CNAME, let `name` be its target"
+    return ""

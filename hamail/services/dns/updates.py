@@ -20,16 +20,26 @@ from hamail.services.dns.settings import GUARD_PREFIX, Guard, Records, Settings
 from hamail.services.vip.provider.api import ProviderError, ProviderMisconfigured
 
 TIMEOUT_S = 3.0
+ADDRESS_KINDS = ("A", "AAAA")
 
 
-def answer_of(reply: dns.message.Message) -> dns.rrset.RRset | None:
-    """Return the records that were asked for. Records at the end of a CNAME do not count."""
+def answer_of(reply: dns.message.Message) -> dns.rrset.RRset:
+    """Return the records that were asked for, which may be none. Records at the end of a CNAME do not count."""
     (asked,) = reply.question
-    return reply.get_rrset(reply.answer, asked.name, IN, asked.rdtype)
+    found = reply.get_rrset(reply.answer, asked.name, IN, asked.rdtype)
+    return found or dns.rrset.RRset(asked.name, IN, asked.rdtype)
 
 
 def _txt(*texts: str) -> list[TXT]:
     return [TXT(IN, dns.rdatatype.TXT, [text.encode("latin-1")]) for text in texts]
+
+
+def _why_silent(error: Exception) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    if isinstance(error, EOFError):
+        return "it hung up"
+    return "timed out"
 
 
 class Primary:
@@ -50,8 +60,7 @@ class Primary:
                 link.setblocking(False)
                 yield link
         except (OSError, EOFError, dns.exception.Timeout) as error:
-            why = getattr(error, "strerror", "") or ("it hung up" if isinstance(error, EOFError) else "timed out")
-            raise ProviderError(f"{self._title} does not answer ({why})") from None
+            raise ProviderError(f"{self._title} does not answer ({_why_silent(error)})") from None
         except (dns.tsig.BadTime, dns.tsig.PeerBadTime):
             raise ProviderMisconfigured(f"the clocks of this node and {self._title} are minutes apart") from None
         except dns.exception.DNSException as error:
@@ -64,14 +73,15 @@ class Primary:
         refusal = f"{self._title} refuses {what} with the key {self._given.key}"
         if code in (dns.rcode.NXRRSET, dns.rcode.YXRRSET):
             raise ProviderError(f"on {self._title}, the TXT record {GUARD_PREFIX}NAME has just changed, or is no guard")
+        if code == dns.rcode.SERVFAIL:  # The next attempt may succeed.
+            raise ProviderError(f"{refusal} (SERVFAIL)")
         if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
-            kind = ProviderError if code == dns.rcode.SERVFAIL else ProviderMisconfigured
-            raise kind(f"{refusal} ({dns.rcode.to_text(code)})")
+            raise ProviderMisconfigured(f"{refusal} ({dns.rcode.to_text(code)})")
         if not reply.had_tsig:
             raise ProviderMisconfigured(f"{refusal} (its answer is not signed)")
         return reply
 
-    def ask(self, link: socket.socket, name: str, kind: str) -> dns.rrset.RRset | None:
+    def ask(self, link: socket.socket, name: str, kind: str) -> dns.rrset.RRset:
         reply = self._send(link, dns.message.make_query(name, kind, flags=0), f"a query for {name}")
         if kind != "TXT" and any(found.rdtype == dns.rdatatype.CNAME for found in reply.answer):
             raise ProviderMisconfigured(f"{name} is a CNAME, which cannot have addresses; let `name` be its target")
@@ -80,20 +90,23 @@ class Primary:
         return answer_of(reply)
 
     def read(self) -> dict[str, Records]:
-        found = {}
         with self.connect() as link:
-            for name in self._settings.names:
-                texts = [
-                    b"".join(r.strings).decode("latin-1") for r in self.ask(link, GUARD_PREFIX + name, "TXT") or ()
-                ]
-                sets = [one for kind in ("A", "AAAA") if (one := self.ask(link, name, kind))]
-                found[name] = Records(
-                    frozenset(record.address for one in sets for record in one),
-                    frozenset(one.ttl for one in sets),
-                    # A wildcard's TXT record, such as an SPF policy, also answers for a guard that does not exist.
-                    tuple(texts) if any("cluster=" in text for text in texts) else (),
-                )
-        return found
+            return {name: self._read_name(link, name) for name in self._settings.names}
+
+    def _read_name(self, link: socket.socket, name: str) -> Records:
+        guard_records = self.ask(link, GUARD_PREFIX + name, "TXT")
+        texts = tuple(b"".join(record.strings).decode("latin-1") for record in guard_records)
+        # A wildcard's TXT record, such as an SPF policy, also answers for a guard that does not exist.
+        if not any("cluster=" in text for text in texts):
+            texts = ()
+        addresses = set()
+        ttls_s = set()
+        for kind in ADDRESS_KINDS:
+            answer = self.ask(link, name, kind)
+            for record in answer:
+                addresses.add(record.address)
+                ttls_s.add(answer.ttl)
+        return Records(addresses=frozenset(addresses), ttls_s=frozenset(ttls_s), texts=texts)
 
     def write(self, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> None:
         """Change all these names in one update, which the primary refuses if a guard is no longer as in `seen`."""
@@ -105,8 +118,9 @@ class Primary:
             else:
                 update.absent(f"{GUARD_PREFIX}{name}.", "TXT")
             update.replace(f"{GUARD_PREFIX}{name}.", ttl_s, *_txt(str(guard)))
-            for kind in ("A", "AAAA") if addresses else ():
-                update.delete(f"{name}.", kind)
+            if addresses:
+                for kind in ADDRESS_KINDS:
+                    update.delete(f"{name}.", kind)
             for address in addresses:
                 update.add(f"{name}.", ttl_s, "AAAA" if ":" in address else "A", address)
         with self.connect() as link:

@@ -39,16 +39,24 @@ class Program:
             raise type(error)(without_secrets(error.reason, self._secret)) from None
 
     def read(self) -> dict[str, Records]:
-        found = {}
-        for name in self._settings.names:
-            rows = [line.split(maxsplit=2) for line in self._run("read", name).splitlines()]
-            try:
-                ttls_s = {str(ipaddress.ip_address(value)): int(ttl) for kind, ttl, value in rows if kind != "TXT"}
-            except ValueError:
-                raise ProviderMisconfigured(f"{self._settings.command} read must print TYPE TTL VALUE") from None
-            texts = tuple(value.strip('" ') for kind, _, value in rows if kind == "TXT")
-            found[name] = Records(frozenset(ttls_s), frozenset(ttls_s.values()), texts)
-        return found
+        return {name: self._read_name(name) for name in self._settings.names}
+
+    def _read_name(self, name: str) -> Records:
+        addresses = set()
+        ttls_s = set()
+        texts = []
+        lines = self._run("read", name).splitlines()
+        try:
+            for line in lines:
+                kind, ttl, value = line.split(maxsplit=2)
+                if kind == "TXT":
+                    texts.append(value.strip('" '))
+                else:
+                    addresses.add(str(ipaddress.ip_address(value)))
+                    ttls_s.add(int(ttl))
+        except ValueError:
+            raise ProviderMisconfigured(f"{self._settings.command} read must print TYPE TTL VALUE") from None
+        return Records(addresses=frozenset(addresses), ttls_s=frozenset(ttls_s), texts=tuple(texts))
 
     def write(self, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> None:
         for name, records in seen.items():
@@ -72,9 +80,11 @@ def read(settings: Settings) -> dict[str, Records]:
 
 
 def outdated(settings: Settings, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> list[str]:
-    """Return the names whose guard, addresses or TTL are not as wanted."""
-    wanted = Records(frozenset(addresses), frozenset([settings.ttl_s]), (str(guard),))
-    return [name for name, found in seen.items() if (found != wanted if addresses else found.texts != wanted.texts)]
+    """Return the names whose guard, addresses or TTL are not as wanted. Without addresses, only the guard counts."""
+    wanted = Records(addresses=frozenset(addresses), ttls_s=frozenset([settings.ttl_s]), texts=(str(guard),))
+    if not addresses:
+        return [name for name, found in seen.items() if found.texts != wanted.texts]
+    return [name for name, found in seen.items() if found != wanted]
 
 
 def held_by_others(seen: Mapping[str, Records], guard: Guard) -> dict[str, Records]:
@@ -95,9 +105,12 @@ def claim(
     HeldByOther is raised. `seen` is what `read` has returned. A name whose guard has changed since is never written.
     """
     addresses = [str(ipaddress.ip_address(address)) for address in addresses]
-    seen = read(settings) if seen is None else seen
+    if seen is None:
+        seen = read(settings)
     held = {} if force else held_by_others(seen, guard)
-    if due := {name: seen[name] for name in outdated(settings, seen, guard, addresses) if name not in held}:
+    due = {name: seen[name] for name in outdated(settings, seen, guard, addresses) if name not in held}
+    if due:
         provider(settings).write(due, guard, addresses)
-    if held:
-        raise HeldByOther("; ".join(f"{name} is held by {g.holder}" for name in held for g in held[name].guards))
+    problems = [f"{name} is held by {other.holder}" for name, found in held.items() for other in found.guards]
+    if problems:
+        raise HeldByOther("; ".join(problems))

@@ -27,7 +27,7 @@ from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.resource_reports import LEASE_FILE_PREFIX, LeaseTerms
 from hamail.executor.runner.agents import AgentContext, action_environment, exit_reason
 from hamail.ocf import saved_state, unit_inhibit
-from hamail.services.dns import agent, servers, updates, zone
+from hamail.services.dns import agent, monitor, servers, updates, zone
 from hamail.services.dns.settings import Guard, Settings
 from hamail.services.vip.provider.api import ProviderError
 from tests import ROOT
@@ -59,7 +59,7 @@ class Site:
         resolver = dns.resolver.Resolver(configure=False)
         resolver.nameservers = [names.v4("cache")]
         patch.setattr(dns.resolver, "default_resolver", resolver)
-        patch.setattr(agent, "boottime_s", lambda: 1000 + self.skipped_s)
+        patch.setattr(monitor, "boottime_s", lambda: 1000 + self.skipped_s)
         patch.setattr(unit_inhibit, "FOLDER", folder)
 
     @property
@@ -206,7 +206,7 @@ def test_changes_by_hand_are_corrected_but_only_with_a_renewed_lease(site: Site,
     site.names.add(NAME, "A", "192.0.2.1")
     lease = site.folder / f"{LEASE_FILE_PREFIX}mail"
     lease.write_bytes(msgspec.json.encode(LeaseTerms(epoch=1, requested_ns=0, absent={})))
-    monkeypatch.setattr(agent, "RENEWAL_S", 0.1)
+    monkeypatch.setattr(monitor, "RENEWAL_S", 0.1)
     assert site.call("n1", later_s=30) == MOVING and "192.0.2.1" in site.names.addresses()
     lease.unlink()
     site.settle("n1")

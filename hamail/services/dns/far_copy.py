@@ -1,0 +1,60 @@
+"""Keeps the main site from taking a name away from its far copy.
+
+If the far server cannot reach the DNS, the administrator points the name at it by hand. The guard then still names the
+main site, so only the copier's facts show that the name must stay where it is.
+"""
+
+from collections.abc import Collection, Mapping
+from enum import Enum, auto
+
+import msgspec
+
+from hamail.ocf import saved_state
+from hamail.ocf.agent import Call
+from hamail.registry import FAR_AGENT
+from hamail.services.dns.settings import Records
+from hamail.services.far.agent import CopierNote
+from hamail.system.processes import boottime_s
+
+FRESH_S = 15.0  # The far server may have taken over since a report that is older than this.
+
+
+class FarState(Enum):
+    NOT_SERVING = auto()  # The group has no far copy, or the far server has just answered that it is only a copy.
+    UNKNOWN = auto()
+    TAKEN_OVER = auto()
+
+
+def state_of(call: Call) -> FarState:
+    """Return what this node knows about the group's far copy. This reads only notes in /run, so it cannot hang."""
+    for file in saved_state.RUN.glob(f"job:{call.meta('hamail_group')}:*:far"):
+        is_started = saved_state.read_note(file.name.removesuffix("far") + "up")
+        if is_started:  # The note of a far copy that was removed stays behind.
+            return _state_in(saved_state.read_note(file.name))
+    if FAR_AGENT in call.meta("hamail_resources").split():
+        return FarState.UNKNOWN  # The copier has not reported since the group's start.
+    return FarState.NOT_SERVING
+
+
+def _state_in(text: str) -> FarState:
+    try:
+        note = msgspec.json.decode(text, type=CopierNote)
+    except msgspec.DecodeError:
+        return FarState.UNKNOWN
+    # A copier that has lost its connection repeats the last answer, together with an error.
+    is_current = not note.facts.error and boottime_s() - note.at_s <= FRESH_S
+    if not is_current or note.facts.taken_over is None:
+        return FarState.UNKNOWN
+    return FarState.TAKEN_OVER if note.facts.taken_over else FarState.NOT_SERVING
+
+
+def names_to_leave(state: FarState, seen: Mapping[str, Records], own_addresses: Collection[str]) -> list[str]:
+    """Return the names that the main site must not change. `own_addresses` are those of all its nodes.
+
+    While the state is unknown, a name still moves between these nodes, so a dead far server holds up no failover.
+    """
+    if state is FarState.TAKEN_OVER:
+        return list(seen)
+    if state is FarState.UNKNOWN:
+        return [name for name, found in seen.items() if not found.addresses.issubset(own_addresses)]
+    return []
