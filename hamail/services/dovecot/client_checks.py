@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hamail.ocf.codes import Failure, Outage
 from hamail.ocf.saved_state import delete_note, fingerprint, read_note, write_note
@@ -33,6 +33,36 @@ TLS_EVERY_S = 600.0
 OUTAGE_KEPT_S = 90.0
 ROUND_TRIP_EVERY_S = 300.0
 ROUND_TRIP_STEP_S = 8.0
+SESSION_PROGRAMS = ("imap", "pop3")
+
+
+class LoadedSettings(NamedTuple):
+    """What the checks need of the settings that Dovecot has loaded. The names are the keys of a note."""
+
+    pids: list[int]  # The config processes. Each start or reload starts a new one.
+    listeners: list[Listener]
+    sieve: list[Listener]
+    memory: int  # The memory limit of imap processes in bytes, or 0.
+    closed: str  # The settings that shut out clients on other machines, or "".
+    pam: pam.PamUse
+
+    @property
+    def protocols(self) -> set[str]:
+        return {listener.protocol for listener in self.listeners}
+
+
+def _read_loaded_settings(note: str) -> LoadedSettings | None:
+    saved = json.loads(read_note(note) or "{}")
+    if not saved:
+        return None
+    return LoadedSettings(
+        pids=saved["pids"],
+        listeners=[Listener(*fields) for fields in saved["listeners"]],
+        sieve=[Listener(*fields) for fields in saved["sieve"]],
+        memory=saved["memory"],
+        closed=saved["closed"],
+        pam=pam.PamUse(*saved["pam"]),
+    )
 
 
 class ClientChecks(NamedTuple):
@@ -50,56 +80,77 @@ class ClientChecks(NamedTuple):
 
     def run(self, seconds: float) -> list[Trouble]:
         end_s = boottime_s() + seconds
-        if not Path(self.socket).is_socket() or not (loaded := self._loaded_settings()):
+        if not Path(self.socket).is_socket():
+            return []
+        loaded = self._loaded_settings()
+        if loaded is None:
             return []
         errors = read_errors(self.base)
-        occasion = f"{loaded['pids']} {boottime_s() // TLS_EVERY_S}"
-        found = self._if_due("tls", occasion, partial(self._tls, loaded), seconds)
-        if any(protocol in {"imap", "pop3"} for protocol, *_ in loaded["listeners"]):
-            occasion = f"{loaded['pids']} {boottime_s() // USERS_EVERY_S} {self._mark_of_password_files()}"
-            found += self._if_due("served", occasion, partial(self._users, loaded, errors), end_s - boottime_s())
+        period = f"{boottime_s() // TLS_EVERY_S}"
+        found = self._if_due("tls", loaded, period, partial(self._tls, loaded), seconds)
+        if loaded.protocols.intersection(SESSION_PROGRAMS):
+            period = f"{boottime_s() // USERS_EVERY_S} {self._mark_of_password_files()}"
+            found += self._if_due("served", loaded, period, partial(self._users, loaded, errors), end_s - boottime_s())
         with suppress(Failure, OSError):
             found += troubles_of(partial(real_logins.check_sessions_start, self.base, f"{self.note}.refused", errors))
-            remote = (self.running, self.socket, f"{self.note}.remote", loaded["closed"])
-            found += troubles_of(partial(real_logins.check_remote_clients, *remote))
-        found += troubles_of(partial(self._check_lmtp, [Listener(*one) for one in loaded["listeners"]], errors))
-        return found + troubles_of(partial(self._check_sieve, [Listener(*one) for one in loaded["sieve"]]))
+            found += troubles_of(partial(self._check_remote_clients, loaded))
+        found += troubles_of(partial(self._check_lmtp, loaded.listeners, errors))
+        found += troubles_of(partial(self._check_sieve, loaded.sieve))
+        return found
 
-    def _loaded_settings(self) -> dict[str, Any]:
-        """Return the settings as of the last start or reload, each of which starts a new config process."""
-        pids = [one.pid for one in self.running.processes if Path(one.exe()).name == "config"]
-        loaded: dict[str, Any] = json.loads(read_note(f"{self.note}.loaded") or "{}")
-        if loaded.get("pids") != pids:
-            with suppress(Failure):
-                ask = ProgramRunner(2 * ANSWER_S)
-                keys = (*settings.LISTENER_KEYS, *real_logins.KEYS)
-                config = settings.read_settings(ask, self.running.config, "default_vsz_limit", *keys)
-                if not ask.last.code:
-                    loaded = {"pids": pids, "listeners": settings.checkable_listeners(config)}
-                    loaded |= {"sieve": settings.sieve_listeners(config), "memory": _imap_memory_limit(config)}
-                    loaded["closed"] = real_logins.why_closed_to_remote_clients(config)
-                    loaded["pam"] = pam.pam_use(settings.read_settings(ask, self.running.config, "-n"))
-                    write_note(f"{self.note}.loaded", json.dumps(loaded))
+    def _check_remote_clients(self, loaded: LoadedSettings) -> None:
+        real_logins.check_remote_clients(self.running, self.socket, f"{self.note}.remote", loaded.closed)
+
+    def _loaded_settings(self) -> LoadedSettings | None:
+        """Return the settings as of the last start or reload, or the earlier ones if they cannot be read now."""
+        note = f"{self.note}.loaded"
+        pids = [process.pid for process in self.running.processes if Path(process.exe()).name == "config"]
+        known = _read_loaded_settings(note)
+        if known is not None and known.pids == pids:
+            return known
+        ask = ProgramRunner(2 * ANSWER_S)
+        keys = ("default_vsz_limit", *settings.LISTENER_KEYS, *real_logins.KEYS)
+        try:
+            config = settings.read_settings(ask, self.running.config, *keys)
+            if ask.last.code:
+                return known
+            loaded = LoadedSettings(
+                pids=pids,
+                listeners=list(settings.checkable_listeners(config)),
+                sieve=list(settings.sieve_listeners(config)),
+                memory=_imap_memory_limit(config),
+                closed=real_logins.why_closed_to_remote_clients(config),
+                pam=pam.pam_use(settings.read_settings(ask, self.running.config, "-n")),
+            )
+        except Failure:
+            return known
+        write_note(note, json.dumps(loaded._asdict()))
         return loaded
 
-    def _if_due(self, name: str, occasion: str, check: Callable[[], bool], seconds: float) -> list[Trouble]:
-        """Run a check, unless it has passed on the same occasion.
+    def _if_due(
+        self, name: str, loaded: LoadedSettings, period: str, check: Callable[[], bool], seconds: float
+    ) -> list[Trouble]:
+        """Run a check, unless it has passed with the same settings in the same period.
 
         A check without a clear result returns False. That does not end an outage that was found a moment ago.
         """
         note = f"{self.note}.{name}"
+        occasion = f"{loaded.pids} {period}"
         if not self.error and read_note(note) == occasion:
             return []
+
+        def check_and_note() -> None:
+            if check():
+                write_note(note, occasion)
+
         delete_note(note)
-        found = troubles_within(min(USER_CHECK_S, seconds), lambda: write_note(note, occasion) if check() else None)
-        settings_mark = occasion.partition("]")[0]  # An occasion begins with the list of config processes.
-        if found or read_note(note):
-            write_note(
-                f"{note}.last", json.dumps([boottime_s(), settings_mark, encode([t for t in found if t.outage])])
-            )
-            return found
-        found_s, mark, outages = json.loads(read_note(f"{note}.last") or '[0, "", "[]"]')
-        return decode(outages) if mark == settings_mark and 0 <= boottime_s() - found_s < OUTAGE_KEPT_S else []
+        found = troubles_within(min(USER_CHECK_S, seconds), check_and_note)
+        settings_mark = str(loaded.pids).removesuffix("]")  # hamail 0.3.0 wrote its notes with this form.
+        if not found and not read_note(note):
+            return _recent_outages(f"{note}.last", settings_mark)
+        outages = [trouble for trouble in found if trouble.outage]
+        write_note(f"{note}.last", json.dumps([boottime_s(), settings_mark, encode(outages)]))
+        return found
 
     def _mark_of_password_files(self) -> str:
         saved = json.loads(read_note(f"{self.note}.users") or "{}")
@@ -107,26 +158,26 @@ class ClientChecks(NamedTuple):
         # Dovecot notices a change to a password file up to a second late, so a check that soon has to be repeated.
         return f"{fingerprint(*files)} {[time.time() - file.stat().st_ctime < 2 for file in files]}"
 
-    def _tls(self, loaded: dict[str, Any]) -> bool:
+    def _tls(self, loaded: LoadedSettings) -> bool:
         from hamail.services.dovecot.tls_check import check_tls
 
-        return check_tls([Listener(*one) for one in loaded["listeners"]], self.socket)
+        return check_tls(loaded.listeners, self.socket)
 
-    def _users(self, loaded: dict[str, Any], errors: list[LoggedError]) -> bool:
+    def _users(self, loaded: LoadedSettings, errors: list[LoggedError]) -> bool:
         from hamail.services.dovecot.user_check import check_users
         from hamail.services.dovecot.user_probe import UserProbe, Working
 
-        imap = f"{self.libexec}/imap" if any(protocol == "imap" for protocol, *_ in loaded["listeners"]) else ""
-        probe = UserProbe(self.running, self.socket, imap, loaded["memory"])
+        imap = f"{self.libexec}/imap" if "imap" in loaded.protocols else ""
+        probe = UserProbe(self.running, self.socket, imap, loaded.memory)
         error = self.error
         probe.doubts_hashes = self._hashes_are_in_doubt(errors)
-        for missing in pam.missing_modules(pam.PamUse(*loaded["pam"])):
+        if missing := next(pam.missing_modules(loaded.pam), None):
             raise Trouble.in_server("Dovecot", missing.cause, missing.reason, missing.outage)
         served = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
         if self.greeted and error and (isinstance(error, ServerFault) or error.kind is NoAnswerKind.BROKEN):
             lines = logged_errors(self.socket, CRASH_LOG_WINDOW_S)
             # If the account's own data is fine, the fault is in a step that all logins share.
-            if lines and cause_in_log(lines)[0] not in BUSY and isinstance(probe.visit(self.test_account), Working):
+            if lines and not _shows_busy_server(lines) and isinstance(probe.visit(self.test_account), Working):
                 raise Trouble.in_server(
                     "Dovecot", "configuration", lines[-1], Outage.LOGIN, effect="nobody can log in:"
                 )
@@ -139,19 +190,23 @@ class ClientChecks(NamedTuple):
         hashes logs new errors, and so it is repeated.
         """
         note = f"{self.note}.hashes"
-        times = [str(one.at_s) for one in errors if one.is_unusable_hash]
-        if not times or read_note(note) == (mark := f"{len(times)} {times[-1]}"):
+        unusable = [error for error in errors if error.is_unusable_hash]
+        if not unusable:
+            return False
+        mark = f"{len(unusable)} {unusable[-1].at_s}"
+        if read_note(note) == mark:
             return False
         write_note(note, mark)
-        return not any(Path(one.exe()).name in {"imap", "pop3"} for one in self.running.processes)
+        return not any(Path(process.exe()).name in SESSION_PROGRAMS for process in self.running.processes)
 
     def _check_lmtp(self, listeners: list[Listener], errors: list[LoggedError]) -> None:
         """Raise Trouble if an LMTP process has died and LMTP does not greet now.
 
         This is only a warning, because Postfix may deliver mail in another way.
         """
-        deaths = [one for one in errors if (one.program, one.level) == ("lmtp", "fatal")]
-        listener = next((one for one in listeners if one.protocol == "lmtp" and one.is_reachable()), None)
+        deaths = [error for error in errors if error.program == "lmtp" and error.level == "fatal"]
+        lmtp = [listener for listener in listeners if listener.protocol == "lmtp"]
+        listener = next(filter(Listener.is_reachable, lmtp), None)
         note = f"{self.note}.lmtp"
         mark = str(deaths[-1:])
         if not (deaths and listener) or read_note(note) == mark:
@@ -161,12 +216,15 @@ class ClientChecks(NamedTuple):
                 expect_220(talk)
                 talk.quit("QUIT")
         except NoAnswer:
-            text = f"Dovecot runs, but it accepts no mail by LMTP at {listener.endpoint}: {deaths[-1].message}"
-            raise Trouble("busy" if cause_in_log([deaths[-1].message])[0] in BUSY else "configuration", text) from None
+            logged = deaths[-1].message
+            cause = "busy" if _shows_busy_server([logged]) else "configuration"
+            text = f"it accepts no mail by LMTP at {listener.endpoint}: {logged}"
+            raise Trouble.in_server("Dovecot", cause, text) from None
         write_note(note, mark)  # Each greeting is logged, so the next one waits for a new error.
 
     def _check_sieve(self, listeners: list[Listener]) -> None:
-        if not (listener := next(filter(Listener.is_reachable, listeners), None)):
+        listener = next(filter(Listener.is_reachable, listeners), None)
+        if listener is None:
             return
         try:
             with MailSession(listener.endpoint, ANSWER_S, proxy=listener.proxy, tls=listener.tls) as talk:
@@ -175,39 +233,71 @@ class ClientChecks(NamedTuple):
                 talk.quit("LOGOUT")
         except NoAnswer as error:
             logged = [line for line in logged_errors(self.socket, CRASH_LOG_WINDOW_S) if "managesieve" in line]
-            if logged or not (error.kind is NoAnswerKind.UNASKED or find_overload(self.running.processes)[0]):
-                text = f"Dovecot runs, but users cannot edit their filters by ManageSieve: {[error, *logged][-1]}"
-                raise Trouble("busy" if cause_in_log(logged)[0] in BUSY else "configuration", text) from None
+            if not logged and (error.kind is NoAnswerKind.UNASKED or find_overload(self.running.processes)[0]):
+                return
+            cause = "busy" if _shows_busy_server(logged) else "configuration"
+            text = f"users cannot edit their filters by ManageSieve: {logged[-1] if logged else error}"
+            raise Trouble.in_server("Dovecot", cause, text) from None
+
+
+def _shows_busy_server(lines: list[str]) -> bool:
+    cause, _ = cause_in_log(lines)
+    return cause in BUSY
+
+
+def _recent_outages(note: str, settings_mark: str) -> list[Trouble]:
+    """Return the outages of the last check with a clear result, if that was a moment ago and had the same settings."""
+    saved = read_note(note)
+    if not saved:
+        return []
+    found_s, mark, outages = json.loads(saved)
+    is_recent = 0 <= boottime_s() - found_s < OUTAGE_KEPT_S
+    return decode(outages) if is_recent and mark == settings_mark else []
 
 
 def _imap_memory_limit(config: settings.ConfigBlock) -> int:
     """Return the vsz_limit of imap processes in bytes, or 0 if there is none."""
-    own = [one.get("vsz_limit") for one in config.child_blocks("service") if one.name == "imap"]
+    own = [service.get("vsz_limit") for service in config.child_blocks("service") if service.name == "imap"]
     for value in (*own, config.get("default_vsz_limit")):
         if not value.startswith(("$", "18446744073709551615")):  # These values stand for the default.
             size = re.fullmatch(r"(\d+) ?([BKMGT]?)\w*", value.upper())
-            return int(size[1]) << 10 * "BKMGT".index(size[2] or "B") if size else 0
+            if size is None:
+                return 0
+            number, unit = size.groups()
+            unit_bytes: int = 1024 ** "BKMGT".index(unit or "B")
+            return int(number) * unit_bytes
     return 0
+
+
+class RoundTripProgress(NamedTuple):
+    """The state of the test mails. The names are the keys of a note."""
+
+    occasion: str  # The epoch and the address, a change of which discards the state.
+    due_s: float = 0  # When the next step is due.
+    failures: int = 0  # The number of test mails in a row that have failed.
+    sent: tuple[str, float] | None = None  # The Message-ID of the mail that is on its way, and when it was sent.
+    trouble: str = "[]"  # The last failure, encoded.
 
 
 def advance_round_trip(
     note: str, epoch: int | None, address: str, account: Callable[[], Account], seconds: float
 ) -> None:
     """Send a test mail or look for it, if that is due. Raise Trouble if the last two have failed."""
-    fresh = {"occasion": f"{epoch} {address}", "due_s": 0, "failures": 0, "sent": None}
+    occasion = f"{epoch} {address}"
 
-    def load() -> dict[str, Any]:
+    # The step runs in a child process, so each change goes through the note.
+    def load() -> RoundTripProgress:
         saved = json.loads(read_note(note) or "{}")
-        return saved if saved.get("occasion") == fresh["occasion"] else fresh
+        return RoundTripProgress(**saved) if saved.get("occasion") == occasion else RoundTripProgress(occasion)
 
     def save(**changes: object) -> None:
-        write_note(note, json.dumps(load() | changes))
+        write_note(note, json.dumps(load()._asdict() | changes))
 
     def step() -> None:
         from hamail.services.dovecot.round_trip import RoundTrip
 
         login = account()
-        sent = load()["sent"]
+        sent = load().sent
         began_s = time.time()
         trip = RoundTrip(address, login.listener.protocol, lambda: logged_in(*login))
         if not sent:
@@ -216,7 +306,10 @@ def advance_round_trip(
         elif trip.has_arrived(*sent):
             save(sent=None, failures=0, due_s=boottime_s() + ROUND_TRIP_EVERY_S)
 
-    if boottime_s() >= load()["due_s"] and (found := troubles_within(min(ROUND_TRIP_STEP_S, seconds), step)):
-        save(sent=None, due_s=0, failures=load()["failures"] + 1, trouble=encode(found))
-    if load()["failures"] > 1:
-        raise decode(load()["trouble"])[0]
+    if boottime_s() >= load().due_s:
+        found = troubles_within(min(ROUND_TRIP_STEP_S, seconds), step)
+        if found:
+            save(sent=None, due_s=0, failures=load().failures + 1, trouble=encode(found))
+    progress = load()
+    if progress.failures > 1:
+        raise decode(progress.trouble)[0]

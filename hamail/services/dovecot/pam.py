@@ -24,9 +24,12 @@ class PamUse(NamedTuple):
 
 def pam_use(config: ConfigBlock) -> PamUse:
     databases = list(config.walk("passdb"))
-    for block in (one for one in databases if one.get("driver", one.name) == "pam"):
+    for block in databases:
+        if block.get("driver", block.name) != "pam":
+            continue
         named = [word for word in block.get("args").split() if "=" not in word and not word.startswith("-")]
-        service = block.get("service_name") or block.get("passdb_pam_service_name") or [*named, "dovecot"][0]
+        default = named[0] if named else "dovecot"
+        service = block.get("service_name") or block.get("passdb_pam_service_name") or default
         return PamUse(service, len(databases) == 1)
     return PamUse("", False)
 

@@ -23,6 +23,7 @@ from hamail.system.mail_client import MailSession, NoAnswer
 
 KIND = "hamail-probe"
 OURS = re.compile(rf"(?i)^Message-ID: *(<{KIND}\.[0-9a-f]{{24}}@\S+>)$")
+SELECTABLE_FOLDER = re.compile(r"(?m)^\* LIST \((?![^)]*\\No[sS]elect)[^)]*\) \S+ ([^{].*)$")
 NEWEST = 100  # How many of the newest mails in each folder are searched.
 ACCOUNT_FAULT = re.compile(r"(?i)quota|mailbox (is )?full|user doesn't exist|unknown user|discard|redirect")
 
@@ -76,34 +77,44 @@ class RoundTrip:
 
 
 def _postfix() -> list[PostfixTools]:
-    return [PostfixTools(one.folder, run_checked) for one in read_instances(Host())]
+    return [PostfixTools(instance.folder, run_checked) for instance in read_instances(Host())]
 
 
 def _collect_by_imap(talk: MailSession) -> list[str]:
     """Delete the test mails in all folders, because a filter may have moved them. Return their Message-IDs."""
-    found = []
+    found: list[str] = []
     listed = "\n".join(imap_command(talk, 'LIST "" *'))
-    for folder in re.findall(r"(?m)^\* LIST \((?![^)]*\\No[sS]elect)[^)]*\) \S+ ([^{].*)$", listed):
+    for folder in SELECTABLE_FOLDER.findall(listed):
         try:
-            count = int(re.findall(r"\* (\d+) EXISTS", "\n".join(imap_command(talk, f"EXAMINE {folder}")))[-1])
+            examined = "\n".join(imap_command(talk, f"EXAMINE {folder}"))
         except NoAnswer:
             if folder == "INBOX":
                 raise
             continue
-        fetch = f"FETCH {max(1, count - NEWEST)}:* (UID BODY.PEEK[HEADER.FIELDS (MESSAGE-ID)])"
-        uid = ""
-        uids = []
-        for line in imap_command(talk, fetch) if count else ():
-            if begun := re.match(r"\* \d+ FETCH \(UID (\d+)", line):
-                uid = begun[1]
-            elif ours := OURS.match(line):
-                found.append(ours[1])
-                uids.append(uid)
-        if chosen := ",".join(uids):
-            # Unlike EXPUNGE and CLOSE, UID EXPUNGE keeps other mail that is marked as deleted.
-            for command in (f"SELECT {folder}", f"UID STORE {chosen} +FLAGS (\\Deleted)", f"UID EXPUNGE {chosen}"):
-                imap_command(talk, command)
+        count = int(re.findall(r"\* (\d+) EXISTS", examined)[-1])
+        if count:
+            found += _collect_from_folder(talk, folder, count)
     return found
+
+
+def _collect_from_folder(talk: MailSession, folder: str, count: int) -> list[str]:
+    """Delete the test mails among the newest of the `count` mails in the examined folder."""
+    message_ids = []
+    uids = []
+    uid = ""
+    fetch = f"FETCH {max(1, count - NEWEST)}:* (UID BODY.PEEK[HEADER.FIELDS (MESSAGE-ID)])"
+    for line in imap_command(talk, fetch):
+        if begun := re.match(r"\* \d+ FETCH \(UID (\d+)", line):
+            uid = begun[1]
+        elif ours := OURS.match(line):
+            message_ids.append(ours[1])
+            uids.append(uid)
+    if chosen := ",".join(uids):
+        imap_command(talk, f"SELECT {folder}")
+        imap_command(talk, f"UID STORE {chosen} +FLAGS (\\Deleted)")
+        # Unlike EXPUNGE and CLOSE, UID EXPUNGE keeps other mail that is marked as deleted.
+        imap_command(talk, f"UID EXPUNGE {chosen}")
+    return message_ids
 
 
 def _collect_by_pop3(talk: MailSession) -> list[str]:
@@ -111,7 +122,9 @@ def _collect_by_pop3(talk: MailSession) -> list[str]:
     count = int(pop3_command(talk, "STAT").split()[1])
     for number in range(max(1, count - NEWEST), count + 1):
         pop3_command(talk, f"TOP {number} 0")
-        if ours := [match[1] for match in map(OURS.match, iter(talk.read_line, ".")) if match]:
+        headers = iter(talk.read_line, ".")
+        ours = [match[1] for match in map(OURS.match, headers) if match]
+        if ours:
             found += ours
             pop3_command(talk, f"DELE {number}")
     return found

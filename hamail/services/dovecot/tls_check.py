@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from hamail.ocf.codes import Outage
 from hamail.ocf.trouble import Trouble
@@ -11,21 +12,31 @@ from hamail.system.mail_client import LINES_MAX, MailSession, NoAnswer, NoAnswer
 
 ANSWER_S = 2.0
 LOG_WINDOW_S = 60
-# For each protocol: the command that lists the features, the start of its reply's last line, and the command for TLS.
+
+
+class Dialogue(NamedTuple):
+    list_features: str
+    last_line: str  # A pattern for the start of the last line in the reply to `list_features`.
+    feature: str  # The name under which that reply offers TLS.
+    start_tls: str
+    log_out: str = "QUIT"
+
+
 DIALOGUES = {
-    "imap": ("a CAPABILITY", r"a ", "b STARTTLS"),
-    "pop3": ("CAPA", r"\.|-ERR", "STLS"),
-    "submission": ("EHLO localhost", r"(?!220)\d{3} ", "STARTTLS"),
-    "lmtp": ("LHLO localhost", r"(?!220)\d{3} ", "STARTTLS"),
+    "imap": Dialogue("a CAPABILITY", last_line=r"a ", feature="STARTTLS", start_tls="b STARTTLS", log_out="c LOGOUT"),
+    "pop3": Dialogue("CAPA", last_line=r"\.|-ERR", feature="STLS", start_tls="STLS"),
+    "submission": Dialogue("EHLO localhost", last_line=r"(?!220)\d{3} ", feature="STARTTLS", start_tls="STARTTLS"),
+    "lmtp": Dialogue("LHLO localhost", last_line=r"(?!220)\d{3} ", feature="STARTTLS", start_tls="STARTTLS"),
 }
 
 
 def check_tls(listeners: Sequence[Listener], config: str) -> bool:
     """Raise Trouble if TLS fails. Return False if a listener gave no clear answer, as on a busy server."""
-    ports = {one.endpoint.rpartition(":")[2]: one for one in reversed(listeners) if ":" in one.endpoint}
+    tcp = [listener for listener in listeners if ":" in listener.endpoint]
+    first_by_port = {listener.endpoint.rpartition(":")[2]: listener for listener in reversed(tcp)}
     errors = {}
     working = set()
-    for listener in filter(Listener.is_reachable, reversed(ports.values())):
+    for listener in filter(Listener.is_reachable, reversed(first_by_port.values())):
         try:
             if _shake_hands(listener):
                 working.add(listener.protocol)
@@ -38,29 +49,37 @@ def check_tls(listeners: Sequence[Listener], config: str) -> bool:
         return True
     logged = [line for line in logged_errors(config, LOG_WINDOW_S) if re.search(r"(Error|Fatal): .*(SSL|TLS)", line)]
     # A closed connection alone proves nothing, because Dovecot also closes connections when it has too many.
-    if not (reasons := logged or [text for text in errors.values() if "ALERT" in text]):
+    reasons = logged or [text for text in errors.values() if "ALERT" in text]
+    if not reasons:
         return False
-    shut_out = {one.protocol for one in errors} - working - {"lmtp"}
-    text = f"TLS fails at {', '.join(one.endpoint for one in errors)}: {reasons[-1]}"
-    raise Trouble.in_server("Dovecot", "tls", text.partition(": user=<")[0], Outage.TLS if shut_out else None)
+    shut_out = {listener.protocol for listener in errors} - working - {"lmtp"}
+    endpoints = ", ".join(listener.endpoint for listener in errors)
+    reason, _, _ = reasons[-1].partition(": user=<")
+    raise Trouble.in_server("Dovecot", "tls", f"TLS fails at {endpoints}: {reason}", Outage.TLS if shut_out else None)
 
 
 def _shake_hands(listener: Listener) -> bool:
     """Complete TLS with the listener, and return False if it does not offer TLS. Raises NoAnswer."""
-    ask, last_line, start = DIALOGUES[listener.protocol]
+    dialogue = DIALOGUES[listener.protocol]
     with MailSession(listener.endpoint, ANSWER_S, proxy=listener.proxy, tls=listener.tls) as talk:
         talk.read_line()
-        offered = listener.tls
-        if not offered:
-            talk.send_line(ask)
-            for _ in range(LINES_MAX):
-                line = talk.read_line()
-                offered = offered or start.removeprefix("b ") in line
-                if re.match(last_line, line):
-                    break
-            if offered:
-                talk.send_line(start)
-                talk.read_line()
-                talk.start_tls()
-        talk.quit("c LOGOUT" if listener.protocol == "imap" else "QUIT")
+        has_tls = listener.tls
+        if not has_tls and _offers_tls(talk, dialogue):
+            talk.send_line(dialogue.start_tls)
+            talk.read_line()
+            talk.start_tls()
+            has_tls = True
+        talk.quit(dialogue.log_out)
+    return has_tls
+
+
+def _offers_tls(talk: MailSession, dialogue: Dialogue) -> bool:
+    talk.send_line(dialogue.list_features)
+    offered = False
+    for _ in range(LINES_MAX):
+        line = talk.read_line()
+        if dialogue.feature in line:
+            offered = True
+        if re.match(dialogue.last_line, line):
+            break
     return offered

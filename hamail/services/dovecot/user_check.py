@@ -27,6 +27,7 @@ USERS_KEPT = 3
 SAMPLE = 5  # The most users to try from each source of names.
 OWNERS_MAX = 200
 SEARCH_PAUSE_S_MAX = 300.0
+LATER_SEARCH_PAUSE_S_MAX = 3600.0  # This applies once a user is known.
 
 
 @dataclass
@@ -44,20 +45,24 @@ def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) 
     If all is well, only one remembered user is tried. The test account does not count, as it may have its own database.
     """
     memory = Memory(**json.loads(read_note(note) or "{}"))
-    probe.known = known = {name: Working(*values) for name, values in memory.users.items()}
+    known = {name: Working(*values) for name, values in memory.users.items()}
+    probe.known = known
     probe.slow = memory.slow
-    more = len(known) < USERS_KEPT and boottime_s() >= memory.search_s
-    if not (known or more or isinstance(probe.visit(UNKNOWN_USER), Trouble)):
+    wants_more = len(known) < USERS_KEPT and boottime_s() >= memory.search_s
+    if not (known or wants_more or isinstance(probe.visit(UNKNOWN_USER), Trouble)):
         return False
     search = _Search(probe, memory, {test_account: Skipped.NO_USER})
     try:
-        working = search.run(USERS_KEPT if more else 1, seconds)
+        working = search.run(USERS_KEPT if wants_more else 1, seconds)
         kept = working | {name: was for name, was in known.items() if name not in search.results}
-        memory.users, now_s = dict(islice(kept.items(), USERS_KEPT)), boottime_s()
-        if changed := memory.users.keys() != known.keys():
+        memory.users = dict(islice(kept.items(), USERS_KEPT))
+        now_s = boottime_s()
+        changed = memory.users.keys() != known.keys()
+        if changed:
             memory.changed_s = now_s
-        if more or changed:  # The longer that searches find nobody new, the rarer they become.
-            memory.search_s = now_s + min((now_s - memory.changed_s) / 4, SEARCH_PAUSE_S_MAX * (12 if kept else 1))
+        if wants_more or changed:  # The longer that searches find nobody new, the rarer they become.
+            pause_max_s = LATER_SEARCH_PAUSE_S_MAX if kept else SEARCH_PAUSE_S_MAX
+            memory.search_s = now_s + min((now_s - memory.changed_s) / 4, pause_max_s)
     except TimeoutError:  # A busy server is no outage, and a locked mailbox is not tried first again.
         memory.users = dict(reversed(known.items()))
         return False
@@ -78,14 +83,17 @@ class _Search:
         probe = self.probe
         working = {}
         end_s = boottime_s() + seconds - 2 * user_probe.ANSWER_S
-        for user in (name for name in chain(probe.known, self._candidates()) if name not in self.results):
-            self.results[user] = result = probe.visit(user)
+        for user in chain(probe.known, self._candidates()):
+            if user in self.results:
+                continue
+            result = probe.visit(user)
+            self.results[user] = result
             if isinstance(result, Working):
                 working[user] = result
             if len(working) >= wanted or probe.timeouts > 1 or (boottime_s() > end_s and not probe.timeouts):
                 break
         # With a wrong location, each login creates an empty mailbox that works. So only remembered users count then.
-        lost = [one for one in map(self.results.get, probe.known) if isinstance(one, Misplaced)]
+        lost = [result for result in map(self.results.get, probe.known) if isinstance(result, Misplaced)]
         if len(lost) > 1 and len(lost) == len(probe.known):
             raise lost[0]
         if not working:
@@ -93,11 +101,14 @@ class _Search:
         return working
 
     def _raise_common_fault(self) -> None:
-        faults = [one for one in self.results.values() if isinstance(one, Trouble)]
-        if self.probe.timeouts < 2 and isinstance(general := self.probe.visit(UNKNOWN_USER), Trouble):
-            faults += [general] * 2  # A fault that also hits a made-up user does not depend on the user.
-        faults = [one for one in faults if one.outage is not Outage.LOGIN or not self.probe.login_works]
-        if len(faults) > 1:
+        faults = [result for result in self.results.values() if isinstance(result, Trouble)]
+        general = self.probe.visit(UNKNOWN_USER) if self.probe.timeouts < 2 else None
+        if isinstance(general, Trouble):
+            faults.append(general)
+        if self.probe.login_works:
+            faults = [fault for fault in faults if fault.outage is not Outage.LOGIN]
+        # A fault that also hits a made-up user does not depend on the user.
+        if len(faults) > 1 or general in faults:
             raise faults[0]
         if faults and self.all_listed and Skipped.NO_MAILBOX not in self.results.values():
             if isinstance(faults[0], Vanished):  # The only user may have been deleted on purpose.
@@ -109,7 +120,8 @@ class _Search:
         probe = self.probe
         config = self.probe.config
         probe.owners = list(islice(mailbox_owners(Host(), config, MAILBOX_MARKS), OWNERS_MAX))
-        self.memory.files = list(filter(None, files := password_files(config)))
+        files = password_files(config)
+        self.memory.files = list(filter(None, files))
         lines = (line for file in self.memory.files for line in read_head(Path(file)).splitlines())
         names = [line.partition(":")[0] for line in lines if ":" in line and not line.startswith("#")]
         if files and all(files):
@@ -117,7 +129,8 @@ class _Search:
             probe.expected = names or probe.owners
         yield from _sample(probe.owners)
         yield from _sample(names)
-        yield from _sample(line.split()[0] for line in probe.doveadm("who", "-1").stdout.splitlines()[1:] if line)
+        sessions = probe.doveadm("who", "-1").stdout.splitlines()[1:]
+        yield from _sample(session.split()[0] for session in sessions if session)
         if not probe.owners:  # The location may be misspelt, so take the names of the homes.
             homes = replace(config, values=config.values | {"mail_location": "maildir:~", "mail_path": "~"})
             yield from _sample(islice(mailbox_owners(Host(), homes, ["."]), OWNERS_MAX))

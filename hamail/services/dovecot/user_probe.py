@@ -99,7 +99,8 @@ class UserProbe:
             if re.search(r"(?m)^\s*proxy\s*(:|$)", passdb.stdout):  # Another server has this user's mailbox.
                 self.login_works = True
                 return Skipped.NO_MAILBOX
-            if (fields := self._ask_userdb(user)) is None or user == UNKNOWN_USER:
+            fields = self._ask_userdb(user)
+            if fields is None or user == UNKNOWN_USER:
                 return Skipped.NO_USER
             # With several password databases, another one may accept the user.
             if self.doubts_hashes and not passdb.code and len(password_files(self.config)) == 1:
@@ -144,7 +145,8 @@ class UserProbe:
             raise _login_fault(user, ": ".join((f"no answer within {ANSWER_S:g} s", *errors[-1:])), "database")
         if done.code == EX_TEMPFAIL:
             self._raise_logged_error(user, done)
-        if done.code == NO_SUCH_USER and (user in self.expected or (user in self.known and self.known[user].in_passdb)):
+        was_in_passdb = user in self.known and self.known[user].in_passdb
+        if done.code == NO_SUCH_USER and (was_in_passdb or user in self.expected):
             self._raise_vanished(user, "password")
         return done
 
@@ -192,18 +194,21 @@ class UserProbe:
         was = self.known.get(user)
         home = fields.get("home", "")
         templates = path_templates(fields | {"mail_location": fields.get("mail", "")})
-        places = {each.what: expand_variables(each.path, user, home, {}) for each in templates}
+        places = {template.what: expand_variables(template.path, user, home, {}) for template in templates}
         folder = places.get(MAILBOXES) or f"{home}/Maildir"
-        if MAILBOXES in places and (actual := self._mail_elsewhere(user, folder, was)):
+        actual = self._mail_elsewhere(user, folder, was) if MAILBOXES in places else ""
+        if actual:
             text = f"the mail of {user} is in {actual}, but Dovecot now expects it in {folder}"
             raise Misplaced.in_server("Dovecot", "configuration", text, Outage.MAILBOX)
         if not (_is_mailbox(folder) and Path(places.get(INBOX, folder)).exists()):
             return Skipped.NO_MAILBOX
         # Opening an inbox may rebuild its index or rewrite an mbox file, which must not be cut off. So for an mbox,
         # which has none of the growing files, and for a large or slow inbox, the session is only started.
-        sizes = [path.stat().st_size for name in GROWING if (path := Path(folder, name)).exists()]
+        growing = [Path(folder, name) for name in GROWING]
+        sizes = [path.stat().st_size for path in growing if path.exists()]
         examine = bool(sizes) and sum(sizes) < SMALL_BYTES and user not in self.slow
-        if not (error := self._start_session(user, "mail_path" in fields, examine=examine)):
+        error = self._start_session(user, "mail_path" in fields, examine=examine)
+        if not error:
             return Working(fields.get("uid", ""), folder, in_passdb)
         if re.search(r"(?i)quota exceeded|OVERQUOTA", error):
             return Skipped.NO_MAILBOX
@@ -216,23 +221,27 @@ class UserProbe:
         if was and was.folder != folder and _is_mailbox(was.folder):
             created = Path(folder, "cur").exists() and 2 * _count_mails(folder) < _count_mails(was.folder)
             return was.folder if created or not _is_mailbox(folder) else ""
-        missing = next((one for one in (*reversed(Path(folder).parents), Path(folder)) if not one.exists()), None)
-        # A similar name is a sign of a typo, unless it is another user's or a namespace has a location of its own.
-        if not (missing and missing.is_absolute()) or any(
-            part.lower() in missing.name.lower() for part in user.split("@")
-        ):
+        return self._mailbox_with_similar_path(user, Path(folder))
+
+    def _mailbox_with_similar_path(self, user: str, folder: Path) -> str:
+        """Return a mailbox whose path differs from the missing `folder` only by what may be a typo, or ""."""
+        from_the_top = (*reversed(folder.parents), folder)
+        missing = next((path for path in from_the_top if not path.exists()), None)
+        if missing is None or not missing.is_absolute():
             return ""
-        if any(
-            one.get("location") or one.get("mail_path")
-            for one in self.config.walk("namespace")
-            if one.get("inbox") == "yes"
-        ):
-            return ""
+        if any(part.lower() in missing.name.lower() for part in user.split("@")):
+            return ""  # A similar name would be that of another user.
+        for namespace in self.config.walk("namespace"):
+            if namespace.get("inbox") == "yes" and (namespace.get("location") or namespace.get("mail_path")):
+                return ""  # The inbox has a location of its own.
         from difflib import get_close_matches
 
-        names = {one.name.lower(): one for one in missing.parent.iterdir()}
-        similar = get_close_matches(missing.name.lower(), names, cutoff=0.65)
-        return next(filter(_is_mailbox, (str(names[name] / Path(folder).relative_to(missing)) for name in similar)), "")
+        siblings = {path.name.lower(): path for path in missing.parent.iterdir()}
+        for name in get_close_matches(missing.name.lower(), siblings, cutoff=0.65):
+            candidate = str(siblings[name] / folder.relative_to(missing))
+            if _is_mailbox(candidate):
+                return candidate
+        return ""
 
     def _start_session(self, user: str, is_2_4: bool, *, examine: bool) -> str:
         """Return why the session or the inbox does not open, or "". This does not count as the user's last login."""
@@ -244,7 +253,8 @@ class UserProbe:
             error = _ask_imap(command, "EXAMINE INBOX" if examine else 'LIST "" INBOX', self._memory_limit)
         else:
             words = ("status", "-u", user, "messages") if examine else ("list", "-u", user)
-            if (done := self.doveadm("mailbox", *words, "INBOX")).code < 0:
+            done = self.doveadm("mailbox", *words, "INBOX")
+            if done.code < 0:
                 raise TimeoutError
             error = done.last_line if done.code else ""
         if examine:
@@ -289,7 +299,7 @@ def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:
     limit = ("prlimit", f"--as={memory_limit}") if memory_limit and Path(command[0]).exists() else ()
     try:
         child = subprocess.Popen(
-            (*limit, *command), 0, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT
+            (*limit, *command), bufsize=0, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT
         )
     except (FileNotFoundError, PermissionError) as error:
         return f"{command[0]}: {error.strerror}"
@@ -299,9 +309,11 @@ def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:
             with suppress(BrokenPipeError):
                 child.stdin.write(f"a {request}\r\n".encode())
             while not re.search(r"(?m)^a \w+ .*\n", text):
-                if not select.select([child.stdout], [], [], max(0, end_s - boottime_s()))[0]:
+                readable, _, _ = select.select([child.stdout], [], [], max(0, end_s - boottime_s()))
+                if not readable:
                     raise TimeoutError
-                if not (chunk := os.read(child.stdout.fileno(), 4096)):
+                chunk = os.read(child.stdout.fileno(), 4096)
+                if not chunk:
                     break
                 text += chunk.decode(errors="replace")
         finally:

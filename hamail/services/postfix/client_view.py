@@ -47,16 +47,22 @@ def resolve(instance: PostfixInstance, address: str) -> Route:
         link.sendall(b"request\0resolve\0sender\0\0address\0%b\0\0" % address.encode())
         reply = b""
         while chunk := link.recv(4096):
-            if found := _RESOLVED.search(reply := reply + chunk):
-                return Route(b":".join(found.groups()[:2]).decode(errors="replace"), int(found[3]))
+            reply += chunk
+            if found := _RESOLVED.search(reply):
+                transport, next_hop, flags = found.groups()
+                target = transport + b":" + next_hop
+                return Route(target.decode(errors="replace"), int(flags))
     return Route()
 
 
 def own_route(instance: PostfixInstance, address: str) -> str:
     """Return the transport:nexthop for an address in a domain with mailboxes, or "" for any other address."""
-    target, flags = resolve(instance, address)
-    target = (target.startswith("local:") and instance.value("mailbox_transport")) or target
-    return "" if flags & (FAILED | ALIAS_DOMAIN | FOREIGN_DOMAIN) else target
+    route = resolve(instance, address)
+    if route.flags & (FAILED | ALIAS_DOMAIN | FOREIGN_DOMAIN):
+        return ""
+    if route.target.startswith("local:"):
+        return instance.value("mailbox_transport") or route.target
+    return route.target
 
 
 def greet(talk: MailSession, entrance: Entrance | None) -> None:
@@ -103,7 +109,7 @@ def check_real_recipient(talk: MailSession, instance: PostfixInstance) -> None:
     """
     note = f"postfix-{instance.folder}.recipient"
     known = known_recipient(instance)
-    refusals = list[str]()
+    refusals: list[str] = []
 
     def has_a_user(addresses: Sequence[str]) -> bool:
         for address in islice(_in_own_domains(instance, addresses, refusals), USERS_TRIED):
@@ -117,7 +123,8 @@ def check_real_recipient(talk: MailSession, instance: PostfixInstance) -> None:
 
     if known and has_a_user([known]):
         return
-    if known or boottime_s() - (read_note_time_s(f"{note}.searched") or -SEARCH_EVERY_S) >= SEARCH_EVERY_S:
+    searched_s = read_note_time_s(f"{note}.searched")
+    if known or not searched_s or boottime_s() - searched_s >= SEARCH_EVERY_S:
         delete_note(f"{note}.searched")
         listed = _listed_mailboxes(instance)
         if not has_a_user(listed):
@@ -136,8 +143,10 @@ def check_real_recipient(talk: MailSession, instance: PostfixInstance) -> None:
 
 def _in_own_domains(instance: PostfixInstance, addresses: Sequence[str], refusals: list[str]) -> Iterator[str]:
     """Yield a sample of the addresses, without those that Postfix would accept only from `mynetworks`."""
-    for address in addresses[:: 1 + len(addresses) // USERS_RESOLVED]:
-        if resolve(instance, address).flags & (FOREIGN_DOMAIN | FAILED) == FOREIGN_DOMAIN:
+    stride = 1 + len(addresses) // USERS_RESOLVED
+    for address in addresses[::stride]:
+        flags = resolve(instance, address).flags
+        if flags & FOREIGN_DOMAIN and not flags & FAILED:
             refusals.append(f"the domain of {address} is in neither virtual_mailbox_domains nor mydestination")
         else:
             yield address
@@ -156,9 +165,13 @@ def _dovecot_users(instance: PostfixInstance, known: str, *, qualify: bool) -> l
     except Failure:
         return []
     names = list(filter(_ADDRESS.fullmatch, listing.split("\n")))
-    if (addresses := [name for name in names if "@" in name]) or not qualify:
+    addresses = [name for name in names if "@" in name]
+    if addresses or not qualify:
         return addresses
     host = instance.value("myhostname")
     listed = split_list_value(f"{instance.value('virtual_mailbox_domains')} {instance.value('mydestination')}")
     domains = [name for name in listed if re.fullmatch(r"(?!localhost)[\w-]+\.[\w.-]+", name) and name != host]
-    return [f"{name}@{domain}" for domain in domains or [known.partition("@")[2] or host] for name in names]
+    if not domains:
+        _, _, known_domain = known.partition("@")
+        domains = [known_domain or host]
+    return [f"{name}@{domain}" for domain in domains for name in names]

@@ -8,7 +8,6 @@ import socket
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
@@ -76,15 +75,19 @@ def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, s
         thread.start()
     for thread in threads:
         thread.join(max(0.0, end_s - boottime_s()))
-    late = f"has not answered within {seconds:g} s"
-    return {h: problem for h in helpers if (problem := problems.get(h, Late(f"{h.name} {late}")))}
+    found = {}
+    for helper in helpers:
+        late = Late(f"{helper.name} has not answered within {seconds:g} s")
+        if problem := problems.get(helper, late):
+            found[helper] = problem
+    return found
 
 
 def filter_dependency(what: str, setting: str, places: Sequence[str], seconds: float) -> Dependency:
     """Return a Dependency whose probe talks to a "milter" or a "policy service" as Postfix would."""
     milter = what == "milter"
 
-    def silence(endpoint: str) -> str:
+    def probe(endpoint: str) -> str:
         try:
             with connect_to(endpoint, seconds) as link:
                 link.sendall(SMFIC_OPTNEG if milter else POLICY_REQUEST)
@@ -99,13 +102,13 @@ def filter_dependency(what: str, setting: str, places: Sequence[str], seconds: f
         # A policy service hangs up on a request that it does not like.
         return "" if answer or not milter else f"the milter {endpoint} closes the connection without an answer"
 
-    return Dependency("milter", f"the {what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
+    return Dependency("milter", f"the {what} {places[-1]}", lambda: _probe_endpoints(places, probe), setting)
 
 
 def listener_dependency(cause: str, what: str, places: Sequence[str], setting: str = "") -> Dependency:
     """Return a Dependency whose probe only checks that a program listens, because a query might change data."""
 
-    def silence(endpoint: str) -> str:
+    def probe(endpoint: str) -> str:
         try:
             # A local port is tested without a connection, which would be logged and would occupy a process.
             if not (endpoint.startswith("127.") and endpoint[-1].isdigit() and is_taken(endpoint)):
@@ -115,7 +118,7 @@ def listener_dependency(cause: str, what: str, places: Sequence[str], setting: s
             return Late(text) if isinstance(error, TimeoutError | BlockingIOError) else text
         return ""
 
-    return Dependency(cause, f"{what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
+    return Dependency(cause, f"{what} {places[-1]}", lambda: _probe_endpoints(places, probe), setting)
 
 
 def blocklist_dependency(site: str, keys: Sequence[str]) -> Dependency:
@@ -125,7 +128,8 @@ def blocklist_dependency(site: str, keys: Sequence[str]) -> Dependency:
 
     def probe() -> str:
         for key in keys:  # The error for a key that is not listed ends the probe, which then passes.
-            if not _matches_reply(reply := socket.gethostbyname(f"{key}.{zone.rstrip('.')}."), wanted):
+            reply = socket.gethostbyname(f"{key}.{zone.rstrip('.')}.")
+            if not _matches_reply(reply, wanted):
                 return ""
         return f"{name} lists everybody, with the reply {reply}. Remove it, or use a name server that it accepts"
 
@@ -134,9 +138,13 @@ def blocklist_dependency(site: str, keys: Sequence[str]) -> Dependency:
 
 def _matches_reply(reply: str, wanted: str) -> bool:
     """True if an address matches a pattern such as 127.0.0.[2;4..7]. An empty pattern matches every address."""
-    parts = (re.findall(r"(\d+)(?:\.\.(\d+))?", part) for part in re.findall(r"\[.*?\]|\d+", wanted))
-    pairs = zip(map(int, reply.split(".")), parts, strict=False)
-    return all(any(int(low) <= number <= int(high or low) for low, high in spans) for number, spans in pairs)
+    numbers = map(int, reply.split("."))
+    patterns = re.findall(r"\[.*?\]|\d+", wanted)
+    for number, pattern in zip(numbers, patterns, strict=False):
+        ranges = re.findall(r"(\d+)(?:\.\.(\d+))?", pattern)
+        if not any(int(low) <= number <= int(high or low) for low, high in ranges):
+            return False
+    return True
 
 
 def dovecot_problem(sasl: str, queue: str) -> str:
@@ -144,44 +152,52 @@ def dovecot_problem(sasl: str, queue: str) -> str:
 
     In that state, an SMTP connection can make smtpd exit, and Postfix then waits a minute before restarting smtpd.
     """
+    if not sasl:
+        return ""
     helper = listener_dependency("", "Dovecot's socket for logins", possible_endpoints(sasl, queue))
-    return failing([helper] if sasl else [], SASL_S).get(helper, "")
+    return failing([helper], SASL_S).get(helper, "")
 
 
 def _probe_endpoints(places: Sequence[str], probe: Callable[[str], str]) -> str:
     """Probe the endpoints in `places`. Return "" if any answers, or else the error of the first existing endpoint."""
-    existing = [place for place in places if not place.startswith("/") or Path(place).exists()] or places[-1:]
-    problems = list(takewhile(bool, map(probe, existing)))
-    return problems[0] if len(problems) == len(existing) else ""
+    existing = [place for place in places if not place.startswith("/") or Path(place).exists()]
+    problems = []
+    for place in existing or places[-1:]:
+        problem = probe(place)
+        if not problem:
+            return ""
+        problems.append(problem)
+    return problems[0]
 
 
 def table_dependency(postmap: str, folder: str, name: str, seconds: float) -> Dependency:
     """Return a Dependency whose probe looks up a made-up key in a table such as mysql:/etc/postfix/users.cf."""
 
-    def silence() -> str:
+    def probe() -> str:
         try:
             done = run([postmap, "-c", folder, "-q", "hamail-check.invalid", name], seconds)
         except Failure:
             return Late(f"the table {name} has not answered within {seconds:g} s")
         # Require "fatal:" or "panic:" in the error output. The exit code is not enough, because postmap also exits with
         # 1 for "not found". Other error output may be mere warnings about main.cf.
-        failed = done.code and any(word in done.stderr for word in ("fatal:", "panic:"))
+        if not done.code or not any(word in done.stderr for word in ("fatal:", "panic:")):
+            return ""
         # The database's own error comes in a warning before the last line.
         errors = re.findall(r"(?m)warning: (.*(?:connect to|query failed|bind to).*)", done.stderr)
-        return f"the table {name} cannot be queried: {(errors or [done.last_line])[0]}" if failed else ""
+        return f"the table {name} cannot be queried: {errors[0] if errors else done.last_line}"
 
-    return Dependency("database", f"the table {name}", silence, name)
+    return Dependency("database", f"the table {name}", probe, name)
 
 
 def dns_dependencies(seconds: float) -> list[Dependency]:
     """Return a single Dependency that passes if any name server answers, or [] if no name server is configured."""
     servers = re.findall(r"(?m)^[ \t]*nameserver[ \t]+(\S+)", read_head(RESOLV_CONF))
 
-    def silence() -> str:
+    def probe() -> str:
         answered = any(_name_server_answers(server, seconds / len(servers)) for server in servers)
         return "" if answered else Late(f"no name server answers ({', '.join(servers)})")
 
-    return [Dependency("resolver", "the name server", silence)] if servers else []
+    return [Dependency("resolver", "the name server", probe)] if servers else []
 
 
 def _name_server_answers(server: str, seconds: float) -> bool:
@@ -201,7 +217,8 @@ def connect_to(endpoint: str, seconds: float) -> socket.socket:
     if endpoint.startswith("/"):
         return connect(endpoint, seconds)
     host, _, port = endpoint.rpartition(":")
-    return connect((host.strip("[]"), int(port) if port.isdigit() else socket.getservbyname(port, "tcp")), seconds)
+    number = int(port) if port.isdigit() else socket.getservbyname(port, "tcp")
+    return connect((host.strip("[]"), number), seconds)
 
 
 def possible_endpoints(text: str, queue: str) -> tuple[str, ...]:

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail.ocf.codes import Failure, Outage
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
@@ -28,6 +28,7 @@ Search = Callable[[], Iterable[Trouble]]
 PAUSES_S = {"handshakes": 300.0, "searches": 45.0}
 FILES_S = 4.0
 FLAWS_SHOWN = 5
+TROUBLES_MAX = 100
 ANSWERED = "answered"  # The note about a service holds this word, or the time since which it has been silent.
 EDITING_S = 30.0  # The time that an administrator has for compiling a table on the active node.
 SILENT_S = 50.0  # A filter or name server that has not answered any check for this long counts as dead.
@@ -48,8 +49,10 @@ def worst(searches: Sequence[Search], seconds: float) -> Trouble | None:
     end_s = boottime_s() + seconds
     lesser = []
     for search in searches:
+        if boottime_s() >= end_s:
+            break
         with suppress(Failure, OSError, ProbeFailed, ProbeHung):  # A failed search is no evidence against Postfix.
-            for trouble in search() if boottime_s() < end_s else ():
+            for trouble in search():
                 if trouble.outage:
                     return trouble
                 lesser.append(trouble)
@@ -58,7 +61,7 @@ def worst(searches: Sequence[Search], seconds: float) -> Trouble | None:
 
 def _in_child(search: Search) -> list[Trouble]:
     """Run a search that may hang on dead storage. Raises ProbeFailed or ProbeHung."""
-    return decode(run_with_deadline(lambda: encode([*search()][:100]), FILES_S))
+    return decode(run_with_deadline(lambda: encode(list(search())[:TROUBLES_MAX]), FILES_S))
 
 
 def file_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str], grace_s: float) -> Iterator[Trouble]:
@@ -83,13 +86,25 @@ def searches(running: RunningPostfix, instance: PostfixInstance) -> list[Search]
     def route() -> str:
         """Return the route that a real user's mail takes."""
         user = client_view.known_recipient(instance)
-        return (user and client_view.own_route(instance, user)) or _configured_route(instance)
+        own_route = client_view.own_route(instance, user) if user else ""
+        return own_route or _configured_route(instance)
 
-    return [partial(_in_child, in_files_and_queue), lambda: _failing(running, instance, _helpers(instance, route()))]
+    def in_helpers() -> Iterator[Trouble]:
+        return _failing(running, instance, _helpers(instance, route()))
+
+    return [partial(_in_child, in_files_and_queue), in_helpers]
 
 
 def _configured_route(instance: PostfixInstance) -> str:
     return "" if instance.value("transport_maps") else flaws.mailbox_route(instance.settings)
+
+
+class NextHop(NamedTuple):
+    """A program to which Postfix passes mail on."""
+
+    cause: str  # The cause to report if it fails.
+    title: str
+    outage: Outage
 
 
 def _helpers(instance: PostfixInstance, route: str = "") -> dict[Dependency, Outage | None]:
@@ -98,27 +113,45 @@ def _helpers(instance: PostfixInstance, route: str = "") -> dict[Dependency, Out
     # Each connection to one of these would start a program. `flaws.service_flaws` checks that it exists.
     spawned = {f"unix:private/{service.name}" for service in instance.services_running("spawn")}
     for helper in diagnose.list_dependencies(instance.folder, instance.queue):
-        needs = [helper.setting] if helper.setting else [f"reject_unknown_{name}" for name in NEED_DNS]
         if helper.setting not in spawned:
-            found[helper] = next(filter(None, (flaws.outage_without(instance, name) for name in needs)), None)
-    hops = {route: ("delivery", "the delivery service", Outage.DELIVERY)}
+            found[helper] = _outage_without(instance, helper)
+    hops = {route: NextHop("delivery", "the delivery service", Outage.DELIVERY)}
     for entrance in flaws.entrances(instance):
-        hops[entrance.own["content_filter"]] = ("milter", "the content filter", Outage.DELIVERY)
-        hops[":" + entrance.own["smtpd_proxy_filter"]] = ("milter", "the proxy filter", Outage.MAIL)
+        hops[entrance.own["content_filter"]] = NextHop("milter", "the content filter", Outage.DELIVERY)
+        # A proxy filter is named without a transport.
+        hops[":" + entrance.own["smtpd_proxy_filter"]] = NextHop("milter", "the proxy filter", Outage.MAIL)
         if place := entrance.saslauthd(instance):
             helper = dependency_probes.listener_dependency("configuration", "saslauthd's socket", [place])
             found[helper] = entrance.outage(Outage.SENDING)
         for zone, keys, outage in entrance.blocklists():
             found[dependency_probes.blocklist_dependency(zone, keys)] = outage
-    for each, (cause, what, outage) in hops.items():
-        name, _, hop = each.partition(":")
-        if local := _LOCAL_PORT.fullmatch(hop):
-            hop = f"inet:{local[1]}:{local[2]}"
-        if local or hop.startswith("unix:"):
-            chroot = any(service.chroot for service in instance.services if service.name == name)
-            places = dependency_probes.possible_endpoints(hop, instance.queue)[: 1 if chroot else None]
-            found[dependency_probes.listener_dependency(cause, what, places, hop)] = outage
+    for target, hop in hops.items():
+        if listener := _local_listener(instance, target, hop):
+            found[listener] = hop.outage
     return found
+
+
+def _outage_without(instance: PostfixInstance, helper: Dependency) -> Outage | None:
+    if helper.setting:
+        return flaws.outage_without(instance, helper.setting)
+    for name in NEED_DNS:  # Only the name server is not named in a setting.
+        if outage := flaws.outage_without(instance, f"reject_unknown_{name}"):
+            return outage
+    return None
+
+
+def _local_listener(instance: PostfixInstance, target: str, hop: NextHop) -> Dependency | None:
+    """Return the check of a transport:nexthop, or None if the next hop is not on this machine."""
+    transport, _, endpoint = target.partition(":")
+    if local := _LOCAL_PORT.fullmatch(endpoint):
+        host, port = local.groups()
+        endpoint = f"inet:{host}:{port}"
+    elif not endpoint.startswith("unix:"):
+        return None
+    places = dependency_probes.possible_endpoints(endpoint, instance.queue)
+    if any(service.chroot for service in instance.services if service.name == transport):
+        places = places[:1]  # The transport can reach only the socket inside the chroot.
+    return dependency_probes.listener_dependency(hop.cause, hop.title, places, endpoint)
 
 
 def _failing(
@@ -127,21 +160,42 @@ def _failing(
     problems = dependency_probes.failing(list(helpers), diagnose.DEPENDENCIES_TIMEOUT_S)
     for helper, outage in helpers.items():
         problem = problems.get(helper)
+        is_late = isinstance(problem, Late)
         note = f"postfix-{instance.folder}.silent-{helper.name[-80:]}"
-        if not (late := isinstance(problem, Late)):
-            write_note(note, ANSWERED)
-        # A policy service that has never answered the test request may be ignoring only that request.
-        elif read_note(note) == ANSWERED or not (read_note(note) or helper.name.startswith("the policy")):
-            write_note(note)
-        if not problem or (late and helper.cause == "configuration"):
+        _record_silence(note, helper, is_late=is_late)
+        if not problem or (is_late and helper.cause == "configuration"):
             continue
-        # A slow service may merely be busy. It counts as dead once it stays silent, or Postfix has given up on it.
-        dead = helper.cause in {"milter", "resolver"} and boottime_s() - (read_note_time_s(note) or inf) > SILENT_S
-        logged_as = re.escape(re.sub(r"^(inet|unix):", "", helper.setting))
-        slow = late and not dead and not (logged_as and last_error(running, logged_as))
-        cause = cause_of_dead_socket() if helper.cause == "delivery" else helper.cause
-        no_driver = "unsupported dictionary type" in problem  # That is a fault of this node, not of the database.
-        yield Trouble("configuration" if no_driver else cause, problem, None if slow else outage)
+        may_be_busy = is_late and not _counts_as_dead(running, helper, note)
+        yield Trouble(_cause_of(helper, problem), problem, None if may_be_busy else outage)
+
+
+def _record_silence(note: str, helper: Dependency, *, is_late: bool) -> None:
+    """Note that a service has answered, or the time at which it fell silent."""
+    if not is_late:
+        write_note(note, ANSWERED)
+        return
+    last = read_note(note)
+    # A policy service that has never answered the test request may be ignoring only that request.
+    if last == ANSWERED or (not last and not helper.name.startswith("the policy")):
+        write_note(note)
+
+
+def _counts_as_dead(running: RunningPostfix, helper: Dependency, note: str) -> bool:
+    """A slow service may merely be busy. It counts as dead once it stays silent, or Postfix has given up on it."""
+    if helper.cause in {"milter", "resolver"}:
+        silent_since_s = read_note_time_s(note)
+        if silent_since_s and boottime_s() - silent_since_s > SILENT_S:
+            return True
+    logged_as = re.sub(r"^(inet|unix):", "", helper.setting)
+    return bool(logged_as and last_error(running, re.escape(logged_as)))
+
+
+def _cause_of(helper: Dependency, problem: str) -> str:
+    if "unsupported dictionary type" in problem:
+        return "configuration"  # A missing driver is a fault of this node, not of the database.
+    if helper.cause == "delivery":
+        return cause_of_dead_socket()
+    return helper.cause
 
 
 def cause_of_dead_socket() -> str:
@@ -198,12 +252,13 @@ def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, ch
             yield explain(running, Trouble("tls", str(error), entrance.outage(Outage.TLS)))
         except NoAnswer as error:
             # A listener that is silent or turns clients away may be busy. It is dead only if its smtpd keeps dying.
-            dying = error.kind is not NoAnswerKind.SAID and last_error(running, diagnose.THROTTLED)
-            if dying and (fatal := last_error(running, "fatal:")):
+            if error.kind is NoAnswerKind.SAID or not last_error(running, diagnose.THROTTLED):
+                return
+            if fatal := last_error(running, "fatal:"):
                 yield Trouble("configuration", f"{error}{fatal}", login)
 
-    others = (one for one in flaws.entrances(instance) if not one.is_on("smtpd_tls_req_ccert"))
-    return [partial(visit, one) for one in others if one.listener.endpoint != checked]
+    usable = (entrance for entrance in flaws.entrances(instance) if not entrance.is_on("smtpd_tls_req_ccert"))
+    return [partial(visit, entrance) for entrance in usable if entrance.listener.endpoint != checked]
 
 
 def unheard_addresses(instance: PostfixInstance, floating: Sequence[str]) -> Iterator[Trouble]:
@@ -211,13 +266,9 @@ def unheard_addresses(instance: PostfixInstance, floating: Sequence[str]) -> Ite
 
     A server that has never listened to other machines is healthy, because a program such as fetchmail may feed it.
     """
-    listeners = instance.listeners()
     has_mailboxes = bool(flaws.mailbox_route(instance.settings))
     is_open = any(flaws.entrances(instance))
-    here = []
-    if instance.services and not any(one.everywhere for one in listeners):
-        ports = {flaws.SMTP_PORT, *(mail_client.split_endpoint(one.endpoint)[1] for one in listeners)}
-        here = [mail_client.join_endpoint(ip, port) for ip in filter(is_local_host, floating) for port in sorted(ports)]
+    here = _floating_endpoints(instance, floating)
     unheard = bool(here) and not any(map(is_taken, here))
     mark = Path(instance.queue, LISTENED)
     note = f"postfix-{instance.folder}.listened"
@@ -233,12 +284,31 @@ def unheard_addresses(instance: PostfixInstance, floating: Sequence[str]) -> Ite
         write_note(note)
 
 
+def _floating_endpoints(instance: PostfixInstance, floating: Sequence[str]) -> list[str]:
+    """Return Postfix's ports at the floating addresses that this node has, or [] if it listens at every address."""
+    listeners = instance.listeners()
+    if not instance.services or any(listener.everywhere for listener in listeners):
+        return []
+    ports = {flaws.SMTP_PORT}
+    for listener in listeners:
+        _, port = mail_client.split_endpoint(listener.endpoint)
+        ports.add(port)
+    return [
+        mail_client.join_endpoint(address, port)
+        for address in filter(is_local_host, floating)
+        for port in sorted(ports)
+    ]
+
+
 def _stuck_manager(running: RunningPostfix) -> Iterator[Trouble]:
     managers = [process for process in running.processes if process.exe().endswith("qmgr")]
     if any(manager.is_stopped() for manager in managers):
         yield Trouble("delivery", "its queue manager qmgr was halted by a signal", Outage.DELIVERY)
-    if not managers and (fatal := last_error(running, "qmgr: bad command startup")):
-        yield Trouble("delivery", f"its queue manager dies{last_error(running, 'fatal:') or fatal}", Outage.DELIVERY)
+    if managers:
+        return
+    if throttled := last_error(running, "qmgr: bad command startup"):
+        logged = last_error(running, "fatal:") or throttled
+        yield Trouble("delivery", f"its queue manager dies{logged}", Outage.DELIVERY)
 
 
 def check_spare(instance: PostfixInstance, unmounted: Sequence[str], resources: Sequence[str]) -> None:

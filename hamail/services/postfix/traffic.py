@@ -5,8 +5,8 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail.ocf.codes import Outage
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
@@ -34,38 +34,74 @@ _PERSONAL = re.compile(r"dsn=(4\.2\.2|5\.(?!3\.[05]|4\.[046]))|quota|mailbox.*fu
 # A client, a sender and some headers, which only a rule for all mail would match.
 _ANY_MAIL = ("198.41.0.4", "a@example.org", "From: a@example.org", "Subject: Hello", "Received: from mail.example.org")
 _UNREACHED = re.compile(r"\(connect to \S*\[([\da-f.:]+)\]:(\d+): ")
-_MILTER_REFUSAL = re.compile(r"(?m)^(\w+): milter-(reject|discard): .*")
+_MILTER_REFUSAL = re.compile(r"(?m)^(?P<queue_id>\w+): milter-(reject|discard): .*")
+
+
+class Attempt(NamedTuple):
+    """A log line about an attempt to deliver a mail."""
+
+    queue_id: str
+    recipient: str
+    delay_s: int  # The mail's age.
+    was_sent: bool
+
+    @property
+    def domain(self) -> str:
+        return self.recipient.partition("@")[2].lower()
+
+
+class FailedDelivery(NamedTuple):
+    at_s: float
+    subject: str  # What has failed: a recipient, or a mail in the content filter.
+    line: str
+
+
+def _parse_attempt(line: str) -> Attempt | None:
+    found = _ATTEMPT.match(line)
+    if found is None:
+        return None
+    queue_id, recipient, delay, status = found.groups()
+    return Attempt(queue_id, recipient, delay_s=int(delay), was_sent=status == "sent")
 
 
 def troubles(running: diagnose.RunningPostfix, instance: PostfixInstance, route: str) -> Iterator[Trouble]:
     def quiet_s(name: str) -> float:
         folder = Path(instance.queue, name)
-        return time.time() - max(each.stat().st_mtime for each in (folder, *folder.glob("?")))
+        return time.time() - max(path.stat().st_mtime for path in (folder, *folder.glob("?")))
 
-    if quiet_s("hold") < (nothing_passed_s := quiet_s("active")):
+    hold_quiet_s = quiet_s("hold")
+    nothing_passed_s = quiet_s("active")
+    if hold_quiet_s < nothing_passed_s:
         yield from _all_held(instance, nothing_passed_s)
-    named = " ".join(one.own["smtpd_milters"] for one in flaws.entrances(instance))
+    named = " ".join(entrance.own["smtpd_milters"] for entrance in flaws.entrances(instance))
     milters = sorted(set(diagnose.MILTERS.findall(named)))
     filtered = milters and nothing_passed_s > FILTERED_S
     if filtered or quiet_s("defer") < SENDING_WINDOW_S or quiet_s("bounce") < STUCK_WINDOW_S:
         log = diagnose.recent_log(running, SENDING_WINDOW_S)[::-1]
         yield from _all_filtered(instance, milters, log)
-        yield from _none_delivered(instance, route, [one for one in log if time.time() - one[0] < STUCK_WINDOW_S])
+        newest = [(at_s, line) for at_s, line in log if time.time() - at_s < STUCK_WINDOW_S]
+        yield from _none_delivered(instance, route, newest)
         yield from _none_sent(instance, log)
     for milter in milters:
         _remember_verdict(instance, milter)
 
 
 def _all_held(instance: PostfixInstance, nothing_passed_s: float) -> Iterator[Trouble]:
+    """Find a table that puts every mail on hold, if several mails have been held since the last one passed."""
     files = islice(diagnose.queue_files(f"{instance.queue}/hold"), diagnose.OPENED_MAX)
-    if sum(HELD_S <= time.time() - Path(file).stat().st_mtime < nothing_passed_s for file in files) < 2:
+    ages_s = [time.time() - Path(file).stat().st_mtime for file in files]
+    held = [age_s for age_s in ages_s if HELD_S <= age_s < nothing_passed_s]
+    if len(held) < 2:
         return
-    reached = (word for one in flaws.entrances(instance) for _, words in one.restrictions() for word in words)
-    for table in {*split_list_value(instance.value("header_checks")), *reached}:
-        general = table.startswith(("static:", "regexp:", "pcre:", "cidr:"))
-        if general and any(
-            one.lower().startswith("hold") for one in flaws.look_up(instance, table, _ANY_MAIL).values()
-        ):
+    tables = set(split_list_value(instance.value("header_checks")))
+    for entrance in flaws.entrances(instance):
+        for _, words in entrance.restrictions():
+            tables.update(words)
+    for table in tables:
+        if not table.startswith(("static:", "regexp:", "pcre:", "cidr:")):
+            continue  # Other kinds of tables cannot match all mail.
+        actions = flaws.look_up(instance, table, _ANY_MAIL).values()
+        if any(action.lower().startswith("hold") for action in actions):
             yield Trouble("configuration", f"{table} holds all mail, and nothing releases it", Outage.DELIVERY)
 
 
@@ -75,15 +111,17 @@ def _all_filtered(instance: PostfixInstance, milters: Sequence[str], log: Log) -
     Refused mail may all be spam. So it has to come from several users who logged in, or the milter has to refuse a
     harmless mail that it used to accept.
     """
-    text = "\n".join(line for _, line in log).partition("(queue active)")[0]
+    # Use only what was logged after the last mail that has passed.
+    text, _, _ = "\n".join(line for _, line in log).partition("(queue active)")
     senders = dict(re.findall(r"(?m)^(\w+): client=.*sasl_username=([^\s,]+)", text))
-    if len(refused := list(_MILTER_REFUSAL.finditer(text))) < 2:
+    refusals = list(_MILTER_REFUSAL.finditer(text))
+    if len(refusals) < 2:
         return
-    logged = f"lets no mail pass; its log shows: {refused[0][0][:300]}"
+    logged = f"lets no mail pass; its log shows: {refusals[0].group()[:300]}"
     for milter in milters:
         if read_note(_milter_note(instance, milter)) == ACCEPTED and _milter_accepts(instance, milter) is False:
             yield Trouble("configuration", f"the milter {milter} {logged}", Outage.MAIL)
-    users = [senders[one[1]] for one in refused if one[1] in senders]
+    users = [senders[refusal["queue_id"]] for refusal in refusals if refusal["queue_id"] in senders]
     if len(users) > 2 and len(set(users)) > 1:
         yield Trouble("configuration", f"a milter {logged}", Outage.MAIL)
 
@@ -91,10 +129,14 @@ def _all_filtered(instance: PostfixInstance, milters: Sequence[str], log: Log) -
 def _remember_verdict(instance: PostfixInstance, milter: str) -> None:
     """Find out once whether the milter accepts the harmless mail. Otherwise a later refusal would prove nothing."""
     note = _milter_note(instance, milter)
-    if read_note(note) != ACCEPTED and boottime_s() - (read_note_time_s(note) or -inf) > MILTER_RETRY_S:
-        write_note(note)
-        if _milter_accepts(instance, milter):
-            write_note(note, ACCEPTED)
+    if read_note(note) == ACCEPTED:
+        return
+    tried_s = read_note_time_s(note)
+    if tried_s and boottime_s() - tried_s <= MILTER_RETRY_S:
+        return
+    write_note(note)
+    if _milter_accepts(instance, milter):
+        write_note(note, ACCEPTED)
 
 
 def _milter_note(instance: PostfixInstance, milter: str) -> str:
@@ -113,26 +155,37 @@ def _milter_accepts(instance: PostfixInstance, milter: str) -> bool | None:
 
 def _none_delivered(instance: PostfixInstance, route: str, log: Log) -> Iterator[Trouble]:
     """Find out whether all mail for the mailboxes fails. One broken mailbox or one bad mail is not enough."""
-    failures: list[tuple[float, str, str]] = []
-    filters = {"]:" + one.own["content_filter"].rpartition(":")[2] + "," for one in flaws.entrances(instance)}
-    for moment, line in log:
-        if not (attempt := _ATTEMPT.match(line)) or _PERSONAL.search(line.replace(attempt[2], "")):
+    failures: list[FailedDelivery] = []
+    filter_ports = {entrance.own["content_filter"].rpartition(":")[2] for entrance in flaws.entrances(instance)}
+    for at_s, line in log:
+        attempt = _parse_attempt(line)
+        if attempt is None or _PERSONAL.search(line.replace(attempt.recipient, "")):
             continue
-        # Skip mail for other servers or mailing lists, and mail that a filter has only passed on.
-        passed_on = "queued as" in line and not route.startswith(("smtp:", "relay:"))
-        # A transport that needs no next hop gets the recipient's domain instead.
-        same = (route, f"{route.partition(':')[0]}:{attempt[2].partition('@')[2].lower()}")
-        if passed_on or (client_view.own_route(instance, attempt[2]) or None) not in same:
+        if not _goes_to_mailbox(instance, route, attempt, line):
             continue
-        if attempt[4] == "sent":
-            break
+        if attempt.was_sent:
+            return
         # A content filter treats all recipients alike, so there it is enough that several mails fail.
-        failures.append((moment, attempt[1] if any(port in line for port in filters) else attempt[2].lower(), line))
+        failed_in_filter = any(f"]:{port}," in line for port in filter_ports)
+        subject = attempt.queue_id if failed_in_filter else attempt.recipient.lower()
+        failures.append(FailedDelivery(at_s, subject, line))
         delete_note(f"postfix-{instance.folder}.searches")  # Look again in the next deep check.
-        if len({what for _, what, _ in failures}) > 1 and len(failures) > 2 and failures[0][0] - moment >= STUCK_S:
-            reason = f"no mail reaches a mailbox; {_quote_failure(failures[0][2])}"
+        newest = failures[0]
+        subjects = {failure.subject for failure in failures}
+        if len(subjects) > 1 and len(failures) > 2 and newest.at_s - at_s >= STUCK_S:
+            reason = f"no mail reaches a mailbox; {_quote_failure(newest.line)}"
             yield Trouble("temporary-failure", reason, Outage.DELIVERY)
             return
+
+
+def _goes_to_mailbox(instance: PostfixInstance, route: str, attempt: Attempt, line: str) -> bool:
+    """False for mail to other servers or mailing lists, and for mail that a filter has only passed on."""
+    if "queued as" in line and not route.startswith(("smtp:", "relay:")):
+        return False
+    taken = client_view.own_route(instance, attempt.recipient)
+    transport, _, _ = route.partition(":")
+    # A transport that needs no next hop gets the recipient's domain instead.
+    return bool(taken) and taken in (route, f"{transport}:{attempt.domain}")
 
 
 def _quote_failure(line: str) -> str:
@@ -144,20 +197,24 @@ def _quote_failure(line: str) -> str:
 def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
     """Find a refused password or a blocked port. Bounces and old mail often go to dead servers, so they are skipped."""
     bounces = {line.partition(":")[0] for _, line in log if ": from=<>," in line}
-    domains = set[str]()
-    for attempt in (found for _, line in log if (found := _ATTEMPT.match(line)) and "[127.0.0.1]" not in line):
-        if not client_view.resolve(instance, attempt[2]).flags & client_view.FOREIGN_DOMAIN:
+    domains: set[str] = set()  # The domains that could not be reached.
+    for _, line in log:
+        attempt = _parse_attempt(line)
+        if attempt is None or "[127.0.0.1]" in line:
             continue
-        if attempt[4] == "sent":
+        if not client_view.resolve(instance, attempt.recipient).flags & client_view.FOREIGN_DOMAIN:
+            continue
+        if attempt.was_sent:
             return
-        if "(connect to " in attempt.string and attempt[1] not in bounces and int(attempt[3]) < SENDING_WINDOW_S:
-            if not domains and (obstacle := _obstacle_for_all(instance, attempt[2], attempt.string)):
-                yield Trouble("temporary-failure", f"{obstacle}; {_quote_failure(attempt.string)}", Outage.SENDING)
+        if "(connect to " in line and attempt.queue_id not in bounces and attempt.delay_s < SENDING_WINDOW_S:
+            obstacle = "" if domains else _obstacle_for_all(instance, attempt.recipient, line)
+            if obstacle:
+                yield Trouble("temporary-failure", f"{obstacle}; {_quote_failure(line)}", Outage.SENDING)
                 return
-            domains.add(attempt[2].partition("@")[2].lower())
-        if len(domains) > 2 or "(SASL authentication failed" in attempt.string:
+            domains.add(attempt.domain)
+        if len(domains) > 2 or "(SASL authentication failed" in line:
             personal = len(domains) <= 2 and instance.value("smtp_sender_dependent_authentication") == "yes"
-            reason = f"outgoing mail is stuck; {_quote_failure(attempt.string)}"
+            reason = f"outgoing mail is stuck; {_quote_failure(line)}"
             yield Trouble("temporary-failure", reason, None if personal else Outage.SENDING)
             return
 
@@ -165,14 +222,16 @@ def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
 def _obstacle_for_all(instance: PostfixInstance, recipient: str, line: str) -> str:
     """Return why the failed connection in this log line would fail for any other domain too, or "" if it might not."""
     by_sender = any(instance.value(f"sender_dependent_{name}_maps") for name in ("relayhost", "default_transport"))
-    if by_sender or not (unreached := _UNREACHED.search(line)):
+    unreached = _UNREACHED.search(line)
+    if by_sender or not unreached:
         return ""
     address = unreached[1]
     port = int(unreached[2])
     usual = client_view.resolve(instance, "postmaster@any.invalid").target
     if client_view.resolve(instance, recipient).target != usual.replace("any.invalid", recipient.partition("@")[2]):
         return ""
-    if ":" not in address and (chain := firewall.blocking_chain(port)):
+    chain = firewall.blocking_chain(port) if ":" not in address else ""
+    if chain:
         return f"this node's firewall blocks all outgoing connections to port {port} in the chain {chain}"
     if "any.invalid" in usual:
         return ""
