@@ -101,7 +101,12 @@ def _overview_section(state: ClusterState) -> Iterator[Block]:
     machines = []
     for name, node in sorted(spec.nodes.items()):
         owned = _format_groups_active_on(state, name)
-        role = "witness" if node.witness else (f"active for {owned}" if owned else "spare")
+        if node.witness:
+            role = "witness"
+        elif owned:
+            role = f"active for {owned}"
+        else:
+            role = "spare"
         ways = "; or ".join(_describe_plugs(spec, device, name) for device in spec.fence_devices_for(name))
         machines.append((name, node.address, role, ways or "-", node.watchdog_device or "-"))
     yield Heading("Machines")
@@ -581,12 +586,19 @@ def draw_topology(state: ClusterState) -> Html:
 def _draw_node(state: ClusterState, name: str, x: float) -> Iterator[Html]:
     node = state.spec.nodes[name]
     owned = _format_groups_active_on(state, name)
-    yield _draw_box(x, NODES_Y, BOX_WIDTH, BOX_HEIGHT, WITNESS if node.witness else (ACTIVE if owned else FILL))
+    if node.witness:
+        colour = WITNESS
+        role = "witness: votes only"
+    elif owned:
+        colour = ACTIVE
+        role = f"runs {owned}"
+    else:
+        colour = FILL
+        role = "spare"
+    yield _draw_box(x, NODES_Y, BOX_WIDTH, BOX_HEIGHT, colour)
     yield _draw_text(x, NODES_Y + 24, name, bold=True)
     yield _draw_text(x, NODES_Y + 44, f"{node.address}, port {node.port}", colour=LINE)
-    yield _draw_text(
-        x, NODES_Y + 64, "witness: votes only" if node.witness else (f"runs {owned}" if owned else "spare")
-    )
+    yield _draw_text(x, NODES_Y + 64, role)
     if node.watchdog_device:
         yield _draw_text(x, NODES_Y + 82, f"watchdog {node.watchdog_device}", colour=LINE)
 

@@ -41,7 +41,9 @@ def add_name_completion(command: click.Command, parent: str = "") -> None:
     for param in command.params:
         if param.type is click.STRING and (kind := _name_kind(param, parent)):
             param.type = ClusterNameType(kind)
-    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+    if not isinstance(command, click.Group):
+        return
+    for subcommand in command.commands.values():
         add_name_completion(subcommand, command.name or "")
         if subcommand.hidden and (first := next((p for p in subcommand.params if isinstance(p, click.Argument)), None)):
             _complete_default_argument(command, first)

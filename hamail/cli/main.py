@@ -161,7 +161,8 @@ class _RootGroup(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         widest = max(map(len, SUMMARIES))
         show_all = ctx.meta.get("all_commands")
-        for title, names in SECTIONS.items() if show_all else [("Everyday commands", EVERYDAY_COMMANDS)]:
+        sections = SECTIONS.items() if show_all else [("Everyday commands", EVERYDAY_COMMANDS)]
+        for title, names in sections:
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(widest), SUMMARIES[name]) for name in names])
         if not show_all:

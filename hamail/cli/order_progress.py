@@ -115,7 +115,9 @@ class ProgressLine:
 
     def set_phase(self, name: str, description: str) -> None:
         if (name, description) != (self._phase_name, self._description):
-            self._phase_name, self._description, self._phase_begun_ms = name, description, self._now_ms()
+            self._phase_name = name
+            self._description = description
+            self._phase_begun_ms = self._now_ms()
 
     @contextmanager
     def display(self, app: App) -> Iterator[None]:

@@ -44,7 +44,12 @@ def _comparable(spec: ClusterSpec) -> dict[str, Any]:
 def _comparable_resource(spec: ResourceSpec) -> dict[str, Any]:
     plain = msgspec.structs.asdict(spec)
     limit = spec.replication or Replication()
-    loss = f"{limit.loss_bytes}B" if limit.loss_bytes else format_duration(limit.loss_ms) if limit.loss_ms else "none"
+    if limit.loss_bytes:
+        loss = f"{limit.loss_bytes}B"
+    elif limit.loss_ms:
+        loss = format_duration(limit.loss_ms)
+    else:
+        loss = "none"
     delays = {node: format_duration(delay_ms) for node, delay_ms in limit.delays_ms.items()}
     return plain | {"replicated": bool(spec.replication), "loss": "any" if limit.any_loss else loss, "delay": delays}
 

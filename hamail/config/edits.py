@@ -92,7 +92,12 @@ def _add_to_groups_and_executors(editor: TomlEditor, spec: ClusterSpec, order: N
 
     If a fence device's `executors` lists all mail servers, add a new mail server to that list too.
     """
-    groups = order.groups if order.groups is not None else () if order.witness else sorted(spec.groups)
+    if order.groups is not None:
+        groups = order.groups
+    elif order.witness:
+        groups = ()
+    else:
+        groups = tuple(sorted(spec.groups))
     for group in dict.fromkeys(groups):
         if group not in spec.groups:
             raise _config_error("--group", f"no group is called {group!r}{did_you_mean(group, spec.groups)}")

@@ -151,7 +151,9 @@ class AddressBook(BackgroundLoop):
             self._leaving = {name: node for name, node in self._leaving.items() if name not in self._book.nodes}
             self._update_transport()
             self._changed.set()
-        for name in engine.state.roster.changed if engine.caught_up else ():
+        if not engine.caught_up:
+            return
+        for name in engine.state.roster.changed:
             used = _endpoint(self._book.nodes.get(name))
             logged = _endpoint(engine.state.spec.nodes.get(name))
             if used != logged:

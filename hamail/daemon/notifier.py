@@ -175,9 +175,10 @@ class Notifier:
         before = self._peers.get(sender)
         if before is None or before.life != message.state.life:
             self._shared.pop(sender, None)
-        for channel, error in before.channels.items() if before else ():
-            if error and message.state.channels.get(channel) == "":
-                self._sender.on_peer_recovered(channel, error)
+        if before:
+            for channel, error in before.channels.items():
+                if error and message.state.channels.get(channel) == "":
+                    self._sender.on_peer_recovered(channel, error)
         self._peers[sender] = message.state
         self.ledger = ledger.merge(self.ledger, message.state.ledger)
         self._poll_soon()
@@ -271,7 +272,8 @@ class Notifier:
             return []
         which = (channel, notification.id)
         suspect = self._refused.get(which, False)
-        for version in (notification, compose.without_details(notification)) if suspect else (notification,):
+        versions = (notification, compose.without_details(notification)) if suspect else (notification,)
+        for version in versions:
             results = []
             for node in nodes:
                 results.append(result := await self._sender.send(node, channel, version))

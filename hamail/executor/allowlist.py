@@ -105,9 +105,12 @@ class Policy:
                 return f"the value of {key} contains characters that {agent} may treat as special: {where}"
         free = {"plug", "port", EVERYTHING} & set(self.fence_parameters)
         given = [plug for found in plugs.values() for plug in ((found,) if isinstance(found, str) else found)]
-        for name in () if free else (*plugs, *given):
-            if not _FENCE_PLUG.fullmatch(name):
-                return f"plug {name!r} contains unusual characters: name plug in allow.fence_parameters of node.toml"
+        if not free:
+            for name in (*plugs, *given):
+                if not _FENCE_PLUG.fullmatch(name):
+                    return (
+                        f"plug {name!r} contains unusual characters: name plug in allow.fence_parameters of node.toml"
+                    )
         return next((why for name in secret_files.values() if (why := self._refuse_secret(name))), "")
 
     def _refuse_mount_or_unit(self, spec: ResourceSpec) -> str:

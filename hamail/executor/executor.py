@@ -443,7 +443,8 @@ class Executor:
         self._tasks.report_on_failure("patrol", self._scan())
 
     async def _scan(self) -> None:
-        self._last_clean_state, expected = None, self._expected_state()
+        self._last_clean_state = None
+        expected = self._expected_state()
         number = self._scan_count = self._scan_count + 1
         if not self._core.may_remove_strays:
             return

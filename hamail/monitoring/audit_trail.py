@@ -117,7 +117,8 @@ def unverified_entries(path: Path, *, alone: bool = False) -> Iterator[tuple[str
 
     If `alone` is set, the rotated files are skipped. Raises DamagedTrail, OSError.
     """
-    for file in [path] if alone else existing_files(path):
+    files = [path] if alone else existing_files(path)
+    for file in files:
         with closing(read_lines(file)) as lines:
             for number, line in enumerate(lines, start=1):
                 place = f"{file}:{number}"

@@ -88,7 +88,8 @@ def measure_if_due(call: Call, topic: str, measure: Callable[[], Values], every_
     if (path := file_for_hamaild(call, "reading", topic)) is None or call.remaining_s(RESERVE_S) < limit_s:
         return
     with suppress(OSError, ValueError):
-        last, began_s = _load_saved_measurements(path), boottime_s()
+        last = _load_saved_measurements(path)
+        began_s = boottime_s()
         if (last.get("epoch") == (call.epoch or 0) and began_s < last["due_s"]) or saved_state.find_background(
             path.name
         ):

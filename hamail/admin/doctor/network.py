@@ -55,7 +55,9 @@ def check_reachability(f: Findings) -> CheckResults:
 
 
 def check_clients(f: Findings) -> CheckResults:
-    for group in f.status.groups if f.status else ():
+    if not f.status:
+        return
+    for group in f.status.groups:
         if (view := group.clients) is None or not (group.addresses or group.owner in f.public_addresses().values()):
             continue
         if view.outages:

@@ -24,8 +24,9 @@ def check_replication_settings(f: Findings) -> CheckResults:
                 yield unknown(subject, facts.problem)
             elif not facts.mistakes:
                 yield ok(subject, "is set up as hamail needs it")
-            for mistake in facts.mistakes if facts else ():
-                yield (fail if mistake.unsafe else warn)(subject, mistake.text, f"on {node}: {mistake.remedy}")
+            if facts:
+                for mistake in facts.mistakes:
+                    yield (fail if mistake.unsafe else warn)(subject, mistake.text, f"on {node}: {mistake.remedy}")
 
 
 def check_versions(f: Findings) -> CheckResults:

@@ -35,8 +35,9 @@ def with_primaries(f: Findings, dns: DnsFacts, resolver: Resolver) -> DnsFacts:
     primaries = {f"hamail:dns at {server}": server for server in sorted(dns_checks.primaries(f))}
     primaries = primaries or {name: _primary_in_soa(resolver, name) for name in moving_names(f) or dns.domains}
     for server in primaries.values():
-        for kind in ("A", "AAAA") if server and not parse_ip(server) else ():
-            resolver.lookup(server, kind)
+        if server and not parse_ip(server):
+            for kind in ("A", "AAAA"):
+                resolver.lookup(server, kind)
     return replace(dns, answers=dict(resolver.answers), primaries=primaries)
 
 
@@ -51,8 +52,9 @@ def _primary_in_soa(resolver: Resolver, name: str) -> str:
 def check_dns_primary(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
     mail_sites = {f.spec.nodes[name].site for name in f.mail_nodes()}
-    for name, server in dns.primaries.items() if dns else ():
-        assert dns is not None
+    if not dns:
+        return
+    for name, server in dns.primaries.items():
         if not (addresses := {server} if parse_ip(server) else resolved_addresses(dns, server)[0]):
             yield unknown(name, "the address of its primary name server is not known")
         elif sites := sorted(site for address in addresses if (site := _site_of(f, address)) and site in mail_sites):

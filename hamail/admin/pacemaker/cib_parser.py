@@ -584,10 +584,11 @@ def read_json(text: str) -> Cib:
         if key in cib.resource_defaults:
             cib.operation_defaults[key] = cib.resource_defaults.pop(key)
     for key, entries in _flattened_items(document):
-        for node in entries if key == "nodes" and isinstance(entries, list) else ():
-            # If pcs exported no attributes for this node, mark its attributes as unknown by removing its empty entry.
-            if "instance_attributes" not in node:
-                cib.node_attributes.pop(str(node.get("uname")), None)
+        if key == "nodes" and isinstance(entries, list):
+            for node in entries:
+                # If pcs exported no attributes for this node, mark them as unknown by removing its empty entry.
+                if "instance_attributes" not in node:
+                    cib.node_attributes.pop(str(node.get("uname")), None)
     return cib
 
 
@@ -596,7 +597,9 @@ def _flattened_items(value: Any) -> Iterator[tuple[str, Any]]:
 
     This allows one file to combine the outputs of several pcs commands under arbitrary keys.
     """
-    for key, inner in value.items() if isinstance(value, dict) else ():
+    if not isinstance(value, dict):
+        return
+    for key, inner in value.items():
         if isinstance(inner, dict):
             yield from _flattened_items(inner)
         else:
@@ -637,7 +640,8 @@ def _fill_element(element: Element, entry: dict[str, Any]) -> None:
             SubElement(element, "member", id=str(value))
         elif isinstance(value, list | dict):
             parent = SubElement(element, key) if key == "operations" else element
-            for inner in value if isinstance(value, list) else [value]:
+            items = value if isinstance(value, list) else [value]
+            for inner in items:
                 _fill_element(
                     SubElement(parent, XML_NAMES.get(key, key)), inner if isinstance(inner, dict) else {"id": inner}
                 )

@@ -177,7 +177,8 @@ class StartOrder:
         after = self._cib.services(then)
         if set(before) & set(after):
             return "a resource cannot wait for itself or for its own group"
-        for member in after[:1] if self._is_ordered(then) else after:
+        waiting = after[:1] if self._is_ordered(then) else after
+        for member in waiting:
             self._after[member] += before[-1:] if self._is_ordered(first) else before
         return "" if c.symmetrical else "symmetrical=false; they start in this order, but also stop in reverse here"
 

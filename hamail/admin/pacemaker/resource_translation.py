@@ -297,12 +297,13 @@ def link_drbd_devices(draft: ClusterDraft, group: GroupDraft) -> None:
     disks = [r for r in group.resources if r.agent == HAMAIL_DRBD]
     # If a file system is on a DRBD device but Pacemaker had no DRBD resource, add that resource. Such a set-up worked
     # because DRBD 9 promotes a device automatically when it is mounted.
-    for user in () if disks else users:
-        found = DRBD_DEVICE_BY_RESOURCE.fullmatch(user.parameters["device"])
-        name = unique_name(f"{user.name}-disk", {r.name for r in group.resources})
-        disks.append(drbd_resource(draft, user.name, name, {"drbd_resource": found[1]} if found else {}))
-        disks[-1].origin = "promoted outside of Pacemaker"
-        group.resources.insert(0, disks[-1])
+    if not disks:
+        for user in users:
+            found = DRBD_DEVICE_BY_RESOURCE.fullmatch(user.parameters["device"])
+            name = unique_name(f"{user.name}-disk", {r.name for r in group.resources})
+            disks.append(drbd_resource(draft, user.name, name, {"drbd_resource": found[1]} if found else {}))
+            disks[-1].origin = "promoted outside of Pacemaker"
+            group.resources.insert(0, disks[-1])
     devices = sorted({r.parameters["device"] for r in users if DRBD_DEVICE_BY_NUMBER.fullmatch(r.parameters["device"])})
     for number, disk in enumerate(disks):
         disk.parameters["device"] = devices[number] if len(devices) == len(disks) else f"/dev/drbd{number}"

@@ -193,9 +193,10 @@ def _stop_causes(cib: Cib) -> dict[str, str]:
     """Map each stopped primitive to the primitive with target-role=Stopped that stops it: itself or a dependency."""
     causes = {name: name for name in cib.primitives if cib.meta(name).get("target-role", "").lower() == "stopped"}
     dependents: dict[str, list[str]] = defaultdict(list)
-    for needed, dependent in _start_dependencies(cib) if causes else ():
-        for name in _contained_primitives(cib, needed):
-            dependents[name] += _contained_primitives(cib, dependent)
+    if causes:
+        for needed, dependent in _start_dependencies(cib):
+            for name in _contained_primitives(cib, needed):
+                dependents[name] += _contained_primitives(cib, dependent)
     todo = list(causes)
     while todo:
         name = todo.pop()

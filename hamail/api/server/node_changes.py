@@ -232,10 +232,11 @@ def _warnings(state: ClusterState, after: ClusterSpec, status: Status, body: Nod
         for resource in state.spec.groups[group.name].resources:
             if moves and resource.replication is not None and not is_replicated_by_hamail(resource):
                 found.append(reason("nodes.replication_addresses", node=name, group=group.name, resource=resource.name))
-    for node in status.nodes if body.what == "remove" else ():
-        missed = tuple(n for n in sorted(after.nodes) if state.roster.changed.get(n, 0) > node.applied)
-        if missed and not node.alive and node.name in after.nodes:
-            found.append(reason("nodes.left_behind", node=node.name, nodes=missed))
+    if body.what == "remove":
+        for node in status.nodes:
+            missed = tuple(n for n in sorted(after.nodes) if state.roster.changed.get(n, 0) > node.applied)
+            if missed and not node.alive and node.name in after.nodes:
+                found.append(reason("nodes.left_behind", node=node.name, nodes=missed))
     return found
 
 

@@ -225,7 +225,12 @@ def _print_availability(app: App, account: AvailabilityReport, percent: str, clu
     if cluster_error:
         app.print(cluster_error, "yellow")
     for i in account.interruptions[-INTERRUPTIONS_SHOWN:]:
-        why = f"planned: {i.cause}" if i.cause else ("" if cluster_error else "unplanned")
+        if i.cause:
+            why = f"planned: {i.cause}"
+        elif cluster_error:
+            why = ""
+        else:
+            why = "unplanned"
         app.print(
             f"  {format_local_time(round(i.from_ms))}  {format_elapsed(round(i.ms)):>10}  "
             f"{', '.join(i.services)}  {why}".rstrip()

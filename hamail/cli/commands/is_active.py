@@ -46,7 +46,8 @@ def is_active(app: App, group: str | None) -> None:
     hamail.
     """
     try:
-        status, state = app.client.status(), app.client.state()
+        status = app.client.status()
+        state = app.client.state()
     except ControlError as error:
         app.abort(ExitCode.UNKNOWN, error.reason, error.reasons, hint=error.hint)
     names = list(state.spec.groups)

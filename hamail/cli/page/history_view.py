@@ -319,7 +319,12 @@ def _day_bars(record: OutageHistory, *, sure: bool) -> Iterator[Html]:
     today = datetime.fromtimestamp(record.until_ms / 1000).replace(hour=0, minute=0, second=0, microsecond=0)
     for day, following in pairwise(today + timedelta(days=n) for n in range(1 - DAYS, 2)):
         account = record.availability_between(round(day.timestamp() * 1000), round(following.timestamp() * 1000))
-        tone = "warn" if account.unplanned_ms else "plain" if account.planned_ms else "good"
+        if account.unplanned_ms:
+            tone = "warn"
+        elif account.planned_ms:
+            tone = "plain"
+        else:
+            tone = "good"
         known = account.covered_ms and (sure or day < today or tone != "good")
         yield tag(
             f"i.{tone if known else 'none'}",

@@ -162,15 +162,18 @@ def _wrap(cell: Text, width: int) -> Iterator[Text]:
     start = 0
     for paragraph in text.split("\n"):
         end = start + len(paragraph)
-        for word in _split_words(text, start, end, width) if _display_width(paragraph) > width else ():
-            last = word.start() + len(word[0].rstrip())
-            if word.start() > start and _display_width(text[start:last]) > width:
-                yield _slice_text(cell, start, start + len(text[start : word.start()].rstrip()))
-                start = word.start()
-            while _display_width(text[start:last]) > width:
-                fitting = next((n for n in range(width, 1, -1) if _display_width(text[start : start + n]) <= width), 1)
-                yield _slice_text(cell, start, start + fitting)
-                start += fitting
+        if _display_width(paragraph) > width:
+            for word in _split_words(text, start, end, width):
+                last = word.start() + len(word[0].rstrip())
+                if word.start() > start and _display_width(text[start:last]) > width:
+                    yield _slice_text(cell, start, start + len(text[start : word.start()].rstrip()))
+                    start = word.start()
+                while _display_width(text[start:last]) > width:
+                    fitting = next(
+                        (n for n in range(width, 1, -1) if _display_width(text[start : start + n]) <= width), 1
+                    )
+                    yield _slice_text(cell, start, start + fitting)
+                    start += fitting
         yield _slice_text(cell, start, start + len(text[start:end].rstrip()))
         start = end + 1
 

@@ -58,7 +58,8 @@ class LocalTimeConverter:
             self.exempt(getattr(value, "unsafe_reason", None) or "")
             value = msgspec.structs.astuple(value)
         if isinstance(value, dict | list | tuple):
-            for part in value.values() if isinstance(value, dict) else value:
+            parts = value.values() if isinstance(value, dict) else value
+            for part in parts:
                 self.exempt_user_texts(part)
 
     def convert(self, text: str) -> str:

@@ -102,7 +102,9 @@ def check_gateway_is_external(spec: ClusterSpec, problems: ProblemCollector) -> 
 
 def check_mail_addresses(spec: ClusterSpec, problems: ProblemCollector) -> None:
     """Refuse a notification channel whose sender or recipient address has a misplaced dot."""
-    for name, channel in spec.notify.channels.items() if spec.notify else ():
+    if not spec.notify:
+        return
+    for name, channel in spec.notify.channels.items():
         if isinstance(channel, c.MailChannel):
             for key, address in (("from", channel.sender), *(("to", address) for address in channel.to)):
                 if address and (why := c.mail_address_dot_problem(address)):

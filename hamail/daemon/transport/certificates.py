@@ -41,8 +41,10 @@ class CertificateFiles(Struct, frozen=True, kw_only=True):
     def exposed_key(self, viewers: str = "hamail") -> str:
         """Return the key's path if the members of the group `viewers` can read it, and "" otherwise."""
         try:
-            key, gid = self.key_file, grp.getgrnam(viewers).gr_gid
-            file, folder = key.stat(), key.parent.stat()
+            key = self.key_file
+            gid = grp.getgrnam(viewers).gr_gid
+            file = key.stat()
+            folder = key.parent.stat()
         except (CertificateError, KeyError, OSError):
             return ""
         may_enter = folder.st_mode & (stat.S_IXGRP if folder.st_gid == gid else stat.S_IXOTH)

@@ -212,14 +212,17 @@ class FenceRequests:
         """
         target = half.fence.target
         supplies = [feed for feed in half.feeds if not await self._agents.why_not_power_switch(feed.device)]
-        for pause_s in (*RESTORE_PAUSES_S, None) if supplies else ():
-            why = await self._agents.switch_on(supplies, target, half.fence.timeout_ms)
-            log.warning(
-                "partly switched off: %s %s", target, f"still lacks power: {why}" if why else "has all its power again"
-            )
-            if not why or pause_s is None:
-                break
-            await asyncio.sleep(pause_s)
+        if supplies:
+            for pause_s in (*RESTORE_PAUSES_S, None):
+                why = await self._agents.switch_on(supplies, target, half.fence.timeout_ms)
+                log.warning(
+                    "partly switched off: %s %s",
+                    target,
+                    f"still lacks power: {why}" if why else "has all its power again",
+                )
+                if not why or pause_s is None:
+                    break
+                await asyncio.sleep(pause_s)
         if self._partly_fenced.get(target) is half:
             del self._partly_fenced[target]
 

@@ -27,7 +27,9 @@ def replica_alerts(group: GroupView, status: Status) -> Iterator[Alert]:
 
     A node behind a broken link has no such alert, because other nodes still reach it.
     """
-    for copy in group.copies if group.phase is Phase.ACTIVE and not group.left_alone else ():
+    if group.phase is not Phase.ACTIVE or group.left_alone:
+        return
+    for copy in group.copies:
         if copy.waiting:
             text = f"writes to {copy.resource} on {copy.node} wait for a copy"
             yield _replica_alert("writes-wait", group, copy, text)

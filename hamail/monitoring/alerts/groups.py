@@ -177,7 +177,11 @@ def _maintenance_reason(group: GroupView) -> Text:
 def _maintenance_off_options(group: GroupView, status: Status) -> str:
     """Return the options of `hamailctl maintenance off` that end the maintenance covering this group."""
     in_group = group.policy is not None and group.policy.maintenance is not None
-    return "" if status.maintenance.on else f"--group {group.name}" if in_group else f"--node {group.owner}"
+    if status.maintenance.on:
+        return ""
+    if in_group:
+        return f"--group {group.name}"
+    return f"--node {group.owner}"
 
 
 def without_shared_disk_side_effects(found: list[Alert], status: Status) -> list[Alert]:

@@ -81,7 +81,14 @@ def build_notification(
     """
     alerts = sorted((*new, *repeated), key=lambda a: a.severity is not Severity.CRITICAL)
     critical = bool(alerts) and alerts[0].severity is Severity.CRITICAL
-    kind = "takeover" if takeovers else "resolved" if not alerts else "alert" if new or resolved else "reminder"
+    if takeovers:
+        kind = "takeover"
+    elif not alerts:
+        kind = "resolved"
+    elif new or resolved:
+        kind = "alert"
+    else:
+        kind = "reminder"
     resolved = sorted(resolved, key=lambda a: a.severity is not Severity.CRITICAL)
     if resolved and resolved[0].severity is Severity.CRITICAL and not (critical or takeovers):
         # The title announces that a critical alert is resolved, even if the notification also has new warnings.
@@ -106,13 +113,19 @@ def build_notification(
         text += "\n".join(filter(None, lines)) + "\n\n"
     if still_open:
         text += to_single_line(f"Still open: {'; '.join(_split_alert(a)[0] for a in still_open)}") + "\n\n"
+    if critical:
+        severity = Severity.CRITICAL
+    elif alerts or takeovers:
+        severity = Severity.WARNING
+    else:
+        severity = Severity.INFO
     return Notification(
         id=name,
         cluster=status.cluster,
         node=status.node,
         at_ms=status.at_ms,
         kind=kind,
-        severity=Severity.CRITICAL if critical else Severity.WARNING if alerts or takeovers else Severity.INFO,
+        severity=severity,
         title=to_single_line(f"[{status.cluster}] {title}"),
         text=text + _footer(status),
         takeovers=tuple(takeovers),

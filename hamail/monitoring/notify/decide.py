@@ -345,7 +345,12 @@ def _queue_notification(
     for alert in (*new, *repeated):
         before = known.alerts.get(alert_key(alert), replace(closed, at_ms=0))
         back = abs(status.at_ms - before.at_ms) < FLAP_MS
-        returns = before.returns if before.alert else before.returns + 1 if back else 0
+        if before.alert:
+            returns = before.returns
+        elif back:
+            returns = before.returns + 1
+        else:
+            returns = 0
         early = any(alert_key(other) == alert_key(alert) for other in news.young)
         steps = tuple(dict.fromkeys((*before.steps, alert.next_step)))[:STEPS_MAX]
         records[alert_key(alert)] = replace(closed, alert=alert, steps=steps, early=early, returns=returns)

@@ -277,10 +277,11 @@ def start(call: Call) -> None:
     if master is None:
         if find_processes(former) or not systemd_units.is_certainly_down(former.unit):
             kill_orphaned_children(call, former)
-        for point in unmounted_paths.mount_points(call) if call.epoch is not None else ():
-            # Detect whether the storage was restored from a backup while Dovecot was stopped.
-            restore_detection.check_and_repair_claim(point)
-            restore_detection.raise_uids_if_needed(call, point)
+        if call.epoch is not None:
+            for point in unmounted_paths.mount_points(call):
+                # Detect whether the storage was restored from a backup while Dovecot was stopped.
+                restore_detection.check_and_repair_claim(point)
+                restore_detection.raise_uids_if_needed(call, point)
         search = remove_stale_locks(call, settings.mail)
         start_guard.before_start(call, SERVER.note_name(call), drop_in_name(settings))
         launch(call, settings)

@@ -212,7 +212,8 @@ def _mailbox_results_from_survey(node: str, surveys: dict[str, DovecotSurvey]) -
         text = f"mail is below {_short_list(outside)}, on {node}'s own disk: it does not move with the group"
         faults.append(fail(node, text, adopt))
     for other, survey in surveys.items():
-        for path in survey.links if survey.unknown else survey.needed:
+        paths = survey.links if survey.unknown else survey.needed
+        for path in paths:
             if own.links.get(path) != survey.links[path] and path not in outside:
                 text = f"{path} leads to {survey.links[path]} on {other}, but not on {node}: its mail is not seen there"
                 faults.append((fail if path in survey.needed else warn)(node, text, adopt))

@@ -320,7 +320,8 @@ def _unlinked_folders(
 ) -> tuple[list[str], list[str]]:
     """Return the folders that lack their link to the storage, and the folders with state that cannot be linked."""
     try:
-        storage, config = host.real_path(mount), read_config(host, config_file)
+        storage = host.real_path(mount)
+        config = read_config(host, config_file)
         # First search for mail folders from the settings alone, because this runs every minute and listing users is
         # slow. Only if that leaves the users' homes unknown, look up a few users in the user database.
         found = folder_discovery.find_mail_folders(host, [storage], config, [], mailbox_paths.UserListing)

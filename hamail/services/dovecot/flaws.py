@@ -60,7 +60,9 @@ def check_flaws(file: str, values: ConfigBlock, seconds: float, unmounted: Seque
 
 
 def _certificates(config: ConfigBlock, folder: Path, unmounted: Sequence[str]) -> Flaws:
-    for block in config.walk("", "protocol", "local", "local_name", "remote") if config.get("ssl") != "no" else ():
+    if config.get("ssl") == "no":
+        return
+    for block in config.walk("", "protocol", "local", "local_name", "remote"):
         own = block.global_settings()
         for form in ("ssl_{}", "ssl_alt_{}", "ssl_server_{}_file", "ssl_server_alt_{}_file"):
             names = [form.format(part) for part in ("cert", "key")]
@@ -146,7 +148,8 @@ def _sieve_scripts(config: ConfigBlock, file: str, ask: ProgramRunner, unmounted
         # shows that, except in the folders that it leaves out.
         if not path.exists() and Search(unmounted).is_excluded(str(path)):
             yield Trouble("configuration", f"the global Sieve script {path} is missing")
-        for script in path.glob("*.sieve") if path.is_dir() else filter(Path.exists, [path]):
+        scripts = path.glob("*.sieve") if path.is_dir() else filter(Path.exists, [path])
+        for script in scripts:
             note = f"sieve-{script}"
             sources = (script, Path(file))
             if (problem := saved_state.cached_result(note, *sources)) is None and Path(SIEVEC).exists():

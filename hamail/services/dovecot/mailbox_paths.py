@@ -262,7 +262,8 @@ def home_templates(host: Host, config: ConfigBlock) -> list[str]:
 def mailbox_owners(host: Host, config: ConfigBlock, marks: Sequence[str]) -> Iterator[str]:
     """Yield the user names that the paths of existing mailboxes show. A mailbox has a file that `marks` names."""
     for each in (each for each in user_templates(config, {}) if each.what == MAILBOXES):
-        for home in home_templates(host, config) if each.path.startswith("~") else [""]:
+        possible_homes = home_templates(host, config) if each.path.startswith("~") else [""]
+        for home in possible_homes:
             path = expand_variables(home + each.path.removeprefix("~"), "<n>@<d>", "", {}).replace("<n>@<d>", "<n>")
             if not path.startswith("/") or "%" in path or path.count("<n>") != 1 or path.count("<d>") > 1:
                 continue

@@ -176,7 +176,9 @@ def password_files(config: ConfigBlock) -> list[str]:
 
 
 def _protocol_services(config: ConfigBlock, protocol: str) -> Iterator[ConfigBlock]:
-    for service in config.child_blocks("service") if protocol in config.list_value("protocols") else ():
+    if protocol not in config.list_value("protocols"):
+        return
+    for service in config.child_blocks("service"):
         if PROTOCOLS.get(Path(service.get("executable").split(" ")[0]).name) == protocol:
             yield service
 
@@ -191,9 +193,10 @@ def _listener_rank(listener: Listener) -> tuple[bool, ...]:
 
 
 def _service_listeners(config: ConfigBlock, service: ConfigBlock, protocol: str) -> Iterator[Listener]:
-    for block in service.child_blocks("unix_listener") if protocol == "lmtp" else ():
-        if set(block.get("mode")) != {"0"}:  # Mode 0 disables the listener.
-            yield Listener(protocol, str(Path(config.get("base_dir"), block.get("path") or block.name)))
+    if protocol == "lmtp":
+        for block in service.child_blocks("unix_listener"):
+            if set(block.get("mode")) != {"0"}:  # Mode 0 disables the listener.
+                yield Listener(protocol, str(Path(config.get("base_dir"), block.get("path") or block.name)))
     for listener in _inet_listeners(config, service, protocol):
         address, port = split_endpoint(listener.endpoint)
         host = WILDCARDS.get(address, address)

@@ -100,8 +100,9 @@ class DrbdResource:
             self._apply_wait_policy(state)
             return
         self._require_promotable(state)
-        for directory in self.call.meta("hamail_mounts").splitlines() if self.terms.forced else ():
-            restore_detection.record_lost_writes(directory)
+        if self.terms.forced:
+            for directory in self.call.meta("hamail_mounts").splitlines():
+                restore_detection.record_lost_writes(directory)
         try:
             state = self._promote_without_peer(state) if self.may_write_alone else self._promote_in_sync(state)
         except Failure:

@@ -25,7 +25,9 @@ class FlagFile:
             return
         self.path.parent.mkdir(mode=0o700, exist_ok=True)
         self.path.touch(mode=0o600)
-        for folder in self.path.parents[:2] if self.durable else ():
+        if not self.durable:
+            return
+        for folder in self.path.parents[:2]:
             RealDisk().sync_directory(folder)
 
     def remove(self) -> None:

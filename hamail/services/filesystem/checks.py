@@ -111,7 +111,9 @@ def _mount_point_result(subject: str, node: str, facts: StorageFacts) -> CheckRe
 
 
 def check_holders(f: Findings) -> CheckResults:
-    for node, report in sorted(f.reports.items()) if f.mount_points() else ():
+    if not f.mount_points():
+        return
+    for node, report in sorted(f.reports.items()):
         held = [
             (group, t)
             for group, each in sorted(report.troubles.items())

@@ -271,7 +271,8 @@ def loop_devices(device: Device, table: Sequence[Mount]) -> Iterator[tuple[Devic
     """Yield the number, name and backing file of each loop device whose file is on the file system."""
     for backing in SYS_BLOCK.glob("7:*/loop/backing_file"):
         with suppress(OSError):  # The loop device may have been detached meanwhile.
-            file, folder = read_proc_text(backing).removesuffix("\n"), backing.parents[1]
+            file = read_proc_text(backing).removesuffix("\n")
+            folder = backing.parents[1]
             if _is_path_on_device(file, device, table):
                 yield (7, int(folder.name.partition(":")[2])), f"/dev/{folder.resolve().name}", file
 

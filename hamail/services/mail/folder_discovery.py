@@ -188,7 +188,8 @@ class _FolderSearch:
 
     def _add_state_folders(self, config: ConfigBlock, homes: Sequence[str]) -> None:
         for template, movable in state_folders(self._host, config):
-            for home in (*home_templates(self._host, config), *homes) if template.startswith("~") else [""]:
+            possible_homes = (*home_templates(self._host, config), *homes) if template.startswith("~") else [""]
+            for home in possible_homes:
                 path = home + template.removeprefix("~")
                 if movable and home not in homes and self._has_mail_only_prefix(path):
                     if fixed_prefix(path) not in self._found:

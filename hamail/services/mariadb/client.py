@@ -196,7 +196,12 @@ def _parse_fields(packet: bytes, count: int) -> list[str]:
         first = packet[at]
         at = at + 1
         more = LONG_NUMBERS.get(first, 0)
-        length = int.from_bytes(packet[at : at + more], "little") if more else 0 if first == NULL else first
+        if more:
+            length = int.from_bytes(packet[at : at + more], "little")
+        elif first == NULL:
+            length = 0
+        else:
+            length = first
         at += more
         fields.append(packet[at : at + length].decode(errors="replace"))
         at += length

@@ -120,9 +120,12 @@ def primary_report(place: MariadbPaths, session: Session, terms: Terms, *, prove
             peers[name] = Peer(link=Link.LEFT_BEHIND)
             detail = f"writes were acknowledged without {name}: a commit was killed, or a setting was changed"
         elif proven and not (prove and connected):
-            link = (
-                Link.AWAY if not connected or now["clients"] == "0" else Link.CATCHING_UP if waiting else Link.IN_STEP
-            )
+            if not connected or now["clients"] == "0":
+                link = Link.AWAY
+            elif waiting:
+                link = Link.CATCHING_UP
+            else:
+                link = Link.IN_STEP
             peers[name] = Peer(link=link, lag_bytes=0, lag_ms=0)
         elif not connected:
             peers[name] = _peer_with_lag(place, session, Link.AWAY)

@@ -659,8 +659,9 @@ def validate(call: Call) -> None:
         floating = call.meta("hamail_addresses").split()
         if problem := diagnose.source_address_problem(call.text("config_dir"), floating, call.remaining_s()):
             raise Failure(Code.ARGUMENTS, f"Postfix could not send mail from here: {problem}", "configuration")
-        for listener in () if find_masters(settings) else settings.listeners:
-            mail_agent_helpers.require_free_port(listener.endpoint, "Postfix", everywhere=listener.everywhere)
+        if not find_masters(settings):
+            for listener in settings.listeners:
+                mail_agent_helpers.require_free_port(listener.endpoint, "Postfix", everywhere=listener.everywhere)
         take_readings(call, settings)
         if (instance := diagnose.configured_instance(call.text("config_dir"))).services:
             unmounted = unmounted_paths.unmounted_mount_points(call)

@@ -348,7 +348,9 @@ def check_queue(f: Findings) -> CheckResults:
         if values_differ(found):
             text = f"the nodes use different queues ({format_by_node(found)}): waiting mail is not sent after a move"
             yield fail(folder, text, "set the same queue_directory on both")
-    for node, values in f.settings_by_node("postfix").items() if f.mount_points() else ():
+    if not f.mount_points():
+        return
+    for node, values in f.settings_by_node("postfix").items():
         if files := [path for path in values.get(facts.ALIAS_FILES, "").splitlines() if not f.is_on_storage(path)]:
             text = f"aliases deliver to {', '.join(files)} on {node}'s own disk: that mail stays behind after a move"
             yield warn(node, text, f"let the aliases deliver to a user, or to a file in {f.mount_points()[0]}")

@@ -289,9 +289,10 @@ def source_address_problem(folder: str, floating: Sequence[str], seconds: float)
 
     `floating` lists the group's floating addresses, which are allowed. If it is empty, nothing is checked.
     """
-    for name, value in settings_in_use(folder, seconds).items() if floating else ():
-        if name.endswith(("smtp_bind_address", "smtp_bind_address6")) and _is_foreign_address(value, floating):
-            return f"{name} is {value}, which is neither an address of this group nor one of this server"
+    if floating:
+        for name, value in settings_in_use(folder, seconds).items():
+            if name.endswith(("smtp_bind_address", "smtp_bind_address6")) and _is_foreign_address(value, floating):
+                return f"{name} is {value}, which is neither an address of this group nor one of this server"
     return ""
 
 

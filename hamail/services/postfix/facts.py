@@ -299,7 +299,12 @@ def offered_ports(instances: Sequence[PostfixInstance], floating: Sequence[str])
             for one in replace(instance, settings=instance.settings | {"inet_protocols": f"ipv{family}"}).listeners():
                 bound, number = split_endpoint(one.endpoint)
                 if one.everywhere or is_reachable_at(bound, address):
-                    service = "submissions" if one.tls else "submission" if number == SUBMISSION else "smtp"
+                    if one.tls:
+                        service = "submissions"
+                    elif number == SUBMISSION:
+                        service = "submission"
+                    else:
+                        service = "smtp"
                     yield MailPort(address, number, service, one.proxy, delay_s=one.delay_s)
 
 
@@ -316,7 +321,8 @@ def measure_certificate_expiry(folder: str, *, active: bool) -> Values:
     for own in (instance.settings | service.options for service in instance.services_running("smtpd")):
         if any(own.get(name, "") not in ("", "no", "none") for name in USES_TLS):
             chain = [Path(path) for path in settings.split_list_value(own.get(CHAIN_SETTING, ""))]
-            for paths in [chain] if chain else [[Path(own.get(name, ""))] for name in CERTIFICATE_FILES]:
+            chains = [chain] if chain else [[Path(own.get(name, ""))] for name in CERTIFICATE_FILES]
+            for paths in chains:
                 if paths[0].is_absolute():
                     facts = certificates.read_first_certificate(paths)
                     found[facts.path] = facts.der

@@ -20,7 +20,8 @@ _IPV6_RULE = re.compile(r"(?m)^inet (\S+) \S+ (\d+).*\n(?: +\[.*\n)*? +\[ meta l
 def blocking_chain(port: int) -> str:
     """Return the chain that blocks every new connection to this TCP port on other machines, or "" if in doubt."""
     try:
-        listing, for_ipv6 = json.loads(_list_rules("--json")), _IPV6_RULE.findall(_list_rules("--debug=netlink"))
+        listing = json.loads(_list_rules("--json"))
+        for_ipv6 = _IPV6_RULE.findall(_list_rules("--debug=netlink"))
     except (Failure, ValueError):
         return ""
     tables, chains, rules = ([i[kind] for i in listing["nftables"] if kind in i] for kind in ("table", "chain", "rule"))
@@ -64,7 +65,12 @@ def _matches(match: Item, port: int) -> bool | None:
     """Return whether a condition holds for every new connection to the port or for none, or else None."""
     left = match["left"]
     right = match["right"]
-    values = right.get("set", [right]) if isinstance(right, dict) else right if isinstance(right, list) else [right]
+    if isinstance(right, dict):
+        values = right.get("set", [right])
+    elif isinstance(right, list):
+        values = right
+    else:
+        values = [right]
     if match["op"] not in {"==", "!=", "in"} or any(isinstance(one, dict) or "@" in str(one) for one in values):
         return None
     if left.get("payload", {}).get("protocol") in {"udp", "icmp", "icmpv6", "ip6"}:

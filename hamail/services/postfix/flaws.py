@@ -265,10 +265,11 @@ def key_flaws(instance: PostfixInstance, unmounted: Sequence[str]) -> Iterator[T
             continue
         chain = split_list_value(own["smtpd_tls_chain_files"])
         pairs = [(*pair, outage) for pair in _pairs_in_chain(chain, unmounted)]
-        for cert, key in [] if chain else [(f"smtpd_tls_{k}cert_file", f"smtpd_tls_{k}key_file") for k in ("", "ec")]:
-            # By default the key is in the certificate's file, even if master.cf names another file for that.
-            follows = own[key] == instance.value(key) == instance.value(cert)
-            pairs.append((own[cert], own[cert if follows else key], outage))
+        if not chain:
+            for cert, key in [(f"smtpd_tls_{k}cert_file", f"smtpd_tls_{k}key_file") for k in ("", "ec")]:
+                # By default the key is in the certificate's file, even if master.cf names another file for that.
+                follows = own[key] == instance.value(key) == instance.value(cert)
+                pairs.append((own[cert], own[cert if follows else key], outage))
         for chain in _sni_chains(own["tls_server_sni_maps"]):
             pairs += [(*pair, None) for pair in _pairs_in_chain(chain, unmounted)]
         for cert, key, effect in pairs:

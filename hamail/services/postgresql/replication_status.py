@@ -191,7 +191,12 @@ def updated_progress(
     before: CopyProgress | None, sender: WalSender | None, position: int, now_s: float
 ) -> CopyProgress | None:
     """Return the replica's new progress, or None if it has not connected since the primary started."""
-    flushed = sender.flushed if sender else before.flushed if before else None
+    if sender:
+        flushed = sender.flushed
+    elif before:
+        flushed = before.flushed
+    else:
+        flushed = None
     if flushed is None:
         return None
     if before is None or flushed >= before.goal:

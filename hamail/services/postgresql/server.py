@@ -189,7 +189,11 @@ def recovery_activity(startup: Process | None, before: int) -> int:
     if fields is None:
         return before
     ticks = sum(map(int, fields[CPU_TICKS]))
-    return before + 1 if fields[0] == "D" else ticks if abs(ticks - before) > 2 else before
+    if fields[0] == "D":
+        return before + 1
+    if abs(ticks - before) > 2:
+        return ticks
+    return before
 
 
 def shut_down(call: Call, cluster: PostgresCluster) -> None:

@@ -159,7 +159,8 @@ def read_settings(file: Path, depth: int = 0) -> dict[str, str]:
             found[name] = value
         elif depth < INCLUDES_MAX:
             place = file.parent / value
-            for included in sorted(place.glob("[!.]*.conf")) if name == "include_dir" else [place]:
+            files = sorted(place.glob("[!.]*.conf")) if name == "include_dir" else [place]
+            for included in files:
                 found |= read_settings(included, depth + 1)
     return found
 

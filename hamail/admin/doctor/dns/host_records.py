@@ -104,8 +104,9 @@ def check_hostname_resolves_to_vips(f: Findings) -> CheckResults:
 
 def check_mx(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    for domain in dns.domains if dns else ():
-        assert dns is not None
+    if not dns:
+        return
+    for domain in dns.domains:
         answer = dns.get(domain, "MX")
         if answer.why:
             yield unknown(domain, f"its MX is not known: {answer.why}")
@@ -127,7 +128,9 @@ def _check_each_server_receives(f: Findings, dns: DnsFacts, domain: str, hosts: 
     answers = [resolved_addresses(dns, host) for host in hosts]
     reached = {address for found, _ in answers for address in found}
     served = {public[address] for address in reached & public.keys()}
-    for address, node in public.items() if served else ():
+    if not served:
+        return
+    for address, node in public.items():
         if address in reached:
             continue
         text = f"no MX leads to {address} of {node}"
@@ -205,8 +208,9 @@ def _check_mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str])
 
 def check_ptr(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    for vip in sorted(client_ips(f)) if dns else ():
-        assert dns is not None
+    if not dns:
+        return
+    for vip in sorted(client_ips(f)):
         answer = dns.get(ipaddress.ip_address(vip).reverse_pointer, "PTR")
         names = [record.rstrip(".").lower() for record in answer.records]
         node = f.public_addresses().get(vip)

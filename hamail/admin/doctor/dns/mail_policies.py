@@ -40,8 +40,9 @@ DANE_TA = 2
 
 def check_spf(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    for domain in dns.domains if dns else ():
-        assert dns is not None
+    if not dns:
+        return
+    for domain in dns.domains:
         for vip in f.client_addresses() or ("",):
             yield _check_spf_address(dns, domain, vip, f.public_addresses().get(vip, "the floating address"))
 
@@ -120,8 +121,9 @@ def _parse_tags(record: str) -> dict[str, str]:
 
 def check_dmarc(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    for domain in dns.domains if dns else ():
-        assert dns is not None
+    if not dns:
+        return
+    for domain in dns.domains:
         place, found, why = dmarc_records(domain, dns.get)
         if why:
             yield unknown(domain, f"its DMARC is not known: {why}")
@@ -178,8 +180,9 @@ def _check_dmarc_policy(domain: str, place: str, tags: dict[str, str]) -> CheckR
 
 def check_mta_sts(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    for domain in dns.domains if dns else ():
-        assert dns is not None
+    if not dns:
+        return
+    for domain in dns.domains:
         answer = dns.get(f"_mta-sts.{domain}", "TXT")
         announced = [r for r in answer.records if r.lower().startswith("v=stsv1")]
         if answer.why:

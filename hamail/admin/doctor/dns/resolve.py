@@ -218,8 +218,9 @@ def mail_domains(f: Findings) -> tuple[str, ...]:
     own = {mail_hostname(f), *(f.postfix_name(node, "myhostname") for node in f.public_addresses().values())}
     for node in f.mail_nodes():
         program = f.program_facts(node, "postfix")
-        for key in DOMAIN_SETTINGS if program else ():
-            assert program is not None
+        if not program:
+            continue
+        for key in DOMAIN_SETTINGS:
             for word in program.settings.get(key, "").replace(",", " ").split():
                 name = word.lower().rstrip(".")
                 if name.endswith(LOCAL_SUFFIXES) or (key == "mydestination" and f.is_node_hostname(name)):
@@ -242,7 +243,8 @@ def dkim_selectors(f: Findings, given: tuple[str, ...], names: tuple[str, ...]) 
     found: list[DkimSelector] = []
     for text in given:
         domain, _, selector = text.rpartition(":")
-        for name in (domain,) if domain else names:
+        wanted = (domain,) if domain else names
+        for name in wanted:
             found.append(DkimSelector(domain=name, selector=selector, source="given"))
     for node, machine in f.machines().items():
         for key in machine.dkim:
