@@ -96,12 +96,6 @@ def find(pid: int) -> Process | None:
     return Process(pid, int(fields[STAT_START]))
 
 
-def current_process() -> Process:
-    me = find(os.getpid())
-    assert me is not None
-    return me
-
-
 def all_pids() -> Iterator[int]:
     return map(int, filter(str.isdigit, os.listdir(PROC)))  # noqa: PTH208 - pathlib is too slow here
 

@@ -95,10 +95,6 @@ class FlapDetector:
     def reset(self) -> None:
         self._missed.clear()
 
-    @property
-    def missing_nodes(self) -> frozenset[NodeName]:
-        return frozenset(self._missed)
-
     def step(self, state: ClusterState, facts: Facts) -> tuple[c.NodeBack, ...]:
         """Return a `NodeBack` command for each lost node that sends heartbeats again."""
         back = []

@@ -297,11 +297,6 @@ def accusers(m: Membership, node: NodeName, now_ns: int, t: Timings) -> tuple[No
     return tuple(sorted(m.voters.intersection(result)))
 
 
-def is_suspected(m: Membership, node: NodeName, now_ns: int, t: Timings) -> bool:
-    """True if a majority of all voters no longer receive heartbeats from `node`."""
-    return is_majority(m, accusers(m, node, now_ns, t))
-
-
 def is_majority(m: Membership, accusing: tuple[NodeName, ...]) -> bool:
     return len(accusing) >= m.majority
 

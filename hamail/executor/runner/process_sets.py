@@ -112,10 +112,6 @@ class ProcessSets:
         self._salt = salt
         self.detail = detail
 
-    @property
-    def uses_cgroups(self) -> bool:
-        return self._root is not None
-
     def get(self, name: str) -> ProcessSet:
         if self._root is None:
             return EnvironmentMarkedSet(f"{self._salt}/{name}")

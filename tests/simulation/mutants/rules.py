@@ -132,9 +132,6 @@ def executor_keeps_the_old_configuration(monkeypatch):
 def one_accuser_is_enough(monkeypatch):
     """A node is taken for lost when the coordinator alone does not hear it."""
 
-    def suspected(m, node, now_ns, t):
-        return failure_detector.has_heartbeat_timed_out(m, node, now_ns, t)
-
     right = failure_detector.accusers
 
     def accusers(m, node, now_ns, t):
@@ -145,7 +142,6 @@ def one_accuser_is_enough(monkeypatch):
             else found
         )
 
-    monkeypatch.setattr(failure_detector, "is_suspected", suspected)
     monkeypatch.setattr(failure_detector, "accusers", accusers)
 
 

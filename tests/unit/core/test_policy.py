@@ -316,12 +316,13 @@ def test_the_last_resort():
 def test_a_node_that_owns_nothing_is_watched():
     watch, state = cluster_facts.FlapDetector(), active()
     assert watch.step(state, facts(n2=NodeFacts(suspected=True, silent_ms=1500))) == ()
-    assert watch.missing_nodes == {"n2"}
     (back,) = watch.step(state, replace(facts(), now_ns=2_000_000_000))
     assert (back.node, back.silent_ms) == ("n2", 3500)
     watch.step(state, facts(n2=NodeFacts(suspected=True)))
     assert watch.step(comes_back(state, 0, 7), facts()) == (), "its join was counted"
-    assert watch.step(state, facts(n1=NodeFacts(suspected=True))) == () and not watch.missing_nodes, "n1 owns mail"
+    assert watch.step(state, facts(n1=NodeFacts(suspected=True))) == () and watch.step(state, facts()) == (), (
+        "n1 owns mail"
+    )
 
 
 def test_a_node_that_is_only_given_time_has_not_come_back():

@@ -210,7 +210,7 @@ async def test_epochs_that_are_over_stay_over_in_the_next_life(folder, expect_me
 async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel_agrees(folder, expect_message):
     agent = write_agent(folder / "agents", "other", "service")
     async with world(folder) as w:
-        if not w.executor._tools.sets.uses_cgroups:
+        if w.executor._tools.sets._root is None:
             lacking("control groups")
         group = w.group(w.resource("smtp", agent="other:service"))
         assert (await w.clean(group)).ok

@@ -35,7 +35,7 @@ async def run(folder, request):
     processes = JobRunner.fork((folder,))
     processes.attach()
     sets = detect_process_sets(folder) if request.param == "cgroup" else ProcessSets(None, "", f"test-{os.getpid()}")
-    assert sets.uses_cgroups == (request.param == "cgroup")
+    assert (sets._root is not None) == (request.param == "cgroup")
     members = sets.get("x")
 
     async def go(script, timeout_ms=3000, **fields):
@@ -56,7 +56,7 @@ async def run(folder, request):
     yield go
     members.signal(signal.SIGKILL)
     processes.close()
-    if sets.uses_cgroups:
+    if sets._root is not None:
         _remove_cgroups(sets)
 
 

@@ -222,7 +222,7 @@ def test_a_set_that_cannot_be_seen_is_not_signalled(monkeypatch, caplog, expect_
 def test_without_a_hierarchy_processes_are_marked(tmp_path, monkeypatch, expect_message):
     monkeypatch.setattr(process_sets, "_candidate_roots", lambda: [("v2", tmp_path / "no" / "cgroup")])
     found = process_sets.detect_process_sets(tmp_path)
-    assert not found.uses_cgroups
+    assert found._root is None
     hashed = {r"hamail-[0-9a-f]{8}": "hamail-HASH"}
     expect_message(found.detail, replace=hashed)
     (tmp_path / "file").touch()

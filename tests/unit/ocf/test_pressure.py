@@ -12,8 +12,8 @@ import pytest
 from hamail.executor.resources.monitoring import InconclusiveMonitors
 from hamail.executor.runner.agents import ActionResult
 from hamail.ocf import saved_state, unresponsive
-from hamail.system.processes import Process, current_process, find
-from tests.unit.services.support import Answer, call, load
+from hamail.system.processes import Process, find
+from tests.unit.services.support import Answer, call, current_process, load
 
 IDLE = {"memory": 0.0, "io": 4.2, "cpu": 12.5}
 

@@ -16,7 +16,6 @@ from hamail.system import mounts, open_files
 from hamail.system.processes import (
     Process,
     ancestors,
-    current_process,
     find,
     from_pid_file,
     in_unit,
@@ -26,7 +25,7 @@ from hamail.system.processes import (
 )
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 from tests.harness.needs import require_programs
-from tests.unit.services.support import NAMES, PATIENCE_S, call, load
+from tests.unit.services.support import NAMES, PATIENCE_S, call, current_process, load
 
 PARAMETERS = (
     Parameter(name="path", short="a path", required=True, check=absolute_path),

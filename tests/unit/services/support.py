@@ -21,6 +21,7 @@ import pytest
 from hamail.ocf import disk_space, unresponsive
 from hamail.ocf.agent import Action, Agent
 from hamail.services.postfix import diagnose
+from hamail.system.processes import Process, find
 from tests import ROOT
 from tests.harness.needs import require_privileges
 
@@ -140,3 +141,9 @@ def answering(run) -> Agent:  # type: ignore[no-untyped-def]
         name="t", version="1", short="s", long="l", parameters=(), start=action, stop=action, monitor=action,
         validate=action,
     )  # fmt: skip
+
+
+def current_process() -> Process:
+    me = find(os.getpid())
+    assert me is not None
+    return me

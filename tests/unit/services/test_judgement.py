@@ -22,10 +22,19 @@ from hamail.services.postfix import dependency_probes
 from hamail.services.postfix import diagnose as postfix_diagnose
 from hamail.services.postfix.settings import PostfixInstance, parse_services
 from hamail.system import mail_socket
-from hamail.system.processes import current_process
 from tests.harness.needs import lacking, require_programs
 from tests.screens import mentions
-from tests.unit.services.support import PATIENCE_S, Answer, call, load, meta, on_an_idle_machine, sh, without_hurry
+from tests.unit.services.support import (
+    PATIENCE_S,
+    Answer,
+    call,
+    current_process,
+    load,
+    meta,
+    on_an_idle_machine,
+    sh,
+    without_hurry,
+)
 
 CLOSED = 9  # nobody listens at the port of the discard service
 
