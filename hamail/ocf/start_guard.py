@@ -9,15 +9,14 @@ here. Package scripts then succeed without starting anything. The marker file ha
 runs.
 """
 
-import fcntl
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from hamail.ocf import unit_inhibit
 from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
 from hamail.ocf.saved_state import delete_note, note_path, read_note, write_note
-from hamail.system.open_files import open_descriptor
+from hamail.system.locks import LockBusy, locked
 
 LOCK = "tenure.lock"
 
@@ -32,7 +31,7 @@ def before_start(call: Call, name: str, service: str = "") -> None:
 
     `service` is the service's name in hamail's systemd drop-ins, or "" if the service has no drop-in.
     """
-    with _locked():
+    with _locked(call):
         if call.epoch is not None:
             write_note(_note_name(name), str(call.epoch))
         if service:
@@ -41,14 +40,14 @@ def before_start(call: Call, name: str, service: str = "") -> None:
 
 def before_stop(call: Call, name: str, service: str = "") -> None:
     """Record that the service is about to be stopped, and block starts from outside hamail."""
-    with _locked():
+    with _locked(call):
         delete_note(_note_name(name))
         _block_outside_starts(call, service)
 
 
 def after_found_stopped(call: Call, name: str, service: str) -> None:
     """Block starts from outside hamail after a probe found the service stopped, unless hamail is now starting it."""
-    with _locked():
+    with _locked(call):
         if not read_note(_note_name(name)):
             _block_outside_starts(call, service)
 
@@ -59,10 +58,13 @@ def _block_outside_starts(call: Call, service: str) -> None:
 
 
 @contextmanager
-def _locked() -> Iterator[None]:
-    with open_descriptor(note_path(LOCK), os.O_RDWR | os.O_CREAT, 0o600) as handle:
-        fcntl.flock(handle, fcntl.LOCK_EX)
-        yield
+def _locked(call: Call) -> Iterator[None]:
+    """Hold the lock of all agents. The wait may take the action's whole time, because a failed stop ends in a fence."""
+    try:
+        with locked(note_path(LOCK), wait_s=call.remaining_s()):
+            yield
+    except LockBusy as busy:
+        raise Failure(Code.UNKNOWN, busy.reason) from None
 
 
 def _note_name(name: str) -> str:

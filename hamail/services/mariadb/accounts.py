@@ -7,7 +7,6 @@ agent's account. Unit files run it as `hamail.ocf.mariadb_peer`, the name that i
 """
 
 import base64
-import fcntl
 import grp
 import os
 import re
@@ -36,9 +35,12 @@ from hamail.services.mariadb.client import (
 )
 from hamail.services.mariadb.settings import CA, CERTIFICATE, CERTIFICATES, KEY, OWNER
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.locks import LockBusy, locked
 
 PKI = Path("/etc/hamail/pki")
 AGENT_ACCOUNT = f"'{AGENT_USER}'@'localhost'"
+ACCOUNT_LOCK = "mariadb-account"
+ACCOUNT_LOCK_WAIT_S = 10.0
 # The privileges of the peer node's account. The last four let the peer dump the data to build its replica.
 PEER_PRIVILEGES = "REPLICATION SLAVE, SLAVE MONITOR, BINLOG MONITOR, SELECT, SHOW VIEW, TRIGGER, EVENT"
 QUERY_TIMEOUT_S = 3.0
@@ -63,18 +65,22 @@ def copy_certificates() -> bool:
 def create_agent_account(session: Session) -> None:
     """Create the agent's MariaDB account with a new password, unless the session is already logged in with it.
 
-    The account is not replicated, so each node creates its own.
+    The account is not replicated, so each node creates its own. Raises OSError if the password cannot be saved, or if
+    another process keeps the lock.
     """
     if session.user == AGENT_USER:
         return
     password = f"Aa1-{os.urandom(24).hex()}"  # The prefix satisfies plugins that check password strength.
     session.query("SET old_passwords = 0")
-    with note_path("mariadb-account").open("w") as lock:
+    try:
         # Lock, because after an upgrade the agent and the certificate renewal may create the account at the same time.
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        session.query(f"CREATE OR REPLACE USER {AGENT_ACCOUNT} IDENTIFIED BY {quoted(password)} PASSWORD EXPIRE NEVER")
-        session.query(f"GRANT ALL ON *.* TO {AGENT_ACCOUNT} WITH GRANT OPTION")
-        write_atomically(RealDisk(), PASSWORD_FILE, password.encode(), mode=0o600)
+        with locked(note_path(ACCOUNT_LOCK), wait_s=ACCOUNT_LOCK_WAIT_S):
+            identity = f"IDENTIFIED BY {quoted(password)} PASSWORD EXPIRE NEVER"
+            session.query(f"CREATE OR REPLACE USER {AGENT_ACCOUNT} {identity}")
+            session.query(f"GRANT ALL ON *.* TO {AGENT_ACCOUNT} WITH GRANT OPTION")
+            write_atomically(RealDisk(), PASSWORD_FILE, password.encode(), mode=0o600)
+    except LockBusy as busy:
+        raise TimeoutError(busy.reason) from None
 
 
 def allow_logins(session: Session, terms: Terms) -> None:

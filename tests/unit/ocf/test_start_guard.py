@@ -1,12 +1,17 @@
 """Whose is a service that runs here, and may systemd start it?"""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from hamail.ocf import saved_state, start_guard, unit_inhibit
 from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code
+from hamail.services.mariadb import accounts
+from hamail.system.locks import locked
 from tests import ROOT
 from tests.unit.services.support import answering, call, meta
 
@@ -59,3 +64,21 @@ def test_the_drop_ins_ask_for_these_marks() -> None:
         mark = f"/run/hamail-executor/{unit_inhibit.MARK.format(service=service)}"
         assert f"ConditionPathExists=|!{mark}\n" in said
         assert "ConditionPathExists=|!/run/hamail-executor/executor.sock\n" in said
+
+
+@pytest.mark.parametrize(("action", "code"), [("start", Code.GENERIC), ("monitor", Code.UNKNOWN)])
+def test_an_agent_names_the_process_that_keeps_the_lock(action: str, code: Code) -> None:
+    agent = answering(lambda given: start_guard.before_start(given, "x"))
+    with locked(saved_state.note_path(start_guard.LOCK), wait_s=0):
+        answer = call(agent, action, meta(epoch="3", timeout="100"))  # type: ignore[arg-type]
+    assert answer.code == code
+    assert str(os.getpid()) in answer.reason
+    assert not saved_state.read_note("x.epoch")
+
+
+def test_the_account_of_the_mariadb_agent_is_not_changed_without_its_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accounts, "ACCOUNT_LOCK_WAIT_S", 0)
+    session = Mock(user="root")
+    with locked(saved_state.note_path(accounts.ACCOUNT_LOCK), wait_s=0), pytest.raises(OSError, match=str(os.getpid())):
+        accounts.create_agent_account(session)
+    assert not any(accounts.AGENT_ACCOUNT in query.args[0] for query in session.query.call_args_list)
