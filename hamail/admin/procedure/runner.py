@@ -124,7 +124,11 @@ def _run_steps(procedure: Procedure[Any], plan: Plan, before_step: Callable[[Ste
                     work_records.forget(procedure.name, procedure.group)
                 raise _refusal(error) from None
         procedure.console.progress("")
-        work_records.forget(procedure.name, procedure.group)
+        forget = Step("Removing the record of the work", lambda: work_records.forget(procedure.name, procedure.group))
+        try:
+            forget.run()
+        except OSError as error:
+            raise _unfinished(procedure, forget, error) from None
 
 
 def _as_work(procedure: Procedure[Any]) -> UnfinishedWork:
