@@ -52,7 +52,9 @@ def request_folder() -> Path:
 class GroupHold:
     """Call `check` while planning. The steps then call `begin`, usually `mark_storage`, `release` and `end`."""
 
-    def __init__(self, procedure: Procedure[Any], group: str) -> None:
+    def __init__(self, procedure: Procedure[Any], group: str, *, bans_ms: int = DURATION_MS_MAX) -> None:
+        """Work that never marks the storage may give a `bans_ms`, so that a kill soon stops preventing failovers."""
+        self._bans_ms = bans_ms
         self._cluster = procedure.cluster
         self._machine = procedure.machine
         self._group = group
@@ -186,7 +188,7 @@ class GroupHold:
         for node in cluster.spec.groups[self._group].nodes:
             if node == self._me or node in state.bans:
                 continue
-            ban = BanRequest(group=self._group, node=node, for_ms=DURATION_MS_MAX, work=self._work)
+            ban = BanRequest(group=self._group, node=node, for_ms=self._bans_ms, work=self._work)
             if node == state.owner:
                 self._try(ban)  # This is refused in some phases of a move. `_bring_here` repeats it.
             else:
