@@ -20,6 +20,7 @@ from hamail.cli.commands import (
     claim_name,
     config,
     copies,
+    copies_verify,
     doctor,
     drill,
     drill_restore,
@@ -37,12 +38,13 @@ from hamail.cli.commands import (
     restore,
     restore_all,
     restrictions,
+    storage,
     sync,
     takeover,
     timing_version_help,
 )
 from hamail.cli.page import command as page
-from hamail.cli.setup import shared_steps, storage
+from hamail.cli.setup import shared_steps
 from hamail.cli.views import status_details
 from hamail.core.model.cluster_spec import NotifyView
 from hamail.core.model.mailtest import MailTest
@@ -80,7 +82,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "config-rollback": (config.ConfigApplyDocument, "The result of returning to an earlier revision."),
     "config-show": (config.ConfigShowDocument, "A revision of the configuration, with its text."),
     "copies": (copies.CopiesDocument, "The state of each copy of replicated data."),
-    "copies-verify": (copies.VerificationDocument, "The result of comparing the DRBD disks."),
+    "copies-verify": (copies_verify.VerificationDocument, "The result of comparing the DRBD disks."),
     "copies-resume": (order_progress.OrderDocument, "The result of resuming a suspended copy."),
     "copies-seed": (order_progress.OrderDocument, "The result of asking for a copy to be rebuilt from the primary."),
     "copies-suspend": (order_progress.OrderDocument, "The result of suspending a copy."),

@@ -18,6 +18,11 @@ class StillUnderWay(CommandFailed):
         self.what = what
 
 
+def unsent_order(index: int = 0) -> OrderResult:
+    """Return what stands for a command that was not needed. A wait for it shows the events after `index`."""
+    return OrderResult(request="", index=index, repeated=True)
+
+
 def wait_for_cluster(
     cluster: ControlClient,
     console: Console,

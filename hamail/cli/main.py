@@ -84,7 +84,7 @@ SECTIONS = {
         "config": ("commands.config:config", "Check, apply or show the configuration."),
         "sync": ("commands.sync:sync", "Copy mail settings and accounts from the active node."),
         "node": ("commands.nodes:node", "Add, remove, replace or renumber a node."),
-        "storage": ("setup.storage:storage", "Manage the mail storage."),
+        "storage": ("commands.storage:storage", "Manage the mail storage."),
         "database": ("commands.database:database", "Add a replicated database, or remove it."),
         "system-mail": ("commands.local_machine:system_mail", "Let the spare node send its own mail."),
         "pki": ("commands.pki:pki", "Show and renew certificates, or replace the CA."),

@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 import site
+import stat
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
@@ -137,7 +138,8 @@ def unreadable_path_problems(paths: Iterable[Path]) -> list[str]:
     found = []
     for path in sorted({part for whole in paths for part in (whole, *whole.parents)}):
         mode = path.stat().st_mode & 0o777
-        if not mode & (0o001 if path.is_dir() else 0o004):
+        needed = stat.S_IXOTH if path.is_dir() else stat.S_IROTH
+        if not mode & needed:
             found.append(f"{path} cannot be read by the user hamail (mode {mode:03o})")
     return found
 
@@ -156,7 +158,8 @@ def reinstall_commands() -> str:
     pipx = _unused_folder("hamail-pipx")
     source = shlex.quote(origin)
     absent = origin.startswith(("/", "./")) and not os.path.lexists(origin)
-    return (f"There is no {source}, so put the path of hamail's wheel in its place.\n" if absent else "") + (
+    preface = f"There is no {source}, so put the path of hamail's wheel in its place.\n" if absent else ""
+    return preface + (
         "Run these commands as root. With pip:\n"
         f"  umask 022\n  {python} -m venv {venv}\n  {venv}/bin/pip install {source}\n  {venv}/bin/hamailctl install\n"
         "Or with pipx:\n"

@@ -5,14 +5,9 @@ to create users and folders, restart the services, and refuse an unsafe removal.
 """
 
 import contextlib
-import ctypes
-import errno
-import fcntl
 import hashlib
 import os
-import shutil
 import signal
-from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -23,7 +18,8 @@ from hamail import __version__
 from hamail.admin.installation import files
 from hamail.admin.installation.environment import PythonEnvironment
 from hamail.admin.installation.files import OWN_FOLDERS, InstalledFile
-from hamail.system import install_record, programs
+from hamail.admin.installation.swap import remove, remove_if_empty, staging_path, swapped
+from hamail.system import install_record, programs, work_records
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.install_record import HOME, InstallError, InstallRecord, under_root
 
@@ -75,24 +71,6 @@ class Installer:
     def _rooted(self, path: str | Path) -> Path:
         return under_root(self._root, path)
 
-    @contextlib.contextmanager
-    def exclusive_lock(self) -> Iterator[None]:
-        """Take a lock against other hamailctl processes. Raises InstallError if dpkg manages hamail's files."""
-        if self._rooted(install_record.PACKAGE_LIST).exists():
-            raise InstallError(
-                "hamail's files on this machine belong to the Debian package; nothing was changed",
-                "Upgrade or remove it with apt. To use pip instead, first run: apt purge hamail",
-            )
-        lock = os.open(self._root, os.O_RDONLY)
-        try:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise InstallError("another hamailctl install or uninstall is running; nothing was changed") from None
-            yield
-        finally:
-            os.close(lock)
-
     def install(self, wanted: dict[str, InstalledFile], program: Path, *, dry_run: bool) -> FileChanges:
         old = install_record.read(self._root)
         # This is an upgrade if hamail's folder exists. The list of installed files cannot serve as the test, because an
@@ -103,20 +81,23 @@ class Installer:
         )
         wanted = {path: file for path, file in wanted.items() if path not in kept}
         items = (*OWN_FOLDERS, *(path for path in wanted if not _enclosing_hamail_folder(path)))
-        stale = tuple(path for path in (old.items if old else ()) if path not in (*items, *kept))
+        old_items = old.items if old else ()
+        stale = tuple(path for path in old_items if path not in items and path not in kept)
         differing = [path for path, file in wanted.items() if files.read_from_disk(self._rooted(path)) != file]
         if old or not upgrade:
             self._refuse_foreign_files([path for path in differing if not _enclosing_hamail_folder(path)], old)
-        changed = bool(differing or stale or not (old and old.finished) or self._has_leftovers(wanted))
+        is_finished = old is not None and old.finished
+        changed = bool(differing or stale) or not is_finished or self._has_leftovers(wanted)
         changes = FileChanges(written=items, removed=stale, kept=kept) if changed else FileChanges(kept=kept)
         if dry_run:
             return changes
         created = {str(folder) for path in items for folder in Path(path).parents if not self._rooted(folder).exists()}
+        old_folders = old.folders if old else ()
         new = InstallRecord(
             version=__version__,
             program=str(program),
             items=items,
-            folders=tuple(sorted({*created, *(old.folders if old else ())})),
+            folders=tuple(sorted({*created, *old_folders})),
             configuration={path: _digest(file.content) for path, file in wanted.items() if path.startswith("/etc/")},
         )
         if changed:
@@ -127,9 +108,8 @@ class Installer:
         else:
             # No file has changed. Run postinst anyway: it restores missing users and folders, and restarts nothing.
             notes = self._run_script("postinst", "configure")
-        write_atomically(
-            RealDisk(), self._rooted(install_record.PATH), msgspec.json.encode(replace(new, finished=True)), mode=0o644
-        )
+        finished = msgspec.json.encode(replace(new, finished=True))
+        write_atomically(RealDisk(), self._rooted(install_record.PATH), finished, mode=0o644)
         if not upgrade and self._rooted("/etc/hamail/node.toml").exists():
             notes += REINSTALL_NOTES
         return replace(changes, notes=notes)
@@ -137,8 +117,11 @@ class Installer:
     def _is_edited(self, path: str, old: InstallRecord | None, shipped: bytes = b"") -> bool:
         """True if a configuration file has content that hamail did not write."""
         found = files.read_from_disk(self._rooted(path))
-        known = (_digest(shipped) if shipped else None, old.configuration.get(path) if old else None)
-        return found is not None and _digest(found.content) not in known
+        if found is None:
+            return False
+        if shipped and found.content == shipped:
+            return False
+        return old is None or _digest(found.content) != old.configuration.get(path)
 
     def _refuse_foreign_files(self, paths: list[str], old: InstallRecord | None) -> None:
         foreign = [path for path in paths if os.path.lexists(self._rooted(path)) and not (old and path in old.items)]
@@ -167,7 +150,9 @@ class Installer:
             with swapped(paths):
                 run("sync", "--file-system", self._rooted(HOME))
                 configured = True
-                return self._run_script("postinst", "configure", *([__version__] if upgrade else []))
+                if upgrade:
+                    return self._run_script("postinst", "configure", __version__)
+                return self._run_script("postinst", "configure")
         except BaseException as error:
             # If postinst has run, systemd may have loaded the new units and restarted services, so make systemd return
             # to the old units too.
@@ -243,8 +228,10 @@ class Installer:
         for path in paths:
             remove(staging_path(path))
         remove_if_empty(map(self._rooted, old.folders))
-        for action in ("remove", "purge") if purge else ("remove",):
-            notes += run("sh", "-c", postrm, "postrm", action)
+        remove(self._rooted(work_records.FOLDER))
+        notes += run("sh", "-c", postrm, "postrm", "remove")
+        if purge:
+            notes += run("sh", "-c", postrm, "postrm", "purge")
         return replace(changes, notes=notes)
 
 
@@ -256,15 +243,6 @@ def _digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-# The functions below replace a set of files and folders, either all of them or none.
-#
-# Each new item is staged under a hidden name next to its final path, and then swaps names with the old item. Running
-# processes therefore never see a missing or half-written file, and swapping the names again undoes the change.
-
-_AT_FDCWD = -100
-_RENAME_EXCHANGE = 2
-
-
 def ignore_interruptions() -> None:
     """Ignore SIGINT, SIGHUP and SIGTERM, for steps where finishing is safer than stopping.
 
@@ -272,62 +250,3 @@ def ignore_interruptions() -> None:
     """
     for number in INTERRUPTIONS:
         signal.signal(number, signal.SIG_IGN)
-
-
-def staging_path(path: Path) -> Path:
-    """Return the hidden path next to `path` at which a new version of the file is prepared.
-
-    After the two versions are swapped, the hidden path holds the old version, so that the swap can be undone.
-    """
-    return path.with_name(f".{path.name}.hamail-spare")
-
-
-def remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    elif os.path.lexists(path):
-        path.unlink()
-
-
-def remove_if_empty(folders: Iterable[Path]) -> None:
-    for folder in sorted(folders, reverse=True):
-        with contextlib.suppress(OSError):
-            folder.rmdir()
-
-
-@contextlib.contextmanager
-def swapped(paths: Sequence[Path]) -> Iterator[None]:
-    """Swap each path with its new version at `staging_path`, and swap them back if the `with` block fails.
-
-    A path without a new version is moved to its staging path, which removes it from its place.
-    """
-    with contextlib.ExitStack() as undo:
-        for path in paths:
-            _swap(path, staging_path(path))
-            undo.callback(_swap, path, staging_path(path))
-        yield
-        undo.pop_all()
-
-
-def _swap(one: Path, other: Path) -> None:
-    if not os.path.lexists(one):
-        if os.path.lexists(other):
-            other.rename(one)
-    elif not os.path.lexists(other):
-        one.rename(other)
-    elif not _exchange_atomically(one, other):
-        third = staging_path(other)
-        remove(third)
-        one.rename(third)
-        other.rename(one)
-        third.rename(other)
-
-
-def _exchange_atomically(one: Path, other: Path) -> bool:
-    """Exchange two paths atomically. Return False if the file system does not support that."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.renameat2(_AT_FDCWD, bytes(one), _AT_FDCWD, bytes(other), _RENAME_EXCHANGE) == 0:
-        return True
-    if (code := ctypes.get_errno()) not in (errno.EINVAL, errno.ENOSYS):
-        raise OSError(code, os.strerror(code), str(one))
-    return False

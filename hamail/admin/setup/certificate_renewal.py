@@ -4,7 +4,6 @@ The requests go to the certificate issuer service on the node that holds the CA.
 """
 
 import contextlib
-import fcntl
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,9 +39,9 @@ from hamail.pki.enrolment.messages import (
     uri_of,
 )
 from hamail.pki.enrolment.tokens import Token
+from hamail.system import locks
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
-from hamail.system.open_files import open_descriptor
 
 # The systemd drop-in folder of the certificate renewal service. Each replicated database puts a file there, so the
 # folder shows whether this node replicates a database.
@@ -81,8 +80,7 @@ class Own(Struct, frozen=True):
 
 
 def renew(own: Own, spec: ClusterSpec, node: NodeName, *, force: bool, port: int = DEFAULT_PORT) -> RenewalResult:
-    """Update the trusted CAs, and renew this node's certificate if it is due. hamaild notices the new files
-    automatically.
+    """Update the trusted CAs, and renew this node's certificate if it is due. hamaild notices the new files.
 
     A lock allows only one renewal at a time, because two concurrent renewals would get two certificates, and the issuer
     accepts only the later certificate. Raises SetupError, in which case the old certificate stays valid.
@@ -129,10 +127,12 @@ def _renew(own: Own, spec: ClusterSpec, node: NodeName, *, force: bool, port: in
         ask = _issuer_client(own, spec, port)
         reply = ask(CheckCertificates(trusts=_fingerprints(authorities)), CertificateInstructions)
         certificate = load_certificate(own)
-        if changed := reply.authorities != authorities:
+        changed = reply.authorities != authorities
+        if changed:
             _require_trusted(certificate, reply.authorities)
             _write(own, own.ca_bundle, reply.authorities)
-        if due := reply.renew or force:
+        due = reply.renew or force
+        if due:
             certificate = _request_certificate(own, ask, spec.name, node)
             _renew_database_key(own, spec, node, port)
     except IssuerError as error:
@@ -145,7 +145,7 @@ def _issuer_client(own: Own, spec: ClusterSpec, port: int) -> IssuerClient:
     """Return a client for the certificate issuer service, on whichever node it runs. Raises IssuerError."""
     pem = _read(own.certificate)
     pair = CertificateAndKey(pem=pem if "PRIVATE KEY-----" in pem else _read(own.legacy_key) + pem)
-    addresses = [(n.address, port) for _, n in sorted(spec.nodes.items())]
+    addresses = [(spec.nodes[name].address, port) for name in sorted(spec.nodes)]
     return find_issuer(addresses, spec.name, _read(own.ca_bundle), pair)
 
 
@@ -189,11 +189,12 @@ def provide_database_key(spec: ClusterSpec | None = None) -> None:
     """
     with contextlib.suppress(ConfigError, PkiError, SetupError):
         node = load_node(ETC / "node.toml")
-        own, keep = Own(node.certificates, FileLayout().group_id), CaStore(CA_FOLDER)
+        own = Own(node.certificates, FileLayout().group_id)
+        ca_store = CaStore(CA_FOLDER)
         # The CA is on this node, so sign the key directly. The certificate issuer service may not be running yet during
         # `hamailctl init`.
-        if keep.exists:
-            _write(own, own.database_key, new_database_pem(keep.authority(), node.node, load_certificate(own)))
+        if ca_store.exists:
+            _write(own, own.database_key, new_database_pem(ca_store.authority(), node.node, load_certificate(own)))
         else:
             fetch_database_key(own, spec or load_cluster(node.cluster_file)[0], node.node)
 
@@ -204,14 +205,13 @@ def load_certificate(own: Own) -> x509.Certificate:
 
 @contextlib.contextmanager
 def _renewal_lock(own: Own) -> Iterator[None]:
+    if not own.folder.is_dir():
+        raise SetupError(f"{own.folder}: cannot be read: it is not a folder")
     try:
-        with open_descriptor(own.folder, os.O_RDONLY | os.O_DIRECTORY) as handle:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with locks.locked(own.folder, wait_s=0):
             yield
-    except BlockingIOError as error:
-        raise SetupError("another renewal is under way on this node", "Wait a moment, then try again") from error
-    except FileNotFoundError as error:
-        raise SetupError(f"{own.folder}: cannot be read: {error.strerror}") from error
+    except locks.LockBusy as error:
+        raise SetupError("another renewal is under way on this node", error.hint, (error.reason,)) from error
 
 
 def _request_certificate(own: Own, ask: IssuerClient, cluster: str, node: NodeName) -> x509.Certificate:

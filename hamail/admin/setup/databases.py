@@ -3,8 +3,8 @@
 import argparse
 import contextlib
 import sys
-import time
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Protocol, TypeGuard, cast
 
 import msgspec
@@ -16,14 +16,15 @@ from hamail.admin.setup.node_provisioning import ETC
 from hamail.config.node_settings import load_node
 from hamail.core.executor.effects import Checkpoint
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec
+from hamail.core.model.group_parts import agent_type, has_own_agent
 from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
+from hamail.system.waiting import wait_until
 
 TITLES = {name: service.title for name, service in registry.DATABASES.items()}
 NEED_A_SEED = tuple(name for name, service in registry.DATABASES.items() if service.needs_seed)
 SCRIPT_OPTIONS = {"postgresql": ("cluster",), "mariadb": ("socket", "datadir")}
 RELEASE_TIMEOUT_S = 120.0
-POLL_S = 0.1
 
 
 class DatabaseSetupModule(Protocol):
@@ -96,20 +97,22 @@ class ReplicatedDatabase(Struct, frozen=True, kw_only=True):
     def stop_replicating(self) -> None:
         """Wait until a database that was removed from cluster.toml has stopped, then undo its replication set-up."""
         checkpoint = load_node(ETC / "node.toml").executor_dir / "executor.held"
-        end_s = time.monotonic() + RELEASE_TIMEOUT_S
-        while checkpoint.exists():
-            copies = msgspec.json.decode(checkpoint.read_bytes(), type=Checkpoint).copies
-            if not any(self.database.is_same(database_from_resource(copy.spec.resources[0])) for copy in copies):
-                break
-            if time.monotonic() > end_s:
-                raise SetupError(f"hamail has not stopped {self.database.title} here", "Is maintenance on? Try again")
-            time.sleep(POLL_S)
+        if not wait_until(lambda: not self._is_held(checkpoint), RELEASE_TIMEOUT_S):
+            raise SetupError(f"hamail has not stopped {self.database.title} here", "Is maintenance on? Try again")
         self.database.undo()
+
+    def _is_held(self, checkpoint: Path) -> bool:
+        """True if the executor still runs the database as a copy."""
+        try:
+            copies = msgspec.json.decode(checkpoint.read_bytes(), type=Checkpoint).copies
+        except FileNotFoundError:
+            return False
+        return any(self.database.is_same(database_from_resource(copy.spec.resources[0])) for copy in copies)
 
 
 def database_from_resource(resource: ResourceSpec) -> Database | None:
-    provider, _, kind = resource.agent.removeprefix("ocf:").partition(":")
-    if provider != "hamail" or kind not in TITLES:
+    kind = agent_type(resource)
+    if not has_own_agent(resource) or kind not in TITLES:
         return None
     return Database(kind=kind, name=resource.name, parameters=dict(resource.parameters))
 
@@ -143,35 +146,52 @@ def find_database(option: str, spec: ClusterSpec, group: str, node: str) -> tupl
     kind, _, cluster = option.partition(":")
     if kind not in TITLES:
         raise SetupError(f"hamail replicates {' and '.join(TITLES)}, not {kind}")
-    taken = {resource.name for resource in spec.groups[group].resources}
-    name = next(name for name in (kind, *(f"{kind}-{n}" for n in range(2, len(taken) + 2))) if name not in taken)
+    name = _unused_name(kind, {resource.name for resource in spec.groups[group].resources})
     new = Database(kind=kind, name=name, parameters=preparation_for(kind).installed(cluster))
-    for other in (other for other in spec.groups.values() if node in other.nodes):
-        for known in filter(new.is_same, map(database_from_resource, other.resources)):
+    for other in spec.groups.values():
+        if node not in other.nodes:
+            continue
+        for resource in other.resources:
+            known = database_from_resource(resource)
+            if not new.is_same(known):
+                continue
             if other.name != group:
                 raise SetupError(f"{new.title} belongs to the group {other.name}")
             return known, True
     return new, False
 
 
+def _unused_name(kind: str, taken: set[str]) -> str:
+    name = kind
+    number = 1
+    while name in taken:
+        number += 1
+        name = f"{kind}-{number}"
+    return name
+
+
 def selected_databases(options: Iterable[str]) -> tuple[Database, ...]:
     """Return the running databases that the values of --database select."""
     found: dict[str, Database] = {}
-    for option in (option for option in options if option != "none"):
-        kind = option.partition(":")[0]
-        if kind not in TITLES:
-            raise SetupError(f"--database {option}: hamail replicates {' and '.join(TITLES)}")
-        here = running_databases(kind)
-        fitting = [one for one in here if option in (kind, one.option)]
-        if len(fitting) != 1:
-            hint = (
-                "Choose one: " + " or ".join(f"--database {one.option}" for one in here) if here else "Start it first"
-            )
-            raise SetupError(
-                f"--database {option}: {'several are running' if fitting else 'no such database is running'} here", hint
-            )
-        found[fitting[0].name] = fitting[0]
+    for option in options:
+        if option != "none":
+            database = _selected_database(option)
+            found[database.name] = database
     return tuple(found.values())
+
+
+def _selected_database(option: str) -> Database:
+    kind = option.partition(":")[0]
+    if kind not in TITLES:
+        raise SetupError(f"--database {option}: hamail replicates {' and '.join(TITLES)}")
+    running = running_databases(kind)
+    fitting = [database for database in running if option in (kind, database.option)]
+    if len(fitting) == 1:
+        return fitting[0]
+    problem = "several are running" if fitting else "no such database is running"
+    choices = " or ".join(f"--database {database.option}" for database in running)
+    hint = f"Choose one: {choices}" if running else "Start it first"
+    raise SetupError(f"--database {option}: {problem} here", hint)
 
 
 def require_installed(machine: Machine, database: Database) -> None:

@@ -28,8 +28,10 @@ class ProbeAccount(Struct, frozen=True, kw_only=True):
     @property
     def parameters(self) -> dict[str, str]:
         """Return the parameters of hamail:dovecot that switch the checks on."""
-        login = {"probe_user": self.user, "probe_password_file": PASSWORD_FILE}
-        return login | ({"probe_address": self.address} if self.address else {})
+        parameters = {"probe_user": self.user, "probe_password_file": PASSWORD_FILE}
+        if self.address:
+            parameters["probe_address"] = self.address
+        return parameters
 
 
 def parameter_in(spec: ClusterSpec, key: str) -> str:
@@ -52,7 +54,10 @@ def validate_address(text: str) -> str:
 
 def validate_password(text: str) -> str:
     """Refuse a password that was probably damaged by copying it. The message never includes the password."""
-    if odd := describe_secret_paste_error(text) or ("" if text.isprintable() else "an invisible character"):
+    odd = describe_secret_paste_error(text)
+    if not odd and not text.isprintable():
+        odd = "an invisible character"
+    if odd:
         raise SetupError(f"the password has {odd}; use one line of plain characters")
     return text
 
@@ -70,10 +75,10 @@ def try_login(account: ProbeAccount, machine: Machine) -> bool:
         return False
     try:
         config = settings.read_settings(machine.ask, settings.CONFIG, *settings.LISTENER_KEYS)
-        offered = (one for one in settings.checkable_listeners(config) if one.protocol in ("imap", "pop3"))
-        if listener := next((one for one in offered if one.is_reachable()), None):
-            login.open_inbox(listener, account.user, account.password, LOGIN_TIMEOUT_S)
-            return True
+        for listener in settings.checkable_listeners(config):
+            if listener.protocol in ("imap", "pop3") and listener.is_reachable():
+                login.open_inbox(listener, account.user, account.password, LOGIN_TIMEOUT_S)
+                return True
     except (NoAnswer, ProgramError) as error:
         raise SetupError(f"{account.user} cannot log in: {error}", "For the cause: journalctl -u dovecot") from error
     raise SetupError(f"{account.user} cannot log in: Dovecot offers this server no IMAP or POP3")

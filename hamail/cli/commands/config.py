@@ -5,9 +5,7 @@ do that only with `--interrupt`, or if the administrator agrees at a terminal. `
 """
 
 import difflib
-import os
 import sys
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import zip_longest
@@ -21,6 +19,7 @@ from hamail.admin.configuration import CHANGING_EFFECTS, Configuration, waits_fo
 from hamail.admin.configuration import INTERRUPTING_EFFECTS as INTERRUPTING_EFFECTS  # noqa: PLC0414
 from hamail.admin.configuration import groups_affected_by as groups_affected_by  # noqa: PLC0414
 from hamail.admin.orders import StillUnderWay
+from hamail.admin.output_files import save_under_random_name
 from hamail.admin.procedure.exit_codes import CommandFailed
 from hamail.api.client import ControlError, RequestRefused, SurelyNotDone
 from hamail.api.messages import GIVEN_CONFIG_LABEL, ConfigCheck, OrderResult
@@ -85,6 +84,11 @@ class ConfigDiffDocument(Struct, frozen=True, kw_only=True):
     changes: tuple[str, ...] | None = None
 
 
+class DiffSide(Struct, frozen=True, kw_only=True):
+    title: str
+    text: str
+
+
 class ConfigHistoryDocument(Struct, frozen=True, kw_only=True):
     # All stored revisions of the configuration, oldest first. The last revision is in effect.
     revisions: tuple[ConfigRevision, ...]
@@ -136,7 +140,8 @@ def handle_pending_changes(
     state = app.client.state()
     pending = list[str]()
     for group in sorted(state.spec.groups.keys() - set(skip)):
-        if (why := pending_changes(state, group)) is None:
+        why = pending_changes(state, group)
+        if why is None:
             continue
         error = f"{group} does not run as configured"
         if interrupt and state.group(group).phase == "active" and not maintenance_reason(state, group):
@@ -248,7 +253,7 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
         if found.problems:
             _refuse_config(app, name, found.problems)
         if not found.changes:
-            rest = "" if any(g.changes for g in client.state().groups.values()) else ": nothing to do"
+            rest = "" if any(group.changes for group in client.state().groups.values()) else ": nothing to do"
             app.print(f"{name} is already applied (revision {found.revision}){rest}.")
             pending = handle_pending_changes(app, interrupt, options.reason, strict=True)
             app.warn(pending)
@@ -289,16 +294,13 @@ def _ask_to_interrupt(app: App, name: str, causes: tuple[Reason, ...], yes: bool
     if removed and not confirm_interruption(f"Stop and remove {join_with_and(removed)}?", yes=yes, interrupt=interrupt):
         remedies = [f"{group} is running: add --interrupt, or first run hamailctl stop {group}" for group in removed]
         app.abort(ExitCode.REFUSED, f"{name} was not applied; nothing was changed", remedies)
-    return [
-        group
-        for group in groups_affected_by(causes, *INTERRUPTING_EFFECTS)
-        if group not in groups_affected_by(causes, "effect.after_maintenance")
-        and confirm_interruption(
-            f"Restart or stop these resources of {group} now? If not, they keep running as they are",
-            yes=yes,
-            interrupt=interrupt,
-        )
-    ]
+    in_maintenance = groups_affected_by(causes, "effect.after_maintenance")
+    restart = []
+    for group in groups_affected_by(causes, *INTERRUPTING_EFFECTS):
+        question = f"Restart or stop these resources of {group} now? If not, they keep running as they are"
+        if group not in in_maintenance and confirm_interruption(question, yes=yes, interrupt=interrupt):
+            restart.append(group)
+    return restart
 
 
 @config.command(epilog=format_examples("hamailctl config show > cluster.toml", "hamailctl config show --revision 3"))
@@ -309,7 +311,7 @@ def show(app: App, number: int | None) -> None:
     revision = app.client.config().config
     if number is not None:
         kept = app.client.revisions().revisions
-        found = next((r for r in kept if r.revision == number), None)
+        found = next((candidate for candidate in kept if candidate.revision == number), None)
         if found is None:
             app.abort(
                 ExitCode.REFUSED, f"revision {number} is not kept", ["hamailctl config history lists those that are"]
@@ -339,10 +341,8 @@ def _show_changes(app: App, found: ConfigCheck) -> None:
         app.print("Effects:")
     # Use zip_longest, because hamaild 0.1.0 sends `effects` but leaves `effect_causes` empty.
     for effect, cause in zip_longest(found.effects, found.effect_causes):
-        app.print(
-            f"  {effect}",
-            "yellow" if cause and (cause.values.get("less_safe") or cause.code in INTERRUPTING_EFFECTS) else "",
-        )
+        is_risky = cause is not None and (cause.values.get("less_safe") or cause.code in INTERRUPTING_EFFECTS)
+        app.print(f"  {effect}", "yellow" if is_risky else "")
     app.warn(found.unknown)
 
 
@@ -397,24 +397,26 @@ def diff(app: App, old: str | None, new: str | None) -> None:
             app.abort(
                 ExitCode.REFUSED, "there is no earlier revision", ["nothing has changed since the cluster was created"]
             )
-        before = kept[-2]
-        after = kept[-1]
-        sides = (_revision_title_and_text(before), _revision_title_and_text(after))
-    elif new is None and not old.isdigit():
-        sides = (_revision_title_and_text(kept[-1]), (old, app.read_file(Path(old), CONFIG_BYTES_MAX)))
+        before = _revision_as_side(kept[-2])
+        after = _revision_as_side(kept[-1])
+    elif new is not None:
+        before = _load_diff_side(app, kept, old)
+        after = _load_diff_side(app, kept, new)
+    elif old.isdigit():
+        before = _load_diff_side(app, kept, old)
+        after = _revision_as_side(kept[-1])
     else:
-        sides = (
-            _load_diff_side(app, kept, old),
-            _load_diff_side(app, kept, new) if new is not None else _revision_title_and_text(kept[-1]),
-        )
-    (old_title, old_text), (new_title, new_text) = sides
-    lines = list(difflib.unified_diff(old_text.splitlines(), new_text.splitlines(), old_title, new_title, lineterm=""))
-    means = _describe_changes(old_text, new_text)
-    app.print_json(ConfigDiffDocument(old=old_title, new=new_title, text=tuple(lines), changes=means))
+        before = _revision_as_side(kept[-1])
+        after = _load_diff_side(app, kept, old)
+    old_lines = before.text.splitlines()
+    new_lines = after.text.splitlines()
+    lines = list(difflib.unified_diff(old_lines, new_lines, before.title, after.title, lineterm=""))
+    means = _describe_changes(before.text, after.text)
+    app.print_json(ConfigDiffDocument(old=before.title, new=after.title, text=tuple(lines), changes=means))
     app.time_converter.exempt(*lines, *(means or ()))
     for line in lines:
         app.print(line, {"+": "green", "-": "red", "@": "cyan"}.get(line[:1], ""))
-    app.print("" if lines else f"{old_title} and {new_title} are the same.")
+    app.print("" if lines else f"{before.title} and {after.title} are the same.")
     for change in means or ():
         app.print(f"  {change}")
     if lines and means == ():
@@ -490,21 +492,11 @@ def edit(app: App, options: OrderOptions, interrupt: bool) -> None:
             break
     reasons = []
     try:
-        reasons.append(f"your version is saved in {_save_edited_copy(saved)}")
+        copy = save_under_random_name(saved, prefix="cluster-", suffix=".toml.edited")
+        reasons.append(f"your version is saved in {copy}")
     except OSError as error:
         reasons.append(f"your version could not be saved: {error.strerror}")
     app.abort(ExitCode.REFUSED, "the configuration has problems; nothing was changed", reasons)
-
-
-def _save_edited_copy(saved: bytes) -> str:
-    """Save the edited configuration in the current folder, and return the file's path. Raises OSError.
-
-    The file name is random, because somebody could have planted a symbolic link under a predictable name.
-    """
-    descriptor, name = tempfile.mkstemp(prefix="cluster-", suffix=".toml.edited", dir=".")
-    with os.fdopen(descriptor, "wb") as stream:
-        stream.write(saved)
-    return name
 
 
 def _describe_changes(old: str, new: str) -> tuple[str, ...] | None:
@@ -515,16 +507,15 @@ def _describe_changes(old: str, new: str) -> tuple[str, ...] | None:
         return None
 
 
-def _revision_title_and_text(revision: ConfigRevision) -> tuple[str, str]:
-    return f"revision {revision.revision}", revision.source
+def _revision_as_side(revision: ConfigRevision) -> DiffSide:
+    return DiffSide(title=f"revision {revision.revision}", text=revision.source)
 
 
-def _load_diff_side(app: App, kept: tuple[ConfigRevision, ...], word: str) -> tuple[str, str]:
-    return (
-        _revision_title_and_text(_find_revision(app, kept, int(word)))
-        if word.isdigit()
-        else (word, app.read_file(Path(word), CONFIG_BYTES_MAX))
-    )
+def _load_diff_side(app: App, kept: tuple[ConfigRevision, ...], word: str) -> DiffSide:
+    """`word` is the number of a revision, or a file."""
+    if word.isdigit():
+        return _revision_as_side(_find_revision(app, kept, int(word)))
+    return DiffSide(title=word, text=app.read_file(Path(word), CONFIG_BYTES_MAX))
 
 
 def _find_revision(app: App, kept: tuple[ConfigRevision, ...], number: int) -> ConfigRevision:

@@ -1,12 +1,12 @@
 """`hamailctl import pacemaker` converts a Pacemaker configuration into a cluster.toml."""
 
 import ipaddress
-import os
 from pathlib import Path
 
 import click
 from msgspec import Struct
 
+from hamail.admin.output_files import write_new_file
 from hamail.admin.pacemaker.cib import INPUT_BYTES_MAX, Cib, UnreadableCib, merge
 from hamail.admin.pacemaker.cib_parser import decompress, detect_format, read_json, read_xml
 from hamail.admin.pacemaker.config_draft import ClusterDraft, render_toml
@@ -88,7 +88,8 @@ def pacemaker(
             ExitCode.REFUSED, NOT_CONVERTIBLE, problems, hint="Change that in a copy of the CIB, and import the copy."
         )
     if out is not None:
-        _write_new_file(app, out, source)
+        with app.abort_on_file_error(out, suffix="; nothing was written"):
+            write_new_file(out, source)
     _print_import_result(app, draft, source, out)
     if lost:
         raise SystemExit(int(ExitCode.FAILED))
@@ -134,20 +135,14 @@ def _parse_name_and_address(app: App, option: str, word: str) -> tuple[str, str]
 
 
 def _draft_problems(draft: ClusterDraft, source: str) -> tuple[str, ...]:
-    if (count := sum(bool(group.enabled) for group in draft.groups)) > GROUPS_MAX:
+    count = len([group for group in draft.groups if group.enabled])
+    if count > GROUPS_MAX:
         return (f"its resources make {count} independent groups, and hamail takes at most {GROUPS_MAX}",)
     try:
         parse_cluster(source, "the result")
     except ConfigError as error:
         return tuple(str(problem) for problem in error.problems)
     return ()
-
-
-def _write_new_file(app: App, out: Path, source: str) -> None:
-    with app.abort_on_file_error(out, suffix="; nothing was written"):
-        handle = os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
-        with os.fdopen(handle, "w", encoding="utf-8") as stream:
-            stream.write(source)
 
 
 def _print_import_result(app: App, draft: ClusterDraft, source: str, out: Path | None) -> None:

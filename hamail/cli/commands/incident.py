@@ -88,7 +88,7 @@ def open_(app: App, title: str) -> None:
 
 
 def _timeline_start_index(state: ClusterState, now_ms: int) -> int:
-    recent = [e.index for e in state.events if e.at_ms >= now_ms - LOOKBACK_MS]
+    recent = [event.index for event in state.events if event.at_ms >= now_ms - LOOKBACK_MS]
     return recent[0] if recent else state.applied + 1
 
 
@@ -125,9 +125,10 @@ def list_(app: App) -> None:
     """List the incidents that the cluster still keeps."""
     state = app.client.state()
     app.print_json(IncidentListDocument(incidents=state.incidents))
-    for i in state.incidents:
-        end = f"until {format_local_time(i.closed_ms)}" if i.closed_ms else "OPEN"
-        app.print(f"{i.id:>6}  {format_local_time(i.opened_ms)} {end}  {i.title} ({pluralize(len(i.notes), 'note')})")
+    for found in state.incidents:
+        end = f"until {format_local_time(found.closed_ms)}" if found.closed_ms else "OPEN"
+        notes = pluralize(len(found.notes), "note")
+        app.print(f"{found.id:>6}  {format_local_time(found.opened_ms)} {end}  {found.title} ({notes})")
     if not state.incidents:
         app.print("there are no incidents")
 
@@ -156,8 +157,11 @@ def export(app: App, number: int | None, form: str, output: Path | None) -> None
     """Write an incident to a file. The cluster only keeps the newest ones."""
     state = app.client.state()
     found = _find_incident(app, state, number)
-    body = msgspec.json.encode({"schema": JSON_SCHEMA, **asdict(incident_document(state, found))})
-    text = incident_markdown(app, state, found) if form == "md" else msgspec.json.format(body, indent=2).decode() + "\n"
+    if form == "md":
+        text = incident_markdown(app, state, found)
+    else:
+        body = msgspec.json.encode({"schema": JSON_SCHEMA, **asdict(incident_document(state, found))})
+        text = msgspec.json.format(body, indent=2).decode() + "\n"
     if output is None:
         click.echo(text, nl=False)
         return
@@ -167,53 +171,56 @@ def export(app: App, number: int | None, form: str, output: Path | None) -> None
 
 
 def _open_incidents(state: ClusterState) -> list[Incident]:
-    return [i for i in state.incidents if not i.closed_ms]
+    return [found for found in state.incidents if not found.closed_ms]
 
 
 def _find_incident(app: App, state: ClusterState, number: int | None, still_open: bool = False) -> Incident:
     among = _open_incidents(state) if still_open else list(state.incidents)
-    found = [i for i in among if number in (None, i.id)]
-    if not found:
+    matching = [found for found in among if number in (None, found.id)]
+    if not matching:
         what = f"incident {number}" if number is not None else "incident"
-        known = ", ".join(str(i.id) for i in among) or "none"
+        known = ", ".join(str(found.id) for found in among) or "none"
         open_words = " open" if still_open else ""
         app.abort(ExitCode.REFUSED, f"there is no{open_words} {what}; known{open_words}: {known}")
-    return found[-1]
+    return matching[-1]
 
 
-def incident_document(state: ClusterState, i: Incident) -> IncidentDocument:
+def incident_document(state: ClusterState, found: Incident) -> IncidentDocument:
     """Return the incident with its timeline: the cluster's events and people's notes, in chronological order."""
     lines = [
-        IncidentLine(at_ms=e.at_ms, actor=e.actor if e.actor != "hamail" else "", text=render_reason(e.sentence))
-        for e in state.events
-        if i.since <= e.index <= (i.until or state.applied)
+        IncidentLine(
+            at_ms=event.at_ms, actor=event.actor if event.actor != "hamail" else "", text=render_reason(event.sentence)
+        )
+        for event in state.events
+        if found.since <= event.index <= (found.until or state.applied)
     ]
-    lines += [IncidentLine(at_ms=n.at_ms, actor=n.actor, text=f"NOTE: {n.text}") for n in i.notes]
+    lines += [IncidentLine(at_ms=entry.at_ms, actor=entry.actor, text=f"NOTE: {entry.text}") for entry in found.notes]
     return IncidentDocument(
-        id=i.id,
-        title=i.title,
-        opened_ms=i.opened_ms,
-        closed_ms=i.closed_ms,
-        actor=i.actor,
-        complete=not state.events or state.events[0].index <= i.since,
+        id=found.id,
+        title=found.title,
+        opened_ms=found.opened_ms,
+        closed_ms=found.closed_ms,
+        actor=found.actor,
+        complete=not state.events or state.events[0].index <= found.since,
         timeline=tuple(sorted(lines, key=lambda line: line.at_ms)),
     )
 
 
-def incident_markdown(app: App, state: ClusterState, i: Incident, *, escape: bool = True) -> str:
+def incident_markdown(app: App, state: ClusterState, found: Incident, *, escape: bool = True) -> str:
     """Render the incident as Markdown. Pass `escape=False` for a terminal, which would show the backslashes."""
 
     def maybe_escape(text: str) -> str:
         return escape_markdown(text) if escape else text
 
     lines = [
-        f"# Incident {i.id}: {maybe_escape(i.title)}",
+        f"# Incident {found.id}: {maybe_escape(found.title)}",
         "",
-        f"- opened {format_local_time(i.opened_ms)} by {maybe_escape(i.actor)}",
+        f"- opened {format_local_time(found.opened_ms)} by {maybe_escape(found.actor)}",
     ]
-    lines.append(f"- closed {format_local_time(i.closed_ms)}" if i.closed_ms else "- still open")
+    lines.append(f"- closed {format_local_time(found.closed_ms)}" if found.closed_ms else "- still open")
     lines.append(f"- cluster {state.spec.name}, configuration {state.config.revision}")
-    if not (whole := incident_document(state, i)).complete:
+    whole = incident_document(state, found)
+    if not whole.complete:
         lines.append("- the beginning of the timeline is gone: the cluster keeps a limited number of events")
     lines += ["", "| time | what | who |", "|---|---|---|"]
     for line in whole.timeline:

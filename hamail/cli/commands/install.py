@@ -1,25 +1,19 @@
 """`hamailctl install` and `uninstall` add and remove the system files of an installation made with pip or pipx."""
 
-import os
-import shutil
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import click
 import msgspec
 from msgspec import Struct
 
 from hamail import __version__
-from hamail.admin.installation import environment, installer
-from hamail.admin.installation.installer import INTERRUPTIONS, FileChanges, Installer
+from hamail.admin.installation import installer, session
+from hamail.admin.installation.installer import FileChanges, Installer
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.root_command_helpers import umask_and_interrupt_signals
 from hamail.system import install_record
 from hamail.system.install_record import InstallError
 
-NEEDED_PROGRAMS = ("systemctl", "systemd-sysusers", "systemd-tmpfiles")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing.")
 
 
@@ -46,14 +40,11 @@ def install(app: App, dry_run: bool, yes: bool) -> None:
     overwritten, and after a failure the previous files are put back. It asks only before it installs an older version.
     """
     with _locked_installer(app, needs_root=not dry_run) as here:
-        if sys.prefix == install_record.HOME:
-            _exec_pip_hamailctl(app)
-        source = environment.current_environment()
-        if missing := [name for name in NEEDED_PROGRAMS if not shutil.which(name, path=installer.PATH)]:
-            raise InstallError(f"hamail needs systemd, and this machine lacks {', '.join(missing)}")
-        if (old := install_record.read(install_record.ROOT)) and install_record.is_newer(old.version) and not dry_run:
+        source = session.environment_to_install(app.argv)
+        newer = session.newer_installed_version()
+        if newer and not dry_run:
             click.echo("Once every node has been upgraded, an older version may be unable to read the log.", err=True)
-            app.confirm(f"Go back from hamail {old.version} to {__version__}?", yes)
+            app.confirm(f"Go back from hamail {newer} to {__version__}?", yes)
         changes = here.install(installer.files_to_install(source), source.program, dry_run=dry_run)
     state = "is installed" if changes.written else "is already installed, and its files are unchanged"
     _print_changes(app, changes, dry_run, f"hamail {__version__} from {source.program.parent.parent} {state}.")
@@ -81,55 +72,37 @@ def uninstall(app: App, purge: bool, dry_run: bool, yes: bool) -> None:
             hint = f"Run {install_record.install_command()}, then repeat the command"
             raise InstallError("hamail is not installed, so nothing was purged", hint)
         if changes.removed and not dry_run:
-            for note in changes.notes:
-                click.echo(note, err=True)
-            forgets = purge and install_record.under_root(install_record.ROOT, "/etc/hamail/forget-on-purge").exists()
-            what = "hamail with its configuration, keys and state" if forgets else "hamail"
-            app.confirm(f"Stop and remove {what} on this machine?", yes)
-            shown = changes.notes
-            changes = here.uninstall(purge=purge)
-            if not app.json:  # Leave out the warnings that were already shown before the confirmation.
-                changes = msgspec.structs.replace(changes, notes=tuple(n for n in changes.notes if n not in shown))
+            changes = _confirm_and_uninstall(app, here, changes.notes, purge=purge, yes=yes)
     _print_changes(app, changes, dry_run, "hamail is removed." if changes.removed else "hamail is not installed.")
+
+
+def _confirm_and_uninstall(
+    app: App, here: Installer, warnings: tuple[str, ...], *, purge: bool, yes: bool
+) -> FileChanges:
+    for warning in warnings:
+        click.echo(warning, err=True)
+    forgets = purge and session.purge_would_forget()
+    what = "hamail with its configuration, keys and state" if forgets else "hamail"
+    app.confirm(f"Stop and remove {what} on this machine?", yes)
+    changes = here.uninstall(purge=purge)
+    if app.json:
+        return changes
+    return msgspec.structs.replace(changes, notes=tuple(note for note in changes.notes if note not in warnings))
 
 
 @contextmanager
 def _locked_installer(app: App, *, needs_root: bool) -> Iterator[Installer]:
-    """Hold the installation lock during the block, and yield the Installer. Exit if the block raises an error.
-
-    SIGHUP and SIGTERM are treated like Ctrl-C, so they undo the changes made so far.
-    """
-    if needs_root and os.geteuid():
-        app.abort(ExitCode.REFUSED, "this command must run as root; nothing was changed")
+    """Exit if the lock cannot be taken, or if the block raises an error."""
     try:
-        with umask_and_interrupt_signals(INTERRUPTIONS), (here := Installer(install_record.ROOT)).exclusive_lock():
+        with session.locked_installer(needs_root=needs_root) as here:
             yield here
     except InstallError as error:
-        # JSON output has no field for the hint, so the hint is added to the reasons.
-        reasons = [*error.reasons, *(error.hint.splitlines() if app.json else ())]
+        reasons = list(error.reasons)
+        if app.json:  # The document has no field for the hint.
+            reasons += error.hint.splitlines()
         app.abort(ExitCode.REFUSED if error.refused else ExitCode.FAILED, error.reason, reasons, hint=error.hint)
     except OSError as error:
         app.abort(ExitCode.FAILED, str(error))
-
-
-def _exec_pip_hamailctl(app: App) -> None:
-    """Replace this process with the hamailctl in pip's environment, which alone knows what version pip installed."""
-    found = install_record.read(install_record.ROOT)
-    if found is None:
-        hint = "Run install with the hamailctl in pip's environment, such as /opt/hamail-venv/bin/hamailctl"
-        raise InstallError(
-            f"{install_record.PATH} is missing, so pip's environment is unknown; nothing was changed", hint
-        )
-    if not Path(found.program).exists():
-        hint = f"If you installed with make install, run that again. Otherwise:\n{environment.reinstall_commands()}"
-        raise InstallError(f"hamail was installed from {found.program}, which is gone; nothing was changed", hint)
-    prefix = Path(found.program).parents[1]
-    if reasons := environment.non_root_write_problems(
-        [Path(found.program), *prefix.glob("lib*/python3*/*-packages/**/*")]
-    ):
-        hint = environment.reinstall_commands()
-        raise InstallError(f"root cannot trust {found.program}; nothing was changed", hint, tuple(reasons[:1]))
-    os.execv(found.program, [found.program, *app.argv])  # noqa: S606 - No shell is wanted.
 
 
 def _print_changes(app: App, changes: FileChanges, dry_run: bool, outcome: str) -> None:
@@ -137,14 +110,18 @@ def _print_changes(app: App, changes: FileChanges, dry_run: bool, outcome: str) 
 
     This function must not import anything, because `uninstall` has already removed hamail's modules.
     """
-    planned = dry_run and bool(changes.written or changes.removed)
+    has_changes = bool(changes.written or changes.removed)
+    planned = dry_run and has_changes
     if app.json:
-        result = "planned" if planned else "done" if changes.written or changes.removed else "unchanged"
+        result = "unchanged"
+        if has_changes:
+            result = "planned" if dry_run else "done"
         app.print_json(InstallDocument(result=result, version=__version__, **msgspec.structs.asdict(changes)))
         return
     lines = [f"{path} has your changes, and stays as it is." for path in changes.kept]
     if planned:
-        lines += [*(f"write   {path}" for path in changes.written), *(f"remove  {path}" for path in changes.removed)]
+        lines += [f"write   {path}" for path in changes.written]
+        lines += [f"remove  {path}" for path in changes.removed]
         if changes.written:
             lines.append("It would also create hamail's users and folders, and restart what an upgrade may restart.")
         outcome = "This was a dry run; nothing was changed."

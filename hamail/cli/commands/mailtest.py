@@ -1,20 +1,16 @@
 """`hamailctl test mail` sends a test mail and reads it back. `init` and `join` end with the same test."""
 
-import contextlib
 import re
-import time
 
 import click
 
-from hamail.api.client import ControlClient, ControlError, DaemonDown
+from hamail.admin import mail_test
+from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.core.model.mailtest import API_PATH, RECIPIENT_PATTERN, TIMEOUT_S, MailTest, MailTestRequest
-from hamail.core.model.state import Phase
-from hamail.core.model.status import Status
+from hamail.core.model.mailtest import RECIPIENT_PATTERN, MailTest
 
 # The minimum timeout when waiting for mail to be served. A newly started node needs a moment to reach its peers.
 CONTACT_WAIT_S = 5.0
-PAUSE_S = 0.25
 EXIT_CODE_BY_RESULT = {"passed": ExitCode.DONE, "failed": ExitCode.FAILED, "skipped": ExitCode.NOT_DONE}
 
 
@@ -50,8 +46,8 @@ def mail(app: App, to: str, group: str) -> None:
     code is 0 if the mail arrived, 1 if the test failed, and 4 if mail is not served or there is no suitable recipient.
     """
     if group:
-        app.require_known("group", group, [one.name for one in app.client.status().groups])
-    test = _send_test_mail(app, to, group)
+        app.require_known("group", group, [view.name for view in app.client.status().groups])
+    test = mail_test.send_test_mail(app.socket, to, group)
     app.print_json(test)
     _print_test_result(app, test)
     raise SystemExit(int(EXIT_CODE_BY_RESULT[test.result]))
@@ -60,44 +56,15 @@ def mail(app: App, to: str, group: str) -> None:
 def run_test_after_setup(app: App, to: str = "", *, wait_s: float = 0) -> MailTest:
     """Wait up to `wait_s` until mail is served, then send a test mail and print the result."""
     try:
-        if _wait_until_served(app, max(wait_s, CONTACT_WAIT_S)):
+        if mail_test.wait_until_served(app.client, max(wait_s, CONTACT_WAIT_S)):
             app.print("Sending a test mail ...", "dim")
-            test = _send_test_mail(app, to, "")
+            test = mail_test.send_test_mail(app.socket, to)
         else:
             test = MailTest(result="skipped", why="hamail does not serve mail yet. Later: hamailctl test mail")
     except ControlError as error:
         test = MailTest(result="failed", why=error.reason)
     _print_test_result(app, test)
     return test
-
-
-def _wait_until_served(app: App, limit_s: float) -> bool:
-    end_s = time.monotonic() + limit_s
-    while True:
-        with contextlib.suppress(DaemonDown):
-            status = app.client.status()
-            if status.quorum and _is_served(status, _default_mail_group(app)):
-                return True
-        if time.monotonic() >= end_s:
-            return False
-        time.sleep(PAUSE_S)
-
-
-def _is_served(status: Status, name: str) -> bool:
-    heard = {node.name for node in status.nodes if node.alive and node.version}
-    return any(g.name == name and g.phase is Phase.ACTIVE and g.owner in heard for g in status.groups)
-
-
-def _default_mail_group(app: App) -> str:
-    state = app.client.state()
-    groups = state.spec.groups if state.config.revision else {}
-    with_postfix = [name for name, group in groups.items() if any("postfix" in r.agent for r in group.resources)]
-    return next(iter(with_postfix or groups), "mail")
-
-
-def _send_test_mail(app: App, to: str, group: str) -> MailTest:
-    client = ControlClient(app.socket, timeout_ms=(TIMEOUT_S + 15) * 1000)
-    return client.post(API_PATH, MailTestRequest(group=group or _default_mail_group(app), to=to), MailTest)
 
 
 def _print_test_result(app: App, test: MailTest) -> None:

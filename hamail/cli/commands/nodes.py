@@ -1,9 +1,6 @@
 """`hamailctl node` adds, removes, replaces and renumbers nodes while the cluster runs."""
 
 import os
-import socket
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +8,8 @@ import click
 from msgspec import Struct
 from msgspec.structs import replace as changed
 
-from hamail.api.client import OutcomeUnknown
-from hamail.api.messages import OrderResult
+from hamail.admin import node_changes
+from hamail.admin.node_changes import Links
 from hamail.cli.app import (
     App,
     ExitCode,
@@ -30,12 +27,7 @@ from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.base import NodeName, RequestId
 from hamail.core.model.preflight import NodesPreview
 from hamail.core.model.status import NodeView, Status
-from hamail.core.timing import derive
 
-POLL_S = 0.5
-# How long a node may take to become reachable again after `node renumber` has changed its network settings.
-RECONNECT_TIMEOUT_S = 15.0
-ISSUER_TIMEOUT_S = 2.0
 QUESTIONS = {
     "add": "Add {} to the cluster?",
     "remove": "Remove {} from the cluster?",
@@ -154,7 +146,8 @@ def add(app: App, options: OrderOptions, groups: tuple[str, ...], no_group: bool
         raise click.UsageError("--address is needed: where do the other nodes reach it?")
     if groups and no_group:
         raise click.UsageError("give either --group or --no-group")
-    _change_node(app, options, "add", groups=() if no_group else groups or None, **given)
+    is_chosen = bool(groups) or no_group
+    _change_node(app, options, "add", groups=groups if is_chosen else None, **given)
 
 
 @node.command(epilog=format_examples('hamailctl node remove n1 --reason "end of its lease"'))
@@ -203,19 +196,21 @@ def list_command(app: App) -> None:
     heard = {view.name: view.alive for view in app.client.status().nodes}
     rows = []
     table = Table()
-    for name, one in sorted(spec.nodes.items()):
+    for name, node_spec in sorted(spec.nodes.items()):
         row = NodeRow(
             name=name,
-            address=one.address,
-            port=one.port,
-            second_address=one.optional_second_address or "",
-            witness=one.witness,
+            address=node_spec.address,
+            port=node_spec.port,
+            second_address=node_spec.optional_second_address or "",
+            witness=node_spec.witness,
             votes=name not in spec.joining,
             heard=heard.get(name, False),
         )
         rows.append(row)
         places = " and ".join(filter(None, (row.address, row.second_address)))
-        state = ("votes" if row.votes else "joining") + ("" if row.heard else ", unreachable")
+        state = "votes" if row.votes else "joining"
+        if not row.heard:
+            state += ", unreachable"
         table.add_row(name, "witness" if row.witness else "mail server", places, f"port {row.port}", state)
     app.print_json(NodesDocument(nodes=tuple(rows), majority=spec.majority()))
     if rows:
@@ -256,82 +251,40 @@ def _change_node(app: App, options: OrderOptions, what: Any, *, name: str, file:
         order = changed(order, expected_revision=found.revision)
     else:
         app.confirm_retry(order.request, QUESTIONS[what].format(name), yes)
-    done = _send_with_retry(app, order)
+    done = node_changes.send(app.client, order)
     revision = app.client.config().config.revision
     app.print(f"Done: revision {revision} of the configuration is in effect.", "bold green")
     commands = tuple(_print_next_steps(app, order, done.index))
     app.print_json(changed(body, result="done", request=done.request, revision=revision, next=commands))
 
 
-def _send_with_retry(app: App, order: NodeRequest) -> OrderResult:
-    """Send the command. If its outcome is unknown, send it once more with the same request id.
-
-    The first reply can be lost when the command removes the node that is the coordinator.
-    """
-    try:
-        return app.client.send_order(order)
-    except OutcomeUnknown as error:
-        time.sleep(POLL_S)
-        return app.client.send_order(changed(order, request=error.request))
-
-
 def _preview_change(app: App, order: NodeRequest, *, asking: bool, waiting: bool) -> tuple[NodeRequest, NodesPreview]:
     """Show what the command would change, and exit if it cannot be carried out."""
-    found = app.client.post("nodes/check", order, NodesPreview)
+    found = node_changes.preview(app.client, order)
     if found.early and waiting:
         app.print("Waiting until the last change of the nodes is complete ...", "dim")
-        deadline_s = (
-            time.monotonic() + derive(app.client.state().detection_ms_max, 0).wait_ms / 1000 + RECONNECT_TIMEOUT_S
-        )
-        while found.early and time.monotonic() < deadline_s:
-            time.sleep(POLL_S)
-            found = app.client.post("nodes/check", order, NodesPreview)
+        node_changes.wait_for_last_change(app.client, order)
+        found = node_changes.preview(app.client, order)
     if found.unproven and asking:
         click.echo(f"{order.node} was not fenced. Make sure that it is off, and that it stays off.", err=True)
         order = changed(order, typed=order.node if ask_node_name() == order.node else "")
-        found = app.client.post("nodes/check", order, NodesPreview)
+        found = node_changes.preview(app.client, order)
     error = f"{order.node} cannot be {order.what.removesuffix('e')}ed; nothing was changed"
     if found.refusals:
         app.abort(ExitCode.REFUSED, error, found.refusals)
-    found = _warn_if_removing_ca(app, order, found)
+    if warning := node_changes.warning_about_ca(app.client, order):
+        found = changed(found, warnings=(*found.warnings, warning))
     if found.warnings and not order.force:
         app.abort(ExitCode.REFUSED, error, found.warnings, hint="To do it anyway, add --force")
     app.time_converter.exempt(*found.changes)
     app.print(f"Changes against revision {found.revision}:" if found.changes else "The configuration stays as it is.")
     for line in found.changes:
         app.print(f"  {line}")
-    for line in (*found.warnings, *(f"Note: {note}" for note in found.notes)):
-        app.print(line, "yellow")
+    for warning in found.warnings:
+        app.print(warning, "yellow")
+    for note in found.notes:
+        app.print(f"Note: {note}", "yellow")
     return order, found
-
-
-def _warn_if_removing_ca(app: App, order: NodeRequest, found: NodesPreview) -> NodesPreview:
-    """Warn if the node to be removed has the only certificate authority, which renewals and joins depend on."""
-    if order.what != "remove":
-        return found
-    nodes = app.client.status().nodes
-    with ThreadPoolExecutor() as pool:
-        ca_nodes = [view.name for view, has_ca in zip(nodes, pool.map(_has_ca, nodes), strict=True) if has_ca]
-    if ca_nodes != [order.node]:
-        return found
-    warning = (
-        f"{order.node} has the cluster's certificate authority. Move it first; on another mail server, as root: "
-        f"ssh {order.node} tar -C /var/lib -c hamail-issuer | tar -C /var/lib -x && "
-        "systemctl enable --now hamail-issuer.socket && hamailctl pki renew"
-    )
-    return changed(found, warnings=(*found.warnings, warning))
-
-
-def _has_ca(view: NodeView) -> bool:
-    # Imported late, because this module loads the slow certificate library.
-    from hamail.pki.enrolment.messages import DEFAULT_PORT
-
-    try:
-        if view.alive:
-            socket.create_connection((view.address, DEFAULT_PORT), ISSUER_TIMEOUT_S).close()
-    except OSError:
-        return False
-    return view.alive
 
 
 def _print_next_steps(app: App, order: NodeRequest, index: int) -> list[str]:
@@ -346,7 +299,7 @@ def _print_next_steps(app: App, order: NodeRequest, index: int) -> list[str]:
         _, me = join_tokens.require_ca_node(app, "")
     if order.what == "renumber":
         if order.source or (order.address, order.port, order.second_address) != (None, None, None):
-            _wait_for_renumbered_links(app, name, index)
+            _report_links(app, name, index)
         return []
     if order.what == "remove":
         command = "hamailctl node erase"
@@ -365,27 +318,12 @@ def _print_next_steps(app: App, order: NodeRequest, index: int) -> list[str]:
     return [command]
 
 
-def _wait_for_renumbered_links(app: App, name: str, index: int) -> None:
-    """Wait until all connections to the renumbered node use the node's new network settings.
-
-    Receiving heartbeats from the node is not enough, because they could still arrive over an old connection.
-    """
-    deadline_s = time.monotonic() + RECONNECT_TIMEOUT_S
-    while True:
-        heard = {view.name: view.applied for view in app.client.status().nodes if view.alive}
-        if name not in heard:
-            app.print(f"{name} is unreachable. When it is back, check its links with hamailctl doctor.", "yellow")
-            return
-        if min(heard.values()) >= index and _all_links_use_new_address(app, set(heard)):
+def _report_links(app: App, name: str, index: int) -> None:
+    match node_changes.wait_for_renumbered_links(app.client, name, index):
+        case Links.RENEWED:
             app.print(f"{name} is connected with its new settings. An old address can be removed now.")
-            return
-        if time.monotonic() > deadline_s:
+        case Links.UNREACHABLE:
+            app.print(f"{name} is unreachable. When it is back, check its links with hamailctl doctor.", "yellow")
+        case Links.OUTDATED:
             error = f"{name} was renumbered, but not all of its links work with the new settings"
             app.abort(ExitCode.FAILED, error, hint="Keep its old address, and see: hamailctl doctor")
-        time.sleep(POLL_S)
-
-
-def _all_links_use_new_address(app: App, heard: set[str]) -> bool:
-    reports = app.client.reports().reports
-    links = [link for report in reports.values() for peer, link in report.links.items() if peer in heard]
-    return heard <= reports.keys() and all(link.rtt_us is not None and link.outdated is not True for link in links)

@@ -1,12 +1,8 @@
 """`hamailctl probe` measures the mail service from this machine, as a mail client would. It needs no hamaild."""
 
-import asyncio
 import contextlib
-import os
-import signal
 import sys
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
@@ -19,7 +15,7 @@ from hamail.core.wording.render import format_elapsed
 from hamail.monitoring.probe.connection import PROTOCOLS, ProbedService
 from hamail.monitoring.probe.delivery_check import BadPasswordFile, ProbeAccount, read_password
 from hamail.monitoring.probe.prober import EVERY_MAX_MS, EVERY_MIN_MS, MAIL_EVERY_MIN_MS, ProbePlan, Prober
-from hamail.monitoring.probe.result_records import RecordWriter
+from hamail.monitoring.probe.run import appending_records, has_failed, run_prober
 from hamail.system.text.files import describe_secret_paste_error
 
 SERVICE_FLAGS = {
@@ -78,6 +74,8 @@ def probe(
     target: str,
     file: str | None,
     for_ms: int,
+    every_ms: int,
+    mail_every_ms: int,
     detail: bool,
     keep_mail: bool,
     until_eof: bool,
@@ -90,7 +88,7 @@ def probe(
     """
     services = _services_from_options(app, target, given)
     chosen = account_from_options(app, given)
-    every_ms, mail_every_ms = _validated_intervals(app, int(str(given["every_ms"])), int(str(given["mail_every_ms"])))
+    _require_valid_intervals(app, every_ms, mail_every_ms)
     plan = ProbePlan(
         target=target,
         services=services,
@@ -105,41 +103,17 @@ def probe(
     app.json = file == "-"
     _print_probe_plan(app, plan)
     with _open_record_stream(app, file) as stream:
-        prober = asyncio.run(_run_prober(lambda: Prober(plan, RecordWriter(stream))))
+        prober = run_prober(plan, stream)
     _print_probe_results(app, plan, prober)
-    v = prober.verdict
-    lost = v is not None and (not v.is_clean or bool(v.sent and not v.acknowledged) or bool(prober.problem))
-    down = [t.service for t in prober.trackers.values() if t.down_since_ms is not None or t.last_ok_ms is None]
-    if lost or down:
+    if has_failed(prober):
         raise SystemExit(int(ExitCode.FAILED))
-
-
-async def _run_prober(make: Callable[[], Prober]) -> Prober:
-    # Create the prober inside the running event loop, because the prober's asyncio.Event objects belong to that loop.
-    prober = make()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, prober.stop)
-    if prober.plan.until_eof:
-        threading.Thread(target=_wait_for_eof, args=(asyncio.get_running_loop(), prober), daemon=True).start()
-    await prober.run()
-    return prober
-
-
-def _wait_for_eof(loop: asyncio.AbstractEventLoop, prober: Prober) -> None:
-    """Stop the prober when standard input ends.
-
-    This function runs in a thread, because the input may be a regular file, which the event loop cannot watch.
-    """
-    while os.read(0, 4096):
-        pass
-    # If the probe has already ended, the event loop is closed and this call raises RuntimeError.
-    with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(prober.stop)
 
 
 def _services_from_options(app: App, target: str, given: dict[str, object]) -> tuple[ProbedService, ...]:
     through = given["lmtp_through"]
-    names = [name for name in SERVICE_FLAGS if given[name]] or ([] if through else list(DEFAULT_SERVICES))
+    names = [name for name in SERVICE_FLAGS if given[name]]
+    if not names and not through:
+        names = list(DEFAULT_SERVICES)
     ports: dict[str, int] = {}
     assert isinstance(given["ports"], tuple)
     for word in given["ports"]:
@@ -182,7 +156,9 @@ def account_from_options(app: App, given: dict[str, object]) -> ProbeAccount | N
     if (given["submission"] or given["submissions"]) and recipient and not user:
         app.abort(ExitCode.USAGE, "submission only accepts mail from known users: give --user and --password-file")
     for address in (recipient, str(given["sender"])):
-        if address and ("@" not in address or not address.isprintable() or any(c in address for c in " <>")):
+        if address and (
+            "@" not in address or not address.isprintable() or any(character in address for character in " <>")
+        ):
             app.abort(ExitCode.USAGE, f"'{address}' is not a mail address")
     if not recipient and not user:
         return None
@@ -196,37 +172,26 @@ def account_from_options(app: App, given: dict[str, object]) -> ProbeAccount | N
     )
 
 
-def _validated_intervals(app: App, every_ms: int, mail_every_ms: int) -> tuple[int, int]:
+def _require_valid_intervals(app: App, every_ms: int, mail_every_ms: int) -> None:
     if not EVERY_MIN_MS <= every_ms <= EVERY_MAX_MS:
         app.abort(ExitCode.USAGE, f"--every must be between {EVERY_MIN_MS}ms and {EVERY_MAX_MS // 1000}s")
     if mail_every_ms < MAIL_EVERY_MIN_MS:
         app.abort(ExitCode.USAGE, f"--mail-every must be at least {MAIL_EVERY_MIN_MS}ms")
-    return every_ms, mail_every_ms
 
 
 @contextlib.contextmanager
 def _open_record_stream(app: App, file: str | None) -> Iterator[IO[bytes] | None]:
-    if file is None or file == "-":
-        yield sys.stdout.buffer if file else None
-        return
-    try:
-        with Path(file).open("ab") as stream:
-            if stream.seekable() and stream.tell() and not _ends_with_line_feed(Path(file)):
-                # A power cut may have left the file's last line incomplete. End that line before appending records.
-                stream.write(b"\n")
+    if file is None:
+        yield None
+    elif file == "-":
+        yield sys.stdout.buffer
+    else:
+        with app.abort_on_file_error(Path(file)), appending_records(Path(file)) as stream:
             yield stream
-    except OSError as error:
-        app.abort(ExitCode.USAGE, f"{file}: {error.strerror}")
-
-
-def _ends_with_line_feed(file: Path) -> bool:
-    with file.open("rb") as stream:
-        stream.seek(-1, os.SEEK_END)
-        return stream.read() == b"\n"
 
 
 def _print_probe_plan(app: App, plan: ProbePlan) -> None:
-    targets = ", ".join(f"{s.name} at {s.endpoint}" for s in plan.services)
+    targets = ", ".join(f"{service.name} at {service.endpoint}" for service in plan.services)
     app.print(f"Probing {targets}; one connection every {plan.every_ms} ms each. Ctrl-C ends.", "dim")
     if plan.mail_every_ms and plan.account is not None:
         back = "and reads it back" if plan.account.user else "without reading it back: loss would not be seen"
@@ -247,16 +212,19 @@ def _print_probe_results(app: App, plan: ProbePlan, prober: Prober) -> None:
             app.print(f"{service.name} has been down since {since}: {tracker.why}", "bold red")
         elif service.name not in prober.worst_ms:
             app.print(f"{service.name} was never down", "green")
-    v = prober.verdict
-    if v is None:
+    verdict = prober.verdict
+    if verdict is None:
         return
-    app.print(f"{pluralize(v.acknowledged, 'mail')} acknowledged of {v.sent} sent")
+    app.print(f"{pluralize(verdict.acknowledged, 'mail')} acknowledged of {verdict.sent} sent")
     if prober.last_send_error:
         app.print(f"The last mail that was not accepted: {prober.last_send_error}", "yellow")
     if not prober.mailbox_was_read:
         app.print("The mailbox was not read back, so it is unknown whether mail was lost. " + prober.problem, "yellow")
         return
-    app.print(f"{v.found} found, {len(v.lost)} lost, {len(v.duplicated)} duplicated, {len(v.corrupt)} damaged; outcome")
-    app.print(f"unknown: {v.unknown} not there, {v.recovered} there", "dim")
-    for name in v.lost:
+    app.print(
+        f"{verdict.found} found, {len(verdict.lost)} lost, {len(verdict.duplicated)} duplicated, "
+        f"{len(verdict.corrupt)} damaged; outcome"
+    )
+    app.print(f"unknown: {verdict.unknown} not there, {verdict.recovered} there", "dim")
+    for name in verdict.lost:
         app.print(f"  lost: {name}", "bold red")

@@ -16,8 +16,9 @@ from hamail.admin.backup.repository import Repository, RepositoryError, read_sec
 from hamail.admin.troubleshooting_archive import Redactor, archive_parts, known_secrets, write_archive
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.cli.options import output_option
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState
-from hamail.services.backup.settings import AGENT_NAME, secret_file
+from hamail.services.backup.settings import secret_file
 from hamail.system.text.times import format_time, parse_time
 
 DEFAULT_SINCE = "24h"
@@ -66,11 +67,11 @@ def report(app: App, output: Path | None, since: str, with_addresses: bool) -> N
         taken = write_archive(
             file, archive_parts(app.client, since), redactor, lambda name: app.print(f"  {name}", "dim")
         )
-    missing = [one for one in taken if one.missing]
-    lacking = tuple(f"{one.name}: {one.note}" for one in missing)
+    missing = [part for part in taken if part.missing]
+    lacking = tuple(f"{part.name}: {part.note}" for part in missing)
     app.print_json(ReportDocument(result="done", file=str(file), bytes=file.stat().st_size, missing=lacking))
-    for one in missing:
-        app.print(f"  {one.name} {one.note}", "yellow")
+    for part in missing:
+        app.print(f"  {part.name} {part.note}", "yellow")
     if os.geteuid() != 0:
         app.print("Not run as root: the archive could not be searched for secrets that only root can read.", "yellow")
     app.print(f"{file}: {file.stat().st_size} bytes, {len(taken) - len(missing)} parts. Check it before you send it.")
@@ -105,9 +106,9 @@ def runbook(app: App, form: str, output: Path | None) -> None:
     book = admin_runbook.build_runbook(state, client.timings().timings, made_at, _repository_addresses(state))
     # The runbook's SVG diagram is left out on a terminal, which cannot show it.
     on_screen = form != "html" and output is None and not app.json and sys.stdout.isatty()
-    text = (admin_runbook.render_html if form == "html" else admin_runbook.render_markdown)(
-        book, "" if on_screen else admin_runbook.draw_topology(state)
-    )
+    diagram = "" if on_screen else admin_runbook.draw_topology(state)
+    render = admin_runbook.render_html if form == "html" else admin_runbook.render_markdown
+    text = render(book, diagram)
     if output is not None:
         with app.abort_on_file_error(output):
             output.write_text(text, encoding="utf-8")
@@ -126,7 +127,8 @@ def runbook(app: App, form: str, output: Path | None) -> None:
 def _repository_addresses(state: ClusterState) -> dict[str, str]:
     """Return the addresses without their passwords. Only root on a mail server can read them."""
     found = {}
-    for name in {r.name for group in state.spec.groups.values() for r in group.resources if r.agent == AGENT_NAME}:
+    names = {backup.name for group in state.spec.groups.values() for backup in GroupParts(group).backups}
+    for name in names:
         with suppress(RepositoryError):
             found[name] = Repository(read_secret(secret_file(name))).address
     return found

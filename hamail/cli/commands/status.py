@@ -69,7 +69,7 @@ def status(
     if html is not None:
         if groups or watch or save or app.json:
             app.abort(ExitCode.USAGE, "--html cannot be combined with GROUP, --watch, --save or --json")
-        from hamail.cli.page.command import save_page_html  # Imported late, so that a plain `status` starts quickly.
+        from hamail.cli.page.as_file import save_page_html  # Imported late, so that a plain `status` starts quickly.
 
         _exit_nonzero_on_alerts(save_page_html(app, html), strict)
         return

@@ -9,8 +9,8 @@ import os
 import socket
 import sys
 
+from hamail.admin.page import settings
 from hamail.api.messages import DEFAULT_SOCKET
-from hamail.cli.page import settings
 from hamail.cli.page.server import PageServer
 from hamail.system.memory_footprint import forbid_core_dumps
 

@@ -19,10 +19,10 @@ from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from hamail.admin.page.settings import PageSettings, is_loopback
 from hamail.api import http_server
 from hamail.cli.page import health, status_html
 from hamail.cli.page.frame_feed import FrameFeed
-from hamail.cli.page.settings import PageSettings, is_loopback
 from hamail.system.tasks import Supervisor
 
 RATE_LIMIT_WINDOW_S = 60

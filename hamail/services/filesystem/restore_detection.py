@@ -129,6 +129,13 @@ def last_refused_claim(directory: str) -> Claim | None:
     return None
 
 
+def overruled_claim(directory: str) -> Claim | None:
+    """Return the record that an administrator has overruled, if this node has not mounted the storage since."""
+    with suppress(ClaimError):
+        return claim_file.decode(_read_note(directory, "overruled"))
+    return None
+
+
 def overrule_refused_claim(directory: str) -> None:
     _note_path(directory, "refused").replace(_note_path(directory, "overruled"))
 
@@ -152,6 +159,16 @@ def take_claim(directory: str, ours: Claim) -> None:
             _note_path(directory, kind).unlink()
 
 
+def has_foreign_claim(directory: str) -> bool:
+    """True if the claim file of a storage that this node has mounted would block the next start."""
+    ours = double_mount_detection.our_claim(directory)
+    return ours is not None and _is_foreign(read_claim_with(claim_file.load, directory), ours)
+
+
+def _is_foreign(found: Claim | None, ours: Claim) -> bool:
+    return found is not None and (bool(claim_file.conflict_reason(found, ours)) or found.epoch > ours.epoch)
+
+
 def check_and_repair_claim(directory: str) -> str:
     """Check the claim file, which records the last mount, and rewrite it if it was deleted or is an older version.
 
@@ -162,7 +179,7 @@ def check_and_repair_claim(directory: str) -> str:
     if ours is None or mount is None:
         return ""
     found = read_claim_with(claim_file.load, directory)
-    foreign = found is not None and (bool(claim_file.conflict_reason(found, ours)) or found.epoch > ours.epoch)
+    foreign = _is_foreign(found, ours)
     older = found is not None and _is_claim_older_than_saved(directory, found)
     if foreign or older or needs_uid_raise(directory):
         _flag_restored(directory)

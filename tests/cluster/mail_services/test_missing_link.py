@@ -12,12 +12,12 @@ from tests.profiles.administrator import make_pair
 
 ADOPT = "hamailctl storage adopt --yes"
 FOLDER = "/home/dave/Maildir"
-# Kills hamailctl at the moment when it has stopped mail.
+# Kills the process that does the work for hamailctl, at the moment when mail has stopped.
 KILL = """
 mkdir -p /run/systemd/system/dovecot.service.d
 cat >/run/systemd/system/dovecot.service.d/kill.conf <<'END'
 [Service]
-ExecStopPost=-+/bin/sh -c 'xargs kill -KILL </run/adopt.pid; rm /run/adopt.pid'
+ExecStopPost=-+/bin/sh -c 'xargs pgrep -P </run/adopt.pid | xargs kill -KILL; rm /run/adopt.pid'
 END
 systemctl daemon-reload
 """
@@ -69,9 +69,11 @@ def test_hidden_mail_is_reported_and_brought_back(single: Lab) -> None:  # noqa:
     second.run(KILL)
     killed = second.popen(["sh", "-c", f"echo $$ >/run/adopt.pid; exec {ADOPT}"], stdout=subprocess.DEVNULL)
     assert killed.wait(PATIENCE_S) != 0
-    until(lambda: second.run("systemctl is-active hamail-adopt-guard", check=False).returncode, "the guard is done")
-    assert not status(second)["groups"][0]["policy"]["hands_off"], "maintenance was left on"
+    for unit in ("dovecot", "postfix@-"):
+        until(lambda: not second.run(f"systemctl is-active {unit}", check=False).returncode, f"{unit} runs again")
+    assert {work["procedure"] for work in status(second)["unfinished"]} == {"storage adopt"}
     deliver(second, "later")
 
     second.run(ADOPT, timeout_s=PATIENCE_S)
     assert subjects(second) == ["early", "late", "later"] and FOLDER not in str(status(second)["alerts"])
+    assert not status(second)["unfinished"]

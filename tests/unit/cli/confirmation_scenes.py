@@ -100,7 +100,7 @@ def four_nodes(stage):
     """n2 is off."""
     stage.change_state(spec=FOUR_NODES, edition=EDITION, config=replace(stage.backend.st.config, source=SOURCE))
     stage.backend.node_changes = {"n2": {"alive": False}}
-    stage.patch.setattr("hamail.cli.commands.nodes._has_ca", lambda _: False)  # it would connect to the nodes
+    stage.patch.setattr("hamail.admin.node_changes.has_ca", lambda _: False)  # it would connect to the nodes
     stage.patch.setattr(join_tokens, "CA_FOLDER", stage.folder / "keep")
 
 

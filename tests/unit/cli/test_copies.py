@@ -119,7 +119,9 @@ def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monke
         ControlClient(path).send_order(CopyRequest(what="use", group="mail", node="n2"))
     assert [cause.code for cause in refused.value.causes] == ["order.owner_not_lost_yet"]
     screen(run("status")[1].splitlines()[0], name="status")
-    monkeypatch.setattr("hamail.cli.commands.copies.time", SimpleNamespace(sleep=lambda _: backend.play("wait 1s")))
+    monkeypatch.setattr(
+        "hamail.system.waiting.time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: backend.play("wait 1s"))
+    )
     code, out, _ = run("copies", "use", "mail", "n2", "--yes")
     assert code == 0
     screen(out, name="use")

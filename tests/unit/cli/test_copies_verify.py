@@ -1,40 +1,65 @@
 """`copies verify` against recorded states of DRBD: what it refuses, and when it calls a comparison complete."""
 
+import json
 from dataclasses import replace
-from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from hamail.cli.app import ExitCode
-from hamail.cli.commands import copies
-from tests.unit.cli import confirmation_scenes as scenes
-from tests.unit.services.drbd.test_agent import FROZEN, PRIMARY
+from hamail.services.drbd.state import DIFFERENCE_BYTES_MAX
+from tests.unit.procedures.replication_scenes import DisksAreCompared
+from tests.unit.services.drbd.test_agent import FROZEN
 
-BEFORE = replace(PRIMARY, size=1000, bytes_read=copies.READ_COUNTER_MODULUS - 100)
-HALF = replace(BEFORE, replication="VerifyS", bytes_read=400)
-DONE = replace(BEFORE, bytes_read=900)
+HALF = DisksAreCompared.HALF
+DONE = DisksAreCompared.DONE
+
+
+@pytest.fixture
+def scene(tmp_path, monkeypatch):
+    scene = DisksAreCompared(tmp_path, monkeypatch)
+    monkeypatch.setattr(
+        "hamail.cli.procedures.context_of_this_machine", lambda _, console, **__: scene.context(console)
+    )
+    return scene
 
 
 @pytest.mark.parametrize(
-    ("states", "result"),
+    ("last", "result"),
     [
-        ([HALF, DONE], ("equal", 0)),
-        ([HALF, replace(DONE, out_of_sync=4096)], ("repaired", 4096)),
-        ([HALF, FROZEN], ("interrupted", 0)),
-        ([HALF, replace(DONE, bytes_read=500)], ("interrupted", 0)),  # it has reconnected between two checks
+        (DONE, "equal"),
+        (replace(DONE, out_of_sync=4096), "repaired"),
+        (replace(DONE, out_of_sync=DIFFERENCE_BYTES_MAX + 1), None),
+        (FROZEN, None),
+        (replace(DONE, bytes_read=500), None),  # It has reconnected between two checks.
     ],
 )
-def test_only_a_whole_pass_counts(monkeypatch, states, result):
-    seen = iter(states)
-    monkeypatch.setattr(copies, "_read_drbd_state", lambda _name: next(seen))
-    monkeypatch.setattr(copies, "POLL_S", 0)
-    disk = SimpleNamespace(name="disk", parameters={"resource": "r0"})
-    assert copies._follow_verification(SimpleNamespace(print=lambda *_: None), disk, BEFORE) == result
+def test_only_a_whole_pass_with_few_differences_counts(run, scene, last, result):
+    scene.readings = [HALF, last]
+    code, out, _ = run("copies", "verify", "--json")
+    assert code == (ExitCode.DONE if result else ExitCode.FAILED)
+    assert not result or json.loads(out)["disks"][0]["result"] == result
+
+
+@pytest.mark.parametrize("change", [{"current": False}, {"link": "broken"}])
+def test_a_copy_that_is_not_in_sync_is_refused(run, scene, change):
+    scene.cluster.backend.group_changes = {"copies": (msgspec.structs.replace(scene.COPY, **change),)}
+    assert run("copies", "verify")[0] == ExitCode.REFUSED and not scene.changes
+
+
+def test_a_running_comparison_is_not_restarted(run, scene):
+    scene.coming = [HALF]
+    assert run("copies", "verify")[0] == ExitCode.FAILED and not scene.changes
 
 
 @pytest.mark.parametrize(
-    ("words", "code"), [((), ExitCode.REFUSED), (("other",), ExitCode.REFUSED), (("--if-active",), 0)]
+    ("words", "code"), [((), ExitCode.REFUSED), (("other",), ExitCode.REFUSED), (("--if-active",), ExitCode.DONE)]
 )
-def test_without_drbd_only_a_schedule_succeeds(run, backend, tmp_path, monkeypatch, words, code):
-    scenes.bare_machine(scenes.Stage(backend, tmp_path, monkeypatch))
-    assert run("copies", "verify", *words)[0] == code
+def test_on_the_spare_only_a_schedule_succeeds(run, scene, words, code):
+    scene.cluster.change_group(owner="n2")
+    assert run("copies", "verify", *words)[0] == code and not scene.changes
+
+
+@pytest.mark.parametrize(("option", "result"), [("--dry-run", "planned"), ("--no-wait", "started")])
+def test_it_claims_no_result_that_it_has_not_seen(run, scene, option, result):
+    assert json.loads(run("copies", "verify", option, "--json")[1])["disks"][0]["result"] == result

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from hamail.cli.commands.probe import _open_record_stream
 from hamail.cli.main import cli
 from hamail.config.node_settings import load_node
 from hamail.config.problem import ConfigError
 from hamail.monitoring.probe import availability, result_records
+from hamail.monitoring.probe.run import appending_records
 from hamail.system.text import files
 
 HOUR_MS = 3_600_000
@@ -70,7 +70,7 @@ def test_a_probe_begins_a_new_line_after_a_cut_one(tmp_path):
     file = tmp_path / "probe.jsonl"
     for before, between in ((b'{"kind":"ta', b"\n"), (lines(START), b""), (b"", b"")):
         file.write_bytes(before)
-        with _open_record_stream(None, str(file)) as stream:
+        with appending_records(file) as stream:
             result_records.RecordWriter(stream).write(START)
         assert file.read_bytes() == before + between + lines(START)
 

@@ -5,21 +5,15 @@ and gets its real name only when the original is replaced by a link. If the stor
 that name, the local folder is merged into it. An interrupted run can be repeated. Functions raise SetupError, OSError.
 """
 
-import contextlib
-import hashlib
 import os
-import re
-import shutil
 import stat
-import string
-from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
 
 from msgspec.structs import replace
 
 from hamail.admin.setup.migration import service_control, symlinks
 from hamail.admin.setup.migration.folder_copier import FolderCopier
+from hamail.admin.setup.migration.merge_folders import merge_folder
 from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
 from hamail.admin.setup.migration.progress_record import MigrationRecord
 from hamail.pki.enrolment.messages import MailFolders
@@ -29,143 +23,12 @@ from hamail.services.filesystem import setup
 from hamail.services.mail.setup import FolderMove, MailPlan, MailPlanner
 from hamail.system import safe_walk
 from hamail.system.errors import SetupError
+from hamail.system.exchange import exchange_atomically
 from hamail.system.host import is_below
 from hamail.system.safe_walk import DBOX_MAIL, survey
 
-MERGE_TEMP_NAME = ".hamail-merge"
-KEYWORDS = "dovecot-keywords"
-MBOX_INDEXES = ".imap"
-_MBOX_SEPARATOR = re.compile(rb"From .* \d\d:\d\d.* \d{4}")
-_UID_HEADERS = re.compile(rb"(?i)\n(X-UID|X-IMAPbase):.*(\n[ \t].*)*")
-_REWRITTEN_HEADERS = re.compile(rb"(?im)^(Status|X-Status|X-Keywords|X-UID|X-IMAPbase|Content-Length):.*\n([ \t].*\n)*")
-
-
-def merge_folder(source: Path, target: Path) -> None:
-    """Add the mail in the local Maildir or mbox folder `source` to the folder `target` on the shared storage.
-
-    The mail services must be stopped. A merge can be repeated, because each file is written atomically and mails that
-    `target` already has are skipped. If a file that is not mail exists in both folders, the version in `target` is
-    kept.
-    """
-    with safe_walk.open_folder(source) as old, safe_walk.open_folder(target) as new:
-        entries = {entry.name: entry.stat(follow_symlinks=False) for entry in os.scandir(old)}
-        files = [name for name, found in entries.items() if stat.S_ISREG(found.st_mode)]
-        if source.name in safe_walk.MAILDIR_FOLDERS and (source.parent / "cur").is_dir():
-            for name, new_name in _mails_missing_from_target(source.parent, target.parent, files):
-                _copy_file(old, name, new, new_name)
-        else:
-            for name in files:
-                if safe_walk.stat_entry(new, name):
-                    _extend_mbox(old, new, name)
-                elif name == KEYWORDS or not name.startswith(("dovecot-uid", "dovecot.index", "dovecot.list")):
-                    _copy_file(old, name, new, name)
-        for name, found in entries.items():
-            if stat.S_ISDIR(found.st_mode) and name != MBOX_INDEXES:
-                safe_walk.make_folder(target / name, found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode))
-                merge_folder(source / name, target / name)
-        os.fsync(new)
-
-
-def _mails_missing_from_target(source: Path, target: Path, names: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield (name in `source`, name in `target`) for each mail file that the Maildir `target` lacks.
-
-    The lower-case flags in a file name stand for IMAP keywords, and each Maildir has its own mapping from flags to
-    keywords. If the two mappings differ, the new name has no lower-case flags.
-    """
-    known = {path.name.partition(":")[0] for part in safe_walk.MAILDIR_FOLDERS for path in (target / part).glob("*")}
-    dropped = "" if _read_keywords(source) == _read_keywords(target) else string.ascii_lowercase
-    for name in names:
-        unique, colon, flags = name.partition(":")
-        if unique not in known:
-            yield name, unique + colon + flags.rstrip(dropped)
-
-
-def _read_keywords(maildir: Path) -> bytes:
-    with (
-        contextlib.suppress(FileNotFoundError),
-        safe_walk.open_folder(maildir) as folder,
-        _open_for_reading(folder, KEYWORDS) as file,
-    ):
-        return file.read(1 << 16)
-    return b""
-
-
-def _copy_file(old: int, name: str, new: int, new_name: str) -> None:
-    with _open_for_reading(old, name) as source, _atomic_writer(new, new_name, source) as target:
-        shutil.copyfileobj(source, target)
-
-
-def _extend_mbox(old: int, new: int, name: str) -> None:
-    with _open_for_reading(old, name) as source:
-        if not _is_mbox(source):
-            return
-        with _open_for_reading(new, name) as present:
-            if os.fstat(present.fileno()).st_size and not _is_mbox(present):
-                raise SetupError(f"{name} is an mbox file here, but not on the storage", "Rename one of them")
-            with _atomic_writer(new, name, present) as target:
-                known = set()
-                for mail in _split_mbox(present):
-                    known.add(_mail_digest(mail))
-                    target.write(mail)
-                for mail in _split_mbox(source):
-                    internal = b"\nX-IMAP: " in mail.partition(b"\n\n")[0] and b"FOLDER INTERNAL DATA" in mail
-                    if not internal and _mail_digest(mail) not in known:
-                        target.write(_without_uids(mail))
-        os.utime(name, dir_fd=new, follow_symlinks=False)
-
-
-def _is_mbox(file: BinaryIO) -> bool:
-    return os.pread(file.fileno(), 5, 0) == b"From "
-
-
-def _split_mbox(mbox: BinaryIO) -> Iterator[bytes]:
-    """Yield the mails of an mbox unchanged, except that the last one gets its closing empty line if that is missing."""
-    mail = bytearray()
-    for line in mbox:
-        if mail.endswith(b"\n\n") and _MBOX_SEPARATOR.match(line):
-            yield bytes(mail)
-            mail.clear()
-        mail += line
-    if mail:
-        yield bytes(mail if mail.endswith(b"\n\n") else mail.rstrip(b"\n") + b"\n\n")
-
-
-def _without_uids(mail: bytes) -> bytes:
-    """Remove the IMAP UID headers from an mbox mail, because the UIDs are valid only in the mail's old mailbox.
-
-    In the new mailbox, a client would skip the mail if it had already seen the same UID there.
-    """
-    head, gap, body = mail.partition(b"\n\n")
-    return _UID_HEADERS.sub(b"", head) + gap + body
-
-
-def _mail_digest(mail: bytes) -> bytes:
-    """Return a hash of the mail that ignores the headers that Dovecot rewrites."""
-    head, _, body = mail.partition(b"\n\n")
-    return hashlib.sha256(_REWRITTEN_HEADERS.sub(b"", head + b"\n") + body).digest()
-
-
-def _open_for_reading(folder: int, name: str) -> BinaryIO:
-    return os.fdopen(os.open(name, safe_walk.FILE, dir_fd=folder), "rb")
-
-
-@contextlib.contextmanager
-def _atomic_writer(folder: int, name: str, like: BinaryIO) -> Iterator[BinaryIO]:
-    safe_walk.remove(folder, MERGE_TEMP_NAME)
-    try:
-        with os.fdopen(
-            os.open(MERGE_TEMP_NAME, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder), "wb"
-        ) as file:
-            yield file
-            file.flush()
-            safe_walk.copy_attributes(like.fileno(), file.fileno())
-            os.fsync(file)
-        os.rename(MERGE_TEMP_NAME, name, src_dir_fd=folder, dst_dir_fd=folder)
-    finally:
-        safe_walk.remove(folder, MERGE_TEMP_NAME)
-
-
 COPY_SUFFIX = ".hamail-copy"
+NEW_LINK_SUFFIX = ".hamail-link"
 
 
 def folders_outside_storage(machine: Machine, mount: str, published: MailFolders) -> tuple[FolderMove, ...]:
@@ -198,8 +61,12 @@ def _refuse_link_to_nonempty_folder(machine: Machine, path: str) -> None:
 def plan_adoption(machine: Machine, disk: setup.Storage, folders: tuple[FolderMove, ...], group: str) -> MigrationPlan:
     active = setup.is_mounted(machine, disk)
     claim = setup.describe_claim(machine.path(disk.mount)) if active else ""
-    taken = (folder for folder in folders if not active or safe_walk.has_content(machine.path(folder.target)))
-    both = {folder: mail for folder in taken if (mail := survey(machine.path(folder.path), queue=False).mail)}
+    both = {}  # The folders whose mail cannot simply be copied, each with one of its mails.
+    for folder in folders:
+        can_be_copied = active and not safe_walk.has_content(machine.path(folder.target))
+        mail = "" if can_be_copied else survey(machine.path(folder.path), queue=False).mail
+        if mail:
+            both[folder] = mail
     if both and not active:
         raise SetupError(
             "this server holds mail of its own, which can only move while the storage is here",
@@ -231,8 +98,11 @@ class FolderAdoption:
         self._machine = machine
         self._record = record
         self._merged = [folder for folder in record.copies if safe_walk.has_content(machine.path(folder.target))]
-        copied = (folder for folder in record.copies if folder not in self._merged)
-        self.copiers = {f: FolderCopier(machine.path(f.path), machine.path(f.target + COPY_SUFFIX)) for f in copied}
+        self.copiers = {
+            folder: FolderCopier(machine.path(folder.path), machine.path(folder.target + COPY_SUFFIX))
+            for folder in record.copies
+            if folder not in self._merged
+        }
 
     def begin(self) -> None:
         """Replace each mail folder that has nothing to copy with a symbolic link to the shared storage.
@@ -254,22 +124,41 @@ class FolderAdoption:
         for folder in self._merged:
             merge_folder(self._machine.path(folder.path), self._machine.path(folder.target))
             self._require_stopped()
-            symlinks.replace_with_link(self._machine, folder, self._record.suffix)
-        for folder, mirror in self.copiers.items():
-            mirror.finish()
+            self._exchange_for_link(folder)
+        for folder, copier in self.copiers.items():
+            copier.finish()
             self._require_stopped()
             # Rename the finished copy from its temporary name to its real name. The rename fails if a non-empty folder
             # with the real name has appeared meanwhile.
-            with safe_walk.open_folder(mirror.target.parent) as parent:
-                os.rename(mirror.target.name, mirror.source.name, src_dir_fd=parent, dst_dir_fd=parent)
+            with safe_walk.open_folder(copier.target.parent) as parent:
+                os.rename(copier.target.name, copier.source.name, src_dir_fd=parent, dst_dir_fd=parent)
                 os.fsync(parent)
-            symlinks.replace_with_link(self._machine, folder, self._record.suffix)
+            self._exchange_for_link(folder)
+
+    def _exchange_for_link(self, folder: FolderMove) -> None:
+        """Put the link into the folder's place in one step. After a kill, mail must not start with neither of them."""
+        path = self._machine.path(folder.path)
+        new_link = f"{path.name}{self._record.suffix}{NEW_LINK_SUFFIX}"
+        with safe_walk.open_folder(path.parent) as parent:
+            left_over = safe_walk.stat_entry(parent, new_link)
+            if left_over is not None and stat.S_ISLNK(left_over.st_mode):
+                os.unlink(new_link, dir_fd=parent)
+                left_over = None
+            if left_over is None and safe_walk.stat_entry(parent, path.name):
+                os.symlink(self._machine.path(folder.target), new_link, dir_fd=parent)
+                if exchange_atomically(Path(new_link), Path(path.name), parent):
+                    os.rename(new_link, path.name + self._record.suffix, src_dir_fd=parent, dst_dir_fd=parent)
+                else:
+                    os.unlink(new_link, dir_fd=parent)
+                os.fsync(parent)
+        # This does the work in two steps if the exchange was not possible, as on NFS.
+        symlinks.replace_with_link(self._machine, folder, self._record.suffix)
 
     def _require_stopped(self) -> None:
         """Raise SetupError if a mail service is running.
 
         A running service could deliver mail to a local folder, and replacing that folder with a link would hide the
-        mail. The services may be running again because hamail starts them when its maintenance mode ends.
+        mail. An administrator may have started it, or hamail at the end of maintenance.
         """
         if units := service_control.running_mail_units(self._machine):
             raise SetupError(f"{units[0]} was started while mail was being moved", "Run this command again")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from hamail.admin.installation import environment, installer
+from hamail.admin.installation import environment, installer, session, swap
 from hamail.admin.installation.files import InstalledFile
 from hamail.cli.main import cli
 from hamail.services.base.setup_host import Machine
@@ -87,7 +87,7 @@ def server(tmp_path, monkeypatch):
     monkeypatch.setattr(installer, "run", server.run)
     monkeypatch.setattr(installer, "files_to_install", lambda _: server.files)
     monkeypatch.setattr(environment, "current_environment", lambda: source)
-    monkeypatch.setattr("hamail.cli.commands.install.NEEDED_PROGRAMS", ())
+    monkeypatch.setattr("hamail.admin.installation.session.NEEDED_PROGRAMS", ())
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     return server
 
@@ -136,7 +136,7 @@ def test_a_second_run_repairs_files(installed):
 @pytest.mark.parametrize("can_exchange", [True, False])
 def test_an_upgrade_removes_only_the_files_of_the_old_version(installed, monkeypatch, can_exchange):
     if not can_exchange:
-        monkeypatch.setattr(installer, "_exchange_atomically", lambda *_: False)
+        monkeypatch.setattr(swap, "exchange_atomically", lambda *_: False)
     installed.put(f"{AGENTS}/custom")
     installed.files = version(2)
     assert installed.ctl("install")["removed"] == [f"{AGENTS}/only1"]
@@ -172,7 +172,7 @@ def test_it_leaves_the_package_and_foreign_files_alone(server, obstacle):
 
 
 def test_only_root_may_run_them_and_only_one_at_a_time(installed, monkeypatch):
-    with installer.Installer(installed.root).exclusive_lock():
+    with session.locked_installer(needs_root=True):
         installed.ctl("install", code=REFUSED)
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     installed.ctl("install", code=REFUSED)
@@ -198,14 +198,14 @@ def test_a_failed_upgrade_leaves_the_old_version(installed, step, code, runs):
 @pytest.mark.parametrize("position", range(9))
 def test_an_interruption_at_any_file_is_undone(installed, monkeypatch, position):
     before, installed.files = installed.tree(), version(2)
-    swap, count = installer._swap, iter(range(100))
+    real_swap, count = swap._swap, iter(range(100))
 
     def interrupted(one, other):
         if next(count) == position:
             raise KeyboardInterrupt
-        swap(one, other)
+        real_swap(one, other)
 
-    monkeypatch.setattr(installer, "_swap", interrupted)
+    monkeypatch.setattr(swap, "_swap", interrupted)
     assert CliRunner().invoke(cli, ["install"]).exit_code == 130
     assert installed.tree() == before
 
@@ -214,8 +214,8 @@ def test_an_interruption_at_any_file_is_undone(installed, monkeypatch, position)
 def test_the_next_run_finishes_one_that_was_killed(installed, position):
     installed.files = version(2)
     if (child := os.fork()) == 0:
-        swap, count = installer._swap, iter(range(100))
-        installer._swap = lambda *paths: os._exit(0) if next(count) == position else swap(*paths)
+        real_swap, count = swap._swap, iter(range(100))
+        swap._swap = lambda *paths: os._exit(0) if next(count) == position else real_swap(*paths)
         try:
             installed.ctl("install")
         finally:
@@ -274,13 +274,13 @@ def test_an_upgrade_with_pip_alone_is_incomplete(installed, monkeypatch):
 @pytest.mark.parametrize("number", installer.INTERRUPTIONS)
 @pytest.mark.parametrize("words", [["install"], ["uninstall", "--yes"]])
 def test_a_signal_during_the_exchange_does_not_stop_it(installed, monkeypatch, words, number):
-    installed.files, swap, handler = version(2), installer._swap, signal.getsignal(number)
+    installed.files, real_swap, handler = version(2), swap._swap, signal.getsignal(number)
 
     def signalled(one, other):
-        swap(one, other)
+        real_swap(one, other)
         signal.raise_signal(number)
 
-    monkeypatch.setattr(installer, "_swap", signalled)
+    monkeypatch.setattr(swap, "_swap", signalled)
     assert installed.ctl(*words)["result"] == "done"
     assert installed.has(version(2)) if words == ["install"] else not installed.at(UNIT).exists()
     assert signal.getsignal(number) == handler
@@ -323,3 +323,10 @@ def test_a_deleted_environment_gets_commands_for_a_new_one(installed, monkeypatc
     installed.ctl("install")
     monkeypatch.setattr(sys, "prefix", install_record.HOME)
     assert any("-m venv" in line for line in installed.ctl("install", code=REFUSED)["reasons"])
+
+
+def test_the_records_of_unfinished_work_are_removed_with_hamail(installed, monkeypatch):
+    monkeypatch.setattr("hamail.system.work_records.FOLDER", Path("/var/lib/hamail-work"))
+    installed.put("/var/lib/hamail-work/storage-adopt.json")
+    installed.ctl("uninstall", "--yes")
+    assert not installed.at("/var/lib/hamail-work").exists() and installed.at("/etc/hamail/cluster.toml").exists()

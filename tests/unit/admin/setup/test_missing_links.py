@@ -9,9 +9,9 @@ from hamail.admin.setup.migration import joining_server
 from hamail.admin.setup.migration.adopt_folders import (
     FolderAdoption,
     folders_outside_storage,
-    merge_folder,
     plan_adoption,
 )
+from hamail.admin.setup.migration.merge_folders import merge_folder
 from hamail.core.decide import placement
 from hamail.core.model.resource_reports import CAUSE_MAIL_OUTSIDE, MAIL_FOLDERS_LABEL, SpareFault, Trouble
 from hamail.core.orders import preflight

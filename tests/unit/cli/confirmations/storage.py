@@ -6,20 +6,20 @@ from unittest.mock import Mock
 
 from msgspec.structs import replace
 
+from hamail.admin.group_stop import GroupStop
 from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.admin.setup.migration.adopt_folders import FolderAdoption
 from hamail.api.client import ControlClient
 from hamail.cli.commands import join_tokens, pki
-from hamail.cli.commands.database import ReplicationChange
 from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.pki.ca_store import CaStore
 from hamail.services.filesystem import restore_detection, setup
 from hamail.services.mail.setup import MailPlan, MailPlanner
-from tests.unit.admin.setup.kit import DEVICE
+from tests.unit.admin.setup.kit import DEVICE, make_bench
 from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, write
 from tests.unit.api.test_nodes import SOURCE
-from tests.unit.cli.confirmation_scenes import STORAGE, bare_machine, this_node
+from tests.unit.cli.confirmation_scenes import STORAGE
 from tests.unit.pki.enrol_kit import CLUSTER
 
 
@@ -38,6 +38,11 @@ def with_authority(stage):
     stage.ends_at(CaStore, "revoke")
 
 
+def as_root(stage):
+    stage.patch.setattr(os, "geteuid", lambda: 0)
+    stage.patch.setattr("hamail.system.install_record.installation_problem", lambda: None)
+
+
 def database(node, replicated=False):
     def scene(stage):
         source = SOURCE + '[groups.mail.resources.data]\nagent = "hamail:mariadb"\n' * replicated
@@ -45,19 +50,25 @@ def database(node, replicated=False):
             spec=parse_cluster(source, "the test"), config=replace(stage.backend.st.config, source=source)
         )
         stage.backend.node = node
-        stage.patch.setattr(os, "geteuid", lambda: 0)
+        as_root(stage)
         for name, answer in (("installed", {}), ("steps", []), ("contents", [])):
             stage.patch.setattr(f"hamail.services.mariadb.setup.{name}", Mock(return_value=answer))
         stage.patch.setattr("hamail.admin.setup.certificate_renewal.provide_database_key", Mock())
         stage.ends_at(ReplicatedDatabase, "prepare")
         stage.ends_at(ReplicatedDatabase, "stop_replicating")
-        stage.ends_at(ReplicationChange, "group_stopped")
+        stage.ends_at(GroupStop, "stop")
 
     return scene
 
 
+def on_the_stages_machine(stage):
+    stage.patch.setattr("hamail.admin.procedure.context.machine_with_long_timeouts", lambda: stage.machine)
+    stage.patch.setattr("hamail.admin.local_node.own_name", lambda: stage.backend.node)
+    stage.patch.setattr("hamail.admin.procedure.hold.request_folder", lambda: stage.folder)
+
+
 def enlarged_disk(stage):
-    this_node(stage)
+    mail_outside_the_storage(stage)
     stage.patch.setattr(setup, "plan_growth", lambda *_: [setup.GrowthPlan(storage=STORAGE)])
     stage.patch.setattr(ControlClient, "reports", lambda _: SimpleNamespace(reports={}))
     stage.ends_at(setup, "grow")
@@ -65,11 +76,15 @@ def enlarged_disk(stage):
 
 def restored_storage(stage):
     mail_outside_the_storage(stage)
+    stage.patch.setattr("hamail.services.drbd.state.PERSISTENT_FOLDER", stage.folder / "agents")
+    stage.patch.setattr("hamail.services.filesystem.double_mount_detection.our_claim", lambda _: None)
     stage.ends_at(restore_detection, "record_lost_writes")
 
 
 def mail_outside_the_storage(stage):
-    bare_machine(stage)
+    stage.machine = make_bench(stage.folder / "machine")
+    as_root(stage)
+    on_the_stages_machine(stage)
     root = stage.machine.root
     write(root / MAIL, "dear anna")
     write(root / "proc/self/mountinfo", "30 1 8:17 / /srv/mail rw - ext4 /dev/sdb1 rw\n")
@@ -77,10 +92,8 @@ def mail_outside_the_storage(stage):
     disk = ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"device": DEVICE, "directory": "/srv/mail"})
     stage.change_resources(disk, ResourceSpec(name="imap", agent="hamail:dovecot"))
     stage.patch.setattr(MailPlanner, "plan", lambda _: MailPlan(folders=FOLDERS[:1]))
-    stage.patch.setattr(
-        "hamail.admin.setup.migration.service_control.machine_with_long_timeouts", lambda: stage.machine
-    )
-    stage.patch.setattr("hamail.cli.setup.storage.ETC", stage.layout.etc)
+    stage.patch.setattr("hamail.admin.setup.node_provisioning.ETC", root / "etc/hamail")
+    stage.patch.setattr("hamail.system.holds.read_mark", lambda *_: None)
     stage.patch.setattr(
         "hamail.admin.setup.migration.joining_server.save_links_and_owners_for_joiners",
         lambda *_: stage.steps.append("save_links_and_owners_for_joiners"),
@@ -90,9 +103,9 @@ def mail_outside_the_storage(stage):
 
 QUESTIONS = {
     "database add: a spare": (database("n2"), "database add mariadb", "prepare"),
-    "database add: with the data": (database("n1"), "database add mariadb", "group_stopped"),
+    "database add: with the data": (database("n1"), "database add mariadb", "stop"),
     "database remove: a spare": (database("n2"), "database remove mariadb", "stop_replicating"),
-    "database remove: with the data": (database("n1", True), "database remove mariadb", "group_stopped"),
+    "database remove: with the data": (database("n1", True), "database remove mariadb", "stop"),
     "pki revoke": (with_authority, "pki revoke n2 --reason stolen --force", "revoke"),
     "pki rotate": (with_authority, "pki rotate --ca", "begin_rotation"),
     "storage adopt": (mail_outside_the_storage, "storage adopt --force", "save_links_and_owners_for_joiners"),

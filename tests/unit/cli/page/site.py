@@ -8,8 +8,8 @@ import threading
 from contextlib import contextmanager, suppress
 from html.parser import HTMLParser
 
+from hamail.admin.page.settings import PageSettings, PasswordHash
 from hamail.cli.page.server import PageServer
-from hamail.cli.page.settings import PageSettings, PasswordHash
 from tests.steady import PATIENCE_S
 
 PASSWORD = "corréct horse"

@@ -4,39 +4,25 @@ import codecs
 import json
 import os
 import socket
-from types import SimpleNamespace
 
 import jsonschema
 import pytest
 from click.testing import CliRunner
 
+from hamail.admin import local_node
+from hamail.admin.page import choices, settings, switch
 from hamail.cli.main import cli
-from hamail.cli.page import command, settings
-from hamail.system.errors import SetupError
 from tests.steady import reserve_port
+from tests.unit.procedures.page_scenes import PageMachine
 from tools.schemas import schema
 
 
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
-    machine = SimpleNamespace(on=False, failing=[])
-
-    def systemctl(verb, *_):
-        if verb in machine.failing:
-            machine.failing.remove(verb)
-            raise SetupError(f"systemctl {verb} failed")
-        if verb == "is-active" and not machine.on:
-            raise SetupError("inactive")
-        machine.on = {"start": True, "stop": False}.get(verb, machine.on)
-
-    monkeypatch.setattr(command, "_systemctl", systemctl)
-    monkeypatch.setattr(command, "DROP_IN", tmp_path / "socket.d" / "listen.conf")
-    monkeypatch.setattr(command.grp, "getgrnam", lambda _: SimpleNamespace(gr_gid=os.getgid()))
-    monkeypatch.setattr(settings, "SETTINGS_FILE", tmp_path / "page.json")
+    machine = PageMachine(tmp_path, monkeypatch)
+    monkeypatch.setattr("hamail.admin.procedure.context.machine_with_long_timeouts", lambda: machine)
     monkeypatch.setattr(settings, "DEFAULT_PORT", reserve_port())
-    monkeypatch.setattr(command, "NODE_FILE", tmp_path / "node.toml")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(socket, "getfqdn", lambda: "n3.example.org")
     return machine
 
 
@@ -55,7 +41,7 @@ def page(machine, path):
 def test_it_begins_on_loopback_with_a_password_and_keeps_what_is_not_given(page, machine):
     first = page("enable", "--listen", settings.DEFAULT_PORT)
     assert (
-        machine.on and f"ListenStream=\nListenStream=127.0.0.1:{settings.DEFAULT_PORT}\n" in command.DROP_IN.read_text()
+        machine.on and f"ListenStream=\nListenStream=127.0.0.1:{settings.DEFAULT_PORT}\n" in switch.DROP_IN.read_text()
     )
     assert (
         first["password"] not in settings.SETTINGS_FILE.read_text()
@@ -66,7 +52,7 @@ def test_it_begins_on_loopback_with_a_password_and_keeps_what_is_not_given(page,
     assert settings.load(settings.SETTINGS_FILE).password.matches(first["password"].encode())
     assert page("show")["urls"] == second["urls"]
     assert not page("disable")["enabled"] and not page("show")["enabled"]
-    assert not (machine.on or settings.SETTINGS_FILE.exists() or command.DROP_IN.parent.exists())
+    assert not (machine.on or settings.SETTINGS_FILE.exists() or switch.DROP_IN.parent.exists())
 
 
 def test_the_health_check_is_off_until_it_is_asked_for_and_stays_on(page):
@@ -132,10 +118,10 @@ def test_wrong_input_changes_nothing(page, machine, words, screen):
 
 
 def test_it_uses_the_control_socket_of_the_node_or_says_that_it_cannot(page, screen):
-    command.NODE_FILE.write_text('node = "n3"\ncontrol_socket = "/run/hamail/other.sock"\n')
+    local_node.NODE_CONFIG.write_text('node = "n3"\ncontrol_socket = "/run/hamail/other.sock"\n')
     assert page("enable", "--listen", "localhost")["enabled"]
     assert settings.load(settings.SETTINGS_FILE).control_socket == "/run/hamail/other.sock"
-    command.NODE_FILE.write_text('node = "n3"\ncontrol_socket = "/srv/other.sock"\n')
+    local_node.NODE_CONFIG.write_text('node = "n3"\ncontrol_socket = "/srv/other.sock"\n')
     error = page("enable")["error"]
     assert settings.load(settings.SETTINGS_FILE).control_socket == "/run/hamail/other.sock"
     screen(error)
@@ -143,19 +129,19 @@ def test_it_uses_the_control_socket_of_the_node_or_says_that_it_cannot(page, scr
 
 def test_show_warns_of_an_address_that_is_gone(page, path, monkeypatch, screen):
     page("enable", "--listen", "localhost")
-    monkeypatch.setattr(command, "is_local_address", lambda _: False)
+    monkeypatch.setattr(choices, "is_local_address", lambda _: False)
     shown = CliRunner().invoke(cli, ["page", "show"], env={"HAMAIL_SOCKET": str(path)}).stdout
     screen(shown, replace={rf"\b{settings.DEFAULT_PORT}\b": "PORT"})
 
 
 def test_a_change_that_fails_leaves_the_page_as_it_was(page, machine, screen):
     page("enable", "--listen", "localhost", "--no-password")
-    before = settings.SETTINGS_FILE.read_bytes(), command.DROP_IN.read_bytes()
+    before = settings.SETTINGS_FILE.read_bytes(), switch.DROP_IN.read_bytes()
     with socket.create_server(("127.0.0.1", 0)) as other:
         screen(page("enable", "--listen", other.getsockname()[1])["error"])
     machine.failing.append("start")
-    assert "start failed" in page("enable", "--listen", reserve_port(), "--new-password")["error"]
-    assert machine.on and (settings.SETTINGS_FILE.read_bytes(), command.DROP_IN.read_bytes()) == before
+    assert page("enable", "--listen", reserve_port(), "--new-password")["exit_code"] == 1
+    assert machine.on and (settings.SETTINGS_FILE.read_bytes(), switch.DROP_IN.read_bytes()) == before
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"pasword": null}', "\udcff"])
@@ -163,3 +149,9 @@ def test_damaged_settings_do_not_open_the_page(tmp_path, text):
     (tmp_path / "page.json").write_text(text, errors="surrogateescape")
     with pytest.raises(ValueError, match=r"page\.json"):
         settings.load(tmp_path / "page.json")
+
+
+def test_a_dry_run_shows_no_password_and_changes_nothing(page, machine):
+    told = page("enable", "--listen", "localhost", "--dry-run")
+    assert (told["result"], told["protected"], told["password"]) == ("planned", True, "")
+    assert not machine.on and not settings.SETTINGS_FILE.exists()

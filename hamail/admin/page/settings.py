@@ -62,6 +62,17 @@ class PageSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     def listen_address(self) -> str:
         return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
 
+    @property
+    def host_name(self) -> str:
+        return self.names[0] if self.names else "NODE"
+
+    @property
+    def own_url(self) -> str:
+        """The URL at which this machine serves the page, without any proxy."""
+        if self.address in ("0.0.0.0", "::"):  # noqa: S104
+            return f"http://{self.host_name}:{self.port}/"
+        return f"http://{self.listen_address}/"
+
 
 def load(file: Path) -> PageSettings | None:
     """Return the settings, or None if the page is not set up. Raises ValueError."""

@@ -1,0 +1,59 @@
+"""Writes files into folders that the administrator has chosen. Functions raise OSError.
+
+Such a folder may belong to another user, who could have planted a symbolic link there. No function follows one.
+"""
+
+import os
+import stat
+import tempfile
+from pathlib import Path
+
+
+def write_new_file(file: Path, text: str) -> None:
+    """Create a file that must not exist yet."""
+    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+    with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
+        stream.write(text)
+
+
+def save_under_random_name(content: bytes, *, prefix: str, suffix: str) -> str:
+    """Create a file in the current folder, and return its path."""
+    descriptor, name = tempfile.mkstemp(prefix=prefix, suffix=suffix, dir=".")
+    with os.fdopen(descriptor, "wb") as stream:
+        stream.write(content)
+    return name
+
+
+def replace_regular_file(file: Path, content: bytes) -> None:
+    """Create a file, or replace it atomically and keep its owner and mode."""
+    old = _existing_regular_file(file)
+    mode = old.st_mode if old is not None else ~_current_umask()
+    descriptor, new = tempfile.mkstemp(prefix=".hamail-", dir=file.parent)
+    try:
+        with open(descriptor, "wb") as stream:
+            stream.write(content)
+            if old is not None and os.geteuid() == 0:
+                os.fchown(descriptor, old.st_uid, old.st_gid)
+            os.fchmod(descriptor, 0o666 & mode)
+        Path(new).replace(file)
+    except BaseException:
+        Path(new).unlink(missing_ok=True)
+        raise
+
+
+def _existing_regular_file(file: Path) -> os.stat_result | None:
+    try:
+        found = file.lstat()
+    except FileNotFoundError:
+        return None
+    if stat.S_ISREG(found.st_mode):
+        return found
+    kinds = {stat.S_IFDIR: "a folder", stat.S_IFLNK: "a symbolic link"}
+    kind = kinds.get(stat.S_IFMT(found.st_mode), "a special file")
+    raise OSError(f"is {kind}; name a regular file, or - for standard output")
+
+
+def _current_umask() -> int:
+    mask = os.umask(0o077)
+    os.umask(mask)
+    return mask

@@ -1,0 +1,1 @@
+"""The settings of the status page, and `hamailctl page enable` and `disable`. The page itself is in `cli.page`."""

@@ -1,0 +1,53 @@
+"""Stops some services of a running group for a moment, while its storage stays mounted.
+
+The storage is fit to be served at all times, so it gets no mark: if the process dies, the services start again.
+"""
+
+from collections.abc import Collection
+from typing import Any
+
+from hamail.admin.procedure.hold import GroupHold
+from hamail.admin.procedure.model import Procedure
+from hamail.core.model.state import ClusterState, Phase
+from hamail.core.state.placement_vetoes import maintenance_reason
+from hamail.system.errors import SetupError
+
+BANS_MS = 5 * 60_000  # After a kill, the group can fail over again this soon, even if nobody repeats the command.
+
+
+class ServicePause:
+    """In maintenance, the administrator decides what runs, so the executor is asked to stop and start nothing."""
+
+    def __init__(self, procedure: Procedure[Any], state: ClusterState, group: str, services: Collection[str]) -> None:
+        self._cluster = procedure.cluster
+        self._group = group
+        self._hold = GroupHold(procedure, group, bans_ms=BANS_MS)
+        self._as_planned = state.group(group)
+        resources = state.spec.groups[group].resources
+        self._keeps_running = tuple(resource.name for resource in resources if resource.name not in services)
+        self.is_by_executor = bool(services) and not maintenance_reason(state, group)
+        # True while `end` has something to do. A spare must leave the active node's hold alone.
+        self.is_open = self._hold.is_mounted_here() and self._hold.was_begun()
+
+    def check(self) -> list[str]:
+        """Refuse if the services cannot be stopped. Return what else has to be done for that."""
+        return self._hold.check() if self.is_by_executor else []
+
+    def begin(self) -> None:
+        # A hold would fetch the group back to this node, or start it although an administrator has stopped it.
+        now = self._cluster.state().group(self._group)
+        if now.phase is not Phase.ACTIVE or now.epoch != self._as_planned.epoch:
+            raise SetupError(f"{self._group} was stopped or moved in the meantime")
+        if self.is_by_executor:
+            self.is_open = True
+            self._hold.begin(self._keeps_running)
+
+    def end(self) -> None:
+        """Return when the services run again. Even if they do not, the group may fail over again."""
+        if not self.is_open:
+            return
+        try:
+            self._hold.release()
+        finally:
+            self._hold.end()
+            self.is_open = False

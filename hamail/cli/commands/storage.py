@@ -1,0 +1,102 @@
+"""`hamailctl storage` manages the mail storage of a running cluster.
+
+It moves mail folders onto the storage, grows the storage, and repairs the storage after a restore.
+"""
+
+import os
+from functools import partial
+
+import click
+from msgspec import Struct
+
+from hamail.admin.storage.adopt import AdoptFolders
+from hamail.admin.storage.grow import GrownDisk, GrowStorage
+from hamail.admin.storage.reclaim import ReclaimStorage
+from hamail.cli.app import App, format_examples, json_command, yes_option
+from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+
+
+class AdoptionDocument(Struct, frozen=True, kw_only=True):
+    result: str  # It is "done", or "planned" with --dry-run.
+    folders: tuple[str, ...]  # The folders that are now symlinks to the storage.
+
+
+class ReclaimDocument(Struct, frozen=True, kw_only=True):
+    result: str  # It is "done", or "planned" with --dry-run.
+    directories: tuple[str, ...]
+
+
+class GrowthDocument(Struct, frozen=True, kw_only=True):
+    result: str  # It is "done", or "planned" with --dry-run.
+    disks: tuple[GrownDisk, ...]
+
+
+@click.group(epilog=format_examples("hamailctl storage adopt"))
+def storage() -> None:
+    """Manage the mail folders on the storage, and repair it after a restore."""
+
+
+@storage.command(short_help="Repair the storage after a restore.", epilog=format_examples("hamailctl storage reclaim"))
+@click.argument("directory", default="")
+@dry_run_option
+@yes_option
+@json_command
+def reclaim(app: App, directory: str, dry_run: bool, yes: bool) -> None:
+    """Make a storage that was restored from a backup, or that another cluster has used, belong to this cluster.
+
+    Run it as root on the active node. It replaces the claim, and restarts Dovecot to raise the next IMAP UIDs.
+    If mail is down because of a claim, run it on a node that has refused to start.
+
+    DIRECTORY chooses one mount point. If it was mounted by hand, its claim is removed, and no cluster is needed.
+    """
+    # Make the path absolute without resolving symlinks, because the paths in the configuration are not resolved either.
+    directory = os.path.abspath(directory) if directory else ""  # noqa: PTH100
+    make = partial(ReclaimStorage, directory=directory)
+    if dry_run:
+        app.print_json(ReclaimDocument(result="planned", directories=show_plan(app, make).result()))
+        return
+    directories = run_procedure(app, make, yes=yes)
+    app.print_json(ReclaimDocument(result="done", directories=directories))
+    app.print(f"Reclaimed: {', '.join(directories)}", "bold green")
+
+
+@storage.command(short_help="Move the mail folders of new users.", epilog=format_examples("hamailctl storage adopt"))
+@click.option("--force", is_flag=True, help="Even for system users that the other server does not have.")
+@dry_run_option
+@yes_option
+@json_command
+def adopt(app: App, force: bool, dry_run: bool, yes: bool) -> None:
+    """Move mail folders that lie outside the group's storage onto it, and leave links in their place.
+
+    Run it after adding a system user, or when status reports a missing link: first on the active server, then on the
+    other one. Mail that was delivered to a local folder is added to the mailbox on the storage. If there is something
+    to copy, Postfix and Dovecot stop for a few seconds at the end. It can be repeated at any time.
+    """
+    make = partial(AdoptFolders, force=force)
+    if dry_run:
+        app.print_json(AdoptionDocument(result="planned", folders=show_plan(app, make).result()))
+        return
+    folders = run_procedure(app, make, yes=yes)
+    app.print_json(AdoptionDocument(result="done", folders=folders))
+    app.print("All mail folders of this server lead to the storage.", "bold green")
+    if folders:
+        app.print("Run the same command on the other mail server, if you have not yet.")
+
+
+@storage.command(short_help="Use the new space of an enlarged disk.", epilog=format_examples("hamailctl storage grow"))
+@click.argument("group", default="")
+@dry_run_option
+@yes_option
+@json_command
+def grow(app: App, group: str, dry_run: bool, yes: bool) -> None:
+    """Grow the file systems of GROUP, and DRBD beneath them, to fill their disks. Mail keeps running.
+
+    First enlarge the shared disk, or with DRBD the disks of both servers. Then run this on the active node.
+    Without GROUP, it applies to all groups that are active there.
+    """
+    make = partial(GrowStorage, group=group)
+    if dry_run:
+        show_plan(app, make)
+        app.print_json(GrowthDocument(result="planned", disks=()))
+        return
+    app.print_json(GrowthDocument(result="done", disks=run_procedure(app, make, yes=yes)))

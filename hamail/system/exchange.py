@@ -1,0 +1,20 @@
+"""Exchanges the names of two files or folders in one step, for which Python has no function."""
+
+import ctypes
+import errno
+import os
+from pathlib import Path
+
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
+
+
+def exchange_atomically(first: Path, second: Path, folder: int = _AT_FDCWD) -> bool:
+    """Return False if the file system does not support it. Relative paths start at the open `folder`."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.renameat2(folder, bytes(first), folder, bytes(second), _RENAME_EXCHANGE) == 0:
+        return True
+    code = ctypes.get_errno()
+    if code not in (errno.EINVAL, errno.ENOSYS):
+        raise OSError(code, os.strerror(code), str(first))
+    return False
