@@ -101,8 +101,7 @@ def summarize(status: Status) -> Summary:
 
 
 def _not_past_work(line: SummaryLine, status: Status) -> SummaryLine:
-    """Redirect the advice of a line that does not come from an alert. That of alerts is redirected already."""
-    return line if line.alert else replace(line, step=unfinished_work.redirected(line.step, line.group, status))
+    return replace(line, step=unfinished_work.redirected(line.step, line.group, status))
 
 
 def _worst_first(lines: list[SummaryLine]) -> tuple[SummaryLine, ...]:

@@ -99,8 +99,8 @@ def work_alerts(status: Status) -> Iterator[Alert]:
 def next_step(work: UnfinishedWork, status: Status) -> str:
     nodes = [work.node]
     if not work.node:
-        group = next(group for group in status.groups if group.name == work.group)
-        nodes = [node for node in group.nodes if status.is_alive(node)] or list(group.nodes)
+        servers = [node for group in status.groups if group.name == work.group for node in group.nodes]
+        nodes = [node for node in servers if status.is_alive(node)] or servers or [status.node]
     step = work.command if status.node in nodes else f"on {' or '.join(nodes)}: {work.command}"
     return f"wait, or follow it: {step}" if work.running else step
 
@@ -109,9 +109,10 @@ def redirected(step: str, subject: str, status: Status) -> str:
     """Replace advice that would let mail run although work is unfinished. `subject` is what the advice is about."""
     if not status.unfinished or not LIFTS_A_RESTRICTION.search(step):
         return step
-    group = subject.partition("/")[0]
-    is_about_a_group = any(view.name == group for view in status.groups)
+    named = {subject.partition("/")[0], *re.split(r"[\s;,]+", step)}
+    groups = {group.name for group in status.groups} & named
     for work in status.unfinished:
-        if work.comes_first and not (work.group and is_about_a_group and work.group != group):
+        is_about_other_groups = work.group and groups and work.group not in groups
+        if work.comes_first and not is_about_other_groups:
             return next_step(work, status)
     return step

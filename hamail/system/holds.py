@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, work_on_group
 from hamail.system import locks
+from hamail.system.disk import RealDisk, write_atomically
 
 FOLDER_NAME = "holds"  # An executor that can hold services creates this folder in its run folder.
 REQUEST_SUFFIX = ".request"
@@ -70,6 +71,15 @@ def read_answer(folder: Path, group: str) -> Answer | None:
         return msgspec.json.decode(answer_file(folder, group).read_bytes(), type=Answer)
     except FileNotFoundError:
         return None
+
+
+def write_mark(mount: Path, work: UnfinishedWork) -> None:
+    write_atomically(RealDisk(), mount / MARK, msgspec.json.encode(Hold(work=work)))
+
+
+def remove_mark(mount: Path) -> None:
+    (mount / MARK).unlink(missing_ok=True)
+    RealDisk().sync_directory(mount)
 
 
 def read_mark(mounts: Iterable[Path], group: str) -> Hold | None:

@@ -34,7 +34,6 @@ from hamail.core.model.unfinished_work import UnfinishedWork, work_behind, work_
 from hamail.core.state import placement_vetoes
 from hamail.core.wording import render_reason
 from hamail.system import holds, locks
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.holds import Hold
 from hamail.system.waiting import wait_until
@@ -139,16 +138,14 @@ class GroupHold:
 
     def mark_storage(self) -> None:
         """Keep the services down until `release`, even after a kill or a power cut, and on any node."""
-        mark = msgspec.json.encode(Hold(work=self._work))
-        write_atomically(RealDisk(), self._mounts()[0] / holds.MARK, mark)
+        holds.write_mark(self._mounts()[0], self._work)
 
     def release(self) -> tuple[str, ...]:
         """Let the services run again, and return the errors of those that did not start."""
         if not self.is_mounted_here():
             return ()
         for mount in self._mounts():
-            (mount / holds.MARK).unlink(missing_ok=True)
-            RealDisk().sync_directory(mount)
+            holds.remove_mark(mount)
         if not self._can_executor_hold():
             return ()
         self._ask(Hold(work=self._work, is_release=True))

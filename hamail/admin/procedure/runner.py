@@ -31,7 +31,7 @@ def dry_run(procedure: Procedure[Any]) -> Plan:
     """Check, and show the plan. This takes no lock, so it never waits."""
     with procedure.resources, _errors_as_refusals():
         plan = procedure.check()
-    _show(plan, procedure.console)
+    show_plan(plan, procedure.console)
     return plan
 
 
@@ -61,7 +61,7 @@ def carry_out(
     with procedure.resources:
         with _errors_as_refusals():
             plan = procedure.check()
-            _show(plan, procedure.console)
+            show_plan(plan, procedure.console)
             if plan.steps:
                 procedure.confirm(yes=yes)
             if plan.steps and plan.question and not yes:
@@ -89,7 +89,7 @@ def _take_lock(procedure: Procedure[Any], stack: ExitStack) -> None:
     stack.enter_context(locks.locked(RUN / f"{procedure.lock_name}.lock", wait_s=LOCK_WAIT_S, waiting=waiting))
 
 
-def _show(plan: Plan, console: Console) -> None:
+def show_plan(plan: Plan, console: Console) -> None:
     console.progress("")
     if plan.heading:
         console.say(plan.heading, "bold")

@@ -10,9 +10,8 @@ from hamail.api.server.backend_interface import Backend
 from hamail.api.server.previews import run_preflight
 from hamail.api.server.query_handlers import require_group, require_node
 from hamail.core.model import api_requests as r
-from hamail.core.model import backup_reports
+from hamail.core.model import backup_reports, unfinished_work
 from hamail.core.model import log_commands as c
-from hamail.core.model import unfinished_work
 from hamail.core.model.admin_command_table import ORDER_BY_TYPE
 from hamail.core.model.base import NodeName, RequestId
 from hamail.core.model.cluster_spec import ClusterSpec

@@ -13,11 +13,11 @@ from hamail.admin.backup import databases, mailboxes, restore_all, unpacked
 from hamail.admin.backup.choices import choose_resource, open_repository
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import Backup, RepositoryError
+from hamail.admin.backup.restore_all import describe_backup
 from hamail.admin.drills.report import FAILED, PASSED
 from hamail.admin.mail_store.store import Store
 from hamail.cli.app import App, ExitCode
 from hamail.cli.backup_options import working_on_store
-from hamail.cli.commands.restore_all import describe_backup
 from hamail.core.model.cluster_spec import Objectives
 from hamail.core.wording.render import format_bytes, format_elapsed, format_two_units
 from hamail.services.backup.settings import load_record, save_record

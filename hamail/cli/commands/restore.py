@@ -13,8 +13,7 @@ from hamail.admin.backup.repository import ID_CHARACTERS, Backup
 from hamail.admin.backup.restore_user import FolderPlan, Request, Restore
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_and_repository_options, working_on_store
-from hamail.cli.commands import restore_bare
-from hamail.cli.commands.restore_all import Options, restore_all, restore_all_options
+from hamail.cli.commands.restore_all import restore_all, restore_all_options
 from hamail.cli.options import TimestampMs
 from hamail.cli.procedures import Terminal
 from hamail.cli.views.layout import Table, Text
@@ -67,7 +66,7 @@ def restore(app: App, /, everything: bool, **options: Any) -> None:
     if everything:
         if any(value is not None for value in own.values()):
             raise click.UsageError("--all cannot be combined with a user, --folder, --search or --to")
-        return (restore_bare.run if options["secret"] else restore_all)(app, Options(**options))
+        return restore_all(app, **options)
     shared = {key: options.pop(key) for key in ("group", "resource", "at_ms", "name", "dry_run", "yes")}
     context = click.get_current_context()
     for parameter in context.command.params:

@@ -45,7 +45,7 @@ def work_behind(setting: TimedSetting | None, group: GroupName) -> UnfinishedWor
         return None
     if setting.reason == RESTORE_REASON_OF_0_3_0:
         return work_on_group(RESTORE, group, setting.since_ms)
-    match setting.reason:
+    match setting.reason_cause or setting.reason:  # In an answer of the API, the reason as data is in `reason_cause`.
         case Reason("work.unfinished", {"procedure": str(procedure), "command": str(command), "node": str(node)}):
             return UnfinishedWork(
                 procedure=procedure, command=command, node=node, group=group, since_ms=setting.since_ms

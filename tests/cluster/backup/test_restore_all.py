@@ -4,48 +4,32 @@ HAMAIL_MAILS adds that many mails before all machines are lost. HAMAIL_RESTIC na
 """
 
 import json
-import os
 import re
-import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.backups import Backups, serving
-from tests.cluster.conftest import NAME, SAY, missing
-from tests.lab import ordinary, profile
-from tests.lab.clients import Folder, message
+from tests.cluster.backup.restored_pair import (
+    MAILS,
+    SQL,
+    Site,
+    begin_restore,
+    check,
+    damage,
+    first_advice,
+    machines,
+    mails_of,
+    pair,
+)
+from tests.cluster.conftest import SAY
+from tests.lab import ordinary
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.image import SOURCE
-from tests.lab.lab import Lab, Missing
-from tests.lab.node import Node
+from tests.lab.lab import Lab
 from tests.lab.ordinary import until
-from tests.lab.profile import Profile, address
 from tests.profiles import administrator
 
-MAILS = int(os.environ.get("HAMAIL_MAILS", "0"))
-DISK_BYTES = (64 << 20) + MAILS * 8192
-SQL = {"postgresql": "cd /; runuser -u postgres -- psql -XAt {} -c", "mariadb": "mariadb -N {} -e"}
-WEBMAIL = {
-    "postgresql": "PGPASSWORD=webmail psql -XAt -h 127.0.0.1 -U webmail webmail -c",
-    "mariadb": "mariadb -N -h 127.0.0.1 -u webmail -pbrowser webmail -e",
-}
-# Things that an ordinary database has, and that a simple dump trips over.
-ODDITIES = {
-    "postgresql": """CREATE DATABASE "-a b='c" """,
-    "mariadb": "CREATE DATABASE `-a b`; CREATE ROLE reader; GRANT SELECT ON mail.* TO reader; "
-    "CREATE USER `o'dd`@localhost; GRANT reader TO `o'dd`@localhost; "
-    "CREATE TABLE gone (a INT); GRANT SELECT ON gone TO `o'dd`@localhost; DROP TABLE gone",
-}
-# The command calls postsuper when the mail is in place and the databases are not.
-HOLD = """#!/bin/sh
-if [ "$4" = hold ] && rm /run/hold 2>/dev/null; then echo $PPID >/run/held; exec sleep 600; fi
-exec /usr/sbin/postsuper.real "$@"
-"""
 FILL = """
 import os, sys
 for number in range(int(sys.argv[2])):
@@ -53,112 +37,6 @@ for number in range(int(sys.argv[2])):
     open(path, "w").write(f"Subject: {number}\\n\\n{os.urandom(1500).hex()}\\n")
     os.chown(path, *os.stat(sys.argv[1])[4:6])
 """
-
-
-class Site(Backups):
-    """A pair that was an ordinary server, with what its users see."""
-
-    profile: Profile
-
-    def folders(self) -> dict[str, Folder]:
-        return ordinary.clients(self.lab, self.profile, floating=True)[0].folders(self.profile.users[0])
-
-    def deliver(self, subject: str) -> int:
-        """Return the UID of the new mail."""
-        before, to = self.folders()["INBOX"].mails, address(self.profile.users[0])
-        client = ordinary.clients(self.lab, self.profile, floating=True)[0]
-        client.send(25, "friend@client.lab", to, message("friend@client.lab", to, subject))
-        return until(lambda: self.folders()["INBOX"].mails.keys() - before.keys(), "the mail is delivered").pop()
-
-    def sql(self, database: str, statement: str) -> None:
-        if self.profile.name in SQL:
-            self.active.run(f'{SQL[self.profile.name].format(database)} "$(cat)"', input=statement)
-
-    def contacts(self) -> str:
-        login = WEBMAIL.get(self.profile.name)
-        return self.active.run(f"{login} 'SELECT email FROM contacts ORDER BY id'").stdout if login else ""
-
-    def group(self) -> dict:
-        return next(iter(administrator.ask(self.lab, "n3", "status").get("groups", ())), {})
-
-    def until_whole(self) -> dict:
-        def whole() -> dict:
-            group = self.group()
-            able = [one for one in group.get("candidates", ()) if one["eligible"] and not one["doubt"]]
-            well = group.get("phase") == "active" and len(able) == 2 and set(group["resources"].values()) == {"up"}
-            return group if well and all(copy["current"] for copy in group.get("copies", ())) else {}
-
-        return until(whole, "both servers can run mail")
-
-    def switch_over(self) -> None:
-        self.until_whole()
-        self.ctl("switchover mail --yes")
-        self.until_whole()
-
-
-def mails_of(folders: dict[str, Folder]) -> dict:
-    return {name: (one.uidvalidity, one.subscribed, one.mails) for name, one in folders.items()}
-
-
-def furnish(lab: Lab, node: Node, chosen: Profile) -> None:
-    """The host lends its restic, which saves building another layer for each profile."""
-    ordinary.furnish(lab, node, chosen)
-    shutil.copy(os.environ.get("HAMAIL_RESTIC") or shutil.which("restic"), node.root / "usr/bin/restic")
-
-
-@contextmanager
-def machines(lab: Lab, chosen: Profile, folder: Path, storage: str = "lun") -> Iterator[Site]:
-    try:
-        options = {"profile": chosen, "lun_bytes": DISK_BYTES, "storage": storage}
-        lab.up(hamail=False, furnish=lambda node: furnish(lab, node, chosen), volatile=True, **options)
-        with serving(lab, folder) as server:
-            site = Site(lab, server)
-            site.profile = chosen
-            yield site
-    except Missing as error:
-        missing(error)
-    except Exception:
-        for node in (node for node in lab.nodes.values() if node.powered):
-            print(node.run("hamailctl status; hamailctl events | tail -n 25; journalctl -n 25", check=False).stdout)
-        raise
-    finally:
-        lab.down()
-
-
-@contextmanager
-def pair(name: str, folder: Path, storage: str = "lun") -> Iterator[Site]:
-    """Yield a pair with some mail, a mail in its queue, and backups."""
-    lab, chosen = Lab(f"{NAME[:7]}w", **SAY), replace(profile.load(name), mount="/srv/mail", mounted=False)
-    with machines(lab, chosen, folder, storage) as site:
-        first, mirrored = lab.nodes["n1"], storage != "lun"
-        first.run("mkfs.ext4 -q -F -i 4096 /dev/lun")
-        client = ordinary.clients(lab, chosen, floating=False)[0]
-        ordinary.fill(client, chosen.users[0])
-        join = "{} --set-databases-aside --yes" + (" --device /dev/lun" if mirrored else "")
-        administrator.make_pair(lab, chosen, options=["--drbd", "--shrink"] if mirrored else [], join=join)
-        site.until_whole()
-        site.sql("mail", ODDITIES.get(name, ""))
-        ordinary.send_out(ordinary.clients(lab, chosen, floating=True)[0], first, ordinary.DEFERRED, "deferred")
-        until(lambda: ordinary.waiting(first, chosen) == [(ordinary.DEFERRED, "deferred")], "a mail is deferred")
-        site.set_up()
-        until(lambda: site.record().get("tested_at"), "the first backup is made")
-        yield site
-
-
-def damage(site: Site) -> int:
-    """Make changes that a restore has to undo, and return the highest UID that a client has seen."""
-    uid = site.deliver("newer")
-    site.active.run(["doveadm", "expunge", "-u", site.profile.users[0], "mailbox", "Sent", "all"])
-    site.sql("webmail", "DELETE FROM contacts")
-    site.sql("mail", f"DELETE FROM users WHERE email = '{site.profile.users[1]}'")
-    return uid
-
-
-def check(site: Site, mails: dict, contacts: str, seen_uid: int) -> None:
-    assert mails_of(site.folders()) == mails
-    assert site.contacts() == contacts
-    assert site.folders()["INBOX"].uidnext > seen_uid
-    assert ordinary.clients(site.lab, site.profile, floating=True)[0].folders(site.profile.users[1])
 
 
 @pytest.mark.parametrize(("name", "storage"), [("postgresql", "lun"), ("mariadb", "lun"), ("maildir", "drbd-empty")])
@@ -186,38 +64,16 @@ def test_a_running_pair_goes_back_to_its_backup(name: str, storage: str, tmp_pat
         assert site.deliver("afterwards") > uid
 
 
-def interrupted(site: Site) -> None:
-    """Start a restore, and return when it has replaced the mail."""
-    node = site.active
-    node.run("cd /usr/sbin; mv -n postsuper postsuper.real; cat >postsuper; chmod +x postsuper", input=HOLD)
-    node.run("rm -f /run/held; touch /run/hold; systemd-run hamailctl restore --all --queue --yes")
-    until(lambda: node.run("cat /run/held", check=False).stdout, "the restore has stopped mail")
-
-
-def test_a_restore_is_completed_after_a_kill_and_a_power_cut(tmp_path: Path) -> None:
+def test_a_restore_with_a_database_is_finished_after_a_kill(tmp_path: Path) -> None:
     with pair("postgresql", tmp_path) as site:
-        mails, contacts, first = mails_of(site.folders()), site.contacts(), site.active
+        mails, contacts, node = mails_of(site.folders()), site.contacts(), site.active
         uid = damage(site)
-        first.run("postsuper -d ALL")
-        interrupted(site)
-        first.run("kill -KILL $(cat /run/held)")
-        assert "restore --all" in site.ctl("status", code=None, node=first).stdout
-        site.ctl("restore --all --yes", node=first)
+        node.run("postsuper -d ALL")
+        begin_restore(node)
+        node.run("kill -KILL $(cat /run/waiting); rm /run/gate")
+        node.run(f"{first_advice(site, node)} --yes")
         check(site, mails, contacts, uid)
-        assert ordinary.waiting(first, site.profile) == [(ordinary.DEFERRED, "hold")]
-
-        site.until_whole()
-        uid = damage(site)
-        interrupted(site)
-        site.lab.cut(first.name)
-        site.lab.on(first.name)
-        until(lambda: (site.lab.status(first.name) or {}).get("quorum"), "the node is back")
-        if site.ctl("restore --all --yes", code=None, node=first).returncode:
-            site.ctl("restore --all --yes", node=site.lab.nodes[site.group()["owner"]])
-        check(site, mails, contacts, uid)
-        site.until_whole()
-        kept = site.active.run("grep -rl --exclude='dovecot*' 'Subject: newer' /srv/mail/.hamail-restore").stdout
-        assert len(kept.splitlines()) == 2, kept
+        assert ordinary.waiting(node, site.profile) == [(ordinary.DEFERRED, "hold")]
 
 
 def test_without_room_the_present_mail_goes_only_with_consent(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from hamail.core.model.reason import Reason
 from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.state import FenceRecord, Maintenance, NodeShutdown, Phase, RefutedFence, Severity, TimedSetting
 from hamail.core.model.status import Candidate, CopyView, DeadPath, FailoverLimitView, PolicyView
+from hamail.core.model.unfinished_work import RESTORE, work_on_group
 from hamail.monitoring.alerts.missing_spares import FORGOTTEN_MS
 from hamail.monitoring.alerts.nodes import CERTIFICATE_WARNING_MS
 from hamail.monitoring.alerts.pending import MAINTENANCE_LONG_MS, pending_alerts
@@ -185,6 +186,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": {"clients": ClientView(state="served", access=ClientAccess(shut_out={"n3": (25, 993)}))}},
          "ports-restricted", "mail", ("n1", "n3", "993")),
         *reading_samples.JOBS,
+        ({"unfinished": (work_on_group(RESTORE, "mail"),)}, "work-unfinished", "mail", ()),
     ],
 )  # fmt: skip
 def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, named, screen):

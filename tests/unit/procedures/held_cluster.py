@@ -42,7 +42,7 @@ class HeldCluster:
         self.orders = []
         self.failing = set()  # These services do not stop or start.
         self.running = set(holdable_resources(group.resources))
-        self._held = set()
+        self.held = set()
         self._on_start = on_start
         self._folder = folder
         self._spec = group
@@ -84,7 +84,7 @@ class HeldCluster:
 
     def stop_group(self, **changes):
         self.running = set()
-        self._held = set()
+        self.held = set()
         self.change(phase=Phase.IDLE, owner=None, **changes)
 
     def cut_power(self):
@@ -92,7 +92,7 @@ class HeldCluster:
         self.alive.remove(self.me)
         if self.group.owner == self.me:
             self.running = set()
-            self._held = set()
+            self.held = set()
         self.me = "n2" if self.me == "n1" else "n1"
 
     def state(self):
@@ -139,7 +139,7 @@ class HeldCluster:
         if group.owner in able or group.phase is Phase.BLOCKED or group.maintenance or group.stopped or not able:
             return
         self.running = set()
-        self._held = set(holdable_resources(self._spec.resources))
+        self.held = set(holdable_resources(self._spec.resources))
         self.change(phase=Phase.ACTIVE, owner=able[0], epoch=group.epoch + 1)
 
     def _mark(self):
@@ -148,7 +148,7 @@ class HeldCluster:
     def _follow_hold(self):
         folder = self.requests_of(self.group.owner)
         request = holds.read_request(folder, "mail")
-        if request is None and not self._held:
+        if request is None and not self.held:
             return
         wanted = request or self._mark()
         problems = []
@@ -158,11 +158,11 @@ class HeldCluster:
                 problems.append(service)
             elif is_covered:
                 self.running.discard(service)
-                self._held.add(service)
-            elif service in self._held:
+                self.held.add(service)
+            elif service in self.held:
                 self._on_start(service)
                 self.running.add(service)
-                self._held.remove(service)
+                self.held.remove(service)
         if request:
             answer = holds.Answer(id=request.id, epoch=self.group.epoch, problems=tuple(problems))
             holds.answer_file(folder, "mail").write_bytes(json.encode(answer))

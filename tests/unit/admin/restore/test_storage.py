@@ -11,8 +11,11 @@ import pytest
 from hamail.admin.backup import databases, restore_all
 from hamail.admin.backup.manifest import FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, RepositoryError
-from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
+from hamail.admin.backup.restore_all import RoomGuard
 from hamail.admin.mail_store import sql_scripts
+from hamail.admin.restore import storage
+from hamail.admin.restore.journal import WORK, Journal, read_journal
+from hamail.admin.restore.storage import StorageSwap
 from hamail.services.drbd import state
 from hamail.services.filesystem import restore_detection
 from hamail.system.errors import SetupError
@@ -30,15 +33,17 @@ def write(top: Path, files: dict[str, str]) -> None:
 
 def read(top: Path) -> dict[str, str]:
     names = (str(file.relative_to(top)) for file in top.rglob("*") if file.is_file())
-    left_out = (restore_all.WORK, restore_detection.OLDER_DATA_MARK)
+    left_out = (WORK, restore_detection.OLDER_DATA_MARK)
     return {name: (top / name).read_text() for name in names if not name.startswith(left_out)}
 
 
-def prepared(mount: Path) -> Restore:
+def prepared(mount: Path) -> StorageSwap:
     backup = Backup(id="0" * 64, at_ms=0, cluster="c", group="mail", good=True, paths=[])
     manifest = Manifest(cluster="c", group="mail", mounts=[str(mount)])
     untouched = [str(mount.resolve() / "var" / name) for name in ("queue", "db")]
-    restore = Restore(Journal(backup=backup, manifest=manifest, repository="backup", stamp="1", untouched=untouched))
+    restore = StorageSwap(
+        Journal(backup=backup, manifest=manifest, repository="backup", stamp="1", untouched=untouched)
+    )
     write(mount, STAYING | PRESENT | {f"{FOLDER}/{TREE}/x": "new"})
     write(restore.unpacked(mount.resolve()) / TREE, SAVED | dict.fromkeys(STAYING, "old"))
     return restore
@@ -47,7 +52,7 @@ def prepared(mount: Path) -> Restore:
 @pytest.fixture(autouse=True)
 def _private_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "PERSISTENT_FOLDER", tmp_path / "notes")
-    monkeypatch.setattr(restore_all, "sync", lambda _: None)
+    monkeypatch.setattr(storage, "sync", lambda _: None)
 
 
 def test_the_swap_keeps_the_present_mail_and_leaves_the_rest_alone(tmp_path: Path) -> None:
@@ -56,12 +61,12 @@ def test_the_swap_keeps_the_present_mail_and_leaves_the_rest_alone(tmp_path: Pat
     mount, restore = tmp_path / "disk", prepared(tmp_path / "link")
     (mount / "home/dave/Maildir").chmod(0o750)
     restore.swap([str(mount / "home/dave/Maildir")])
-    restore.clean_up()
+    storage.remove_unpacked([mount])
     assert read(mount) == STAYING | SAVED
     assert read(restore.aside(mount) / "storage") == PRESENT
     assert (mount / "home/dave/Maildir").stat().st_mode & 0o777 == 0o750
-    assert restore_all.needs_uid_raise([mount])
-    assert os.listdir(mount / restore_all.WORK) == ["1"]
+    assert restore_detection.needs_uid_raise(str(mount))
+    assert os.listdir(mount / WORK) == ["1"]
 
 
 @pytest.mark.parametrize("renames", range(7))
@@ -79,7 +84,7 @@ def test_an_interrupted_swap_is_completed(tmp_path: Path, monkeypatch: pytest.Mo
         patch.setattr(Path, "rename", interrupting)
         restore.swap([])
     write(mount, {"home/anna/cur/3": "meanwhile"})
-    Restore(restore_all.read_journal(mount)).swap([])
+    StorageSwap(read_journal(mount)).swap([])
     now, aside = read(mount), read(restore.aside(mount) / "storage")
     assert now.items() >= (STAYING | SAVED).items() and "new" not in now.values()
     assert aside.items() >= PRESENT.items()

@@ -1,0 +1,224 @@
+"""`hamailctl restore --all --secret FILE` makes a bare machine the mail server that `init` or `join` expects.
+
+Its steps can all be repeated from the beginning, so it keeps no journal.
+"""
+
+import shlex
+import shutil
+import time
+from pathlib import Path
+
+from hamail.admin.backup import databases
+from hamail.admin.backup import restore_all as unpacking
+from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Dump, Manifest
+from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
+from hamail.admin.backup.restore_all import RoomGuard, describe_backup
+from hamail.admin.mail_store import databases as live_databases
+from hamail.admin.mail_store.packages import installed_packages
+from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.restore import new_cluster, storage
+from hamail.admin.restore.journal import WORK, Journal
+from hamail.admin.restore.old_machine import OldMachine
+from hamail.admin.restore.request import RestoreAllDocument, RestoreRequest, warnings_about
+from hamail.admin.restore.storage import StorageSwap
+from hamail.admin.setup.migration import service_control
+from hamail.admin.setup.node_provisioning import FileLayout, require_not_set_up
+from hamail.config.cluster import parse_cluster
+from hamail.core.model.unfinished_work import RESTORE, work_on_group
+from hamail.services.base.setup_host import Machine
+from hamail.services.filesystem import restore_detection
+from hamail.services.filesystem.setup import describe_claim, non_system_file_names
+from hamail.system import holds, safe_walk
+from hamail.system.errors import SetupError
+from hamail.system.text.times import format_time
+
+
+class BareRestore(Procedure[RestoreAllDocument]):
+    name = RESTORE
+    detached = True
+    _repository: Repository
+    _journal: Journal
+    _dumps: list[Dump]
+    _old: OldMachine
+
+    def __init__(self, context: Context, request: RestoreRequest) -> None:
+        super().__init__(context)
+        assert request.secret
+        self._request = request
+        self._secret = request.secret.absolute()
+        self._guard = RoomGuard(self.console.progress)
+        self._warnings: list[str] = []
+        self._commands: list[str] = []
+
+    @property
+    def command(self) -> str:
+        request = self._request
+        words = ["hamailctl", "restore", "--all", "--secret", str(self._secret)]
+        if request.group:
+            words += ["--group", request.group]
+        if request.name:
+            words += ["--backup", request.name]
+        if request.at_ms is not None:
+            words += ["--at", format_time(request.at_ms)]
+        if request.queue:
+            words.append("--queue")
+        if request.without_mail:
+            words.append("--without-mail")
+        return shlex.join(words)
+
+    @property
+    def _root(self) -> Path:
+        """The folder with the files of the old machine's own disk."""
+        return unpacking.FILES / self._journal.stamp
+
+    def check(self) -> Plan:
+        require_not_set_up(FileLayout(), self.machine)
+        self._repository = Repository(read_secret(self._secret), self._guard)
+        backup = _choose(self._repository, self._request)
+        manifest = self._repository.manifest(backup)
+        _require_packages(manifest)
+        with_mail = not self._request.without_mail
+        self._dumps = [dump for dump in manifest.dumps if with_mail or dump.place == "node"]
+        self._journal = Journal(
+            backup=backup,
+            manifest=manifest,
+            repository="",
+            stamp=time.strftime("%Y%m%d-%H%M%S"),
+            queue=self._request.queue,
+            untouched=[str(folder) for folder in storage.queue_folders(map(Path, manifest.queues))],
+        )
+        steps = [
+            Step("Unpacking accounts and settings", self._unpack_machine),
+            Step("Restoring accounts and settings", self._restore_machine, no_return=True),
+        ]
+        actions = [
+            "stop Postfix and Dovecot, which hamail starts later",
+            "create the accounts that own mail, and replace the settings and keys of the mail services",
+            *(f"load the databases of {dump.resource}, in place of any with the same names" for dump in self._dumps),
+        ]
+        if with_mail:
+            self._check_storage(backup, manifest)
+            self._warnings = warnings_about(backup, manifest)
+            steps.append(Step("Restoring the mail", self._restore_mail))
+            steps.append(Step("Preparing the configuration", self._prepare_next_commands))
+            actions.append(f"unpack the mail to {', '.join(manifest.mounts)}, and link the mail folders to it")
+        return Plan(
+            steps=steps,
+            heading=f"Restoring {describe_backup(backup, manifest)}:",
+            actions=actions,
+            warnings=list(self._warnings),
+            question="Make this machine a mail server of that cluster?",
+        )
+
+    def _check_storage(self, backup: Backup, manifest: Manifest) -> None:
+        mounts = [Path(mount) for mount in manifest.mounts]
+        for mount in mounts:
+            _require_empty_disk(self.machine, mount, mounts)
+        size, files = self._repository.totals(backup)
+        left_over = sum(storage.used_bytes(mount / WORK) for mount in mounts)
+        unpacking.require_room(mounts, size, files, left_over)
+
+    def _unpack_machine(self) -> None:
+        own_files = self._journal.manifest.files
+        unpacking.unpack_files(self._repository, self._guard, self._journal.backup, own_files, self._root)
+        self._old = OldMachine(self._root, self._journal.manifest)
+        saved_dumps = unpacking.dumps_in(self._root, self._journal.manifest)
+        shutil.copy(saved_dumps.parent / CONFIGURATION, self._root / CONFIGURATION)
+        for dump in self._dumps:
+            databases.verify(dump, saved_dumps)
+            kept = self._root / "replaced" / dump.file
+            live_databases.dump(dump.kind, dump.parameters, kept, self.console.progress)
+
+    def _restore_machine(self) -> None:
+        service_control.stop_mail(self.machine)
+        self._old.create_accounts(self.machine)
+        for path in self._old.install_settings(self.machine):
+            self._warn(f"The backup lacks {path}.")
+        for dump in self._dumps:
+            databases.load(dump, unpacking.dumps_in(self._root, self._journal.manifest), self.console.progress)
+
+    def _warn(self, warning: str) -> None:
+        self._warnings.append(warning)
+        self.console.warn(warning)
+
+    def _restore_mail(self) -> None:
+        swap = StorageSwap(self._journal)
+        instances = self._old.postfix_instances()
+        swap.make_folders()
+        # The mark keeps mail down if the administrator goes on with `init` although this command was interrupted.
+        holds.write_mark(swap.mounts[0], work_on_group(RESTORE, self._journal.manifest.group))
+        swap.unpack(self._repository, self._guard)
+        for mount in swap.mounts:
+            with safe_walk.open_folder(swap.unpacked(mount) / TREE) as tree, safe_walk.open_folder(mount) as top:
+                safe_walk.copy_attributes(tree, top)
+        swap.swap(())
+        self._old.make_links(self.machine)
+        for folder in instances:
+            self.machine.run_checked("postfix", "-c", folder, "check")  # This creates the folders of the queue.
+        if self._journal.queue:
+            swap.hold_queued_mail(self.machine, instances)
+        for mount in swap.mounts:
+            # After an error, Dovecot's agent tries again.
+            restore_detection.raise_uids(str(mount), self.console.progress)
+        storage.remove_unpacked(swap.mounts)
+        swap.flush()
+        holds.remove_mark(swap.mounts[0])
+
+    def _prepare_next_commands(self) -> None:
+        manifest = self._journal.manifest
+        file = self._root / CONFIGURATION
+        source = file.read_text()
+        spec = parse_cluster(source, f"{FOLDER}/{CONFIGURATION} in the backup")
+        old, new = new_cluster.old_and_new_disk(self.machine, spec.groups[manifest.group], manifest.mounts[0])
+        if not old.device.startswith("/dev/drbd"):
+            file.write_text(source.replace(f'"{old.device}"', f'"{new.device}"'))
+        self._commands = [
+            new_cluster.init_command(spec, manifest.group, new),
+            shlex.join(["hamailctl", "config", "apply", str(file)]),
+        ]
+
+    def planned(self) -> RestoreAllDocument:
+        return RestoreAllDocument(result="planned", backup=self._journal.backup, warnings=self._warnings)
+
+    def result(self) -> RestoreAllDocument:
+        return RestoreAllDocument(
+            backup=self._journal.backup,
+            databases=[dump.resource for dump in self._dumps],
+            unpacked=str(self._root),
+            warnings=self._warnings,
+            commands=self._commands,
+        )
+
+
+def _choose(repository: Repository, request: RestoreRequest) -> Backup:
+    """A repository may be shared, and nothing on this machine shows which cluster it belongs to."""
+    good_backups = (backup for backup in repository.backups("", request.group) if backup.good)
+    newest = {(backup.cluster, backup.group): backup for backup in good_backups}
+    if len(newest) > 1 and not request.name:
+        listed = tuple(
+            f"{backup.id[:ID_CHARACTERS]}: {backup.group} of {backup.cluster}, from {format_time(backup.at_ms)}"
+            for backup in newest.values()
+        )
+        raise SetupError("the repository has backups of several groups", "Choose with --group or --backup", listed)
+    return repository.choose("", request.group, request.at_ms, request.name)
+
+
+def _require_packages(manifest: Manifest) -> None:
+    installed = installed_packages()
+    missing = tuple(name for name in manifest.packages if name not in installed)
+    if installed and missing:
+        hint = f"First run: DEBIAN_FRONTEND=noninteractive apt install {shlex.join(missing)}"
+        raise SetupError("this machine lacks packages that the old server had; nothing was changed", hint, missing)
+
+
+def _require_empty_disk(machine: Machine, mount: Path, all_mounts: list[Path]) -> None:
+    if str(mount.resolve()) not in machine.mounts():
+        hint = f"Make a file system on the new mail disk, and then: mount --mkdir DEVICE {shlex.quote(str(mount))}"
+        raise SetupError(f"no disk is mounted at {mount}", f"{hint}\nOn the second server, add --without-mail")
+    inner_mounts = {other.name for other in all_mounts if other.parent == mount}
+    has_files = bool(set(non_system_file_names(mount)) - inner_mounts)
+    is_from_earlier_run = (mount / WORK).exists()
+    has_served_mail = bool(describe_claim(mount))
+    if has_served_mail or (has_files and not is_from_earlier_run):
+        hint = "Is it the right disk? If the mail has survived on it, add --without-mail"
+        raise SetupError(f"{mount} is not empty; nothing was changed", hint)

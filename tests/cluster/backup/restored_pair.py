@@ -1,0 +1,173 @@
+"""A pair with mail, a queue, databases and backups, and the changes that a restore has to undo."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from tests.cluster.backups import Backups, serving
+from tests.cluster.conftest import NAME, SAY, missing
+from tests.lab import ordinary, profile
+from tests.lab.clients import Folder, message
+from tests.lab.lab import Lab, Missing
+from tests.lab.node import Node
+from tests.lab.ordinary import until
+from tests.lab.profile import Profile, address
+from tests.profiles import administrator
+
+MAILS = int(os.environ.get("HAMAIL_MAILS", "0"))
+DISK_BYTES = (64 << 20) + MAILS * 8192
+SQL = {"postgresql": "cd /; runuser -u postgres -- psql -XAt {} -c", "mariadb": "mariadb -N {} -e"}
+WEBMAIL = {
+    "postgresql": "PGPASSWORD=webmail psql -XAt -h 127.0.0.1 -U webmail webmail -c",
+    "mariadb": "mariadb -N -h 127.0.0.1 -u webmail -pbrowser webmail -e",
+}
+# Things that an ordinary database has, and that a simple dump trips over.
+ODDITIES = {
+    "postgresql": """CREATE DATABASE "-a b='c" """,
+    "mariadb": "CREATE DATABASE `-a b`; CREATE ROLE reader; GRANT SELECT ON mail.* TO reader; "
+    "CREATE USER `o'dd`@localhost; GRANT reader TO `o'dd`@localhost; "
+    "CREATE TABLE gone (a INT); GRANT SELECT ON gone TO `o'dd`@localhost; DROP TABLE gone",
+}
+# The command calls postsuper when the mail is in place and the databases are not.
+GATE = """#!/bin/sh
+if [ "$4" = hold ] && [ -e /run/gate ]; then
+    echo $PPID >/run/waiting
+    while [ -e /run/gate ]; do sleep 0.1; done
+fi
+exec /usr/sbin/postsuper.real "$@"
+"""
+
+
+class Site(Backups):
+    """A pair that was an ordinary server, with what its users see."""
+
+    profile: Profile
+
+    def folders(self) -> dict[str, Folder]:
+        return ordinary.clients(self.lab, self.profile, floating=True)[0].folders(self.profile.users[0])
+
+    def deliver(self, subject: str) -> int:
+        """Return the UID of the new mail."""
+        before, to = self.folders()["INBOX"].mails, address(self.profile.users[0])
+        client = ordinary.clients(self.lab, self.profile, floating=True)[0]
+        client.send(25, "friend@client.lab", to, message("friend@client.lab", to, subject))
+        return until(lambda: self.folders()["INBOX"].mails.keys() - before.keys(), "the mail is delivered").pop()
+
+    def sql(self, database: str, statement: str) -> None:
+        if self.profile.name in SQL:
+            self.active.run(f'{SQL[self.profile.name].format(database)} "$(cat)"', input=statement)
+
+    def contacts(self) -> str:
+        login = WEBMAIL.get(self.profile.name)
+        return self.active.run(f"{login} 'SELECT email FROM contacts ORDER BY id'").stdout if login else ""
+
+    def group(self) -> dict:
+        return next(iter(administrator.ask(self.lab, "n3", "status").get("groups", ())), {})
+
+    def until_whole(self) -> dict:
+        def whole() -> dict:
+            group = self.group()
+            able = [one for one in group.get("candidates", ()) if one["eligible"] and not one["doubt"]]
+            well = group.get("phase") == "active" and len(able) == 2 and set(group["resources"].values()) == {"up"}
+            return group if well and all(copy["current"] for copy in group.get("copies", ())) else {}
+
+        return until(whole, "both servers can run mail")
+
+    def switch_over(self) -> None:
+        self.until_whole()
+        self.ctl("switchover mail --yes")
+        self.until_whole()
+
+
+def mails_of(folders: dict[str, Folder]) -> dict:
+    return {name: (one.uidvalidity, one.subscribed, one.mails) for name, one in folders.items()}
+
+
+def furnish(lab: Lab, node: Node, chosen: Profile) -> None:
+    """The host lends its restic, which saves building another layer for each profile."""
+    ordinary.furnish(lab, node, chosen)
+    shutil.copy(os.environ.get("HAMAIL_RESTIC") or shutil.which("restic"), node.root / "usr/bin/restic")
+
+
+@contextmanager
+def machines(lab: Lab, chosen: Profile, folder: Path, storage: str = "lun") -> Iterator[Site]:
+    try:
+        options = {"profile": chosen, "lun_bytes": DISK_BYTES, "storage": storage}
+        lab.up(hamail=False, furnish=lambda node: furnish(lab, node, chosen), volatile=True, **options)
+        with serving(lab, folder) as server:
+            site = Site(lab, server)
+            site.profile = chosen
+            yield site
+    except Missing as error:
+        missing(error)
+    except Exception:
+        for node in (node for node in lab.nodes.values() if node.powered):
+            print(node.run("hamailctl status; hamailctl events | tail -n 25; journalctl -n 25", check=False).stdout)
+        raise
+    finally:
+        lab.down()
+
+
+@contextmanager
+def pair(name: str, folder: Path, storage: str = "lun") -> Iterator[Site]:
+    """Yield a pair with some mail, a mail in its queue, and backups."""
+    lab, chosen = Lab(f"{NAME[:7]}w", **SAY), replace(profile.load(name), mount="/srv/mail", mounted=False)
+    with machines(lab, chosen, folder, storage) as site:
+        first, mirrored = lab.nodes["n1"], storage != "lun"
+        first.run("mkfs.ext4 -q -F -i 4096 /dev/lun")
+        client = ordinary.clients(lab, chosen, floating=False)[0]
+        ordinary.fill(client, chosen.users[0])
+        join = "{} --set-databases-aside --yes" + (" --device /dev/lun" if mirrored else "")
+        administrator.make_pair(lab, chosen, options=["--drbd", "--shrink"] if mirrored else [], join=join)
+        site.until_whole()
+        site.sql("mail", ODDITIES.get(name, ""))
+        ordinary.send_out(ordinary.clients(lab, chosen, floating=True)[0], first, ordinary.DEFERRED, "deferred")
+        until(lambda: ordinary.waiting(first, chosen) == [(ordinary.DEFERRED, "deferred")], "a mail is deferred")
+        site.set_up()
+        until(lambda: site.record().get("tested_at"), "the first backup is made")
+        yield site
+
+
+def damage(site: Site) -> int:
+    """Make changes that a restore has to undo, and return the highest UID that a client has seen."""
+    uid = site.deliver("newer")
+    site.active.run(["doveadm", "expunge", "-u", site.profile.users[0], "mailbox", "Sent", "all"])
+    site.sql("webmail", "DELETE FROM contacts")
+    site.sql("mail", f"DELETE FROM users WHERE email = '{site.profile.users[1]}'")
+    return uid
+
+
+def check(site: Site, mails: dict, contacts: str, seen_uid: int) -> None:
+    assert mails_of(site.folders()) == mails
+    assert site.contacts() == contacts
+    assert site.folders()["INBOX"].uidnext > seen_uid
+    assert ordinary.clients(site.lab, site.profile, floating=True)[0].folders(site.profile.users[1])
+
+
+def begin_restore(node: Node) -> None:
+    """Start a restore in the unit "login", and return when it waits with its work half done. /run/gate holds it."""
+    node.run("cd /usr/sbin; mv -n postsuper postsuper.real; cat >postsuper; chmod +x postsuper", input=GATE)
+    node.run("rm -f /run/waiting; touch /run/gate")
+    node.run("systemd-run --collect --unit=login hamailctl restore --all --queue --yes")
+    until(lambda: node.run("cat /run/waiting", check=False).stdout, "the restore has stopped mail")
+
+
+def mail_processes(node: Node) -> list[str]:
+    return node.run("pgrep -x 'master|dovecot'", check=False).stdout.split()
+
+
+def first_advice(site: Site, node: Node) -> str:
+    """Wait until `status` on the node begins with an interrupted command, and return its advice."""
+
+    def advice() -> str:
+        status = site.lab.status(node.name) or {}
+        interrupted = [work for work in status.get("unfinished", ()) if not work["running"]]
+        return status["alerts"][0]["next_step"] if interrupted and status["quorum"] else ""
+
+    step = until(advice, "status names the unfinished work")
+    shown = site.ctl("status", code=1, node=node).stdout
+    assert step in "".join(shown.splitlines()[:3]), shown
+    return step

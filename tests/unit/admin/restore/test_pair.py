@@ -1,0 +1,344 @@
+"""What `restore --all` on a pair chooses, what it refuses, and what it leaves alone."""
+
+import shutil
+from contextlib import suppress
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.admin.backup.repository import RepositoryError
+from hamail.admin.mail_store import databases
+from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
+from hamail.admin.restore import pair
+from hamail.admin.restore.journal import WORK
+from hamail.core.model.state import Maintenance, NodeState, Phase, TimedSetting
+from hamail.system import holds
+from hamail.system.errors import HamailError
+from tests.unit.procedures import restore_scenes as scenes
+from tests.unit.procedures.kit import Console, Killed, files_in
+from tests.unit.procedures.restore_scenes import PRESENT, SAVED, backup, write
+
+BY_HAND = TimedSetting(since=1, since_ms=1, actor="root", reason="new disk")
+OTHER_MAIL = {"anna/cur/9": b"other", "bert/cur/9": b"other"}
+DAMAGED = RepositoryError("damaged", "a pack is damaged")
+
+
+def code_of(scene, console=None, *, yes=True, **request):
+    scene.request = replace(scene.request, **request)
+    try:
+        scene.run(console, yes=yes)
+    except HamailError as error:
+        return exit_code_of(error)
+    return ExitCode.DONE
+
+
+def assert_refused(scene, **request):
+    before = scene.snapshot()
+    assert code_of(scene, **request) == ExitCode.REFUSED
+    assert scene.snapshot() == before
+
+
+def kill_before(scene, method):
+    def before_step(step):
+        if step.run.__name__ == method:
+            raise Killed
+
+    with suppress(Killed):
+        scene.run(before_step=before_step)
+
+
+@pytest.fixture
+def scene(build):
+    return build(scenes.OnAPair)
+
+
+def test_a_backup_without_mailboxes_must_be_named(scene):
+    scene.repository.saved.users.clear()
+    assert_refused(scene)
+    assert code_of(scene, name="1" * 8) == ExitCode.DONE
+
+
+def test_a_backup_of_other_mount_points_is_refused(scene):
+    scene.repository.saved.mounts.append("/srv/other")
+    assert_refused(scene)
+
+
+def test_backups_of_other_clusters_and_groups_and_bad_ones_are_passed_over(scene):
+    scene.repository.listed += [backup("2", cluster="other"), backup("3", group="other"), backup("4", good=False)]
+    assert scene.run().backup == backup("1")
+
+
+def test_a_time_chooses_an_older_backup(scene):
+    scene.repository.listed.append(backup("2"))
+    assert code_of(scene, at_ms=1500) == ExitCode.DONE
+    scene.verify()
+
+
+def test_a_backup_that_cannot_be_unpacked_changes_nothing(scene):
+    scene.repository.error = DAMAGED
+    assert_refused(scene)
+    assert_refused(scene, overwrite=True)
+
+
+def test_a_backup_without_the_tree_changes_nothing(scene):
+    scene.repository.trees["1" * 64] = {}
+    assert_refused(scene)
+
+
+def test_without_room_nothing_is_deleted_without_consent(build):
+    assert_refused(build(scenes.Overwriting), overwrite=False)
+
+
+def test_a_disk_that_fills_up_while_unpacking_is_no_consent(scene):
+    scene.repository.restore_everything = scene.repository.restore
+
+    def restore(chosen, paths, target):
+        if target.name == "unpacked":
+            raise RepositoryError("full", "no room")
+        scene.repository.restore_everything(chosen, paths, target)
+
+    scene.repository.restore = restore
+    assert_refused(scene)
+
+
+def test_nothing_is_deleted_for_a_backup_that_cannot_be_read(build):
+    scene = build(scenes.Overwriting)
+    scene.repository.error = DAMAGED
+    assert_refused(scene)
+
+
+def test_nothing_is_deleted_for_a_backup_that_would_not_fit_even_then(build):
+    scene = build(scenes.Overwriting)
+    scene.repository.size = 1 << 30
+    assert_refused(scene)
+
+
+def test_with_room_overwrite_keeps_the_present_mail(scene):
+    assert code_of(scene, overwrite=True) == ExitCode.DONE
+    scene.verify()
+
+
+def test_the_advised_command_finishes_a_restore_that_overwrites(build):
+    scene = build(scenes.Overwriting)
+    kill_before(scene, "_replace_mail")
+    assert code_of(scene, overwrite=False) == ExitCode.DONE
+    scene.verify()
+
+
+def test_a_repetition_keeps_to_its_backup_although_there_is_a_newer_one(scene):
+    kill_before(scene, "_replace_mail")
+    scene.repository.listed.append(backup("2"))
+    assert scene.run().backup == backup("1")
+    scene.verify()
+
+
+@pytest.mark.parametrize("choice", [{"name": "2" * 8}, {"at_ms": 2000}, {"resource": "offsite"}])
+@pytest.mark.parametrize("killed_before", ["_replace_mail", "_start_services"])
+def test_another_backup_takes_the_place_of_an_unfinished_restore(scene, choice, killed_before):
+    kill_before(scene, killed_before)
+    scene.repository.listed.append(backup("2"))
+    scene.repository.trees["2" * 64] = OTHER_MAIL
+    scene.require_whole_store = lambda: None
+    assert code_of(scene, **choice) == ExitCode.DONE
+    assert scene.mail() == OTHER_MAIL
+    assert scene.set_aside() >= set(PRESENT.values())
+
+
+def test_mail_that_arrives_after_the_start_survives_the_repetition(scene):
+    kill_before(scene, "_clean_up")
+    write(scene.mount, {"anna/cur/5": b"arrived"})
+    scene.cluster.failing = {"postfix"}
+    scene.run()
+    assert scene.mail() == SAVED | {"anna/cur/5": b"arrived"}
+    assert scene.cluster.is_free
+
+
+def test_a_service_that_does_not_stop_keeps_the_mail_in_place(scene):
+    scene.cluster.failing = {"dovecot"}
+    assert code_of(scene) == ExitCode.FAILED
+    assert scene.mail() == PRESENT
+
+
+def test_a_service_that_does_not_start_is_reported(scene):
+    kill_before(scene, "_start_services")
+    scene.cluster.failing = {"dovecot"}
+    assert scene.run().failures == ["dovecot"]
+
+
+def test_the_queue_stays_even_if_the_backup_names_none(build):
+    scene = build(scenes.FinishedOnTheOtherNode)
+    scene.run()
+    scene.verify()
+
+
+def test_an_emptied_disk_gets_its_queue_folder_back(scene):
+    shutil.rmtree(scene.mount / "queue")
+    scene.run()
+    assert (scene.mount / "queue").is_dir()
+    assert scene.queue() == {}
+
+
+def test_a_running_database_that_the_backup_lacks_stays(scene, monkeypatch):
+    write(scene.mount, {"db/table": b"live"})
+    scene.repository.trees["1" * 64] |= {"db/table": b"torn"}
+    monkeypatch.setattr(databases, "live_folders", lambda _: [scene.mount / "db"])
+    scene.run()
+    assert files_in(scene.mount / "db") == {"table": b"live"}
+
+
+def test_a_stopped_database_stays_when_another_backup_is_chosen(build):
+    scene = build(scenes.WithADatabaseAndTheQueue)
+    kill_before(scene, "_replace_mail")
+    scene.database.folder = None
+    scene.repository.listed.append(backup("2"))
+    scene.repository.trees["2" * 64] = scene.repository.trees["1" * 64]
+    assert code_of(scene, name="2" * 8) == ExitCode.DONE
+    scene.verify()
+
+
+def test_the_newest_state_of_a_database_is_kept_before_it_is_replaced(build):
+    scene = build(scenes.WithADatabaseAndTheQueue)
+    kill_before(scene, "_replace_mail")
+    scene.database.rows = b"written while unpacking"
+    scene.run()
+    assert b"written while unpacking" in scene.set_aside()
+
+
+def test_a_half_loaded_database_does_not_replace_the_dump_of_the_former_one(build):
+    scene = build(scenes.WithADatabaseAndTheQueue)
+    load = scene.database.load
+
+    def break_off(_file):
+        scene.database.rows = b"half loaded"
+        raise DAMAGED
+
+    scene.database.load = break_off
+    assert code_of(scene) == ExitCode.FAILED
+    scene.database.load = load
+    scene.run()
+    assert b"newer rows" in scene.set_aside()
+
+
+def test_a_database_that_cannot_be_kept_is_replaced_only_with_consent(build):
+    scene = build(scenes.WithADatabaseAndTheQueue)
+    scene.database.can_dump = False
+    assert_refused(scene)
+    assert code_of(scene, overwrite=True) == ExitCode.DONE
+
+
+def test_a_damaged_dump_changes_nothing(build):
+    scene = build(scenes.WithADatabaseAndTheQueue)
+    scene.repository.dump = b"damaged"
+    assert_refused(scene)
+
+
+def test_a_database_that_each_node_has_for_itself_is_left_alone(scene):
+    scene.repository.add_dump("node")
+    assert scene.run().databases == []
+    assert scene.database.rows == b"newer rows"
+
+
+def test_the_plan_warns_of_what_the_backup_lacks(scene):
+    scene.repository.saved.omitted.append("/deep")
+    scene.repository.saved.problems.append("no-index")
+    scene.repository.listed = [backup("1", good=False)]
+    console = Console(agrees=False)
+    assert code_of(scene, console, yes=False, name="1" * 8) == ExitCode.NOT_DONE
+    assert all(any(word in warning for warning in console.warnings) for word in ("/deep", "no-index"))
+
+
+def test_mail_that_runs_on_the_other_node_is_not_moved(scene):
+    scene.cluster.me = "n2"
+    assert_refused(scene)
+
+
+def test_without_a_majority_nothing_begins(scene):
+    scene.cluster.quorum = False
+    assert_refused(scene)
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        {"nodes": {"n1": NodeState(standby=True)}},
+        {"nodes": {"n1": NodeState(maintenance=BY_HAND)}},
+        {"maintenance": Maintenance(on=True)},
+    ],
+)
+def test_a_group_is_not_started_against_a_restriction(build, restriction):
+    scene = build(scenes.OnAStoppedGroup)
+    scene.cluster.cluster_state = replace(scene.cluster.cluster_state, **restriction)
+    assert_refused(scene)
+
+
+def test_a_stopped_group_is_not_started_without_a_backup(build):
+    scene = build(scenes.OnAStoppedGroup)
+    scene.repository.listed.clear()
+    assert_refused(scene)
+
+
+def test_the_answer_no_after_mounting_neither_restores_nor_serves(build):
+    scene = build(scenes.OnAStoppedGroup)
+    console = Console()
+    console.confirm = lambda _question, answers=iter([True, False]): next(answers)
+    assert code_of(scene, console, yes=False) == ExitCode.FAILED
+    scene.cluster.react()
+    assert scene.mail() == PRESENT
+    assert scene.cluster.running == set()
+
+
+def test_a_group_that_has_failed_everywhere_is_restored(scene):
+    scene.cluster.stop_group(failed_on=("n1", "n2"))
+    scene.run()
+    scene.verify()
+
+
+def test_a_lost_node_that_is_not_proven_off_is_never_passed(scene):
+    scene.cluster.cut_power()
+    scene.cluster.change(phase=Phase.BLOCKED)
+    assert code_of(scene) == ExitCode.FAILED
+    assert scene.mail() == PRESENT
+
+
+def test_an_administrators_own_ban_and_maintenance_stay(scene):
+    scene.cluster.change(bans={"n2": BY_HAND}, maintenance=BY_HAND)
+    scene.run()
+    assert (scene.cluster.group.bans, scene.cluster.group.maintenance) == ({"n2": BY_HAND}, BY_HAND)
+
+
+def test_other_unfinished_work_comes_first(scene):
+    holds.write_mark(scene.mount, replace(holds.work_on_group("storage adopt", "mail"), node="n1"))
+    assert_refused(scene)
+
+
+def test_an_old_executor_is_replaced_without_a_start_of_the_services(build):
+    scene = build(scenes.LeftByTheLastRelease)
+    requests = scene.cluster.requests_of("n1")
+    requests.rmdir()
+    asked_at_start = []
+
+    def systemctl(_program, verb, _unit):
+        if verb == "stop":
+            scene.cluster.stop_group()
+        else:
+            asked_at_start.append(holds.read_request(requests, "mail") is not None)
+
+    scene.machine.run_checked = systemctl
+    scene.run()
+    scene.verify()
+    assert asked_at_start == [True]
+
+
+def test_there_is_nothing_to_cancel_on_a_healthy_group(scene):
+    scene.procedure = pair.CancelledRestore
+    assert_refused(scene)
+
+
+def test_a_damaged_journal_is_refused_and_can_be_cancelled(scene):
+    kill_before(scene, "_replace_mail")
+    (scene.mount / holds.RESTORE_JOURNAL).write_text("{")
+    assert_refused(scene)
+    scene.procedure = pair.CancelledRestore
+    scene.run()
+    assert scene.cluster.is_free
+    assert files_in(scene.mount / WORK) == {}

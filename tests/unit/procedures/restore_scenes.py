@@ -1,0 +1,415 @@
+"""`restore --all` on a pair and on a bare machine, with real files and a repository that is kept in memory."""
+
+import hashlib
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+
+from hamail.admin.backup import restore_all as unpacking
+from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
+from hamail.admin.backup.repository import Backup, Repository, RepositoryError
+from hamail.admin.mail_store import databases, sql_scripts
+from hamail.admin.mail_store import store as mail_store
+from hamail.admin.mail_store.users import User
+from hamail.admin.restore import bare, pair, preparation
+from hamail.admin.restore.journal import WORK, Journal
+from hamail.admin.restore.request import RestoreRequest
+from hamail.admin.restore.storage import StorageSwap
+from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.state import TimedSetting
+from hamail.core.model.unfinished_work import RESTORE_REASON_OF_0_3_0
+from hamail.services.drbd import state as notes
+from hamail.services.filesystem import restore_detection
+from hamail.system import holds
+from hamail.system.programs import Result
+from tests.unit.admin.backup.room import CLUSTER
+from tests.unit.admin.setup.kit import Bench, layout, make_bench
+from tests.unit.procedures.held_cluster import HeldCluster, mail_group
+from tests.unit.procedures.kit import Scene, files_in, in_another_process, kill_point
+
+SAVED = {"anna/cur/1": b"saved for anna", "bert/cur/2": b"saved for bert"}
+PRESENT = {"anna/cur/3": b"newer for anna", "bert/cur/4": b"newer for bert"}
+QUEUED = {"queue/deferred/WAITING": b"acknowledged"}
+SAVED_QUEUE = {"queue/deferred/SENT": b"sent since the backup"}
+MAIL_SERVERS = {"postfix", "dovecot"}
+
+
+def write(top: Path, files: dict[str, bytes]) -> None:
+    for name, content in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_bytes(content)
+
+
+def backup(digit: str, **more) -> Backup:
+    fields = {"cluster": "mail-pair", "group": "mail", "good": True, "paths": []} | more
+    return Backup(id=digit * 64, at_ms=int(digit) * 1000, **fields)
+
+
+class MemoryRepository(Repository):
+    """`trees` has the mail of each backup. `choose` is the real one."""
+
+    address = "memory"
+
+    def __init__(self, mount: Path):
+        anna = User(uid=5000, gid=5000, home=str(mount / "anna"), paths=[])
+        self.saved = Manifest(
+            cluster="mail-pair", group="mail", mounts=[str(mount)], users={"anna": anna}, queues=[f"{mount}/queue"]
+        )
+        self.listed = [backup("1")]
+        self.trees = {"1" * 64: SAVED | SAVED_QUEUE}
+        self.dump = b"saved rows"
+        self.size = 1000
+        self.error = None  # Reading mail, and the check of the repository, raise this.
+        self._own = Path(mount, FOLDER)
+
+    def add_dump(self, place: str) -> None:
+        digest = hashlib.sha256(self.dump).hexdigest()
+        self.saved.dumps.append(Dump(resource="db", agent="hamail:mariadb", file="db.sql", sha256=digest, place=place))
+
+    def backups(self, cluster="", group=""):
+        return [each for each in self.listed if cluster in ("", each.cluster) and group in ("", each.group)]
+
+    def manifest(self, _backup):
+        return self.saved
+
+    def totals(self, _backup):
+        return self.size, 0
+
+    def check(self, _turn):
+        if self.error:
+            raise self.error
+
+    def restore(self, chosen, paths, target):
+        own = target / self._own.relative_to("/")
+        write(own, {f"{DUMPS}/db.sql": self.dump, CONFIGURATION: CLUSTER.encode()})
+        if self._own in paths:
+            self.check(None)
+            write(own / TREE, self.trees[chosen.id])
+
+
+class Database:
+    def __init__(self, scene):
+        self.rows = b"newer rows"
+        self.folder = scene.mount / "db"
+        self.can_dump = True
+        self._scene = scene
+
+    def script(self):
+        self._scene.require_database()
+        if not self.can_dump:
+            raise RepositoryError("other", "the dump has failed")
+        yield self.rows
+
+    def load(self, file):
+        self._scene.require_database()
+        self._scene.require_mail_stopped()
+        kill_point()
+        self.rows = b"half loaded"
+        kill_point()
+        self.rows = file.read_bytes()
+
+
+class RestoreScene(Scene):
+    request = RestoreRequest(group="mail")
+
+    def __init__(self, folder, patch):
+        self.mount = folder / "disk"
+        self.mount.mkdir()
+        self.repository = MemoryRepository(self.mount)
+        self.database = Database(self)
+        self.free_bytes = 1 << 30
+        patch.setattr(notes, "PERSISTENT_FOLDER", folder / "notes")
+        patch.setattr(unpacking, "FILES", folder / "files")
+        patch.setattr(unpacking, "spare_bytes", lambda _: self.free_bytes)
+        patch.setattr(sql_scripts, "server", lambda *_: self.database)
+        patch.setattr(databases, "live_folders", lambda _: [])
+        for name in ("swap", "discard"):
+            patch.setattr(StorageSwap, name, self._only_with_mail_stopped(getattr(StorageSwap, name)))
+
+    def _only_with_mail_stopped(self, change):
+        def checked(*arguments):
+            self.require_mail_stopped()
+            return change(*arguments)
+
+        return checked
+
+    def require_mail_stopped(self):
+        assert holds.read_mark([self.mount], "mail")
+
+    def require_database(self):
+        pass
+
+    def mail(self):
+        found = files_in(self.mount, ignoring=("queue", "db"))
+        return {name: content for name, content in found.items() if not name.startswith(".hamail")}
+
+    def queue(self):
+        return {f"queue/{name}": content for name, content in files_in(self.mount / "queue").items()}
+
+    def set_aside(self):
+        return set(files_in(self.mount / WORK, ignoring=("unpacked",)).values())
+
+
+class OnAPair(RestoreScene):
+    """The services stop, the mail is exchanged, and the services start."""
+
+    procedure = pair.PairRestore
+    postfix = "hamail:postfix"
+    more_resources = ()
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        write(self.mount, PRESENT | QUEUED)
+        group = mail_group(self.mount, *self.more_resources, postfix=self.postfix)
+        self.cluster = HeldCluster(folder, patch, group, self.on_start)
+        self.machine = Bench(folder / "machine")
+        self.machine.said[("postconf",)] = (0, f"queue_directory = {self.mount}/queue\n")
+        self.machine.said[("postsuper",)] = (0, "")
+        patch.setattr(mail_store, "RUN", folder / "run")
+        patch.setattr(mail_store, "trusted_path", lambda _: None)
+        patch.setattr(mail_store, "join_group", lambda _: None)
+        patch.setattr(mail_store, "mounted_at", lambda _: SimpleNamespace(fstype="ext4", device=0, source="disk"))
+        patch.setattr(pair, "ETC", folder / "etc")
+        for module in (pair, preparation):
+            patch.setattr(module, "open_repository", lambda *_: self.repository)
+
+    def make(self, context):
+        return self.procedure(context, self.request)
+
+    def require_mail_stopped(self):
+        super().require_mail_stopped()
+        self.cluster.react()
+        assert not self.cluster.running & MAIL_SERVERS
+
+    def on_start(self, service):
+        if service in MAIL_SERVERS:
+            self.require_whole_store()
+
+    def require_whole_store(self):
+        if self.mail() == SAVED:
+            assert restore_detection.needs_uid_raise(str(self.mount))
+        else:
+            assert self.mail() == PRESENT
+
+    def snapshot(self):
+        self.cluster.react()
+        return files_in(self.mount), self.cluster.group, set(self.cluster.running), self.database.rows
+
+    def after_interruption(self):
+        self.cluster.react()
+        if self.cluster.running & MAIL_SERVERS:
+            self.require_whole_store()
+        else:
+            assert self.cluster.unfinished, "status must name the work"
+        self.disturb()
+        self.cluster.react()
+
+    def disturb(self):
+        """The group stops and starts again, as after a reboot."""
+        self.cluster.stop_group()
+
+    def verify(self):
+        assert self.cluster.is_free
+        assert self.mail() == SAVED
+        assert self.queue() == QUEUED
+        assert not (self.mount / holds.RESTORE_JOURNAL).exists()
+        assert not (self.mount / WORK / "unpacked").exists()
+        self.verify_former_mail()
+
+    def verify_former_mail(self):
+        assert self.set_aside() >= set(PRESENT.values())
+
+
+class FinishedOnTheOtherNode(OnAPair):
+    """The node loses power, and the administrator repeats the command on the other one. Pacemaker's agent is used."""
+
+    postfix = "heartbeat:postfix"
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.repository.saved.queues.clear()
+
+    def disturb(self):
+        self.cluster.cut_power()
+
+
+class Overwriting(OnAPair):
+    """There is no room for both, so the present mail is deleted first."""
+
+    request = RestoreRequest(group="mail", overwrite=True)
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.repository.size = 5000
+        patch.setattr(unpacking, "spare_bytes", lambda _: 10_000 - 4096 * len(self.mail()))
+
+    def verify_former_mail(self):
+        pass
+
+
+class WithADatabaseAndTheQueue(OnAPair):
+    """A database on the storage is replaced too, and the backup's queued mail is put on hold."""
+
+    request = RestoreRequest(group="mail", queue=True)
+    more_resources = (ResourceSpec(name="db", agent="hamail:systemd", after=("storage",)),)
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.repository.add_dump("storage")
+        self.repository.trees["1" * 64] |= {"db/table": b"saved table", "queue/deferred/WAITING": b"older"}
+        write(self.mount, {"db/table": b"live table"})
+        (self.mount / "queue/hold").mkdir()
+
+    def require_database(self):
+        assert "db" in self.cluster.running
+
+    def require_whole_store(self):
+        super().require_whole_store()
+        assert self.database.rows == (b"saved rows" if self.mail() == SAVED else b"newer rows")
+
+    def queue(self):
+        found = super().queue()
+        assert found.pop("queue/hold/SENT") == SAVED_QUEUE["queue/deferred/SENT"]
+        return found
+
+    def verify_former_mail(self):
+        super().verify_former_mail()
+        assert self.database.rows == b"saved rows"
+        assert (self.mount / "db/table").read_bytes() == b"live table"
+
+
+class OnAStoppedGroup(OnAPair):
+    """The storage has to be mounted first."""
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.cluster.stop_group(stopped=TimedSetting(since=1, since_ms=1), failed_on=("n1", "n2"))
+
+    def after_interruption(self):
+        if self.cluster.group.stopped is None:
+            super().after_interruption()
+
+
+def leave_as_0_3_0_would(scene: OnAPair) -> None:
+    """Its restore has exchanged one of two mailboxes, and has left the group in maintenance with a sentence."""
+    journal = Journal(
+        backup=backup("1"),
+        manifest=scene.repository.saved,
+        repository="backup",
+        stamp="20261201-120000",
+        untouched=[f"{scene.mount}/queue"],
+        unpacked=True,
+    )
+    stored = msgspec.to_builtins(journal)
+    del stored["uses_mark"], stored["overwrite"]
+    swap = StorageSwap(journal)
+    swap.make_folders()
+    write(scene.mount, {holds.RESTORE_JOURNAL: msgspec.json.encode(stored), holds.OLDER_DATA_MARK: b""})
+    tree = swap.unpacked(scene.mount) / TREE
+    write(tree, SAVED)
+    (swap.aside(scene.mount) / "storage").mkdir(parents=True)
+    (scene.mount / "anna").rename(swap.aside(scene.mount) / "storage/anna")
+    (tree / "anna").rename(scene.mount / "anna")
+    scene.repository.listed.append(backup("2"))
+    scene.repository.trees["2" * 64] = SAVED
+    scene.cluster.running.clear()
+    scene.cluster.held |= MAIL_SERVERS
+    scene.cluster.change(maintenance=TimedSetting(since=1, since_ms=1, reason=RESTORE_REASON_OF_0_3_0))
+
+
+class LeftByTheLastRelease(OnAPair):
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        leave_as_0_3_0_would(self)
+
+    def verify(self):
+        super().verify()
+        assert self.cluster.group.maintenance is None
+
+
+class Cancelled(OnAPair):
+    """The administrator accepts the store as it is."""
+
+    procedure = pair.CancelledRestore
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        leave_as_0_3_0_would(self)
+        self._before = self.mail()
+
+    def require_whole_store(self):
+        assert self.mail() == self._before
+
+    def after_interruption(self):
+        self.disturb()
+
+    def verify(self):
+        assert self.cluster.is_free
+        assert self.mail() == self._before
+        assert PRESENT["anna/cur/3"] in self.set_aside()
+
+
+class OnABareMachine(RestoreScene):
+    procedure = bare.BareRestore
+    request = RestoreRequest(secret=Path("/root/secret"))
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        (folder / "machine").mkdir()
+        self.machine = make_bench(folder / "machine")
+        self.machine.run = self._run
+        self.mounted = {str(self.mount): "/dev/mapper/mail"}
+        self.machine.mounts = lambda: self.mounted
+        self.done = set()
+        self.repository.add_dump("replicated")
+        patch.setattr(bare, "FileLayout", lambda: layout(folder / "machine"))
+        patch.setattr(bare, "read_secret", lambda _: {})
+        patch.setattr(bare, "Repository", lambda *_: self.repository)
+        patch.setattr(bare, "installed_packages", lambda: {"postfix"})
+        patch.setattr(bare, "OldMachine", lambda *_: self._old_machine())
+        patch.setattr(bare.service_control, "stop_mail", self._noting("stop"))
+        patch.setattr(restore_detection, "raise_uids", self._noting("uids", after="links"))
+
+    def _noting(self, what, after=None, answer=None):
+        def note(*_):
+            assert after is None or after in self.done
+            kill_point()
+            self.done.add(what)
+            return answer
+
+        return note
+
+    def _old_machine(self):
+        return SimpleNamespace(
+            create_accounts=self._noting("accounts", after="stop"),
+            install_settings=self._noting("settings", after="accounts", answer=[]),
+            make_links=self._noting("links", after="settings"),
+            postfix_instances=lambda: ["/etc/postfix"],
+        )
+
+    def _run(self, words):
+        if words[0] == "postfix":
+            with in_another_process():
+                (self.mount / "queue/hold").mkdir(exist_ok=True)
+        return Result(words[0], 0)
+
+    def make(self, context):
+        return bare.BareRestore(context, self.request)
+
+    def require_mail_stopped(self):
+        assert "stop" in self.done
+
+    def snapshot(self):
+        return files_in(self.mount), set(self.done), self.database.rows
+
+    def after_interruption(self):
+        assert self.mail() in ({}, SAVED) or holds.read_mark([self.mount], "mail")
+
+    def verify(self):
+        assert self.mail() == SAVED
+        assert self.queue() == {}
+        assert (self.mount / "queue/hold").is_dir()
+        assert self.done == {"stop", "accounts", "settings", "links", "uids"}
+        assert self.database.rows == b"saved rows"
+        assert holds.read_mark([self.mount], "mail") is None
