@@ -31,6 +31,10 @@ def set_aside(site: Site) -> int:
     return len(found.stdout.splitlines())
 
 
+def is_heard(site: Site, name: str, *, by: str) -> bool:
+    return any(view["alive"] for view in site.lab.status(by)["nodes"] if view["name"] == name)
+
+
 def test_a_user_gets_deleted_mail_back(site: Site) -> None:
     user = site.profile.users[0]
     sent = len(site.folders()["Sent"].mails)
@@ -59,10 +63,7 @@ def test_after_a_power_cut_the_first_advice_finishes_it_on_the_other_node(site: 
     uid = damage(site)
     begin_restore(node)
     site.lab.cut(node.name)
-    until(
-        lambda: not any(view["alive"] for view in site.lab.status(other.name)["nodes"] if view["name"] == node.name),
-        "the loss is seen",
-    )
+    until(lambda: not is_heard(site, node.name, by=other.name), "the loss is seen")
     other.run(f"{first_advice(site, other)} --yes", timeout_s=300)
     check(site, site.saved, "", uid)
     if not node.powered:
