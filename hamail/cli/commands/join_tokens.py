@@ -3,45 +3,43 @@
 The commands `pki`, `node` and `init` also use this module to access the certificate authority (CA).
 """
 
+import dataclasses
+import math
 import os
 import sys
-import time
 from pathlib import Path
 
 import click
 from msgspec import Struct
 
-from hamail.admin.setup.migration.joining_server import update_disk_size
-from hamail.admin.setup.migration.progress_record import RecordStore
+from hamail.admin.procedure.context import context_of_this_machine
+from hamail.admin.procedure.model import Context
+from hamail.admin.setup import ca_node
+from hamail.admin.setup.ca_node import CaNode, token_clock_ns
+from hamail.admin.setup.create_token import CreateToken
 from hamail.api.client import ControlClient, ControlError
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.cli.options import DurationMs
-from hamail.config.cluster import load_cluster
-from hamail.config.node_settings import load_node
-from hamail.config.problem import ConfigError
+from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.setup.quiet_terminal import QuietTerminal
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.state import ClusterState
 from hamail.core.wording.render import format_two_units
 from hamail.pki.authority import PkiError
-from hamail.pki.ca_store import CaStore, fingerprint
-from hamail.pki.enrolment.issuer import AuditLog
-from hamail.pki.enrolment.messages import DEFAULT_PORT, MAIL_FOLDERS_FILE
-from hamail.pki.enrolment.tokens import Token, TokenRefused, TokenStore, decode_token, encode_token
-from hamail.services.base.setup_host import Machine
-from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import SetupError
+from hamail.pki.enrolment.tokens import OpenToken, Token, TokenStore, decode_token
+from hamail.system.errors import HamailError
 from hamail.system.text.files import TextError, decode
-from hamail.system.text.names import did_you_mean
+from hamail.system.waiting import wait_until
 
-ISSUER_SOCKET = "hamail-issuer.socket"
 CA_FOLDER = Path("/var/lib/hamail-issuer")
 CLUSTER_FILE = Path("/etc/hamail/cluster.toml")
 NODE_FILE = Path("/etc/hamail/node.toml")
-DEFAULT_VALIDITY_MS = 30 * 60_000
 VALIDITY_MS_MAX = 24 * 3_600_000
 VALIDITY_MS_MIN = 60_000
 WAIT_POLL_S = 0.5
+ASK_TIMEOUT_MS = 5000
+TOKEN_TEXT_MAX = 4096
 
 
 class TokenRow(Struct, frozen=True, kw_only=True):
@@ -75,27 +73,29 @@ def token() -> None:
 @click.option("--node", metavar="NAME", default="", help="For this node only.")
 @click.option("--for", "for_ms", type=DurationMs(), default="30m", show_default=True, help="How long it is valid.")
 @click.option("--wait", is_flag=True, help="Wait until it is used, or expires.")
+@dry_run_option
 @json_command
-def create(app: App, witness: bool, node: str, for_ms: int, wait: bool) -> None:
+def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, dry_run: bool) -> None:
     """Print a new token, and the command that uses it."""
     if not VALIDITY_MS_MIN <= for_ms <= VALIDITY_MS_MAX:
         app.abort(ExitCode.USAGE, "--for: a token is valid for at least 1m and at most 24h")
-    spec, me = require_ca_node(app, "so no machine can join through it")
-    if node:
-        require_node(app, spec, node)
-    if node == me:
-        app.abort(ExitCode.REFUSED, f"{me} is this machine, which is already a node")
-    witness = spec.nodes[node].witness if node else witness
-    if witness and not any(n.witness for n in spec.nodes.values()):
-        app.abort(ExitCode.REFUSED, "the configuration has no witness")
-    text = create_token(app, spec, me, node=node, witness=witness, for_ms=for_ms)
-    command = join_command(text, witness)
-    app.print_json(TokenDocument(token=text, command=command))
-    where = f"On {node} ({spec.nodes[node].address})" if node else "On the other machine"
+    _require_root(app)
+
+    def make(context: Context) -> CreateToken:
+        context = dataclasses.replace(context, console=QuietTerminal(app))
+        return CreateToken(context, _this_node(), node=node, witness=witness, valid_ms=for_ms)
+
+    if dry_run:
+        show_plan(app, make)
+        app.print_json(TokenDocument(token="", command=""))
+        return
+    created = run_procedure(app, make, yes=True)
+    app.print_json(TokenDocument(token=created.text, command=created.command))
+    where = f"On {node} ({created.address})" if node else "On the other machine"
     app.print(f"{where}, as root, within {format_two_units(for_ms)}:", "bold")
-    app.print(f"  {command}")
+    app.print(f"  {created.command}")
     if wait:
-        _wait_until_token_used(app, text)
+        _wait_until_token_used(app, created.text)
 
 
 @token.command(name="list", epilog=format_examples("hamailctl token list"))
@@ -103,19 +103,19 @@ def create(app: App, witness: bool, node: str, for_ms: int, wait: bool) -> None:
 def list_command(app: App) -> None:
     """List the valid tokens. Their secrets are not stored."""
     _require_root(app)
-    now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    found = TokenStore().all(now_ns)
-    rows = (
-        TokenRow(id=t.id, node=t.node, witness=t.witness, left_s=t.left_s(now_ns), used_by=t.used_by) for t in found
-    )
-    app.print_json(TokensDocument(tokens=tuple(rows)))
-    for one in found:
-        who = one.node or ("the witness" if one.witness else "a mail server")
-        state = (
-            f"used by {one.used_by}" if one.used_by else f"valid for {format_two_units(one.left_s(now_ns) * 1000)} more"
+    now_ns = token_clock_ns()
+    rows = [
+        TokenRow(
+            id=found.id, node=found.node, witness=found.witness, left_s=found.left_s(now_ns), used_by=found.used_by
         )
-        app.print(f"{one.id}  for {who}: {state}")
-    if not found:
+        for found in TokenStore().all(now_ns)
+    ]
+    app.print_json(TokensDocument(tokens=tuple(rows)))
+    for row in rows:
+        role = "the witness" if row.witness else "a mail server"
+        state = f"used by {row.used_by}" if row.used_by else f"valid for {format_two_units(row.left_s * 1000)} more"
+        app.print(f"{row.id}  for {row.node or role}: {state}")
+    if not rows:
         app.print("No token is open.")
 
 
@@ -129,7 +129,7 @@ def close(app: App, ids: tuple[str, ...], every: bool) -> None:
     if not ids and not every:
         app.abort(ExitCode.USAGE, "which one? Give its id, or --all", hint="hamailctl token list")
     tokens = TokenStore()
-    known = [one.id for one in tokens.all(time.clock_gettime_ns(time.CLOCK_BOOTTIME))]
+    known = [found.id for found in tokens.all(token_clock_ns())]
     unknown = [name for name in ids if name not in known]
     if unknown:
         app.abort(
@@ -142,76 +142,41 @@ def close(app: App, ids: tuple[str, ...], every: bool) -> None:
     app.print(f"Closed: {', '.join(wanted)}" if wanted else "No token was open.")
 
 
+def _this_node() -> CaNode:
+    return CaNode(folder=CA_FOLDER, cluster_file=CLUSTER_FILE, node_file=NODE_FILE, tokens=TokenStore())
+
+
 def join_command(text: str, witness: bool) -> str:
-    """Return the `hamailctl join` command line for a token.
-
-    For a mail server, add --apply-mail-settings if hamail has changed the mail settings on the first server.
-    """
-    applied = CLUSTER_FILE.with_name(MAIL_FOLDERS_FILE).exists()
-    return f"hamailctl join {text}" + (" --witness" if witness else " --apply-mail-settings" if applied else "")
+    return _this_node().join_command(text, witness=witness)
 
 
-def create_token(
-    app: App, spec: ClusterSpec, me: str, *, node: str, witness: bool, for_ms: int = DEFAULT_VALIDITY_MS
-) -> str:
-    """Create a join token with which a new machine contacts this node to join the cluster. Return the token's text."""
-    if not witness and RecordStore(CLUSTER_FILE.parent).path.exists():
-        app.abort(
-            ExitCode.REFUSED,
-            "the mail is not on the disk for mail yet, so no second mail server may join",
-            hint="Finish the set-up first: hamailctl init",
-        )
-    now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+def create_token(app: App, spec: ClusterSpec, me: str, *, node: str, witness: bool) -> str:
+    """Return a token for a node that has just been added or replaced. After that change, a failure is no refusal."""
     try:
-        authority = CaStore(CA_FOLDER).authority()
-        update_disk_size(Machine(), CLUSTER_FILE.parent, spec)
-        expires_ns = now_ns + for_ms * 1_000_000
-        name, secret = TokenStore().open(node=node, witness=witness, expires_ns=expires_ns, now_ns=now_ns)
-        AuditLog(CA_FOLDER).append(
-            "token opened", token=name.hex(), node=node, witness=witness, minutes=for_ms // 60_000
-        )
-    except (PkiError, OSError, SetupError) as error:
-        app.abort(ExitCode.FAILED, f"no token could be created: {error}")
-    except TokenRefused as error:
-        app.abort(ExitCode.REFUSED, str(error))
-    return encode_token(
-        Token(
-            cluster=spec.name,
-            host=spec.nodes[me].address,
-            port=DEFAULT_PORT,
-            fingerprint=bytes.fromhex(fingerprint(authority.certificate)),
-            id=name,
-            secret=secret,
-        )
-    )
+        machine = context_of_this_machine(app.client, QuietTerminal(app)).machine
+        return _this_node().create_token(machine, spec, me, node=node, witness=witness)
+    except (HamailError, OSError) as error:
+        hint = f"To try again: hamailctl token create --node {node}"
+        app.abort(ExitCode.FAILED, f"no token could be created: {error}", hint=hint)
 
 
 def require_ca_node(app: App, consequence: str) -> tuple[ClusterSpec, str]:
-    """Exit unless this node has the certificate authority (CA). Otherwise update the CA's records of the nodes.
+    """Refuse unless this node has the certificate authority (CA). Otherwise update the CA's records of the nodes.
 
     Return the cluster's configuration and this node's name.
     """
     _require_root(app)
-    if not CaStore(CA_FOLDER).exists:
-        app.abort(
-            ExitCode.REFUSED,
-            f"this node does not have the cluster's certificate authority, {consequence}",
-            hint="Run it on the node where hamailctl init was run",
-        )
+    ca = _this_node()
+    ca.require_ca(consequence)
     try:
         sync_ca_with_node_list(app, CLUSTER_FILE, CA_FOLDER)
-        spec, _ = load_cluster(CLUSTER_FILE)
-        return spec, load_node(NODE_FILE).node
     except (PkiError, OSError) as error:
         app.abort(ExitCode.FAILED, f"the certificate authority could not be updated with the changed nodes: {error}")
-    except ConfigError as error:
-        app.abort(ExitCode.REFUSED, "the configuration cannot be used", [str(problem) for problem in error.problems])
+    return ca.load_spec(), ca.own_name()
 
 
 def require_node(app: App, spec: ClusterSpec, node: str) -> None:
-    if node not in spec.nodes:
-        known = f"nodes: {', '.join(sorted(spec.nodes))}"
-        app.abort(ExitCode.REFUSED, f"no node is called {node!r}{did_you_mean(node, spec.nodes)}", [known])
+    ca_node.require_node(spec, node)
 
 
 def _require_root(app: App) -> None:
@@ -220,32 +185,24 @@ def _require_root(app: App) -> None:
 
 
 def _wait_until_token_used(app: App, text: str) -> None:
-    name = decode_token(text).id.hex()
-    while True:
-        now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-        one = next((t for t in TokenStore().all(now_ns) if t.id == name), None)
-        if one is None:
-            app.abort(ExitCode.FAILED, "the token expired or was closed before it was used")
-        if one.used_by:
-            app.print(f"{one.used_by} has used it.", "bold green")
-            return
-        time.sleep(WAIT_POLL_S)
+    token_id = decode_token(text).id.hex()
 
+    def find() -> OpenToken | None:
+        return next((found for found in _this_node().open_tokens() if found.id == token_id), None)
 
-ASK_TIMEOUT_MS = 5000
+    def is_used_or_gone() -> bool:
+        found = find()
+        return found is None or bool(found.used_by)
+
+    wait_until(is_used_or_gone, math.inf, WAIT_POLL_S)  # The token's own expiry ends the wait.
+    used = find()
+    if used is None:
+        app.abort(ExitCode.FAILED, "the token expired or was closed before it was used")
+    app.print(f"{used.used_by} has used it.", "bold green")
 
 
 def state_if_nodes_changed(app: App) -> ClusterState | None:
-    """Return the cluster's state if its list of nodes has ever changed. Return None otherwise, or if hamaild is down.
-
-    After such a change, hamailctl (as root) must update cluster.toml, because the service that issues certificates
-    reads the list of nodes from that file and cannot query hamaild.
-    """
-    try:
-        state = ControlClient(app.socket, ASK_TIMEOUT_MS).state()
-    except ControlError:
-        return None
-    return state if state.roster.changed else None
+    return ca_node.state_if_nodes_changed(ControlClient(app.socket, ASK_TIMEOUT_MS))
 
 
 def lacks_majority(app: App) -> bool:
@@ -260,36 +217,14 @@ def lacks_majority(app: App) -> bool:
 
 
 def sync_ca_with_node_list(app: App, cluster_file: Path, folder: Path) -> None:
-    """Revoke the certificates of removed and replaced nodes, and update cluster.toml.
-
-    This function must run as root on the node with the CA. Raises OSError, PkiError or ControlError.
-    """
+    """Let the CA follow the cluster's list of nodes. Raises OSError, PkiError or ControlError."""
     state = state_if_nodes_changed(app)
     if state is None:
         return
-    keep = CaStore(folder)
-    for name, number in sorted(state.roster.retired.items()):
-        known = keep.state.revoked.get(name)
-        # Skip the name of a removed or replaced node if a voting node has that name again. The name now belongs to a
-        # replacement machine, whose certificate must stay valid.
-        if name not in state.spec.voters() and (known is None or known.below < number):
-            why = "it was replaced" if name in state.spec.nodes else "it was removed"
-            TokenStore().invalidate_for_node(name, time.clock_gettime_ns(time.CLOCK_BOOTTIME))
-            keep.revoke(name, why, at_least=number)
-            AuditLog(folder).append("revoked", node=name, reason=why)
-    try:
-        outdated = load_cluster(cluster_file)[0].nodes != state.spec.nodes or bool(state.spec.joining)
-    except ConfigError:
-        outdated = True
-    source = app.client.config().config.source.encode()
-    if outdated and (before := cluster_file.read_bytes()) != source:
-        backup = cluster_file.with_name(f"{cluster_file.name}.before-{state.config.revision}")
-        write_atomically(RealDisk(), backup, before, mode=0o644)
-        write_atomically(RealDisk(), cluster_file, source, mode=0o644)
-        app.print(f"{cluster_file} now has revision {state.config.revision}; the old file is {backup.name}.", "dim")
-
-
-TOKEN_TEXT_MAX = 4096
+    ca = dataclasses.replace(_this_node(), cluster_file=cluster_file, folder=folder)
+    notice = ca.follow_node_list(state, app.client)
+    if notice:
+        app.print(notice, "dim")
 
 
 def read_token_or_abort(app: App, text: str) -> Token:

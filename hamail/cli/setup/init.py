@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from hamail.admin.setup import databases, fence_test, init, node_provisioning, probe_account
 from hamail.admin.setup.answers import Answers, parse_choice
+from hamail.admin.setup.ca_node import ISSUER_SOCKET
 from hamail.admin.setup.migration import joining_server, service_control
 from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
 from hamail.admin.setup.migration.steps import ISSUER_UNITS, Migration
 from hamail.cli.app import App, ExitCode
-from hamail.cli.commands.join_tokens import ISSUER_SOCKET, create_token, join_command, require_ca_node
+from hamail.cli.commands.join_tokens import create_token, join_command, require_ca_node
 from hamail.cli.commands.mailtest import run_test_after_setup
 from hamail.cli.root_command_helpers import as_setup_error
 from hamail.cli.setup import output_and_prompts, sites
