@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from hamail.admin.setup.new_node.results import InitDocument, JoinDocument
 from hamail.api.messages import Scheduled, Why
 from hamail.cli import app, order_progress
 from hamail.cli.app import JSON_SCHEMA
@@ -44,7 +45,6 @@ from hamail.cli.commands import (
     timing_version_help,
 )
 from hamail.cli.page import command as page
-from hamail.cli.setup import shared_steps
 from hamail.cli.views import status_details
 from hamail.core.model.cluster_spec import NotifyView
 from hamail.core.model.mailtest import MailTest
@@ -118,12 +118,12 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "incident-note": (incident.IncidentOrderDocument, "The result of adding a note to an incident."),
     "incident-open": (incident.IncidentOrderDocument, "The result of opening an incident."),
     "incident-show": (incident.IncidentDocument, "One incident with its timeline."),
-    "init": (shared_steps.InitDocument, "The result of setting up the first node."),
+    "init": (InitDocument, "The result of setting up the first node."),
     "install": (install.InstallDocument, "The files that an installation or upgrade has written, removed and kept."),
     "uninstall": (install.InstallDocument, "The files that were removed and kept."),
     "claim-name": (claim_name.ClaimDocument, "The names in the DNS that a group has taken from other holders."),
     "is-active": (is_active.IsActiveDocument, "Whether a group is active on this node."),
-    "join": (shared_steps.JoinDocument, "The result of setting up a further node."),
+    "join": (JoinDocument, "The result of setting up a further node."),
     "leaving": (
         restrictions.LeavingDocument,
         "From `maintenance off --dry-run`: what would happen when maintenance ends.",

@@ -21,12 +21,13 @@ from hamail.config.cluster import read_cluster, read_device_kind
 from hamail.config.problem import ConfigError, KeyLineIndex, KeyPath, Problem, ProblemCollector
 from hamail.config.rules.addresses import parse_floating_addresses, standard_addresses, vip_resources
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, did_you_mean_hint, parse_ip, path_problem, read_toml
-from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec
+from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, ResourceSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.hosting_provider import PROVIDER_PARAMETERS
 from hamail.core.model.mailtest import RECIPIENT_PATTERN
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.services.base.setup_host import Machine
-from hamail.services.drbd import settings, setup
+from hamail.services.drbd import settings
 from hamail.services.filesystem.setup import group_storages
 from hamail.system.errors import SetupError
 from hamail.system.text.files import TextError, read_secret, read_text
@@ -257,8 +258,9 @@ def _check_nodes(answers: AnswerFile, problems: ProblemCollector) -> None:
         for key in (key for key in ("device", "meta_device") if getattr(node, key)):
             if node.witness or not answers.drbd:
                 problems.add(("nodes", name, key), "only a mail server with drbd = true has a disk of its own")
-        for key in node.consents if node.witness else ():
-            problems.add(("nodes", name, key), "a witness has no mail and no disk")
+        if node.witness:
+            for key in node.consents:
+                problems.add(("nodes", name, key), "a witness has no mail and no disk")
         if answers.drbd and not node.witness and not answers.node_disks(name)[0]:
             problems.add(("nodes", name, "device"), "is missing: DRBD needs a disk on each mail server")
 
@@ -484,13 +486,17 @@ def machine_differences(
     kept = probe_account.parameter_in(spec, "probe_password_file")
     if given and _secret_or_empty(kept) not in (given, ""):
         yield ("probe_password_file",), f"{answers.probe_password_file} has a different password from {kept}"
-    mirrors = [r for group in spec.groups.values() for r in group.resources if r.agent == setup.AGENT]
-    files = [machine.path(f"{settings.FOLDER}/{r.parameters['resource']}.res") for r in mirrors]
+    mirrors = _mirrors(spec)
+    files = [machine.path(f"{settings.FOLDER}/{mirror.parameters['resource']}.res") for mirror in mirrors]
     words = {word.strip('";') for file in files if file.exists() for word in file.read_text(errors="replace").split()}
     for key, disk in zip(("device", "meta_device"), answers.node_disks(me), strict=True):
         if answers.drbd and words and disk and disk not in words:
             place = ("nodes", me, key) if getattr(answers.nodes[me], key) else (key,)
             yield place, f"DRBD does not use {disk} on this server; see {settings.FOLDER}"
+
+
+def _mirrors(spec: ClusterSpec) -> list[ResourceSpec]:
+    return [mirror for group in spec.groups.values() for mirror in GroupParts(group).mirrors]
 
 
 def _compare(path: KeyPath, answered: object, found: object) -> Differences:
@@ -501,7 +507,9 @@ def _compare(path: KeyPath, answered: object, found: object) -> Differences:
 def _format_value(value: object) -> str:
     if isinstance(value, tuple):
         return ", ".join(map(repr, value))
-    return str(value).lower() if isinstance(value, bool) else repr(value) if value else "none"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return repr(value) if value else "none"
 
 
 def _address_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
@@ -519,7 +527,7 @@ def _address_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
 
 def _storage_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
     resources = [resource for group in spec.groups.values() for resource in group.resources]
-    mirrored = {r.parameters.get("device") for r in resources if r.agent == setup.AGENT}
+    mirrored = {mirror.parameters.get("device") for mirror in _mirrors(spec)}
     disks = [disk for group in spec.groups.values() for disk in group_storages(group)]
     fitting = [d for d in disks if (d.device in mirrored if answers.drbd else d.device == answers.device)]
     if answers.drbd and not fitting:

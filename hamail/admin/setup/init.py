@@ -30,6 +30,7 @@ from hamail.config.problem import ConfigError
 from hamail.config.rules import copies
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.pki.authority import PkiError, issue, new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import drbd_secret_file
@@ -119,7 +120,8 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
         remarks=tuple(remarks),
         drbd=mirrored,
         databases=tuple(
-            ReplicatedDatabase(database=one, group="mail", node=node, nodes=answers.nodes) for one in answers.databases
+            ReplicatedDatabase(database=database, group="mail", node=node, nodes=answers.nodes)
+            for database in answers.databases
         ),
     )
 
@@ -185,14 +187,18 @@ def check_storage(machine: Machine, device: str, mount: str, fstype: str, blank:
     return remarks
 
 
-def apply_plan(plan: InitPlan, layout: FileLayout, *, keep: Path = CA_FOLDER) -> None:
-    """Create the CA and write the node's files, either all or none. This does not start the node. Raises SetupError."""
-    ca_store = CaStore(keep)
-    if ca_store.exists:
+def require_no_ca(keep: Path) -> None:
+    if CaStore(keep).exists:
         raise SetupError(
             "this machine already has a certificate authority; nothing was changed",
             f"For a new cluster, remove {keep} first. The old cluster's nodes can then never renew their certificates",
         )
+
+
+def apply_plan(plan: InitPlan, layout: FileLayout, *, keep: Path = CA_FOLDER) -> None:
+    """Create the CA and write the node's files, either all or none. This does not start the node. Raises SetupError."""
+    require_no_ca(keep)
+    ca_store = CaStore(keep)
     with contextlib.suppress(OSError):
         keep.rmdir()  # Remove the empty CA folder that systemd may have created for the issuer's service.
     files = partial(node_files, layout, node=plan.node, spec=plan.spec, secrets=plan.secrets, command="init")
@@ -242,14 +248,18 @@ def create_certificates(spec: ClusterSpec, out: Path, layout: FileLayout, *, kee
 def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) -> None:
     """Remove what `apply_plan` has written. This is only allowed while no second mail server has joined."""
     secrets = [Path(file) for device in spec.fencing.values() for file in device.secret_files.values()]
-    for resource in (resource for group in spec.groups.values() for resource in group.resources):
-        if resource.agent == setup.AGENT:
-            secrets.append(Path(drbd_secret_file(resource.parameters["resource"])))
-        if file := resource.parameters.get("probe_password_file"):
-            secrets.append(Path(file))
+    for group in spec.groups.values():
+        for mirror in GroupParts(group).mirrors:
+            secrets.append(Path(drbd_secret_file(mirror.parameters["resource"])))
+        for resource in group.resources:
+            if resource.parameters.get("probe_password_file"):
+                secrets.append(Path(resource.parameters["probe_password_file"]))
     own = [path for path in secrets if path.parent == layout.etc / "secrets"]
+    rules = layout.etc / RULES.name
+    if rules.exists() and rules.read_bytes() == SYNC_RULES:
+        own.append(rules)
+    # cluster.toml comes last, because a run after an interruption needs it to find the other files.
     files = [layout.etc / name for name in ("pki/ca.pem", "pki/node.pem", "node.toml", "cluster.toml")]
-    files += [rules] if (rules := layout.etc / RULES.name).exists() and rules.read_bytes() == SYNC_RULES else []
     for path in (keep, layout.state / "log", *own, *files):
         remove(path)
 

@@ -21,9 +21,9 @@ from hamail.admin.setup.node_provisioning import (
 )
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
-from hamail.config.rules.addresses import VIP
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.pki.authority import new_request
 from hamail.pki.enrolment.client import CertificateAndKey, IssuerClient, IssuerError, client_for_token
 from hamail.pki.enrolment.messages import (
@@ -60,7 +60,7 @@ class JoinPlan(Struct, frozen=True, kw_only=True):
     watchdog: str | None
     storage: Storage | None
     vips: tuple[str, ...]
-    told: MailFolders
+    mail_folders: MailFolders  # What the first server has published about its links and its disk.
     remarks: tuple[str, ...]
     mirror: ResourceSpec | None = None  # A DRBD resource that still needs a disk on this machine.
     databases: tuple[ReplicatedDatabase, ...] = ()
@@ -71,8 +71,20 @@ class JoinPlan(Struct, frozen=True, kw_only=True):
 
 def postfix_instances(group: GroupSpec) -> set[str]:
     """Return the configuration folders of the Postfix instances that the group runs."""
-    found = (r.parameters.get("config_dir") or settings.CONFIG for r in group.resources if r.agent == "hamail:postfix")
-    return {folder.rstrip("/") for folder in found}
+    return {postfix.config for postfix in GroupParts(group).postfix}
+
+
+def _floating_addresses(group: GroupSpec) -> tuple[str, ...]:
+    """Return the group's floating addresses, with their prefix lengths if hamail's own agent manages them."""
+    found: list[str] = []
+    for resource, addresses in GroupParts(group).address_resources:
+        found += resource.parameters.get("address", "").split() if has_own_agent(resource) else addresses
+    return tuple(found)
+
+
+def _mirrors_of(spec: ClusterSpec, node: NodeName) -> list[ResourceSpec]:
+    own_groups = [group for group in spec.groups.values() if node in group.nodes]
+    return [mirror for group in own_groups for mirror in GroupParts(group).mirrors]
 
 
 def mail_group(spec: ClusterSpec, node: NodeName) -> GroupSpec | None:
@@ -82,7 +94,7 @@ def mail_group(spec: ClusterSpec, node: NodeName) -> GroupSpec | None:
     """
 
     def rank(group: GroupSpec) -> tuple[bool, ...]:
-        dovecot = any(resource.agent == "hamail:dovecot" for resource in group.resources)
+        dovecot = bool(GroupParts(group).dovecot)
         return node in group.nodes, settings.CONFIG in postfix_instances(group), dovecot, bool(group_storages(group))
 
     return max(spec.groups.values(), key=rank, default=None)
@@ -111,6 +123,7 @@ class JoinSession:
         self._layout = layout
         self._credential = Credential(id=token.id.hex(), secret=token.secret.hex())
         self._ask: IssuerClient | None = None
+        self.has_used_token = False
 
     def plan(self, *, node: NodeName, addresses: tuple[str, ...], witness: bool) -> JoinPlan:
         """Ask the certificate issuer which node the token is for, and check that this machine fits that node."""
@@ -132,8 +145,7 @@ class JoinSession:
         if not offer.witness:
             remarks, disk = self._check_machine(spec, offer.node)
             mirror = self._missing_drbd_resource(spec, offer.node)
-            own = (r for group in spec.groups.values() if offer.node in group.nodes for r in group.resources)
-            if mirror is None and any(resource.agent == setup.AGENT for resource in own):
+            if mirror is None and _mirrors_of(spec, offer.node):
                 remarks.append("DRBD is already set up on this machine, and is used as it is")
             folders = self._fetch_mail_folders()
             joining_server.require_same_ids(self._machine, folders)
@@ -143,9 +155,8 @@ class JoinSession:
                     "echo softdog >/etc/modules-load.d/softdog.conf"
                 )
         mail = mail_group(spec, offer.node)
-        addresses_of_mail = (
-            r.parameters.get("address", "") for r in (mail.resources if mail else ()) if r.agent == VIP
-        )
+        other_groups = [group for group in spec.groups.values() if group is not mail]
+        other_instances = [folder for group in other_groups for folder in postfix_instances(group)]
         return JoinPlan(
             node=offer.node,
             witness=offer.witness,
@@ -153,11 +164,9 @@ class JoinSession:
             rejoining=offer.rejoining,
             watchdog=watchdog,
             storage=disk,
-            vips=tuple(" ".join(addresses_of_mail).split()),
-            other_instances=tuple(
-                sorted(f for g in spec.groups.values() if g is not mail for f in postfix_instances(g))
-            ),
-            told=folders,
+            vips=_floating_addresses(mail) if mail else (),
+            other_instances=tuple(sorted(other_instances)),
+            mail_folders=folders,
             remarks=tuple(remarks),
             mirror=mirror,
             databases=self._replicated_databases(spec, offer.node),
@@ -170,6 +179,7 @@ class JoinSession:
         join = Join(credential=self._credential, node=plan.node, request=request, witness=plan.witness)
         ask = self._ask
         welcome = _with_retries(lambda: ask(join, JoinAccepted))
+        self.has_used_token = True
         self._validate_join_reply(welcome, key, plan.node)
         files = node_files(
             self._layout,
@@ -207,7 +217,7 @@ class JoinSession:
         for group in sorted(own, key=lambda group: group is not mail):
             for disk in group_storages(group):
                 disks.append(disk)
-                if not any(resource.agent == setup.AGENT for resource in group.resources):
+                if not GroupParts(group).mirrors:
                     remarks += check_storage(self._machine, disk.device, disk.mount, disk.fstype)
                 else:  # A DRBD secondary cannot be read, so only the mount point is checked.
                     self._machine.require_mount_point(disk.device, disk.mount)
@@ -218,7 +228,7 @@ class JoinSession:
 
         DRBD resources that are already configured here are only checked, not changed.
         """
-        wanted = [r for g in spec.groups.values() if node in g.nodes for r in g.resources if r.agent == setup.AGENT]
+        wanted = _mirrors_of(spec, node)
         if not wanted:
             return None
         setup.require_ready(self._machine)

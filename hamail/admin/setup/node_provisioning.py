@@ -12,7 +12,7 @@ from hamail.core.model.base import KEY_GROUP, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.node_report import public_addresses
 from hamail.pki.authority import PkiError
-from hamail.services.base.file_transaction import FileTransaction, NewFile, remove
+from hamail.services.base.file_transaction import FileTransaction, NewFile
 from hamail.services.base.setup_host import Machine
 from hamail.services.far.agent import FAR_PLAN
 from hamail.services.mail.shared_files import KEEP_HELO_NAME, RULES
@@ -89,9 +89,13 @@ def node_files(
     """
     group = layout.group_id
     rules = layout.etc / RULES.name
-    own_name = any(node in one.nodes and public_addresses(spec, one, *one.nodes) for one in spec.groups.values())
+    own_groups = [candidate for candidate in spec.groups.values() if node in candidate.nodes]
+    greets_with_own_name = any(public_addresses(spec, own, *own.nodes) for own in own_groups)
+    sync_rules = []
+    if greets_with_own_name and not rules.exists():
+        sync_rules.append(NewFile(path=rules, content=SYNC_RULES, mode=PUBLIC))
     return [
-        *([NewFile(path=rules, content=SYNC_RULES, mode=PUBLIC)] if own_name and not rules.exists() else []),
+        *sync_rules,
         NewFile(path=layout.etc / "pki" / "ca.pem", content=authorities.encode(), mode=GROUP_READS, group=group),
         NewFile(path=layout.certificate, content=pair.encode(), mode=GROUP_READS, group=group),
         *(NewFile(path=Path(path), content=text.encode(), mode=SECRET) for path, text in sorted(secrets.items())),
@@ -154,21 +158,18 @@ def setup_transaction(
     must not run before the block ends.
     """
     placement = FileTransaction(layout.etc)
-    journals = []
+    log_folder = layout.state / "log"
+    # The state file is part of the transaction, because on its own it would make the machine count as set up.
+    state_file = log_folder / "journal" if log_folder.exists() else log_folder
 
-    def settle(files: list[NewFile], rejoining: bool) -> None:
+    def write(files: list[NewFile], rejoining: bool) -> None:
         placement.write_files(files)
-        folder = layout.state / "log"
-        journal = folder / "journal" if folder.exists() else folder
         initialise_journal(layout, rejoining)
-        journals.append(journal)
 
-    placement.begin(planned, trees)
+    placement.begin(planned, [*trees, state_file])
     try:
-        yield settle
+        yield write
     except BaseException as error:
-        for journal in journals:
-            remove(journal)
         placement.roll_back()
         if not isinstance(error, SetupError | PkiError):
             raise

@@ -86,10 +86,10 @@ def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, dry_run:
         return CreateToken(context, _this_node(), node=node, witness=witness, valid_ms=for_ms)
 
     if dry_run:
-        show_plan(app, make)
+        show_plan(app, make, needs_installation=False)
         app.print_json(TokenDocument(token="", command=""))
         return
-    created = run_procedure(app, make, yes=True)
+    created = run_procedure(app, make, yes=True, needs_installation=False)
     app.print_json(TokenDocument(token=created.text, command=created.command))
     where = f"On {node} ({created.address})" if node else "On the other machine"
     app.print(f"{where}, as root, within {format_two_units(for_ms)}:", "bold")
@@ -153,7 +153,7 @@ def join_command(text: str, witness: bool) -> str:
 def create_token(app: App, spec: ClusterSpec, me: str, *, node: str, witness: bool) -> str:
     """Return a token for a node that has just been added or replaced. After that change, a failure is no refusal."""
     try:
-        machine = context_of_this_machine(app.client, QuietTerminal(app)).machine
+        machine = context_of_this_machine(app.client, QuietTerminal(app), needs_installation=False).machine
         return _this_node().create_token(machine, spec, me, node=node, witness=witness)
     except (HamailError, OSError) as error:
         hint = f"To try again: hamailctl token create --node {node}"

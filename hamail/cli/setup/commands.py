@@ -1,35 +1,35 @@
 """`hamailctl init` and `join` turn a bare machine into a node. They run as root, and need no running hamaild."""
 
 import contextlib
+import dataclasses
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import click
-from msgspec.structs import asdict, replace
 
-from hamail.admin.setup import answer_file, node_provisioning, probe_account
-from hamail.admin.setup.answer_file import NO_WATCHDOG, PROBE_KEYS, TEMPLATE, load
-from hamail.api.client import ControlError
+from hamail.admin.procedure.context import require_root
+from hamail.admin.procedure.exit_codes import CommandFailed
+from hamail.admin.procedure.model import Context
+from hamail.admin.setup import answer_file, node_provisioning
+from hamail.admin.setup.migration.progress_record import RecordStore
+from hamail.admin.setup.new_node.cancel import CancelInit
+from hamail.admin.setup.new_node.choices import SetupChoices
+from hamail.admin.setup.new_node.first_node import Init
+from hamail.admin.setup.new_node.further_node import Join, JoinOptions
+from hamail.admin.setup.new_node.results import InitDocument
+from hamail.admin.setup.new_node.unattended import InitFromFile, JoinFromFile, LoadedFile
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.commands.join_tokens import read_token_or_abort
 from hamail.cli.commands.mailtest import validate_recipient
-from hamail.cli.root_command_helpers import abort_on_bad_config, running_as_root
-from hamail.cli.setup.init import InitFlow, is_listening, nodes_not_joined
-from hamail.cli.setup.join import JoinFlow
-from hamail.cli.setup.shared_steps import InitDocument, JoinDocument, SetupChoices, SetupFlow
-from hamail.config.cluster import load_cluster
-from hamail.config.node_settings import load_node
-from hamail.config.problem import ConfigError
-from hamail.config.toml_reader import parse_ip
-from hamail.core.model.cluster_spec import ClusterSpec, NodeSpec
-from hamail.pki.authority import PkiError
-from hamail.pki.enrolment.tokens import Token, decode_token
-from hamail.services.base.setup_host import Machine
-from hamail.system import trusted_files
+from hamail.cli.procedures import SomeProcedure, dry_run_option, run_procedure, show_plan
+from hamail.cli.root_command_helpers import abort_on_bad_config
+from hamail.cli.setup import conclusions
+from hamail.cli.setup.terminal import SetupTerminal
+from hamail.pki.enrolment.tokens import Token
+from hamail.system import work_records
 from hamail.system.errors import SetupError
-from hamail.system.text.files import TextError, read_secret
 
 TEMPLATES = ("mail-pair",)
 
@@ -155,10 +155,21 @@ start_option = click.option("--no-start", is_flag=True, help="Write all files, b
 @mail_option
 @start_option
 @test_option
+@dry_run_option
 @yes_option
 @json_command
 def init(
-    app: App, /, template: str, cancel: bool, answers: Path | None, check: bool, print_answers: bool, **given: Any
+    app: App,
+    /,
+    *,
+    template: str,
+    cancel: bool,
+    answers: Path | None,
+    check: bool,
+    print_answers: bool,
+    dry_run: bool,
+    yes: bool,
+    **given: Any,
 ) -> None:
     """Set up the first node, and bring its mail onto a shared disk, or one that DRBD mirrors.
 
@@ -169,20 +180,45 @@ def init(
     """
     if print_answers:
         _refuse_other_options(app, "--print-answers", ("print_answers",))
-        click.echo(TEMPLATE, nl=False)
+        click.echo(answer_file.TEMPLATE, nl=False)
         return
     if answers is not None:
-        _refuse_other_options(app, "--answers", ("answers", "check", "json", "yes"))
-        (AnswerFileSetup.check_file if check else AnswerFileSetup.run_init)(AnswerFileSetup(app, "init", answers))
+        _refuse_other_options(app, "--answers", ("answers", "check", "json", "yes", "dry_run"))
+        _init_from_file(app, _load_answer_file(app, answers, for_init=True), check=check, dry_run=dry_run)
         return
     if check:
         app.abort(ExitCode.USAGE, "--check needs --answers FILE")
-    choices = SetupChoices(**{name: given.pop(name) for name in SetupChoices.__struct_fields__ if name in given})
-    with running_as_root(app, "init"):
-        if cancel:
-            InitFlow(app, choices).cancel()
-        else:
-            InitFlow(app, choices).run(given)
+    require_root("init")
+    choices = _take_choices(app, given, yes=yes)
+    if cancel:
+        _cancel_init(app, choices, dry_run=dry_run, yes=yes)
+        return
+    make = _at_terminal(app, lambda context, terminal: Init(context, choices, terminal, given), yes=yes)
+    if dry_run:
+        app.print_json(show_plan(app, make).preview())
+    else:
+        conclusions.print_setup_result(app, run_procedure(app, make, yes=yes))
+
+
+def _cancel_init(app: App, choices: SetupChoices, *, dry_run: bool, yes: bool) -> None:
+    make = _at_terminal(app, lambda context, terminal: CancelInit(context, choices, terminal), yes=yes)
+    if dry_run:
+        node = show_plan(app, make).node
+        app.print_json(InitDocument(result="planned", changed=False, node=node, join={}, troubles=(), configuration=""))
+    else:
+        conclusions.print_cancel_result(app, run_procedure(app, make, yes=yes))
+
+
+def _init_from_file(app: App, file: LoadedFile, *, check: bool, dry_run: bool) -> None:
+    if check:
+        conclusions.print_checked_file(app, file)
+        return
+
+    def build(context: Context, terminal: SetupTerminal) -> InitFromFile:
+        return InitFromFile(context, terminal, file, json=app.json)
+
+    require_root("init")
+    _run_unattended(app, _at_terminal(app, build, yes=True), file, dry_run=dry_run)
 
 
 @click.command(
@@ -191,6 +227,7 @@ def init(
         "hamailctl join hamail1.lqRtYWls... --witness",
         "hamailctl join hamail1.lqRtYWls... --device /dev/disk/by-id/wwn-0x5000c500a1b2c3d4",
         "hamailctl join -",
+        "hamailctl join     # continues after an interruption",
         "hamailctl join --answers answers.toml - <token.txt",
     )
 )
@@ -223,28 +260,83 @@ def init(
 @mail_option
 @start_option
 @test_option
+@dry_run_option
 @yes_option
 @json_command
-def join(app: App, /, token: str | None, witness: bool, node: str, addresses: tuple[str, ...], **choices: Any) -> None:
+def join(app: App, /, *, token: str | None, answers: Path | None, dry_run: bool, yes: bool, **given: Any) -> None:
     """Make this machine a node, with a TOKEN that the first node has printed ("-": read it from standard input).
 
     The machine gets configuration, certificate and passwords over a connection that the token's fingerprint secures.
-    A mail server gets the same links to the storage as the first one, and ends with a test mail.
+    A mail server gets the same links to the storage as the first one, and ends with a test mail. An interrupted join
+    continues without a token.
     """
-    if (answers := choices.pop("answers")) is not None:
-        _refuse_other_options(app, "--answers", ("answers", "token", "node", "json", "yes"))
-        if token not in (None, "-"):
-            why = "every user of this machine can see arguments, so with --answers the token must not be one"
-            app.abort(ExitCode.USAGE, why, hint="Give it on standard input, with - in its place, or set token_file")
-        AnswerFileSetup(app, "join", answers).run_join(node, from_input=token == "-")  # noqa: S105
+    if answers is not None:
+        _refuse_other_options(app, "--answers", ("answers", "token", "node", "json", "yes", "dry_run"))
+        _join_from_file(app, answers, token, given["node"], dry_run=dry_run)
         return
-    if token is None:
+    if token is None and not _is_setup_unfinished():
         raise click.UsageError("Missing argument 'TOKEN'.")
-    device, meta, site, public = (choices.pop(name) for name in ("device", "meta_device", "site", "public"))
-    with running_as_root(app, "join"):
-        JoinFlow(app, SetupChoices(**choices), device, meta, site, " ".join(public)).run(
-            read_token_or_abort(app, token), node, addresses, witness
-        )
+    require_root("join")
+    choices = _take_choices(app, given, yes=yes)
+    decoded = None if token is None else read_token_or_abort(app, token)
+    options = JoinOptions(
+        read_token=lambda: decoded,
+        node=given["node"],
+        addresses=given["addresses"],
+        witness=given["witness"],
+        device=given["device"],
+        meta_device=given["meta_device"],
+        site=given["site"],
+        public_address=" ".join(given["public"]),
+    )
+    make = _at_terminal(app, lambda context, terminal: Join(context, choices, terminal, options), yes=yes)
+    if dry_run:
+        app.print_json(show_plan(app, make).preview())
+    else:
+        conclusions.print_setup_result(app, run_procedure(app, make, yes=yes))
+
+
+def _is_setup_unfinished() -> bool:
+    if any(work.procedure == Join.name for work in work_records.read_all()):
+        return True
+    try:
+        return RecordStore(node_provisioning.FileLayout().etc).path.exists()
+    except PermissionError:
+        return False
+
+
+def _join_from_file(app: App, path: Path, argument: str | None, node: str, *, dry_run: bool) -> None:
+    if argument not in (None, "-"):
+        why = "every user of this machine can see arguments, so with --answers the token must not be one"
+        app.abort(ExitCode.USAGE, why, hint="Give it on standard input, with - in its place, or set token_file")
+    file = _load_answer_file(app, path, for_init=False)
+
+    def read_piped_token() -> Token | None:
+        is_piped = argument == "-" and not sys.stdin.isatty()
+        return read_token_or_abort(app, "-") if is_piped else None
+
+    def build(context: Context, terminal: SetupTerminal) -> JoinFromFile:
+        return JoinFromFile(context, terminal, file, node=node, read_piped_token=read_piped_token, json=app.json)
+
+    require_root("join")
+    _run_unattended(app, _at_terminal(app, build, yes=True), file, dry_run=dry_run)
+
+
+def _take_choices(app: App, given: dict[str, Any], *, yes: bool) -> SetupChoices:
+    """Remove the options from `given` that are choices rather than answers, and return them."""
+    chosen = {name: given.pop(name) for name in SetupChoices.__struct_fields__ if name in given}
+    interactive = not yes and not app.json and sys.stdin.isatty()
+    return SetupChoices(interactive=interactive, json=app.json, **chosen)
+
+
+def _at_terminal(
+    app: App, build: Callable[[Context, SetupTerminal], SomeProcedure], *, yes: bool
+) -> Callable[[Context], SomeProcedure]:
+    def make(context: Context) -> SomeProcedure:
+        terminal = SetupTerminal(app, context, yes=yes)
+        return build(dataclasses.replace(context, console=terminal), terminal)
+
+    return make
 
 
 def _refuse_other_options(app: App, option: str, allowed: tuple[str, ...]) -> None:
@@ -255,239 +347,29 @@ def _refuse_other_options(app: App, option: str, allowed: tuple[str, ...]) -> No
             app.abort(ExitCode.USAGE, f"{other.opts[0]} cannot be combined with {option}; nothing was changed")
 
 
-class AnswerFileSetup:
-    """Runs `init` or `join` unattended from an answer file. It prints no secrets, and is safe to run again."""
+def _load_answer_file(app: App, path: Path, *, for_init: bool) -> LoadedFile:
+    hint = "Every key, with comments: hamailctl init --print-answers"
+    with abort_on_bad_config(app, f"{path} cannot be used; nothing was changed", hint=hint, code=ExitCode.USAGE):
+        answers, problems = answer_file.load(path, for_init=for_init)
+    return LoadedFile(path=path, answers=answers, problems=problems)
 
-    def __init__(self, app: App, command: str, path: Path) -> None:
-        """Load the answer file, and exit if it is invalid."""
-        self._app = app
-        self._command = command
-        self._path = path
-        self._me = ""
-        hint = "Every key, with comments: hamailctl init --print-answers"
-        with abort_on_bad_config(app, f"{path} cannot be used; nothing was changed", hint=hint, code=ExitCode.USAGE):
-            self._answers, self._problems = load(path, for_init=command == "init")
 
-    def check_file(self) -> None:
-        file = self._answers
-        self._app.print_json(
-            InitDocument(result="checked", changed=False, node=file.first, join={}, troubles=(), configuration="")
-        )
-        self._app.print(f"{self._path} can be used. Disks and secret files were not checked.", "bold green")
-        if len(file.addresses(witness=True)) > 1:
-            self._app.print("It only fits an existing cluster: init sets up exactly one witness.", "yellow")
-        self._app.print(f"Cluster {file.cluster}, floating address {' and '.join(file.vip) or 'none'}")
-        for name, node in file.nodes.items():
-            role = "witness" if node.witness else f"mail on {file.node_disks(name)[0]}"
-            allowed = f"; allowed: {', '.join(node.consents)}" if node.consents else ""
-            self._app.print(f"  {name} ({node.address}): {'init' if name == file.first else 'join'}, {role}{allowed}")
-        for fence in file.fencing:
-            plugs = ", ".join(f"{name} on {' and '.join(plugs)}" for name, plugs in fence.targets.items())
-            self._app.print(f"  fence device {fence.name} ({fence.agent}): {plugs}")
-        if file.probe_user:
-            self._app.print(f"  test account {file.probe_user}: {file.probe_address or 'logins only'}")
+def _run_unattended(
+    app: App, make: Callable[[Context], InitFromFile | JoinFromFile], file: LoadedFile, *, dry_run: bool
+) -> None:
+    with _hints_among_json_reasons(app):
+        if dry_run:
+            app.print_json(show_plan(app, make).preview())
+        else:
+            conclusions.print_unattended_result(app, run_procedure(app, make, yes=True), file)
 
-    def run_init(self) -> None:
-        with running_as_root(self._app, "init"), self._appending_hints_to_json_errors():
-            file = self._answers
-            me = self._identify_this_node("")
-            if me != file.first:
-                raise SetupError(
-                    f"this machine is {me}, and only {file.first} may run init; nothing was changed",
-                    f"Run hamailctl join --answers {self._path} here",
-                )
-            flow = InitFlow(self._app, self._choices_from_file())
-            if self._is_set_up(flow):
-                return
-            if not flow.records.path.exists():
-                self._require_new_cluster()
-            device, meta = file.node_disks(me)
-            given: dict[str, object] = {
-                "cluster": file.cluster,
-                "nodes": tuple(f"{name}={address}" for name, address in file.addresses(witness=False).items()),
-                "witness": next((f"{name}={at}" for name, at in file.addresses(witness=True).items()), ""),
-                "vips": file.vip,
-                "sites": tuple(map("=".join, file.values("site").items())),
-                "public": tuple(map("=".join, file.values("public_address").items())),
-                "device": device,
-                "meta_device": meta,
-                "databases": file.database,
-                "fences": file.fencing,
-                "provider": file.provider,
-                "watchdog": "" if file.watchdog == NO_WATCHDOG else file.watchdog or None,
-            }
-            unchanged = ("interface", "drbd", "mount", "fstype", "no_fencing", *PROBE_KEYS)
-            flow.run(given | {key: getattr(file, key) for key in unchanged})
 
-    def run_join(self, name: str, *, from_input: bool) -> None:
-        with running_as_root(self._app, "join"), self._appending_hints_to_json_errors():
-            me = self._identify_this_node(name)
-            witness = self._answers.nodes[me].witness
-            disks = self._answers.node_disks(me) if self._answers.drbd and not witness else ("", "")
-            flow = JoinFlow(self._app, self._choices_from_file(), *disks)
-            if not self._is_set_up(flow) and not flow.resume_if_unfinished():
-                flow.run(self._read_token(from_input), me, (), witness, self._require_matching_cluster)
-
-    def _identify_this_node(self, name: str) -> str:
-        nodes = self._answers.nodes
-        name = name or self._answers.node
-        here = Machine().addresses()
-        found = [name] if name else [n for n, node in nodes.items() if parse_ip(node.address) in map(parse_ip, here)]
-        if name and name not in nodes:
-            raise SetupError(f"{self._path} has no [nodes.{name}]; nothing was changed")
-        if len(found) != 1:
-            raise SetupError(
-                f"{'several nodes' if found else 'no node'} in {self._path} {'have' if found else 'has'} an address "
-                f"of this machine ({', '.join(here) or 'none'}); nothing was changed",
-                'Correct the addresses. For a witness behind NAT, set node = "NAME" in its copy of the file',
-            )
-        self._me = found[0]
-        return self._me
-
-    def _choices_from_file(self) -> SetupChoices:
-        file = self._answers
-        allowed = self._answers.nodes[self._me].consents
-        common = SetupChoices(
-            apply_mail=file.apply_mail_settings,
-            no_start=not file.start,
-            yes=True,
-            test_to=file.test_mail_to,
-            filed=self._me,
-        )
-        if self._command == "init":
-            wait = file.wait_for_witness
-            return replace(common, prepare="prepare_storage" in allowed, shrink="shrink" in allowed, wait=wait)
-        aside = "set_mail_aside" in allowed
-        databases = "set_databases_aside" in allowed
-        return replace(common, aside=aside, databases_aside=databases, overwrite="overwrite_device" in allowed)
-
-    def _require_new_cluster(self) -> None:
-        """Check that the answer file can create a new cluster, and refuse if hamail already runs on another node.
-
-        The refusal is needed because a playbook may run `init` again on a reinstalled first server, while the second
-        server is serving the mail.
-        """
-        file = self._answers
-        if len(file.addresses(witness=True)) != 1:
-            self._problems.add(("nodes",), "init sets up exactly one witness; add other nodes later")
-        for fence in file.fencing:
-            for secret in fence.secrets.values():
-                try:
-                    why = "" if read_secret(secret).strip() else f"{secret}: is empty"
-                except TextError as error:
-                    why = str(error)
-                if why:
-                    self._problems.add(("fencing", fence.name, "secret_files"), why)
-        try:
-            if "credentials_file" in file.provider:
-                trusted_files.read_secret(Path(file.provider["credentials_file"]))
-        except trusted_files.Untrusted as error:
-            self._problems.add(("provider", "credentials_file"), str(error))
-        try:
-            if file.probe_password_file:
-                probe_account.read_password(file.probe_password_file)
-        except SetupError as error:
-            self._problems.add(("probe_password_file",), error.reason)
-        if self._problems:
-            reasons = list(map(str, self._problems.in_line_order()))
-            self._app.abort(ExitCode.USAGE, f"{self._path} cannot be used; nothing was changed", reasons)
-        for name, node in file.nodes.items():
-            if name != self._me and is_listening(NodeSpec(name=name, address=node.address)):
-                raise SetupError(
-                    f"hamail already runs on {name}, and init would create a second cluster; nothing was changed",
-                    "To replace a lost first server, see /usr/share/doc/hamail/docs/nodes.md",
-                )
-
-    def _is_set_up(self, flow: SetupFlow) -> bool:
-        """If this node is already set up, report that and return True.
-
-        Raises SetupError if the node's existing set-up differs from the answer file.
-        """
-        etc = flow.layout.etc
-        me = self._me
-        if flow.records.path.exists():
-            return False
-        # Entering this block removes any files that an interrupted set-up has left behind.
-        with flow.unfinished_migration():
-            if not ((etc / "cluster.toml").exists() and (etc / "node.toml").exists()):
-                return False
-        try:
-            known, (spec, source) = load_node(etc / "node.toml").node, load_cluster(etc / "cluster.toml")
-        except ConfigError as error:
-            reasons = tuple(map(str, error.problems))
-            raise SetupError("this machine's configuration cannot be read", reasons=reasons) from error
-        # Prefer the running hamaild's configuration, because cluster.toml in /etc holds only the initial configuration.
-        with contextlib.suppress(ControlError):
-            if (state := self._app.client.state()).config.revision:
-                spec = state.spec
-                source = state.config.source
-        witness = self._answers.nodes[me].witness
-        if known != me:
-            self._problems.add(("nodes", me), f"this machine is set up as {known}")
-        for path, why in (
-            () if witness else answer_file.machine_differences(self._answers, spec, me, flow.machine, flow.layout)
-        ):
-            self._problems.add(path, why)
-        self._require_matching_cluster(spec)
-        self._report_unchanged(flow, spec, source, node_provisioning.hamail_units(witness))
-        return True
-
-    def _report_unchanged(self, flow: SetupFlow, spec: ClusterSpec, source: str, units: tuple[str, ...]) -> None:
-        """Report that nothing was changed.
-
-        Leave stopped services alone, because they may have been stopped on purpose.
-        """
-        app = self._app
-        me = self._me
-        stopped = " ".join(unit for unit in units if self._answers.start and not flow.machine.is_unit_active(unit))
-        troubles = (f"hamail does not run here. To start it: systemctl enable --now {stopped}",) if stopped else ()
-        waiting = nodes_not_joined(spec, me) if self._command == "init" else []
-        if app.json:
-            joined = JoinDocument(result="unchanged", changed=False, node=me, troubles=troubles)
-            first = InitDocument(**asdict(joined), join={}, waiting=tuple(waiting), configuration=source)
-            app.print_json(first if self._command == "init" else joined)
-            raise SystemExit(int(ExitCode.FAILED if troubles else ExitCode.DONE))
-        app.print(f"{me} is already set up as described in {self._path}. Nothing was changed.", "bold green")
-        for name in waiting:
-            app.print(f"{name} has not joined yet. For its token: hamailctl token create --node {name}")
-        if troubles:
-            app.abort(ExitCode.FAILED, troubles[0])
-
-    def _require_matching_cluster(self, spec: ClusterSpec) -> None:
-        for path, why in answer_file.cluster_differences(self._answers, spec):
-            self._problems.add(path, why)
-        if self._problems:
-            raise SetupError(
-                f"{self._path} does not match the existing cluster; nothing was changed",
-                "Correct the file, or change the cluster with hamailctl config edit",
-                tuple(map(str, self._problems.in_line_order())),
-            )
-
-    def _read_token(self, from_input: bool) -> Token:
-        hint = f"On {self._answers.first}: hamailctl token create --node {self._me}"
-        if from_input and not sys.stdin.isatty():
-            return read_token_or_abort(self._app, "-")
-        why = "is missing; or give the token through a pipe, with - as the last argument"
-        if self._answers.token_file:
-            try:
-                return decode_token(read_secret(self._answers.token_file))
-            except (PkiError, TextError) as error:
-                why = str(error)
-        self._problems.add(("token_file",), why)
-        reasons = list(map(str, self._problems.in_line_order()))
-        return self._app.abort(
-            ExitCode.USAGE, f"{self._me} needs a token to join; nothing was changed", reasons, hint=hint
-        )
-
-    @contextlib.contextmanager
-    def _appending_hints_to_json_errors(self) -> Iterator[None]:
-        """With --json, append an error's hint to the error's list of reasons.
-
-        The JSON output has no field for a hint, and nobody watches the terminal in an unattended run.
-        """
-        try:
-            yield
-        except SetupError as error:
-            if self._app.json and error.hint:
-                error.reasons += (error.hint,)
-            raise
+@contextlib.contextmanager
+def _hints_among_json_reasons(app: App) -> Iterator[None]:
+    """The JSON output has no field for a hint, and nobody watches the terminal in an unattended run."""
+    try:
+        yield
+    except (SetupError, CommandFailed) as error:
+        if app.json and error.hint:
+            error.reasons += (error.hint,)
+        raise

@@ -61,8 +61,10 @@ class FenceQuestions:
 
     def ask_devices(self, *, optional: bool = False) -> tuple[FenceAnswers, ...]:
         """Ask for the fence devices. Return () if there are none."""
-        for line in (*INTRODUCTION, OPTIONAL_TEXT) if optional else INTRODUCTION:
+        for line in INTRODUCTION:
             self._app.print(line, "dim")
+        if optional:
+            self._app.print(OPTIONAL_TEXT, "dim")
         while agent := ask_until_valid(self._app, "Fence agent", "", _parse_installed_agent, empty=True):
             try:
                 return self._ask_devices_for_agent(agent)
@@ -106,7 +108,10 @@ class FenceQuestions:
     def _ask_until_working(self, name: str, agent: str, kind: str, targets: tuple[str, ...]) -> FenceAnswers:
         """Ask for a fence device's settings until the device responds, or the user accepts failing settings."""
         before: dict[str, str] = {}
-        while not self._test_device(fence := self._ask_device(name, agent, kind, targets, before)):
+        while True:
+            fence = self._ask_device(name, agent, kind, targets, before)
+            if self._test_device(fence):
+                break
             if click.confirm("Correct the answers and test again", default=True, err=True):
                 continue
             if click.confirm("Keep this device anyway (no: choose another agent, or none)", default=False, err=True):
@@ -147,7 +152,8 @@ class FenceQuestions:
             f"Address of the management board of {targets[0]}" if board else "Address of the device", _parse_host
         )
         user = ask("User name on the device", str, empty=True)
-        secret = previous["password"] = _ask_password(previous.get("password", ""))
+        secret = _ask_password(previous.get("password", ""))
+        previous["password"] = secret
         plugs: dict[str, tuple[str, ...]] = {}
         for target in targets:
             question = f"Plug of {target} (with two power supplies both plugs, as 1,3)"

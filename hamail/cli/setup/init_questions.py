@@ -65,7 +65,8 @@ class InitQuestions:
         if not self._interactive:
             self._require_options()
         while True:
-            answers = self._last_answers = self._collect_answers()
+            answers = self._collect_answers()
+            self._last_answers = answers
             try:
                 check(answers)
                 return answers
@@ -130,7 +131,10 @@ class InitQuestions:
         drbd = (apart and self._interactive) or self._ask_whether_drbd()
         device = self._ask_device(drbd)
         mount = self._ask_mount_point(device)
-        fences, reason = self._ask_fencing(nodes, drbd) if self._interactive else (fences, str(given["no_fencing"]))
+        reason = str(given["no_fencing"])
+        if self._interactive:
+            fences, reason = self._ask_fencing(nodes, drbd)
+        provider = given.get("provider")
         return Answers(
             cluster=cluster,
             nodes=nodes,
@@ -152,7 +156,7 @@ class InitQuestions:
             drbd=drbd,
             meta_device=self._ask_meta_device(drbd),
             databases=self._ask_databases(),
-            provider=provider if isinstance(provider := given.get("provider"), dict) else {},
+            provider=provider if isinstance(provider, dict) else {},
             probe=self._choose_probe_account(),
         )
 
@@ -231,8 +235,8 @@ class InitQuestions:
         option = str(self._options["device"])
         if not self._interactive:
             return option
-        topic, other = (OWN_DISK_TOPIC, SHARED_STORAGE_TOPIC) if own else (SHARED_STORAGE_TOPIC, OWN_DISK_TOPIC)
-        self._accepted.pop(other, None)
+        topic = OWN_DISK_TOPIC if own else SHARED_STORAGE_TOPIC
+        self._accepted.pop(SHARED_STORAGE_TOPIC if own else OWN_DISK_TOPIC, None)
         listed: list[CandidateDisk] = []
         if self._topic_to_change == topic or not self._accepted.get(topic, option):
             listed = candidate_disks(self._machine, HARDWARE_BASED_NAMES) if own else candidate_disks(self._machine)
@@ -270,14 +274,11 @@ class InitQuestions:
         if options or not self._interactive:
             return databases.selected_databases(options)
         more = " to the other server? (yes or no)"
-        return tuple(
-            one
-            for one in self._available_databases()
-            if self._answer_for(
-                f"Replicate {one.title}", more, "", "", lambda t: setup_answers.parse_choice(t, ("yes", "no"))
-            )
-            == "yes"
-        )
+        chosen = []
+        for database in self._available_databases():
+            if self._answer_for(f"Replicate {database.title}", more, "", "", _parse_yes_or_no) == "yes":
+                chosen.append(database)
+        return tuple(chosen)
 
     def _choose_probe_account(self) -> ProbeAccount | None:
         """Return the test account from the answer file, the earlier answers or the dialogue."""
@@ -327,7 +328,7 @@ class InitQuestions:
     def _fences_from_options(self, nodes: dict[str, str]) -> tuple[FenceAnswers, ...]:
         """Return the fence devices from the --fence options, or the devices already read from an answer file."""
         given = self._options["fences"] if isinstance(self._options["fences"], tuple) else ()
-        return tuple(one if isinstance(one, FenceAnswers) else parse_fence_option(one, nodes) for one in given)
+        return tuple(fence if isinstance(fence, FenceAnswers) else parse_fence_option(fence, nodes) for fence in given)
 
     def _ask_fencing(self, nodes: dict[str, str], drbd: bool) -> tuple[tuple[FenceAnswers, ...], str]:
         """Return the fence devices and, if a shared disk has none, the administrator's reason for accepting that."""
@@ -342,10 +343,8 @@ class InitQuestions:
         reason = ""
         if last is None:
             try:
-                fences, reason = (
-                    dialogue.test_given_devices(self._fences_from_options(nodes)),
-                    str(self._options["no_fencing"]),
-                )
+                fences = dialogue.test_given_devices(self._fences_from_options(nodes))
+                reason = str(self._options["no_fencing"])
             except SetupError as error:
                 print_answer_error(self._app, error)
         if not fences and not reason:
@@ -375,6 +374,10 @@ class InitQuestions:
         except click.Abort:
             choice = "q"
         return None if choice == "q" else topics.get(choice, "")
+
+
+def _parse_yes_or_no(text: str) -> str:
+    return setup_answers.parse_choice(text, ("yes", "no"))
 
 
 def _as_strings(given: object) -> tuple[str, ...]:

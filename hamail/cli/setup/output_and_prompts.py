@@ -1,4 +1,4 @@
-"""Print plans and copy progress, and ask single questions, for `init`, `join` and `storage adopt`."""
+"""Print plans and copy progress, and ask single questions, for `init` and `join`."""
 
 import sys
 import time
@@ -9,7 +9,6 @@ import click
 
 from hamail.admin.setup.answers import Answers, CorrectableAnswer
 from hamail.admin.setup.init import InitPlan
-from hamail.admin.setup.migration.folder_copier import FILE_COST_BYTES, FolderCopier
 from hamail.admin.setup.migration.plan import MigrationPlan
 from hamail.admin.setup.migration.progress_record import MigrationRecord
 from hamail.cli.app import App
@@ -26,8 +25,6 @@ FOLDERS_SHOWN = 12
 FOLDERS_IN_SUMMARY = 3
 TERMINAL_EVERY_S = 0.5
 LOG_EVERY_S = 10.0
-CATCH_UP_PASSES = 5
-CAUGHT_UP_S = 1.0
 
 
 def show_answers(app: App, answers: Answers, me: str) -> None:
@@ -36,8 +33,12 @@ def show_answers(app: App, answers: Answers, me: str) -> None:
         "mail servers": [f"{name} ({address})" for name, address in answers.nodes.items()],
         "witness": [f"{name} ({address})" for name, address in answers.witness.items()],
         "floating address": list(answers.vips),
-        **({"sites": [f"{name} in {site}" for name, site in answers.sites.items()]} if answers.sites else {}),
-        **({"public addresses": [f"{n} ({at})" for n, at in answers.public.items()]} if answers.public else {}),
+    }
+    if answers.sites:
+        rows["sites"] = [f"{name} in {site}" for name, site in answers.sites.items()]
+    if answers.public:
+        rows["public addresses"] = [f"{name} ({address})" for name, address in answers.public.items()]
+    rows |= {
         "disk for mail": [f"{answers.device}, mounted at {answers.mount}"],
         "fence device": [f"{fence.name} ({fence.agent})" for fence in answers.fences],
         "watchdog": [answers.watchdog],
@@ -114,9 +115,9 @@ def show_drbd_plan(app: App, record: MigrationRecord) -> None:
 
 
 def show_databases(app: App, record: MigrationRecord) -> None:
-    for one in record.databases:
-        app.print(f"\n{one.database.title} will be replicated. The steps on this server:", "bold")
-        for step in one.describe_steps(first=record.first):
+    for replicated in record.databases:
+        app.print(f"\n{replicated.database.title} will be replicated. The steps on this server:", "bold")
+        for step in replicated.describe_steps(first=record.first):
             app.print(f"  {step}")
 
 
@@ -191,25 +192,9 @@ class CopyProgress:
         sys.stdout.flush()
 
 
-def copy_with_progress(app: App, plan: MigrationPlan, mirrors: list[FolderCopier]) -> None:
-    if not mirrors:
-        return
+def begin_copy(app: App, work: int) -> CopyProgress:
     app.print("\nCopying the mail. Nothing has stopped yet, and Ctrl-C is safe.", "bold")
-    passes = ("copying", "verifying")
-    progress = CopyProgress(app, len(passes) * sum(s.size + s.files * FILE_COST_BYTES for s in plan.surveys.values()))
-    for doing in passes:
-        progress.activity = doing
-        for mirror in mirrors:
-            mirror.run_pass(progress.advance)
-    progress.finish()
-
-
-def copy_recent_changes(mirrors: list[FolderCopier]) -> None:
-    """Copy recently changed mail in several passes, so that little is left to copy while mail is stopped."""
-    for _ in range(CATCH_UP_PASSES):
-        began_s = time.monotonic()
-        if not sum(mirror.run_pass() for mirror in mirrors) or time.monotonic() - began_s < CAUGHT_UP_S:
-            return
+    return CopyProgress(app, work)
 
 
 T = TypeVar("T")
@@ -218,17 +203,22 @@ T = TypeVar("T")
 def ask_until_valid(app: App, question: str, proposal: str, read: Callable[[str], T], *, empty: bool = False) -> T:
     """Repeat a question until `read` parses the answer without SetupError. With `empty`, "" is accepted too."""
     while True:
-        default = proposal or ("" if empty else None)
+        default = proposal if proposal or empty else None
         typed = str(click.prompt(question, default=default, show_default=bool(proposal), err=True))
         text = " ".join(typed.split())  # Normalize whitespace, including no-break spaces pasted from a web page.
-        if odd := next((c for c in text if not c.isprintable()), ""):
-            app.print(f"  the answer contains the invisible character U+{ord(odd):04X} (an arrow key?)", "yellow")
+        invisible = [character for character in text if not character.isprintable()]
+        if invisible:
+            app.print(
+                f"  the answer contains the invisible character U+{ord(invisible[0]):04X} (an arrow key?)", "yellow"
+            )
             continue
         try:
             if text or empty:
                 return read(text)
         except SetupError as error:
-            proposal = print_answer_error(app, error) or (proposal if proposal != text else "")
+            suggestion = print_answer_error(app, error)
+            if suggestion or proposal == text:
+                proposal = suggestion
 
 
 def print_answer_error(app: App, error: SetupError) -> str:

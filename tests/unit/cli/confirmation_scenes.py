@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamail.admin.setup.new_node.base import SetupProcedure
 from hamail.api.client import ControlClient
 from hamail.cli.commands import join_tokens
-from hamail.cli.setup.shared_steps import SetupFlow
 from hamail.core.model.base import EDITION
 from hamail.core.model.cluster_spec import Replication, ResourceSpec
 from hamail.core.model.preflight import MaintenanceEndPreview
@@ -123,12 +123,12 @@ def bare_machine(stage):
     machine = stage.machine = make_bench(root)
     files = stage.layout = layout(root)
     stage.patch.setattr(Machine, "is_root", staticmethod(lambda: True))
-    stage.patch.setattr("hamail.cli.setup.shared_steps.machine_with_long_timeouts", lambda: machine)
+    stage.patch.setattr("hamail.admin.procedure.context.machine_with_long_timeouts", lambda: machine)
     stage.patch.setattr("hamail.system.install_record.installation_problem", lambda: None)
     stage.patch.setattr("hamail.admin.setup.node_provisioning.FileLayout", lambda: files)
     stage.patch.setattr("hamail.admin.setup.databases.all_running_databases", list)
     stage.patch.setattr(MailPlanner, "plan", lambda _: MailPlan())
-    stage.ends_at(SetupFlow, "begin_migration")
+    stage.ends_at(SetupProcedure, "begin_migration")
 
 
 def this_node(stage):

@@ -9,15 +9,16 @@ import jsonschema
 import pytest
 from click.testing import CliRunner, Result
 
-from hamail.admin.setup import init, node_provisioning, probe_account
+from hamail.admin.setup import node_provisioning, probe_account
 from hamail.admin.setup.answer_file import CONSENT_KEYS, TEMPLATE, AnswerFile
 from hamail.admin.setup.answers import Answers
 from hamail.admin.setup.config_template import cluster_toml
+from hamail.admin.setup.new_node import invitations
+from hamail.admin.setup.new_node.choices import SetupChoices
+from hamail.admin.setup.new_node.first_node import Init
+from hamail.admin.setup.new_node.further_node import Join
 from hamail.cli.main import cli
 from hamail.cli.setup import commands
-from hamail.cli.setup.init import InitFlow
-from hamail.cli.setup.join import JoinFlow
-from hamail.cli.setup.shared_steps import SetupChoices
 from hamail.config.cluster import parse_cluster
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.services.base.setup_host import Machine
@@ -39,14 +40,14 @@ class Server:
         self.running = True
         layout = node_provisioning.FileLayout(folder / "etc", folder / "var", "root")
         patch.setattr(node_provisioning, "FileLayout", lambda: layout)
-        patch.setattr(init, "CA_FOLDER", folder / "keep")
+        patch.setattr(node_provisioning, "CA_FOLDER", folder / "keep")
         patch.setattr(Machine, "is_root", staticmethod(lambda: True))
         for name, value in {"has_systemd": False, "fstype": "ext4", "is_virtual": False, "watchdog_device": ""}.items():
             patch.setattr(Machine, name, lambda *_, value=value: value)
         patch.setattr(Machine, "is_unit_active", lambda *_: self.running)
-        patch.setattr(InitFlow, "_make_plan", lambda flow, answers: self._plan(answers, flow.choices))
+        patch.setattr(Init, "_check_answers", lambda flow, answers: self._plan(answers, flow.chosen))
         patch.setattr(probe_account, "try_login", lambda *_: True)
-        patch.setattr(commands, "is_listening", lambda _: False)
+        patch.setattr(invitations, "is_listening", lambda _: False)
         self.has("10.0.0.11")
 
     def _plan(self, answers: Answers, choices: SetupChoices) -> None:
@@ -90,7 +91,7 @@ def test_the_template_has_a_key_for_every_option() -> None:
         o.opts[0][2:].replace("-", "_") for c in (commands.init, commands.join) for o in c.params if "--" in o.opts[0]
     }
     only_options = {"fence", "no_start", "answers", "check", "print_answers", "cancel", "json", "yes", "new_cluster"}
-    assert options - keys == only_options
+    assert options - keys == only_options | {"dry_run"}
 
 
 def test_every_answer_reaches_init(server: Server) -> None:
@@ -177,7 +178,7 @@ def test_the_same_file_never_founds_a_second_cluster(server: Server, screen) -> 
     assert done.exit_code == 3 and "n1" in done.output
     screen(done.output, name="not the first node")
     server.has("10.0.0.11")
-    server.patch.setattr(commands, "is_listening", lambda other: other.name == "n2")
+    server.patch.setattr(invitations, "is_listening", lambda other: other.name == "n2")
     done = server.run("init")
     assert done.exit_code == 3 and "n2" in done.output
     screen(done.output, name="another node runs")
@@ -193,11 +194,14 @@ def test_join_gets_the_consents_of_its_own_node_only(server: Server) -> None:
     server.has("10.0.0.12")
     joined = []
 
-    def run(flow: JoinFlow, token, name, _addresses, witness, check) -> None:
-        check(spec)
-        joined.append((token.cluster, name, witness, flow.choices.aside, flow.choices.overwrite))
+    def plan(join: Join) -> None:
+        token = join.options.read_token()
+        join.check_cluster(spec)
+        choices = join.chosen
+        joined.append((token.cluster, join.options.node, join.options.witness, choices.aside, choices.overwrite))
+        raise SetupError("the test ends here")
 
-    server.patch.setattr(JoinFlow, "run", run)
+    server.patch.setattr(Join, "plan_new", plan)
     server.run("join", "-", text=GOOD)
     server.change("# token_file", "token_file")
     (server.folder / "hamail.token").write_text(f"{GOOD}\r\n")

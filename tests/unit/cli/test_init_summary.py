@@ -17,7 +17,7 @@ DETAILS = ("[groups.mail.resources.dovecot]", "-inet_interfaces = mx1")
 def stage(backend, tmp_path, monkeypatch):
     stage = Stage(backend, tmp_path, monkeypatch)
     bare_machine(stage)
-    monkeypatch.setattr("hamail.cli.setup.init.InitQuestions", lambda app, machine, *_: Answered(app, machine))
+    monkeypatch.setattr("hamail.cli.setup.terminal.InitQuestions", lambda app, machine, *_: Answered(app, machine))
     monkeypatch.setattr(MailPlanner, "plan", lambda _: MailPlan(changes=(CHANGE,), reasons=("a reason",)))
     monkeypatch.setattr("hamail.admin.setup.migration.service_control.running_mail_units", lambda _: ("postfix",))
     return stage

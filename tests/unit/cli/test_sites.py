@@ -2,14 +2,16 @@
 
 import json
 import socket
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.init import plan_init
+from hamail.admin.setup.new_node.sites import OwnLocation
 from hamail.admin.setup.node_provisioning import FileLayout
-from hamail.cli.app import App, ExitCode
+from hamail.cli.app import ExitCode
 from hamail.cli.page import status_html
 from hamail.cli.setup import sites
 from hamail.config.cluster import parse_cluster
@@ -67,15 +69,15 @@ def test_an_answer_file_needs_both_keys_for_each_server(server) -> None:
 )
 def test_join_refuses_a_place_that_does_not_fit(text, site, public) -> None:
     with pytest.raises(SetupError):
-        sites.OwnLocation(App("/nowhere"), site, public).add_to(parse_cluster(text, "c"), "n2", asking=False)
+        OwnLocation(site, public).add_to(parse_cluster(text, "c"), "n2", None)
 
 
 @pytest.mark.parametrize(("text", "sent"), [(WITHOUT_N2, [("n2", "munich")]), (SAMPLE, [])], ids=["new", "known"])
-def test_join_records_only_what_is_new(text, sent, monkeypatch) -> None:
-    orders, own = [], sites.OwnLocation(App("/nowhere"), "munich", "198.51.100.10 2001:db8:2::10")
-    monkeypatch.setattr(sites, "send_when_ready", lambda _, order: orders.append((order.node, order.site)))
-    assert own.add_to(parse_cluster(text, "c"), "n2", asking=False).nodes == parse_cluster(SAMPLE, "c").nodes
-    assert (own.record("n2", can_send=True), orders) == ([], sent)
+def test_join_records_only_what_is_new(text, sent) -> None:
+    orders, own = [], OwnLocation("munich", "198.51.100.10 2001:db8:2::10")
+    cluster = SimpleNamespace(send_order=lambda order: orders.append((order.node, order.site)))
+    assert own.add_to(parse_cluster(text, "c"), "n2", None).nodes == parse_cluster(SAMPLE, "c").nodes
+    assert (own.send(cluster, "n2"), orders) == ("", sent)
 
 
 def test_the_round_trip_is_measured_with_or_without_a_listener() -> None:

@@ -62,7 +62,8 @@ def test_init_leaves_no_mail_behind_on_the_first_server(stage, outcome):
     scenes.bare_machine(stage)
     own_mail(stage)
     stage.patch.setattr(
-        "hamail.cli.setup.init.plan_migration", lambda _, record, __: MigrationPlan(record=record, surveys={})
+        "hamail.admin.setup.new_node.first_node.plan_migration",
+        lambda _, record, __: MigrationPlan(record=record, surveys={}),
     )
     assert outcome(f"{INIT} --yes") == (REFUSED, [])
     assert outcome(f"{INIT} --yes --apply-mail-settings") == (0, ["begin_migration"])

@@ -178,7 +178,11 @@ class FolderCopier:
             self._record_difference(f"{path}/{name}")
         folder = path.rpartition("/")[2]
         maildir = folder in safe_walk.MAILDIR_FOLDERS
-        pattern = safe_walk.MAILDIR_MAIL if maildir else safe_walk.SDBOX_MAIL if folder == "dbox-Mails" else None
+        pattern = None
+        if maildir:
+            pattern = safe_walk.MAILDIR_MAIL
+        elif folder == "dbox-Mails":
+            pattern = safe_walk.SDBOX_MAIL
         equal: set[int | None] = set(known.mails)
         mails = array("q")
         others = []

@@ -20,6 +20,7 @@ import msgspec
 from hamail.admin.setup.migration import symlinks
 from hamail.admin.setup.migration.plan import MigrationPlan
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import DovecotSurvey, unpack_survey
 from hamail.core.model.node_report import NodeReport
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE, MailFolders, MailLink
@@ -53,8 +54,11 @@ def update_disk_size(machine: Machine, etc: Path, spec: ClusterSpec) -> None:
 
     This is needed because this server's disk may have grown since `hamailctl init`.
     """
-    names = [r.parameters["resource"] for g in spec.groups.values() for r in g.resources if r.agent == setup.AGENT]
-    if names and (published := load_mail_folders(etc)).disk_bytes:
+    names = [mirror.parameters["resource"] for group in spec.groups.values() for mirror in GroupParts(group).mirrors]
+    if not names:
+        return
+    published = load_mail_folders(etc)
+    if published.disk_bytes:
         size = max(published.disk_bytes, setup.mirrored_bytes(machine, names[0]))
         save_mail_folders(etc, msgspec.structs.replace(published, disk_bytes=size))
 
@@ -147,8 +151,8 @@ def require_same_ids(machine: Machine, published: MailFolders) -> None:
 
     The error's hint contains shell commands that correct the ids.
     """
-    groups = {one.gr_name: one.gr_gid for one in grp.getgrall()}
-    users = {one.pw_name: one.pw_uid for one in pwd.getpwall()}
+    groups = {group.gr_name: group.gr_gid for group in grp.getgrall()}
+    users = {user.pw_name: user.pw_uid for user in pwd.getpwall()}
     mismatches = []
     steps = list[IdChange]()
     for kind, wanted, here, find in (
@@ -203,8 +207,9 @@ def _affected_units(machine: Machine, steps: list[IdChange]) -> list[str]:
 
 def _fix_instructions(steps: list[IdChange], units: list[str], published: MailFolders) -> str:
     lines = [RENUMBER_SCRIPT] if any(step.old is not None for step in steps) else []
-    lines += [f"trap {shlex.quote('systemctl start ' + shlex.join(units))} EXIT"] if units else []
-    lines += [f"systemctl stop {shlex.join(units)}"] if units else []
+    if units:
+        lines.append(f"trap {shlex.quote('systemctl start ' + shlex.join(units))} EXIT")
+        lines.append(f"systemctl stop {shlex.join(units)}")
     lines += [_id_change_command(step, published) for step in steps]
     text = "\n".join(["Paste this into a root shell on this server, then repeat the join:\n", "( set -e", *lines, ")"])
     if any(step.old is None for step in steps):

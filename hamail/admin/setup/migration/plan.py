@@ -131,7 +131,7 @@ def _check_outward_links(machine: Machine, plan: MigrationPlan) -> tuple[str, ..
     folders = [folder.path for folder in plan.record.moved_folders if folder.link]
     inside = {machine.path(path).resolve() for path in (*folders, plan.record.storage.mount)}
     remarks = []
-    for path, link in ((top, one) for top in folders for one in plan.surveys[top].links):
+    for path, link in ((top, link) for top in folders for link in plan.surveys[top].links):
         end = Path(os.path.realpath(link))
         if end.is_dir() and _is_relative_link_out(link, machine.path(path).resolve()):
             raise SetupError(

@@ -1,8 +1,6 @@
 """Record the progress of an unfinished `init` or `join`. Each step is saved to disk before it is taken."""
 
 import contextlib
-import fcntl
-import os
 from collections.abc import Iterator
 from enum import StrEnum
 from pathlib import Path
@@ -14,11 +12,12 @@ from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.services.drbd.setup import NewResource
 from hamail.services.filesystem.setup import Storage
 from hamail.services.mail.setup import FolderMove, MailPlan
+from hamail.system import locks, work_records
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
-from hamail.system.open_files import open_descriptor
 
 FILE_NAME = ".migration"
+SETUP_COMMANDS = ("init", "join")
 
 
 class Phase(StrEnum):
@@ -112,17 +111,16 @@ class RecordStore:
         write_atomically(RealDisk(), self.path, msgspec.json.encode(record, enc_hook=str))
 
     def delete(self) -> None:
-        self.path.unlink(missing_ok=True)
-        RealDisk().sync_directory(self.path.parent)
+        """Delete the record, and with it the entry by which `status` names the set-up."""
+        for command in SETUP_COMMANDS:
+            work_records.forget(command)
+        if self.path.exists():
+            self.path.unlink()
+            RealDisk().sync_directory(self.path.parent)
 
     @contextlib.contextmanager
-    def locked(self, wait: bool = False) -> Iterator[None]:
+    def locked(self, wait_s: float = 0) -> Iterator[None]:
+        """Exclude another init, join or storage adopt, and the guard unit. Raises LockBusy, which names the holder."""
         self.path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        with open_descriptor(f"{self.path}.lock", os.O_RDWR | os.O_CREAT, 0o600) as handle:
-            try:
-                fcntl.flock(handle, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-            except BlockingIOError:
-                raise SetupError(
-                    "another init, join or storage adopt is running on this machine", "Wait for it, or end it"
-                ) from None
+        with locks.locked(Path(f"{self.path}.lock"), wait_s=wait_s):
             yield

@@ -34,14 +34,9 @@ def machine_with_long_timeouts() -> Machine:
 
 
 def _run(argv: Sequence[str]) -> Result:
-    return run(
-        argv,
-        None
-        if argv[0] in PROGRAMS_WITHOUT_TIMEOUT
-        else SLOW_TIMEOUT_S
-        if argv[0] in SLOW_PROGRAMS
-        else COMMAND_TIMEOUT_S,
-    )
+    if argv[0] in PROGRAMS_WITHOUT_TIMEOUT:
+        return run(argv, None)
+    return run(argv, SLOW_TIMEOUT_S if argv[0] in SLOW_PROGRAMS else COMMAND_TIMEOUT_S)
 
 
 def running_mail_units(machine: Machine) -> tuple[str, ...]:

@@ -297,9 +297,10 @@ class Migration:
         filesystem_setup.restore_fstab(machine, record.fstab, record.partitions)
         if record.was_mounted:
             filesystem_setup.mount(machine, record.storage)
-        for replicated in record.databases if record.databases_changed else ():
-            with _collect_failure(failures):
-                replicated.database.undo()
+        if record.databases_changed:
+            for replicated in record.databases:
+                with _collect_failure(failures):
+                    replicated.database.undo()
         # Ignore a mail filter that fails to restart, so that the mail services, including IMAP, still start.
         with contextlib.suppress(SetupError):
             self._restart_filters()

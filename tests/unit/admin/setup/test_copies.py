@@ -15,8 +15,10 @@ from msgspec.structs import replace
 from hamail.admin.setup import databases, dissolve, init
 from hamail.admin.setup.databases import Database, ReplicatedDatabase
 from hamail.admin.setup.migration.progress_record import Phase
+from hamail.admin.setup.new_node.choices import SetupChoices
+from hamail.admin.setup.new_node.join_disk import DrbdDiskChooser
 from hamail.cli.app import App
-from hamail.cli.setup.join import DrbdDiskChooser
+from hamail.cli.procedures import Terminal
 from hamail.cli.setup.output_and_prompts import show_protection
 from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ClusterSpec
@@ -208,6 +210,13 @@ def test_drbd_needs_no_fence_device(ready: Bench, changes: dict, requires: str, 
         screen(requires, streams[0].getvalue().decode(), *further)
 
 
+def disk_chooser(machine: Bench, choices: SetupChoices) -> DrbdDiskChooser:
+    console = Terminal(App("/nowhere"))
+    return DrbdDiskChooser(
+        machine=machine, console=console, dialogue=None, choices=choices, device=DEVICE, meta_device=""
+    )
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_init_objects_to_a_public_path(ready: Bench, encrypted: bool) -> None:
     """The addresses are only compared; nothing is sent to them."""
@@ -254,8 +263,8 @@ def test_a_used_disk_needs_the_explicit_word(
     spec = planned(ready)
     ready.said[("wipefs",)] = (0, "ext4\n")
     mirror = next(resource for resource in spec.groups["mail"].resources if resource.name == "disk")
-    setup = SimpleNamespace(mirror=mirror, storage=object(), spec=spec, told=SimpleNamespace(disk_bytes=MIB))
-    chooser = DrbdDiskChooser(App("/nowhere"), ready, DEVICE, "", asking=asking, overwrite=option)
+    setup = SimpleNamespace(mirror=mirror, storage=object(), spec=spec, mail_folders=SimpleNamespace(disk_bytes=MIB))
+    chooser = disk_chooser(ready, SetupChoices(interactive=asking, overwrite=option))
     with CliRunner().isolation(input=f"{typed}\n"):
         if taken:
             assert chooser.choose(setup).disk.erase == {DEVICE: "ext4"}
@@ -270,9 +279,11 @@ def test_no_word_gives_join_a_disk_that_it_would_ruin(ready: Bench, signatures, 
     spec = planned(ready)
     ready.said[("wipefs",)] = (0, signatures)
     mirror = next(resource for resource in spec.groups["mail"].resources if resource.name == "disk")
-    setup = SimpleNamespace(mirror=mirror, storage=object(), spec=spec, told=SimpleNamespace(disk_bytes=disk_bytes))
+    setup = SimpleNamespace(
+        mirror=mirror, storage=object(), spec=spec, mail_folders=SimpleNamespace(disk_bytes=disk_bytes)
+    )
     with pytest.raises(SetupError) as raised:
-        DrbdDiskChooser(App("/nowhere"), ready, DEVICE, "", asking=False, overwrite=True).choose(setup)
+        disk_chooser(ready, SetupChoices(overwrite=True)).choose(setup)
     expect_message(raised.value)
 
 

@@ -7,16 +7,16 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.setup.migration import joining_server, service_control
+from hamail.admin.setup.migration import first_start, joining_server, service_control
 from hamail.admin.setup.migration.progress_record import Phase
 from hamail.admin.setup.migration.steps import Migration
-from hamail.cli.setup import shared_steps
 from hamail.core.executor.effects import Checkpoint
 from hamail.core.model import state
 from hamail.daemon.state_files import RevokedEpochsFile
 from hamail.executor.executor import CheckpointFile
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.filesystem import claim_file
+from hamail.system import waiting
 from hamail.system.errors import SetupError
 from hamail.system.safe_walk import survey
 from tests.unit.admin.setup.kit import DEVICE
@@ -72,7 +72,8 @@ def test_new_mail_survives_a_return_that_is_cut_off_anywhere(server: Server) -> 
 )
 def test_waiting_for_the_start(monkeypatch: pytest.MonkeyPatch, course: list, why: str, cleared: int) -> None:
     seconds, clears = [], []
-    monkeypatch.setattr(shared_steps, "time", SimpleNamespace(monotonic=seconds.__len__, sleep=seconds.append))
+    for module in (first_start, waiting):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=seconds.__len__, sleep=seconds.append))
 
     def group(name: str) -> SimpleNamespace:
         phase = state.Phase(course[len(seconds)] or "active")
@@ -84,7 +85,7 @@ def test_waiting_for_the_start(monkeypatch: pytest.MonkeyPatch, course: list, wh
         state=lambda: SimpleNamespace(group=group),
         send_order=lambda *words: clears.append(words),
     )
-    failure = shared_steps.wait_for_first_start(client, 1000)
+    failure = first_start.wait_for_first_start(client, 1000)
     assert why in failure and (bool(failure), len(clears)) == (bool(why), cleared)
 
 

@@ -5,11 +5,11 @@ from hamail.admin.setup.migration.progress_record import MigrationRecord, Record
 from hamail.admin.setup.migration.steps import Migration
 from hamail.cli.setup.init_questions import InitQuestions
 from hamail.config.cluster import parse_cluster
+from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import MailFolders
 from tests.unit.admin.setup.kit import DEVICE
 from tests.unit.admin.setup.migration_kit import write
 from tests.unit.api.test_nodes import SOURCE
-from tests.unit.api.test_nodes import SPEC as FOUR_NODES
 from tests.unit.cli.confirmation_scenes import STORAGE, bare_machine
 from tests.unit.cli.test_setup import GOOD
 
@@ -37,7 +37,8 @@ def interrupted(*, first, **recorded):
         bare_machine(stage)
         write(stage.layout.etc / "cluster.toml", SOURCE)
         RecordStore(stage.layout.etc).save(MigrationRecord(storage=STORAGE, vips=(), first=first, **recorded))
-        stage.patch.setattr("hamail.cli.setup.init.require_ca_node", lambda *_: (FOUR_NODES, "n1"))
+        write(stage.layout.etc / "node.toml", 'node = "n1"\n')
+        CaStore(stage.machine.path("/var/lib/hamail-issuer")).create("mail")
         stage.patch.setattr(Migration, "recover", lambda *_: "")
         for step in ("format_disk", "switch", "remove_copies"):
             stage.ends_at(Migration, step)
@@ -54,20 +55,20 @@ def invited(storage=STORAGE, databases=()):
             def plan(self, **_):
                 return JoinPlan(
                     node="n2" if storage else "n3", witness=not storage, spec=parse_cluster(SOURCE, "the test"),
-                    rejoining=False, watchdog=None, storage=storage, vips=(), told=MailFolders(), remarks=(),
+                    rejoining=False, watchdog=None, storage=storage, vips=(), mail_folders=MailFolders(), remarks=(),
                     databases=databases,
                 )  # fmt: skip
 
             apply = None
 
         bare_machine(stage)
-        stage.patch.setattr("hamail.cli.setup.join.JoinSession", Joining)
+        stage.patch.setattr("hamail.admin.setup.new_node.further_node.JoinSession", Joining)
         stage.ends_at(Joining, "apply")
 
     return scene
 
 
-ANSWERED_QUESTIONS = ("hamail.cli.setup.init.InitQuestions", lambda app, machine, *_: Answered(app, machine))
+ANSWERED_QUESTIONS = ("hamail.cli.setup.terminal.InitQuestions", lambda app, machine, *_: Answered(app, machine))
 QUESTIONS = {
     "init": (bare_machine, INIT, "begin_migration"),
     "init: continued": (interrupted(first=True), "init", "format_disk"),

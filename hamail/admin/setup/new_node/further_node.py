@@ -1,0 +1,366 @@
+"""The procedure of `hamailctl join`, for a mail server or a witness.
+
+The first server keeps serving mail during the join. So the joining server never touches the storage that is in use.
+"""
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
+from hamail.admin.procedure.model import Context, Plan, Step
+from hamail.admin.setup import fence_test, node_provisioning
+from hamail.admin.setup.databases import NEED_A_SEED, ReplicatedDatabase
+from hamail.admin.setup.join import JoinPlan, JoinSession
+from hamail.admin.setup.migration import joining_server
+from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
+from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
+from hamail.admin.setup.migration.steps import signals_ignored
+from hamail.admin.setup.new_node import requests, sites
+from hamail.admin.setup.new_node.base import SetupProcedure
+from hamail.admin.setup.new_node.choices import SetupChoices
+from hamail.admin.setup.new_node.dialogue import Dialogue
+from hamail.admin.setup.new_node.join_disk import DrbdDiskChooser
+from hamail.admin.setup.new_node.results import JoinDocument, SetupResult
+from hamail.config.sites import layout_problems
+from hamail.core.model.api_requests import CopyRequest
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.mailtest import MailTest
+from hamail.pki.enrolment.messages import MailFolders
+from hamail.pki.enrolment.tokens import Token
+from hamail.services.filesystem import setup as filesystem_setup
+from hamail.services.mail.setup import MailPlan, MailPlanner
+from hamail.system import work_records
+from hamail.system.errors import HamailError, SetupError
+
+SERVED_TIMEOUT_S = 60
+INVITATION_HINT = "On the first node: hamailctl token create"
+
+
+@dataclass(frozen=True, kw_only=True)
+class JoinOptions:
+    read_token: Callable[[], Token | None]  # It is called only for a new join, because the rest needs no token.
+    node: str = ""
+    addresses: tuple[str, ...] = ()
+    witness: bool = False
+    device: str = ""
+    meta_device: str = ""
+    site: str = ""
+    public_address: str = ""
+
+
+class Join(SetupProcedure[SetupResult]):
+    name = "join"
+    work_name = "join"
+
+    _spec: ClusterSpec  # The cluster's configuration, with this node's site and public address.
+    _session: JoinSession
+    _setup: JoinPlan
+    _mail_folders: MailFolders
+    _migration_plan: MigrationPlan
+
+    def __init__(self, context: Context, choices: SetupChoices, dialogue: Dialogue, options: JoinOptions) -> None:
+        super().__init__(context, choices, dialogue)
+        self.options = options
+        self._location = sites.OwnLocation(options.site, options.public_address)
+        self._is_witness = False
+        self._seeded: list[ReplicatedDatabase] = []
+        self._test: MailTest | None = None
+        self._dns_records: tuple[str, ...] | UnsetType = UNSET
+
+    @property
+    def continue_command(self) -> str:
+        return shlex.join(["hamailctl", "join", *self.chosen.options_to_continue(), *self._location.options()])
+
+    @property
+    def command(self) -> str:
+        if not self.is_handed_over:
+            return self.continue_command
+        commands = [_seed_command(replicated) for replicated in self._databases_without_copy()]
+        commands += [self._location.renumber_command(self.node), "hamailctl test mail"]
+        return "; ".join(filter(None, commands))
+
+    @property
+    def _units(self) -> tuple[str, ...]:
+        return (node_provisioning.RENEWAL_TIMER, *node_provisioning.hamail_units(self._is_witness))
+
+    # A new join
+
+    def check_cluster(self, spec: ClusterSpec) -> None:
+        """Refuse to join this cluster, before the token is used up."""
+
+    def plan_new(self) -> Plan:
+        if self.continues_without_migration():
+            self._load_own_configuration()
+            return Plan(steps=[Step("Starting hamail", self._start_units), *self._closing_steps()])
+        self._ask_issuer()
+        setup = self._setup
+        chooser = DrbdDiskChooser(
+            machine=self.machine,
+            console=self.console,
+            dialogue=self.dialogue,
+            choices=self.chosen,
+            device=self.options.device,
+            meta_device=self.options.meta_device,
+        )
+        drbd = chooser.choose(setup)
+        self._require_consent_to_databases()
+        if setup.storage is None:
+            return self._plan_without_storage()
+        record = MigrationRecord(
+            storage=setup.storage,
+            vips=setup.vips,
+            other_instances=setup.other_instances,
+            first=False,
+            applying=self.applies_mail_settings,
+            was_mounted=filesystem_setup.is_mounted(self.machine, setup.storage),
+            drbd=drbd,
+            databases=setup.databases,
+        )
+        self._mail_folders = setup.mail_folders
+        self._plan_migration(record)
+        steps = [
+            self.last_check_step(),
+            Step("Fetching the certificate and the configuration", self._enrol_mail_server),
+            Step("Switching to hamail", self._switch),
+            Step("Requesting the first copies", self._request_first_copies),
+            *self._closing_steps(),
+        ]
+        return Plan(steps=steps, question=f"Join as {self.node}, as shown?")
+
+    def _ask_issuer(self) -> None:
+        token = self.options.read_token()
+        if token is None:
+            reason = "no join is unfinished here, so this one needs a TOKEN"
+            raise CommandFailed(ExitCode.USAGE, reason, INVITATION_HINT)
+        self._session = JoinSession(token, self.machine, self.layout)
+        setup = self._session.plan(
+            node=self.options.node, addresses=self.options.addresses, witness=self.options.witness
+        )
+        self.check_cluster(setup.spec)
+        self._setup = replace(setup, new_cluster=self.chosen.new_cluster)
+        self.node = setup.node
+        self._is_witness = setup.witness
+        role = "the witness" if setup.witness else "a mail server"
+        self.console.say(f"This machine becomes {setup.node}, {role} of cluster {setup.spec.name}.", "bold")
+        if setup.rejoining and not self.chosen.new_cluster:
+            self.console.warn(f"{setup.node} was set up before: this machine takes its place, as after a lost disk")
+        self._locate(setup.spec)
+        self.dialogue.show_distance(self._spec, self.node)
+        for remark in setup.remarks:
+            self.console.warn(remark)
+        for problem, remedy in layout_problems(self._spec):
+            self.console.warn(f"{problem}; {remedy}")
+
+    def _locate(self, spec: ClusterSpec) -> None:
+        self._spec = self._location.add_to(spec, self.node, self.dialogue if self.chosen.interactive else None)
+
+    def _require_consent_to_databases(self) -> None:
+        """The first server's data will replace all data of a local database server, even that of other programs."""
+        if self.chosen.databases_aside:
+            return
+        for replicated in self._setup.databases:
+            names = replicated.database.user_databases()
+            if not names:
+                continue
+            found = f"{replicated.database.title} on this server has databases of its own: {', '.join(names)}"
+            question = f"{found}. The first server's data will take their place. Set them aside?"
+            if not (self.chosen.interactive and self.console.confirm(question)):
+                raise SetupError(
+                    f"{found}; nothing was changed",
+                    "Move those in use to the first server. "
+                    f"Then add {self.chosen.flag_spelling('--set-databases-aside')}; nothing is deleted",
+                )
+
+    def _plan_without_storage(self) -> Plan:
+        if self._setup.databases:
+            raise SetupError(
+                "join prepares a database only in a group with a file system",
+                "Take the database out of the configuration until this server has joined",
+            )
+        steps = [
+            Step("Fetching the certificate and the configuration", self._enrol_without_storage),
+            Step("Starting hamail", self._start_units),
+            *self._closing_steps(),
+        ]
+        return Plan(steps=steps, question=f"Join as {self.node}?")
+
+    def _plan_migration(self, record: MigrationRecord) -> None:
+        planner = MailPlanner(
+            self.machine, record.storage.mount, record.vips, record.awaits_user_database, record.other_instances
+        )
+        mail = joining_server.with_first_server_links(self.machine, planner.plan(), self._mail_folders)
+        self._require_same_links(mail)
+        plan = plan_migration(self.machine, replace(record, aside=True), self.permitted_mail_plan(mail))
+        own_mail = [
+            f"in {path}, for example {found.personal}" for path, found in plan.surveys.items() if found.personal
+        ]
+        if own_mail and not (self.chosen.interactive or self.chosen.aside):
+            raise SetupError(
+                "this server holds mail of its own, which would be hidden; nothing was changed",
+                f"To join anyway, add {self.chosen.flag_spelling('--set-mail-aside')}. "
+                "Nothing is deleted: see /usr/share/doc/hamail/docs/migration.md",
+                tuple(own_mail),
+            )
+        record = replace(plan.record, aside=self.chosen.aside or bool(own_mail))
+        self._migration_plan = replace(plan, record=record)
+        self.dialogue.show_mail_changes(mail, diffs=True)
+        self.dialogue.show_storage(self._migration_plan, briefly=False)
+        self.warn_if_settings_unchanged(mail)
+        if record.running and (record.moved_folders or not self.chosen.no_start):
+            self.console.say("Postfix and Dovecot stop on this machine; from now on hamail starts them.", "bold")
+
+    def _require_same_links(self, mail: MailPlan) -> None:
+        if self.applies_mail_settings or self.chosen.no_start:
+            return
+        first_server_applied = replace(self._mail_folders, disk_bytes=0) != MailFolders()
+        outside = [folder.path for folder in mail.folders if folder.path != folder.target]
+        if outside and first_server_applied:
+            raise SetupError(
+                f"after a failover this server would look for mail in {outside[0]}, and find none; nothing was changed",
+                f"Add {self.chosen.flag_spelling('--apply-mail-settings')}, as on the first server",
+            )
+
+    # An unfinished join
+
+    def continues_without_migration(self) -> bool:
+        """True if the join of a node without storage was interrupted after it had written its files."""
+        is_interrupted = any(work.procedure == self.work_name for work in self.interrupted_work())
+        if not is_interrupted or not self.ca.cluster_file.exists() or not self.ca.node_file.exists():
+            return False
+        name = self.ca.own_name()
+        groups = [group for group in self.ca.load_spec().groups.values() if name in group.nodes]
+        return not any(filesystem_setup.group_storages(group) for group in groups)
+
+    def _load_own_configuration(self) -> None:
+        self.console.say("Continuing the unfinished join.", "bold")
+        self.node = self.ca.own_name()
+        self._locate(self.ca.load_spec())
+        self._is_witness = self._spec.nodes[self.node].witness
+
+    def plan_rest(self) -> Plan:
+        self._load_own_configuration()
+        last_steps = [Step("Requesting the first copies", self._request_first_copies), *self._closing_steps()]
+        if self.migration.record.phase is not Phase.COPYING:
+            return Plan(steps=last_steps)
+        self._mail_folders = joining_server.load_mail_folders(self.layout.etc)
+        self._plan_migration(self.migration.record)
+        steps = [Step("Noting the work", self.record_work), Step("Switching to hamail", self._switch), *last_steps]
+        return Plan(steps=steps, question="Continue?")
+
+    # The steps
+
+    def _enrol_mail_server(self) -> None:
+        self.begin_migration(self._migration_plan.record)
+        if self.applies_mail_settings:
+            joining_server.save_mail_folders(self.layout.etc, self._mail_folders)
+        self._use_token()
+
+    def _enrol_without_storage(self) -> None:
+        self.record_work()
+        self._use_token()
+
+    def _use_token(self) -> None:
+        """A token works only once. So Ctrl-C is ignored here, and a failure after its use is no refusal."""
+        try:
+            with signals_ignored():
+                self._session.apply(self._setup)
+        except (HamailError, OSError) as error:
+            if not self._session.has_used_token:
+                raise
+            hint = getattr(error, "hint", "") or INVITATION_HINT
+            reasons = (*getattr(error, "reasons", ()), "the token is used up")
+            raise CommandFailed(ExitCode.FAILED, str(error), hint, reasons) from error
+
+    def _start_units(self) -> None:
+        if self.chosen.no_start:
+            return
+        try:
+            node_provisioning.start_units(self.machine, self._units)
+        except SetupError as error:
+            self.problems.append(error.reason)
+
+    def _switch(self) -> None:
+        if self.applies_mail_settings:
+            joining_server.make_link_parent_folders(self.machine, self._mail_folders)
+        self.switch_to_hamail(self._migration_plan.record, self._units)
+
+    def _databases_without_copy(self) -> list[ReplicatedDatabase]:
+        needed = [found for found in self.migration.record.databases if found.database.kind in NEED_A_SEED]
+        return [replicated for replicated in needed if replicated not in self._seeded]
+
+    def _request_first_copies(self) -> None:
+        record = self.migration.record
+        is_running = bool(record.start) and not self.problems
+        for replicated in self._databases_without_copy():
+            database = replicated.database
+            command = _seed_command(replicated)
+            if not is_running:
+                self.console.say(f"Once hamail runs here, fetch the data of {database.title}: {command}", "bold")
+                continue
+            request = CopyRequest(group=replicated.group, node=replicated.node, resource=database.name, what="seed")
+            error = requests.send_when_ready(self.cluster, request)
+            if error:
+                self.problems.append(f"{database.title} has no copy here yet ({error}). Run: {command}")
+            else:
+                self._seeded.append(replicated)
+        if is_running and not self.problems and (record.drbd or record.databases):
+            self.console.say(
+                "The first copy is made while mail runs. Until it is complete, this server cannot take over.", "bold"
+            )
+            self.console.say("To follow it: hamailctl copies")
+
+    def _closing_steps(self) -> list[Step]:
+        return [
+            Step("Testing the fence devices", self._test_fence_devices),
+            Step("Completing the node's entry", self._complete_entry),
+            Step("Testing mail", self._test_mail),
+        ]
+
+    def _test_fence_devices(self) -> None:
+        if self._is_witness or self.chosen.json:
+            return
+        for warning in fence_test.warnings_after_join(self._spec, self.node):
+            self.console.warn(warning)
+
+    def _complete_entry(self) -> None:
+        self.console.say(f"{self.node} has joined cluster {self._spec.name}.", "bold green")
+        command = self._location.renumber_command(self.node)
+        if not command:
+            return
+        advice = f"To complete the entry of {self.node}, run on a mail server: {command}"
+        if self._is_witness or self.chosen.no_start or self.problems:  # A witness may not change the configuration.
+            self.console.warn(advice)
+            return
+        error = self._location.send(self.cluster, self.node)
+        if error:
+            self.problems.append(f"{error}. {advice}")
+
+    def _test_mail(self) -> None:
+        if self._is_witness and not (self.chosen.test_to or self.chosen.json):
+            self.console.say("A witness only votes. Mail is tested on the mail servers.")
+        elif not self.chosen.no_start and not self.problems:
+            self._test = self.send_test_mail(self.chosen.test_to, 0 if self._is_witness else SERVED_TIMEOUT_S)
+        self._dns_records = sites.announce_dns_records(self.console, self.machine, self._spec, self.node)
+        work_records.forget(self.work_name)  # A node without storage has no migration that would have done this.
+
+    def result(self) -> SetupResult:
+        document = JoinDocument(
+            result="done",
+            node=self.node,
+            troubles=tuple(self.problems),
+            test_mail=self._test,
+            dns_records=self._dns_records,
+        )
+        return self.result_with(document, self._units)
+
+    def preview(self) -> JoinDocument:
+        """Return the document for a dry run."""
+        return JoinDocument(result="planned", changed=False, node=self.node, troubles=())
+
+
+def _seed_command(replicated: ReplicatedDatabase) -> str:
+    return f"hamailctl copies seed {replicated.group} {replicated.node} {replicated.database.name}"

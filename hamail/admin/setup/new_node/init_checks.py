@@ -1,0 +1,85 @@
+"""What `init` refuses unless the administrator has allowed it. Each function raises SetupError, and changes nothing."""
+
+from pathlib import PurePath
+
+from hamail.admin.setup.migration.progress_record import MigrationRecord
+from hamail.admin.setup.new_node.choices import SetupChoices
+from hamail.config.node_settings import ALLOWED_MOUNTS
+from hamail.services.base.setup_host import Machine
+from hamail.services.filesystem import setup as filesystem_setup
+from hamail.services.mail.setup import MailPlan
+from hamail.system.errors import SetupError
+from hamail.system.safe_walk import survey
+
+
+def require_allowed_mount(mount: str, choices: SetupChoices) -> None:
+    """Refuse a mount point now that the executor would reject only after the set-up has stopped mail."""
+    is_allowed = any(PurePath(mount).is_relative_to(folder) for folder in ALLOWED_MOUNTS)
+    if not is_allowed and not choices.no_start:
+        raise SetupError(
+            f"hamail is not allowed to mount anything at {mount}",
+            "Choose a folder in /srv, or use --no-start and add it to allow.mounts in node.toml before the start",
+        )
+
+
+def require_replication_can_start(record: MigrationRecord, choices: SetupChoices) -> None:
+    if choices.no_start and record.databases:
+        raise SetupError("a replicated database needs hamail to run, so --no-start cannot be combined with --database")
+    if choices.no_start and record.drbd and record.was_mounted:
+        raise SetupError(
+            "DRBD cannot take a disk that stays mounted, as it would with --no-start", "Leave --no-start out"
+        )
+
+
+def require_consent_to_shrink(record: MigrationRecord, choices: SetupChoices) -> None:
+    if record.drbd and record.drbd.disk.shrink and not (choices.shrink or choices.interactive):
+        raise SetupError(
+            f"the file system on {record.storage.device} leaves no room for DRBD's meta-data; nothing was changed",
+            f"Add {choices.flag_spelling('--shrink')}, or name a small, empty device for it: --meta-device PATH",
+        )
+
+
+def require_no_mail_left_behind(
+    machine: Machine, mail: MailPlan, record: MigrationRecord, choices: SetupChoices
+) -> None:
+    if record.applying or choices.no_start:
+        return
+    for folder in mail.folders:
+        is_outside = folder.link and folder.path != folder.target
+        if is_outside and survey(machine.path(folder.path), queue=False).personal:
+            raise SetupError(
+                f"{folder.path} holds mail that the second server could never see; nothing was changed",
+                f"Add {choices.flag_spelling('--apply-mail-settings')}, which brings it onto the disk for mail",
+            )
+
+
+def require_consent_to_disk(machine: Machine, mail: MailPlan, record: MigrationRecord, choices: SetupChoices) -> None:
+    """An empty disk may be the wrong one, and a disk with contents must not be prepared."""
+    device = record.storage.device
+    option = choices.flag_spelling("--prepare-storage")
+    is_empty = _is_disk_empty(machine, record)
+    if choices.prepare and not is_empty:
+        raise SetupError(
+            f"--prepare-storage is for an empty disk; {device} is not empty, or cannot be read",
+            f"Its contents are not touched. Leave {option} out",
+        )
+    if is_empty and not (choices.prepare or choices.interactive or _expects_empty_disk(mail, record, choices)):
+        raise SetupError(
+            f"{device} is empty: Postfix and Dovecot would not find their folders",
+            f"If no machine has it mounted, add {option}",
+        )
+
+
+def _is_disk_empty(machine: Machine, record: MigrationRecord) -> bool:
+    if record.is_disk_blank:
+        return True
+    return not record.was_mounted and filesystem_setup.is_empty(machine, record.storage.device, record.storage.fstype)
+
+
+def _expects_empty_disk(mail: MailPlan, record: MigrationRecord, choices: SetupChoices) -> bool:
+    """True if all mail is about to be moved to the disk. Settings that already point to it expect mail there."""
+    if not record.applying or not mail.folders:
+        return False
+    if choices.name_in_file and record.is_disk_blank:  # An answer file must allow the formatting of a disk itself.
+        return False
+    return all(folder.path != folder.target for folder in mail.folders)

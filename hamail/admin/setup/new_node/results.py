@@ -1,0 +1,46 @@
+"""What `init` and `join` report."""
+
+from dataclasses import dataclass
+
+from msgspec import UNSET, Struct, UnsetType
+
+from hamail.core.model.base import NodeName
+from hamail.core.model.mailtest import MailTest
+
+
+class InitDocument(Struct, frozen=True, kw_only=True):
+    result: str
+    node: NodeName
+    changed: bool = True
+    # The `hamailctl join` command line for each of the other machines. It is empty if --answers was used.
+    join: dict[NodeName, str]
+    waiting: tuple[NodeName, ...] | UnsetType = UNSET  # The nodes that have not joined yet.
+    troubles: tuple[str, ...]
+    configuration: str
+    test_mail: MailTest | UnsetType | None = UNSET
+    dns_records: tuple[str, ...] | UnsetType = UNSET  # What to publish for a pair without a floating address.
+
+
+class JoinDocument(Struct, frozen=True, kw_only=True):
+    result: str
+    changed: bool = True
+    node: NodeName
+    troubles: tuple[str, ...]
+    test_mail: MailTest | None = None
+    dns_records: tuple[str, ...] | UnsetType = UNSET
+
+
+@dataclass(frozen=True, kw_only=True)
+class SetupResult:
+    document: InitDocument | JoinDocument
+    units: tuple[str, ...] = ()  # The systemd units of this node.
+    starts_later: bool = False  # True if the administrator will start the units.
+    daemon_runs: bool = False
+    has_backup_password: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class CancelResult:
+    node: NodeName
+    server_state: str
+    joined: tuple[NodeName, ...]  # The other machines that still belong to the abandoned cluster.

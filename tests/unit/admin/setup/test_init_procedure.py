@@ -1,0 +1,328 @@
+"""The guards of `init` and `init --cancel`, and what they leave behind when they fail."""
+
+import os
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from hamail.admin.procedure import runner
+from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
+from hamail.admin.setup.databases import Database, ReplicatedDatabase
+from hamail.admin.setup.migration import guard, service_control
+from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
+from hamail.admin.setup.migration.steps import Migration
+from hamail.admin.setup.new_node import init_checks
+from hamail.admin.setup.new_node.choices import SetupChoices
+from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
+from hamail.services.drbd.setup import BackingDiskPlan, NewResource
+from hamail.services.filesystem.setup import Storage
+from hamail.services.mail.setup import FolderMove, MailPlan
+from hamail.system import work_records
+from hamail.system.errors import HamailError, SetupError
+from tests.unit.admin.setup.kit import DEVICE
+from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, UNITS, write
+from tests.unit.procedures.kit import Console, Killed
+from tests.unit.procedures.setup_scenes import CancelledInit, FirstServer, FirstServerFromAFile
+
+SWITCH = "Switching to hamail"
+
+
+@pytest.fixture
+def build(tmp_path, monkeypatch):
+    for name in ("os.fsync", "os.fdatasync", "hamail.system.safe_walk.sync_file_system"):
+        monkeypatch.setattr(name, lambda *_: None)
+    return lambda kind: kind(tmp_path.resolve(), monkeypatch)
+
+
+@pytest.fixture
+def scene(build):
+    return build(FirstServer)
+
+
+def exit_code(scene, *arguments, **options):
+    with pytest.raises(HamailError) as raised:
+        scene.run(*arguments, **options)
+    return exit_code_of(raised.value)
+
+
+def assert_refused(scene):
+    before = scene.snapshot()
+    assert exit_code(scene) is ExitCode.REFUSED
+    assert scene.snapshot() == before
+
+
+def kill_while_mail_is_stopped(scene):
+    def kill(*_):
+        raise Killed
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(Migration, "_set_up_drbd_on_disk", kill)
+        scene.run()
+    assert scene.machine.units.isdisjoint(UNITS)
+
+
+def change_record(scene, **changes):
+    scene.machine.records.save(replace(scene.machine.records.load(), **changes))
+
+
+def test_a_finished_init_invites_the_second_server_and_tests_mail(scene):
+    document = scene.run().document
+    assert (document.waiting, document.test_mail.result, document.troubles) == (("n2",), "passed", ())
+    assert document.join["n2"].endswith("--apply-mail-settings") and document.join["n3"].endswith("--witness")
+    assert ["postqueue", "-c", "/etc/postfix", "-f"] in scene.machine.ran
+    assert_refused(scene)
+
+
+def test_an_answer_file_prints_no_token_and_a_second_run_changes_nothing(build):
+    scene = build(FirstServerFromAFile)
+    console = Console()
+    assert scene.run(console).document.join == {}
+    assert "hamail1." not in "".join(console.lines)
+    before = scene.snapshot()
+    assert scene.run().document.result == "unchanged"
+    assert scene.snapshot() == before
+
+
+def test_mail_runs_until_the_witness_has_joined(scene):
+    scene.dialogue.during_copy = lambda: None
+    units_while_waiting = []
+
+    class Watching(Console):
+        def say(self, text, style=""):
+            if "n3" in text and (scene.root / "srv/mail" / MAIL).exists():
+                units_while_waiting.append(set(scene.machine.units))
+                scene.meanwhile()
+
+    scene.run(Watching())
+    assert units_while_waiting[0] >= {*UNITS, "hamail-issuer.socket"}
+    scene.verify()
+
+
+def test_a_witness_that_stops_answering_at_the_last_moment_undoes_the_switch(scene):
+    def silence(step):
+        scene.witness_answers = step.name != SWITCH
+
+    assert exit_code(scene, before_step=silence) is ExitCode.FAILED
+    assert scene.machine.units >= UNITS and "hamaild.service" not in scene.machine.units
+    assert (scene.root / MAIL).resolve() == scene.root / MAIL
+    assert scene.dialogue.alerts
+
+
+def test_a_start_that_fails_is_rolled_back_and_is_no_refusal(scene):
+    scene.start_failure = "the address is in use"
+    assert exit_code(scene) is ExitCode.FAILED
+    assert scene.machine.units >= UNITS and "hamaild.service" not in scene.machine.units
+    assert [work.running for work in work_records.read_all()] == [False]
+    assert scene.dialogue.test_mails == 0
+
+
+def test_a_start_that_cannot_be_rolled_back_is_reported(scene):
+    scene.machine.units.clear()
+    scene.start_failure = "the address is in use"
+    (problem,) = scene.run().document.troubles
+    assert scene.start_failure in problem
+
+
+def test_a_failed_test_mail_to_a_named_recipient_is_a_problem(scene):
+    scene.choices = replace(scene.choices, test_to="anna")
+    scene.dialogue.test_result = "failed"
+    assert scene.run().document.troubles
+
+
+def test_no_start_starts_nothing_and_is_part_of_the_command_that_continues(scene):
+    scene.choices = SetupChoices(apply_mail=True, no_start=True)
+    scene.run_until(SWITCH)
+    assert [work.command for work in work_records.read_all()] == ["hamailctl init --no-start"]
+    scene.run()
+    assert scene.machine.units == UNITS
+
+
+def test_ctrl_c_brings_mail_back_without_the_guard(scene):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    scene.patch.setattr(Migration, "_set_up_drbd_on_disk", interrupt)
+    assert exit_code(scene) is ExitCode.FAILED
+    assert scene.machine.units >= UNITS and scene.machine.records.load().phase is Phase.COPYING
+
+
+def test_mail_comes_back_before_the_question_and_no_means_no(scene):
+    kill_while_mail_is_stopped(scene)
+    exit_code(scene, Console(agrees=False), yes=False)
+    assert scene.machine.units >= UNITS and "hamaild.service" not in scene.machine.units
+
+
+def test_a_dry_run_does_not_recover(scene):
+    kill_while_mail_is_stopped(scene)
+    before = scene.snapshot()
+    runner.dry_run(scene.make(scene.context()))
+    assert scene.snapshot() == before
+
+
+@pytest.mark.parametrize("phase", [Phase.COPYING, Phase.SWITCHING])
+def test_work_that_0_3_0_left_unfinished_is_finished(scene, phase):
+    """That version wrote the migration's record with these fields, and no record of work."""
+    fields = """storage vips first other_instances options applying phase mail copies claim was_mounted needs_mount
+    suffix partitions fstab running filters start detection_ms addresses served aside drbd databases
+    databases_changed"""
+    if phase is Phase.COPYING:
+        scene.run_until(SWITCH)
+    else:
+        kill_while_mail_is_stopped(scene)
+    stored = msgspec.json.decode(scene.machine.records.path.read_bytes())
+    assert stored["options"] == {"cluster": "mail"}
+    scene.machine.records.path.write_bytes(msgspec.json.encode({name: stored[name] for name in fields.split()}))
+    work_records.forget("init")
+    scene.run()
+    scene.verify()
+
+
+@pytest.mark.parametrize("unit", ["hamaild", "hamail-executor"])
+def test_nothing_is_copied_once_hamail_was_started_by_hand(scene, unit):
+    scene.run_until(SWITCH)
+    scene.machine.units.add(unit)
+    assert_refused(scene)
+
+
+def test_other_answers_do_not_continue_an_init(scene):
+    scene.run_until(SWITCH)
+    scene.given = {"cluster": "other"}
+    assert_refused(scene)
+
+
+def test_init_does_not_continue_a_join(scene):
+    scene.run_until(SWITCH)
+    change_record(scene, first=False)
+    assert_refused(scene)
+
+
+def test_init_does_not_continue_with_other_instances_of_postfix(scene):
+    scene.run_until(SWITCH)
+    scene.mail_plan = replace(scene.mail_plan, instances=("/etc/postfix-out",))
+    assert_refused(scene)
+
+
+def test_init_does_not_continue_while_another_process_has_the_record(scene):
+    scene.run_until(SWITCH)
+    with scene.machine.records.locked():
+        assert_refused(scene)
+
+
+def test_a_continued_init_keeps_its_consent_to_the_mail_settings(scene):
+    scene.run_until(SWITCH)
+    scene.choices = SetupChoices()
+    scene.run()
+    scene.verify()
+
+
+def test_a_set_up_during_the_question_is_not_overwritten(scene):
+    class Slow(Console):
+        def confirm(self, question):
+            write(scene.layout.etc / "cluster.toml", "theirs")
+            return True
+
+    assert exit_code(scene, Slow(), yes=False) is ExitCode.REFUSED
+    assert (scene.layout.etc / "cluster.toml").read_text() == "theirs" and not scene.machine.records.load()
+
+
+def test_the_files_of_a_running_node_are_never_leftovers(scene):
+    scene.run()
+    write(scene.layout.etc / ".setup-unfinished", f'["{scene.layout.certificate}"]')
+    assert_refused(scene)
+
+
+def test_a_mount_point_that_the_executor_would_reject_is_refused(scene):
+    scene.dialogue.answers = replace(scene.dialogue.answers, mount="/nowhere/mail")
+    scene.mail_plan = MailPlan()
+    scene.machine.answer(["umount"])
+    assert_refused(scene)
+
+
+RECORD = MigrationRecord(storage=Storage(device=DEVICE, mount="/srv/mail", fstype="ext4"), vips=(), first=True)
+DRBD = NewResource(disk=BackingDiskPlan(device=DEVICE, size=1 << 30), resource="mail", device="/dev/drbd0", nodes={})
+DATABASE = ReplicatedDatabase(database=Database(kind="mariadb", name="mariadb"), group="mail", node="n1", nodes={})
+
+
+@pytest.mark.parametrize("changes", [{"databases": (DATABASE,)}, {"drbd": DRBD, "was_mounted": True}])
+def test_replication_needs_hamail_to_start(changes):
+    record = replace(RECORD, **changes)
+    init_checks.require_replication_can_start(record, SetupChoices())
+    with pytest.raises(SetupError):
+        init_checks.require_replication_can_start(record, SetupChoices(no_start=True))
+
+
+def test_a_blank_disk_is_formatted_only_if_that_is_clearly_meant(bench):
+    record = replace(RECORD, drbd=replace(DRBD, disk=replace(DRBD.disk, new_uuid="1234")))
+    outside = MailPlan(folders=FOLDERS)
+    on_the_disk = MailPlan(folders=(FolderMove(path="/srv/mail/box", target="/srv/mail/box", what="mail"), *FOLDERS))
+    init_checks.require_consent_to_disk(bench, outside, record, SetupChoices())
+    for mail, planned, choices in (
+        (on_the_disk, record, SetupChoices()),
+        (outside, replace(record, applying=False), SetupChoices()),
+        (outside, record, SetupChoices(name_in_file="n1")),
+    ):
+        with pytest.raises(SetupError):
+            init_checks.require_consent_to_disk(bench, mail, planned, choices)
+        init_checks.require_consent_to_disk(bench, mail, planned, replace(choices, prepare=True))
+
+
+def test_a_half_cancelled_init_can_only_be_cancelled(build):
+    scene = build(CancelledInit)
+    scene.run_until("Removing the configuration")
+    assert [work.command for work in work_records.read_all()] == ["hamailctl init --cancel"]
+    scene.is_cancelling = False
+    assert_refused(scene)
+
+
+def test_a_finished_init_is_not_cancelled(build):
+    scene = build(CancelledInit)
+    scene.is_cancelling = False
+    scene.run()
+    scene.is_cancelling = True
+    assert_refused(scene)
+
+
+def test_cancelling_rolls_back_before_it_removes_the_copies(build):
+    scene = build(CancelledInit)
+    scene.is_cancelling = False
+    kill_while_mail_is_stopped(scene)
+    scene.is_cancelling = True
+    epochs = scene.layout.state / "served"
+    write(epochs, "7")
+    assert scene.run().joined == ("n3",)
+    scene.verify()
+    assert not epochs.exists()
+
+
+def test_the_list_of_links_stays_once_hamail_has_served_mail(build):
+    scene = build(CancelledInit)
+    change_record(scene, served=True)
+    scene.run()
+    assert (scene.layout.etc / MAIL_FOLDERS_FILE).exists()
+
+
+def test_the_guard_names_the_holder_of_the_lock_and_still_brings_mail_back(scene):
+    kill_while_mail_is_stopped(scene)
+    scene.patch.setattr(guard, "LOCK_WAIT_S", 0)
+    lock = scene.machine.records.locked()
+    lock.__enter__()
+    logged = []
+
+    def log(text):
+        logged.append(text)
+        assert scene.machine.units.isdisjoint(UNITS), "the command that has the lock is still at work"
+        if len(logged) == 2:
+            lock.__exit__(None, None, None)
+
+    guard.bring_mail_back(scene.machine, scene.machine.records, scene.cluster, log)
+    assert len(logged) == 2 and str(os.getpid()) in logged[0]
+    assert scene.machine.units >= UNITS and not scene.machine.path(service_control.FILE).exists()
+
+
+def test_the_guard_gives_up_if_nothing_is_unfinished(scene):
+    scene.patch.setattr(guard, "LOCK_WAIT_S", 0)
+    logged = []
+    with scene.machine.records.locked():
+        guard.bring_mail_back(scene.machine, scene.machine.records, scene.cluster, logged.append)
+    assert len(logged) == 1
