@@ -1,121 +1,127 @@
-"""Sets up the trust between mail servers, and reaches them over SSH.
+"""Sets up and removes the trust between mail servers, and names the files and units that belong to sync.
 
-Two servers exchange cards, which hold a node's names, its key for sync and its host key. Only root hands a card over.
-hamaild supplies the addresses, but a wrong address leads nowhere, because the host key is tied to the node's name.
+Two servers exchange introductions, which hold a node's names, its key for sync and its host key. Only root hands an
+introduction over.
 """
 
 import re
 import shutil
 import socket
 from pathlib import Path
+from typing import NamedTuple
 
-from hamail.admin import local_node
+from hamail.admin.ssh import commands, keys
+from hamail.admin.ssh import peers as ssh_peers
 from hamail.core.model.base import NAME_PATTERN
-from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.services.base.setup_host import Machine
 from hamail.services.mail import shared_files
-from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
-from hamail.system.install_record import HOME
 from hamail.system.programs import read_head
 
 STATE = Path("/var/lib/hamail-sync")
 JOURNAL = STATE / "unfinished.json"
-KEY = STATE / "key"
 KNOWN_HOSTS = shared_files.KNOWN_HOSTS
-# hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
 RUN = Path("/run/hamail-sync")
 PENDING = Path("/run/hamail-executor/sync-pending")  # If this file stays, hamaild warns that automatic sync fails.
-HOST_KEY = Path("/etc/ssh/ssh_host_ed25519_key.pub")
-AUTHORIZED_KEYS = "/root/.ssh/authorized_keys"
 HOOK = "/etc/letsencrypt/renewal-hooks/deploy/hamail-sync"
 TIMER = "hamail-sync.timer"
+SERVICE = "hamail-sync.service"
 FINISH = "hamail-sync-finish.service"
-CARD = re.compile(
-    rf"hamail-sync:(?P<node>{NAME_PATTERN}):(?P<hostname>[\w.-]+):(?P<key>[A-Za-z0-9+/]{{68}}):(?P<host>[A-Za-z0-9+/]{{68}})"
-)
-ANSWER_S = 600
-SSH_OPTIONS = (
-    *("BatchMode=yes", "IdentitiesOnly=yes", "IdentityAgent=none", "ControlPath=none", "ClearAllForwardings=yes"),
-    *("StrictHostKeyChecking=yes", f"UserKnownHostsFile={KNOWN_HOSTS}", "GlobalKnownHostsFile=none"),
-    *("UpdateHostKeys=no", "ConnectTimeout=10", "ServerAliveInterval=5", "LogLevel=ERROR"),
-)
 HOOK_SCRIPT = """#!/bin/sh
 # Written by `hamailctl sync enable`. It hands a renewed certificate to the other mail servers.
 [ -x /usr/bin/hamailctl ] || exit 0
 systemctl try-reload-or-restart postfix dovecot
 exec /usr/bin/hamailctl sync --from-here --only "$RENEWED_LINEAGE" --force --yes
 """
+INTRODUCTION_PREFIX = "hamail-sync:"
+_KEY = "[A-Za-z0-9+/]{68}"
+_INTRODUCTION = re.compile(
+    rf"{INTRODUCTION_PREFIX}(?P<node>{NAME_PATTERN}):(?P<hostname>[\w.-]+):(?P<key>{_KEY}):(?P<host_key>{_KEY})"
+)
+
+AUTHORIZED_KEYS = keys.AUTHORIZED_KEYS
+HOST_KEY = keys.HOST_KEY
+SSH_OPTIONS = commands.KEY_OPTIONS
+ask = ssh_peers.send
+is_trusted = ssh_peers.is_trusted
+replace_lines = keys.replace_lines
+require_mail_server = ssh_peers.require_mail_server
 
 
-def require_mail_server(spec: ClusterSpec, node: str) -> None:
-    if node not in spec.nodes or spec.nodes[node].witness:
-        raise SetupError(f"{node} is not a mail server of this cluster, and sync works only between mail servers")
+class Introduction(NamedTuple):
+    """Both keys are public Ed25519 keys, without the name of their type."""
+
+    node: str
+    hostname: str
+    key: str
+    host_key: str
+
+    def __str__(self) -> str:
+        return INTRODUCTION_PREFIX + ":".join(self)
 
 
-def own_card(machine: Machine) -> str:
-    if not HOST_KEY.exists() or not machine.has_program("ssh-keygen"):
-        raise SetupError(f"sync needs SSH, and the host key {HOST_KEY}", "Install it: apt install openssh-server")
-    STATE.mkdir(0o700, exist_ok=True)
-    if not KEY.exists():
-        machine.run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(KEY))
-    keys = (read_head(key).split()[1] for key in (Path(f"{KEY}.pub"), HOST_KEY))
-    return ":".join(("hamail-sync", local_node.own_name(), socket.gethostname(), *keys))
+def find_introduction(text: str) -> Introduction | None:
+    found = _INTRODUCTION.search(text)
+    return Introduction(**found.groupdict()) if found else None
 
 
-def replace_lines(file: Path, pattern: str, new: str = "") -> None:
-    file = file.resolve()
-    old = file.read_bytes().splitlines() if file.exists() else []
-    lines = [line for line in old if not re.search(pattern.encode(), line)] + new.encode().splitlines()
-    if lines != old:
-        file.parent.mkdir(0o700, exist_ok=True)
-        write_atomically(RealDisk(), file, b"".join(line + b"\n" for line in lines))
+def state_folder(machine: Machine) -> Path:
+    return machine.path(str(STATE))
 
 
-def trust(machine: Machine, card: re.Match[str], *, automatic: bool) -> None:
-    """Let the node on this card sync with this one. An earlier card with the same name or key is replaced."""
-    node = card["node"]
-    forced = f'restrict,command="{HOME}/bin/python -I -m hamail.admin.sync {node}"'
-    line = f"{forced} ssh-ed25519 {card['key']} hamail-sync:{node}"
-    replace_lines(machine.path(AUTHORIZED_KEYS), rf" {re.escape(card['key'])} | hamail-sync:{node}$", line)
-    replace_lines(KNOWN_HOSTS, f"^hamail-{node} ", f"hamail-{node} ssh-ed25519 {card['host']} {card['hostname']}")
-    machine.path(HOOK).parent.mkdir(parents=True, exist_ok=True)
-    write_atomically(RealDisk(), machine.path(HOOK), HOOK_SCRIPT.encode(), mode=0o755)
-    machine.run_checked("systemctl", "enable", FINISH)
+def host_key(machine: Machine) -> str:
+    """Raises SetupError if this machine has no SSH server."""
+    words = read_head(machine.path(str(keys.HOST_KEY))).split()
+    if len(words) < 2:
+        hint = "Install it: apt install openssh-server"
+        raise SetupError(f"sync needs SSH, and the host key {keys.HOST_KEY}", hint)
+    return words[1]
+
+
+def own_introduction(machine: Machine, node: str) -> Introduction:
+    """Make this node's key for sync, unless it has one."""
+    folder = state_folder(machine)
+    folder.mkdir(0o700, exist_ok=True)
+    public_key = keys.ensure_key(folder / "key")
+    # The history of the files knows this installation by a checksum of key.pub, so a right one is not rewritten.
+    if not read_head(folder / "key.pub").startswith(public_key):
+        write_atomically(RealDisk(), folder / "key.pub", f"{public_key}\n".encode())
+    return Introduction(node, socket.gethostname(), public_key.split()[1], host_key(machine))
+
+
+def trust(machine: Machine, other: Introduction) -> None:
+    """Let another node sync with this one. Its earlier key is replaced, and so is an earlier name of its key."""
+    machine.run_checked("systemctl", "enable", FINISH)  # It must be there before the first file can arrive.
+    forced_command = " ".join(commands.module_command(ssh_peers.MODULE, other.node))
+    comment = f"hamail-sync:{other.node}"
+    line = keys.authorized_line(f"ssh-ed25519 {other.key}", command=forced_command, comment=comment)
+    keys.replace_lines(machine.path(keys.AUTHORIZED_KEYS), rf" {re.escape(other.key)} | {re.escape(comment)}$", line)
+    alias = f"hamail-{other.node}"
+    line = f"{alias} ssh-ed25519 {other.host_key} {other.hostname}"
+    keys.replace_lines(state_folder(machine) / KNOWN_HOSTS.name, f"^{re.escape(alias)} ", line)
+
+
+def set_triggers(machine: Machine, *, automatic: bool) -> None:
+    """Install certbot's hook, and turn automatic sync on or off."""
+    hook = machine.path(HOOK)
+    hook.parent.mkdir(parents=True, exist_ok=True)
+    write_atomically(RealDisk(), hook, HOOK_SCRIPT.encode(), mode=0o755)
     machine.run_checked("systemctl", "enable" if automatic else "disable", "--now", TIMER)
-    machine.run_checked("systemctl", "stop", "hamail-sync.service")
+    machine.run_checked("systemctl", "stop", SERVICE)
     for file in (PENDING, RUN / "turns"):  # If the timer is on, it now starts a new attempt.
         machine.path(str(file)).unlink(missing_ok=True)
 
 
 def disable(machine: Machine) -> None:
-    """Remove everything that `trust` and `own_card` have set up. The backups stay."""
-    if (state := machine.path(str(STATE))).exists():
-        machine.run_checked("systemctl", "disable", "--now", TIMER, FINISH)
-        machine.run_checked("systemctl", "stop", "hamail-sync.service")
-        machine.run_checked("systemctl", "start", FINISH)
-        replace_lines(machine.path(AUTHORIZED_KEYS), r" hamail-sync:\S+$")
-        for file in (HOOK, str(PENDING)):
-            machine.path(file).unlink(missing_ok=True)
-        shutil.rmtree(state)
-
-
-def is_trusted(node: str) -> bool:
-    return f"hamail-{node} " in read_head(KNOWN_HOSTS)
-
-
-def ask(node: str, address: str, request: bytes) -> bytes:
-    """Send a request to the forced command on another node, and return its answer. Raises HamailError."""
-    if not is_trusted(node) or not re.fullmatch(r"\w[\w.:-]*", address):
-        raise SetupError(f"sync is not set up with it. Run: hamailctl sync enable {address}")
-    options = [f"-o{option}" for option in (*SSH_OPTIONS, f"HostKeyAlias=hamail-{node}")]
-    done = programs.run(["ssh", "-Ta", "-i", KEY, "-l", "root", *options, address, "false"], ANSWER_S, stdin=request)
-    if done.code:
-        cause = done.stderr.strip().rpartition("\n")[2] or "it does not accept this node's key for sync"
-        if "Permission denied" in cause:
-            cause += " Check PermitRootLogin there."
-        if "Permission denied" in cause or "Host key" in cause:
-            cause += f" If it was reinstalled, run: hamailctl sync enable {address}"
-        raise SetupError("its hamail is too old for sync: upgrade it" if "No module named" in cause else cause)
-    return done.data.rpartition(b"\n")[2]  # Root's shell may print something first.
+    """Remove everything that `sync enable` has set up. The backups stay. This can be repeated after an interruption."""
+    folder = state_folder(machine)
+    if not folder.exists():
+        return
+    keys.replace_lines(machine.path(keys.AUTHORIZED_KEYS), r" hamail-sync:\S+$")
+    machine.run_checked("systemctl", "disable", "--now", TIMER, FINISH)
+    machine.run_checked("systemctl", "stop", SERVICE)
+    machine.run_checked("systemctl", "start", FINISH)  # Otherwise half of an interrupted sync would stay in place.
+    for file in (HOOK, str(PENDING)):
+        machine.path(file).unlink(missing_ok=True)
+    shutil.rmtree(folder)

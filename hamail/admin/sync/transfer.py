@@ -164,7 +164,7 @@ class Pair:
         paths = sorted(path for path in self.ours.keys() - self._theirs.keys() if self.ours[path].digest)
         if paths:
             raise HamailError(
-                f"{self.transfer.target}: {_listed(paths)} cannot be copied, because a skip rule, "
+                f"{self.transfer.target}: {listed(paths)} cannot be copied, because a skip rule, "
                 "or a folder, file or link that the other server does not have, is in the way"
             )
 
@@ -187,7 +187,7 @@ class Pair:
             self._install([path for path in paths if path not in in_conflict], despite_outage=despite_outage)
         if in_conflict and not self.transfer.error:
             self.transfer.error = (
-                f"{target}: {_listed(in_conflict)} may be newer there, and was left alone. "
+                f"{target}: {listed(in_conflict)} may be newer there, and was left alone. "
                 f"Fetch what you need from {target}, and then run on {self.transfer.source}: hamailctl sync --force"
             )
 
@@ -225,7 +225,7 @@ def _digests(versions: Versions, paths: list[str]) -> dict[str, str]:
     return {path: versions[path].digest for path in paths}
 
 
-def _listed(paths: list[str]) -> str:
+def listed(paths: list[str]) -> str:
     named = ", ".join(paths[:PATHS_NAMED_MAX])
     more = len(paths) - PATHS_NAMED_MAX
     return f"{named} and {more} more" if more > 0 else named

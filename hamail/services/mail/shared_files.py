@@ -21,6 +21,7 @@ RULES = Path("/etc/hamail/sync.conf")
 KNOWN_HOSTS = Path("/var/lib/hamail-sync/known_hosts")  # Each line ends with another mail server's host name.
 STEPS_MAX = 200  # The most folders and links on the way to a file. This ends a loop of links.
 DEPTH_MAX = 6
+VARIABLE_DEPTH_MAX = 3  # How deeply Postfix's settings may refer to each other.
 SYSTEM_MOUNTS = ("/", "/etc", "/usr", "/usr/local", "/opt", "/var", "/var/lib", "/tmp")  # noqa: S108
 # Files of packages, of the running system or of one machine. They are left out even if a setting names them.
 _LOCAL = re.compile(
@@ -35,12 +36,15 @@ _CLUTTER = re.compile(
     r"[.#].*|README.*|makedefs\.out|postfix-(files.*|script)|post-install|dynamicmaps\.cf.*|.*(~|\.("
     r"db|lmdb|cdb|dir|pag|svbin|proto|lock|tmp|swp|save|old|orig|before|(bak|backup|dpkg-|ucf-).*|20\d\d-?\d\d-?\d\d.*))"
 )
+_RULE = re.compile(r"(?P<verb>add|skip)\s+(?P<path>/+[^/](?:(?!\s/).)*)|keep\s+(?P<setting>\w+)")
 _PATH = re.compile(r"(?<![\w/.=~}-])/[^\s,;:\"'<>]+")
 _VARIABLE = re.compile(r"\$[{(]?(\w+)[})]?")
 _PLACEHOLDER = re.compile(r"[%$]\{[^}]*\}|%\w*|\$\w+")
 _COMMENT = re.compile(rb"(?m)^[ \t\r]*(#.*)?\n")
 # A setting that starts in the first column, with its continuation lines.
 _ENTRY = re.compile(rb"(?m)^(\w+)[ \t]*=(.*(?:(?:\n[ \t]*(?:#.*)?(?=\n))*\n[ \t]+[^#\s].*)*)\n?")
+# An option of a service in master.cf, with or without braces, or the program of a pipe.
+_MASTER_OPTION = re.compile(r"(?:-o\s*(\{)?\s*|\s(?=argv=))(\w+)\s*=((?(1)[^}]*|\S*))")
 _POSTFIX_STATE = re.compile(r".*(_cache_\w+|_directory|_path)|address_verify_map|maillog_file\w*")
 _DOVECOT_FILES = re.compile(r"args|connect|executable|acl|acl_global_path|sqlite_path|\w*_file(_path)?")
 _SIEVE_SCRIPTS = re.compile(
@@ -79,13 +83,20 @@ class Rules(NamedTuple):
 
 
 def read_rules() -> Rules:
-    rules = Rules([], [], [*OWN_SETTINGS], [])
+    rules = Rules(add=[], skip=[], keep=[*OWN_SETTINGS], wrong=[])
     for number, line in enumerate(read_head(RULES).replace("\ufeff", "").splitlines(), 1):
         rule = re.sub(r"(^|\s)#.*", "", line).strip()
-        if found := re.fullmatch(r"(add|skip)\s+(/+[^/](?:(?!\s/).)*)|keep\s+(\w+)", rule):
-            getattr(rules, found[1] or "keep").append(found[3] or os.path.normpath(found[2]))
-        elif rule:
+        if not rule:
+            continue
+        found = _RULE.fullmatch(rule)
+        if found is None:
             rules.wrong.append(number)
+        elif found["setting"]:
+            rules.keep.append(found["setting"])
+        elif found["verb"] == "add":
+            rules.add.append(os.path.normpath(found["path"]))
+        else:
+            rules.skip.append(os.path.normpath(found["path"]))
     return rules
 
 
@@ -108,10 +119,18 @@ class Search:
         self.found: set[str] = set()
 
     def is_excluded(self, path: str) -> bool:
-        skipped = any(fnmatchcase(path, rule) or fnmatchcase(path, f"{rule}/*") for rule in self._rules.skip)
-        local = bool(_LOCAL.match(path)) and not (self._for_backup and _IRREPLACEABLE.fullmatch(path))
-        # A name that is not valid text could be neither reported nor sent.
-        return skipped or not path.isprintable() or f"{path}/".startswith(self._storage) or local
+        if not path.isprintable():
+            return True  # A name that is not valid text could be neither reported nor sent.
+        if self._is_on_storage(path):
+            return True
+        if any(fnmatchcase(path, rule) or fnmatchcase(path, f"{rule}/*") for rule in self._rules.skip):
+            return True
+        if self._for_backup and _IRREPLACEABLE.fullmatch(path):
+            return False
+        return bool(_LOCAL.match(path))
+
+    def _is_on_storage(self, path: str) -> bool:
+        return f"{path}/".startswith(self._storage)
 
     def trace(self, path: str) -> list[str]:
         """Return the links on the way to `path`, and then its real path, which may be missing.
@@ -125,14 +144,15 @@ class Search:
             if not rest:
                 return [] if self.is_excluded(here) or self.is_excluded(path) else [*links, here]
             step = os.path.normpath(f"{here}/{rest.pop(0)}").rstrip("/")
-            if f"{step}/".startswith(self._storage):
+            if self._is_on_storage(step):
                 break
             if not os.path.islink(step):  # noqa: PTH114 - pathlib is too slow for the regular comparison
                 here = step
             elif os.lstat(step).st_uid in (0, os.geteuid()):
                 target = str(Path(step).readlink())
-                links = [*links, step]
-                here = "" if target[0] == "/" else here
+                links.append(step)
+                if target.startswith("/"):
+                    here = ""
                 rest = target.split("/") + rest
             else:
                 break
@@ -149,11 +169,13 @@ class Search:
             way = list[str]()
             status = None
             with suppress(OSError):
-                status = Path(way[-1]).stat() if (way := self.trace(path)) else None
-            self._visited.update(way[:-1] if status and stat.S_ISDIR(status.st_mode) else way)
+                way = self.trace(path)
+                status = Path(way[-1]).stat() if way else None
+            is_folder = status is not None and stat.S_ISDIR(status.st_mode)
+            self._visited.update(way[:-1] if is_folder else way)
             if status and stat.S_ISREG(status.st_mode) and owner in (0, status.st_uid):
                 added.append(path)
-            elif status and stat.S_ISDIR(status.st_mode) and depth:
+            elif is_folder and depth:
                 added += self.add(f"{path}/*", depth - 1, named_by)
         self.found.update(added)
         return added
@@ -162,14 +184,21 @@ class Search:
         if "*" not in pattern:
             yield pattern
             return
-        parent, _, name = pattern.rpartition("/")
+        parent, _, last_part = pattern.rpartition("/")
         for folder in self._matches(parent):
-            if "*" not in name:
-                yield f"{folder}/{name}"
-            elif way := self.trace(folder):
-                self._visited.update(way)
-                names = sorted(os.listdir(folder)) if os.path.isdir(folder) else []  # noqa: PTH112, PTH208
-                yield from (f"{folder}/{n}" for n in names if fnmatchcase(n, name) and not _CLUTTER.fullmatch(n))
+            if "*" not in last_part:
+                yield f"{folder}/{last_part}"
+                continue
+            for name in self._names_in(folder):
+                if fnmatchcase(name, last_part) and not _CLUTTER.fullmatch(name):
+                    yield f"{folder}/{name}"
+
+    def _names_in(self, folder: str) -> list[str]:
+        way = self.trace(folder)
+        self._visited.update(way)
+        if way and os.path.isdir(folder):  # noqa: PTH112
+            return sorted(os.listdir(folder))  # noqa: PTH208
+        return []
 
     def result(self) -> list[Path]:
         for pattern in (str(RULES), *self._rules.add):
@@ -185,10 +214,14 @@ def postfix_settings(config_dir: str) -> list[tuple[str, str]]:
     """Return the settings in main.cf, and the options and programs in master.cf, with each $name replaced."""
     main = {"config_directory": config_dir, "alias_maps": "hash:/etc/aliases", "default_database_type": "hash"}
     main |= {name.decode(): value.decode() for name, value in _ENTRY.findall(_text(f"{config_dir}/main.cf").encode())}
-    options = re.findall(r"(?:-o\s*(\{)?\s*|\s(?=argv=))(\w+)\s*=((?(1)[^}]*|\S*))", _text(f"{config_dir}/master.cf"))
-    found = [*main.items(), *((name, value) for _, name, value in options)]
-    for _ in range(3):
-        found = [(name, _VARIABLE.sub(lambda m: main.get(m[1], "").strip(), value)) for name, value in found]
+    options = [(name, value) for _, name, value in _MASTER_OPTION.findall(_text(f"{config_dir}/master.cf"))]
+
+    def value_of(variable: re.Match[str]) -> str:
+        return main.get(variable[1], "").strip()
+
+    found = [*main.items(), *options]
+    for _ in range(VARIABLE_DEPTH_MAX):
+        found = [(name, _VARIABLE.sub(value_of, value)) for name, value in found]
     return [(name, value) for name, value in found if not _POSTFIX_STATE.fullmatch(name)]
 
 
@@ -204,27 +237,35 @@ def postfix_files(
     settings = postfix_settings(config_dir)
     search.add(config_dir, DEPTH_MAX)
     for name, value in settings:
-        for file in (file for path in _PATH.findall(value) for file in search.add(path.rstrip("}"))):
-            if name == "tls_server_sni_maps" or re.search(rf"(sql|sqlite|ldap):{re.escape(file)}", value):
-                inner = _PATH.findall(_text(file))
-            else:
-                inner = re.findall(r":include:\s*(/[^\s,\"]+)", _text(file)) if name == "alias_maps" else []
-            for path in inner:
-                search.add(path, named_by=file)
-    peers = " ".join(value for name, value in settings if re.search("milter|filter|restrictions", name))
-    for name, (port, *places) in FILTERS.items():
-        ports = [port, *re.findall(r"(?:inet[:=]|bind_socket\W+)(?:[\w.*]+:)?(\d+)", _text(places[0]))]
-        if name in peers or re.search(rf":({'|'.join(ports)})\b", peers):
-            _add_filter(search, [file for place in places for file in search.add(place, DEPTH_MAX)])
+        for path in _PATH.findall(value):
+            for file in search.add(path.rstrip("}")):
+                for inner_path in _paths_in_table(file, name, value):
+                    search.add(inner_path, named_by=file)
+    filter_settings = " ".join(value for name, value in settings if re.search("milter|filter|restrictions", name))
+    for name, (usual_port, *places) in FILTERS.items():
+        ports = [usual_port, *re.findall(r"(?:inet[:=]|bind_socket\W+)(?:[\w.*]+:)?(\d+)", _text(places[0]))]
+        if name in filter_settings or re.search(rf":({'|'.join(ports)})\b", filter_settings):
+            _add_filter(search, places)
             if name == "rspamd":
                 search.add("/var/lib/rspamd/dkim", 1)
     return search.result()
 
 
-def _add_filter(search: Search, files: list[str]) -> None:
+def _paths_in_table(file: str, setting: str, value: str) -> list[str]:
+    """Return the further files that a table names, such as keys, certificates and the members of a list."""
+    if setting == "tls_server_sni_maps" or re.search(rf"(sql|sqlite|ldap):{re.escape(file)}", value):
+        return _PATH.findall(_text(file))
+    if setting == "alias_maps":
+        return re.findall(r":include:\s*(/[^\s,\"]+)", _text(file))
+    return []
+
+
+def _add_filter(search: Search, places: list[str]) -> None:
+    files = [file for place in places for file in search.add(place, DEPTH_MAX)]
     for file in files:  # The list grows, because a table of keys names further files.
         for table, key in _FILTER_FILES.findall(_text(file)):
-            files += [new for new in search.add(_PLACEHOLDER.sub("*", table or key), 0, file) if new not in files]
+            named = search.add(_PLACEHOLDER.sub("*", table or key), named_by=file)
+            files += [new for new in named if new not in files]
 
 
 def dovecot_files(
@@ -240,13 +281,13 @@ def dovecot_files(
         text = _text(file)
         here = Path(file).parent
         included = re.findall(r"(?m)^\s*!include(?:_try)?\s+[\"']?([^\s\"']+)", text)
-        more = [new for pattern in included for new in search.add(str(here / pattern), 0, file)]
+        more = [new for pattern in included for new in search.add(str(here / pattern), named_by=file)]
         for name, value in re.findall(r"(?m)^\s*(\w+)[ \t]*=[ \t]*(.*)", text):
             if value.startswith("<") or _DOVECOT_FILES.fullmatch(name):
                 for path in _PATH.findall(_PLACEHOLDER.sub("*", value)):
-                    more += [new for new in search.add(path, 0, file) if new.endswith((".conf", ".ext"))]
+                    more += [new for new in search.add(path, named_by=file) if new.endswith((".conf", ".ext"))]
         for path in _SIEVE_SCRIPTS.findall(text):
-            search.add(path, DEPTH_MAX, file)
+            search.add(path, DEPTH_MAX, named_by=file)
         files += [new for new in dict.fromkeys(more) if new not in files]
     return search.result()
 
@@ -282,17 +323,23 @@ def comparable(path: Path, content: bytes) -> bytes:
     content = b"".join(line.rstrip() + b"\n" for line in _COMMENT.sub(b"", content + b"\n").splitlines())
     if not _has_settings(path, content):
         return content
-    keep = [*read_rules().keep, *["mydestination"] * (path.name == "main.cf")]
-
-    def shared(entry: re.Match[bytes]) -> bytes:
-        value = b"(address)" if _OWN_ADDRESS.match(entry[0]) else b" ".join(entry[2].split())
-        return b"" if entry[1].decode() in keep else entry[1] + b" = " + value + b"\n"
-
     if path.name == "master.cf":
         return re.sub(rb"\n?[ \t]+", b" ", content)
+    keep = read_rules().keep
+    if path.name == "main.cf":
+        keep = [*keep, "mydestination"]
+
+    def shared(entry: re.Match[bytes]) -> bytes:
+        name = entry[1]
+        if name.decode() in keep:
+            return b""
+        value = b"(address)" if _OWN_ADDRESS.match(entry[0]) else b" ".join(entry[2].split())
+        return name + b" = " + value + b"\n"
+
     content = _ENTRY.sub(shared, content)
     if path.name == "main.cf":  # The order does not matter there, except that the last of two entries counts.
-        return b"".join(sorted({line.split()[0]: line for line in content.splitlines(keepends=True)}.values()))
+        last_entries = {line.split()[0]: line for line in content.splitlines(keepends=True)}
+        return b"".join(sorted(last_entries.values()))
     return content
 
 
@@ -303,20 +350,37 @@ def with_own_settings(path: Path, new: bytes, old: bytes, keep: Sequence[str]) -
     own = {entry[1]: entry[0].rstrip(b"\n") + b"\n" for entry in _ENTRY.finditer(old)}
 
     def merged(entry: re.Match[bytes]) -> bytes:
-        if entry[1].decode() in keep:
-            return own.get(entry[1], b"")
-        if entry[1] == b"mydestination" and entry[1] in own:
-            mine = [name for name, needed in destinations(old).items() if not needed and name not in destinations(new)]
-            return b", ".join([entry[0].rstrip(b", \t\r\n"), *map(str.encode, mine)]) + b"\n"
-        return own[entry[1]] if all(map(_OWN_ADDRESS.match, (entry[0], own.get(entry[1], b"")))) else entry[0]
+        name = entry[1]
+        own_entry = own.get(name, b"")
+        if name.decode() in keep:
+            return own_entry
+        if name == b"mydestination" and own_entry:
+            return b", ".join([entry[0].rstrip(b", \t\r\n"), *_own_destinations(new, old)]) + b"\n"
+        if _OWN_ADDRESS.match(entry[0]) and _OWN_ADDRESS.match(own_entry):
+            return own_entry
+        return entry[0]
 
+    content = _ENTRY.sub(merged, new)
     named = {entry[1] for entry in _ENTRY.finditer(new)}
-    rest = b"".join(line for name, line in own.items() if name.decode() in keep and name not in named)
-    return _ENTRY.sub(merged, new) + (b"\n" + rest if rest else b"")
+    only_in_old = [entry for name, entry in own.items() if name.decode() in keep and name not in named]
+    if only_in_old:
+        content += b"\n" + b"".join(only_in_old)
+    return content
+
+
+def _own_destinations(new: bytes, old: bytes) -> list[bytes]:
+    """Return the machine's own names in the old mydestination that the new one lacks."""
+    arriving = destinations(new)
+    return [name.encode() for name, is_needed in destinations(old).items() if not is_needed and name not in arriving]
 
 
 def bound_addresses(path: Path, content: bytes) -> set[tuple[str, str]]:
     """Return (setting, address) for each IP address at which this file makes a service listen or send."""
-    entries = _ENTRY.finditer(_COMMENT.sub(b"", content + b"\n") if _has_settings(path, content) else b"")
-    binding = (entry for entry in entries if _OWN_ADDRESS.match(entry[0]) and entry[1] != b"proxy_interfaces")
-    return {(entry[1].decode(), found.decode()) for entry in binding for found in _ADDRESS.findall(entry[2])}
+    if not _has_settings(path, content):
+        return set()
+    found = set()
+    for entry in _ENTRY.finditer(_COMMENT.sub(b"", content + b"\n")):
+        setting = entry[1].decode()
+        if _OWN_ADDRESS.match(entry[0]) and setting != "proxy_interfaces":
+            found |= {(setting, address.decode()) for address in _ADDRESS.findall(entry[2])}
+    return found

@@ -1,6 +1,7 @@
 """The parts of `hamailctl sync` that need no second server. test_sync_servers.py and the lab have the rest."""
 
 import os
+import shlex
 import stat
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,11 +9,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.sync import files, old_files, server
+from hamail.admin.sync import __main__ as forced_command
+from hamail.admin.sync import files, old_files, peers, server
 from hamail.admin.sync.conflicts import find_conflict
 from hamail.admin.sync.diffs import render_diff
 from hamail.admin.sync.files import Entry
+from hamail.admin.sync.messages import Account
 from hamail.admin.sync.server import Request, Server, Version
+from hamail.admin.sync.system_users import fixing_commands
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.mail import shared_files
 from hamail.system.errors import SetupError
@@ -155,3 +159,53 @@ def test_only_a_later_version_replaces_a_file(source, target, automatic, by_hand
 )
 def test_a_diff_shows_no_secret(name, new, shown):
     assert ("canary" in render_diff(str(Path("/etc", name)), Entry(), new)) is shown
+
+
+def test_a_diff_that_would_take_long_is_not_made():
+    assert "canary" not in render_diff("/etc/table", Entry(), entry("".join(f"canary {n}\n" for n in range(6000))))
+    assert "canary" not in render_diff("/etc/table", Entry(), entry("canary " * 1000))
+
+
+def test_the_commands_for_system_users_cannot_be_extended_by_a_name_or_an_address():
+    account = Account(1500, 1500, "a")
+    wanted = dict.fromkeys(("erin", "pc$", "x; canary", "-canary", "x\ncanary"), account)
+    present = {"erin": account._replace(password_digest="b"), "canary": account}
+    commands = fixing_commands(wanted, present, source="n1", target="n2", address="mx2; id")
+    assert len(commands) == 3
+    assert "canary" not in str(commands)
+    assert "mx2; id" in shlex.split(commands[0])
+    assert "'pc$'" in commands[1]
+
+
+def test_a_system_user_with_other_numbers_is_reported():
+    wanted = {"erin": Account(1500, 1500, "a")}
+    names = {"source": "n1", "target": "n2", "address": "mx2"}
+    assert fixing_commands(wanted, wanted, **names) == []
+    assert len(fixing_commands(wanted, {"erin": Account(1500, 1501, "a")}, **names)) == 1
+
+
+def test_the_drafts_and_the_journal_are_durable_before_the_first_file_is_replaced(tmp_path, change, monkeypatch):
+    events = []
+    rename = os.rename
+
+    def note_rename(source, target, **options):
+        events.append(str(target))
+        rename(source, target, **options)
+
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, lambda handle: events.append(Path(f"/proc/self/fd/{handle}").readlink().name))
+    monkeypatch.setattr(os, "rename", note_rename)
+    files.replace_all(change, tmp_path / "journal")
+    before = events[: events.index("a")]
+    assert {files.DRAFT.format(name) for name in NEW} <= set(before)
+    assert any("journal" in event for event in before)
+    assert tmp_path.name in events[events.index("more") :]
+
+
+def test_the_boot_unit_completes_the_journal_of_0_3_0(tmp_path, monkeypatch):
+    monkeypatch.setattr(peers, "JOURNAL", tmp_path / "journal")
+    (tmp_path / ".a.hamail-sync").write_text("new")
+    (tmp_path / "gone").write_text("old")
+    peers.JOURNAL.write_text(f'{{"{tmp_path}/a":true,"{tmp_path}/gone":false}}')
+    forced_command.main()
+    assert content(tmp_path) == {"a": "new"}

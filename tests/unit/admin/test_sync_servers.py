@@ -1,103 +1,17 @@
-"""`hamailctl sync` between three servers and with two groups.
+"""`hamailctl sync` between three servers and with two groups. See `sync/kit.py`."""
 
-Each server's files are a folder, which is moved to a common path while that server answers a request. Only SSH, the
-trial of the new files and the programs are replaced.
-"""
-
-import contextlib
 import os
-import shutil
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import msgspec
 import pytest
-from click.testing import CliRunner
 
-from hamail.admin import local_node
-from hamail.admin.sync import files, peers, server, trial
-from hamail.admin.sync.server import Request, Server
-from hamail.cli.app import App
-from hamail.cli.commands import sync as command
-from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
-from hamail.services.mail import shared_files
-from hamail.system.errors import SetupError
-
-NODES = ("n1", "n2", "n3")
-
-
-class Cluster:
-    """The groups `a` and `b` each have a Postfix instance with a table of its own. Both use the file `shared`."""
-
-    def __init__(self, folder, patch):
-        self.folder, self.live, self.reloaded, self.compiled, self.broken = folder, folder / "live", [], [], set()
-        self.groups, self.states = {}, {}
-        spec = SimpleNamespace(groups=self.groups, nodes={n: SimpleNamespace(address=n, witness=False) for n in NODES})
-        self.client = Mock(state=lambda: SimpleNamespace(spec=spec, group=self.states.get))
-        self.client.status().groups = []
-        answer = Server.answer
-
-        def answer_there(node, request):
-            (folder / node.name).rename(self.live)
-            self.answering = node.name
-            try:
-                return answer(node, request)
-            finally:
-                self.live.rename(folder / node.name)
-
-        patch.setattr(Server, "answer", answer_there)
-        for name, path in {"STATE": "state", "JOURNAL": "state/journal", "BACKUPS": "backups"}.items():
-            patch.setattr(server, name, self.live / path)
-        patch.setattr(server, "trusted_path", Mock())
-        patch.setattr(shared_files, "RULES", self.live / "sync.conf")
-        patch.setattr(peers, "KNOWN_HOSTS", folder)
-        patch.setattr(local_node, "own_name", lambda: self.here)
-        patch.setattr("hamail.admin.ssh.peers.send", self._ask)
-        patch.setattr(trial, "try_files", self._try_files)
-        patch.setattr(trial, "run", lambda *words: self.reloaded.append((self.answering, words[2][-1])) or Mock())
-        patch.setattr(command, "running_as_root", lambda *_: contextlib.nullcontext())
-        for node in NODES:
-            self.install(node)
-
-    def _ask(self, node, _address, request):
-        return msgspec.json.encode(Server(node, self.client).answer(msgspec.json.decode(request, type=Request)))
-
-    def _try_files(self, services, mounts, entries):
-        if entries is not None:
-            self.compiled += [(self.answering, table) for table in trial.tables_to_compile(services, mounts, entries)]
-            if any((self.answering, service.config[-1]) in self.broken for service in services):
-                raise SetupError("it would not start")
-        return {}, []
-
-    def install(self, node):
-        shutil.rmtree(self.folder / node, ignore_errors=True)
-        self.write(node, "state/key.pub", os.urandom(8).hex())
-        self.write(node, "shared", "default")
-        for group in "ab":
-            maps = f"cidr:{self.live}/shared hash:{self.live}/{group}/table"
-            self.write(node, f"{group}/main.cf", f"alias_maps =\ntransport_maps = {maps}\n")
-            self.write(node, f"{group}/table", "default")
-            self.write(node, f"{group}/table.db", "")
-            os.utime(self.folder / node / group / "table.db", (2**32, 2**32))
-
-    def run_group(self, name, owner, nodes=NODES, former=None):
-        smtp = ResourceSpec(name=name, agent="hamail:postfix", parameters={"config_dir": f"{self.live}/{name}"})
-        self.groups[name] = GroupSpec(name=name, nodes=nodes, resources=(smtp,))
-        self.states[name] = SimpleNamespace(owner=owner, former=former)
-
-    def write(self, node, name, text):
-        (self.folder / node / name).parent.mkdir(parents=True, exist_ok=True)
-        (self.folder / node / name).write_text(text)
-
-    def read(self, name):
-        return [(self.folder / node / name).read_text() for node in NODES]
-
-    def sync(self, *options, on="n1"):
-        """Run the command, and return its exit code."""
-        self.here, app = on, Mock(spec=App, client=self.client)
-        code = CliRunner().invoke(command.sync, ["--yes", *options], obj=app, catch_exceptions=False).exit_code
-        self.result = app.print_json.call_args and app.print_json.call_args.args[0]
-        return code
+from hamail.admin.procedure import runner
+from hamail.admin.sync import files, peers, server
+from hamail.admin.sync.trial import Flaw
+from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.system import locks
+from tests.unit.admin.sync.kit import NODES, Cluster
 
 
 @pytest.fixture
@@ -211,8 +125,7 @@ def test_only_accepts_the_real_path_of_a_linked_file(cluster):
 
 
 def test_only_with_a_mistyped_path_is_no_success(cluster):
-    with pytest.raises(SetupError):
-        cluster.sync("--only", f"{cluster.live}/a/tabel")
+    assert cluster.sync("--only", f"{cluster.live}/a/tabel") == 3
     assert cluster.sync("--only", f"{cluster.folder}/n1/state") == 0, "certbot also names other certificates"
     assert cluster.sync("--only", f"{cluster.live}/a/table") == 0
 
@@ -254,25 +167,6 @@ def test_attempts_that_keep_failing_do_not_push_out_the_backups(cluster, monkeyp
     assert sorted(os.listdir(cluster.folder / "n3/backups"))[:-1] == ["sync-2"]
 
 
-@pytest.mark.parametrize("refusal", ["Host key verification failed.", "root@n2: Permission denied (publickey)."])
-def test_a_reinstalled_server_s_refusal_names_the_command_that_fixes_it(tmp_path, monkeypatch, refusal):
-    monkeypatch.setattr(peers, "KNOWN_HOSTS", tmp_path / "known_hosts")
-    peers.KNOWN_HOSTS.write_text("hamail-n2 ssh-ed25519 AAAA mx2\n")
-    monkeypatch.setattr(peers.programs, "run", Mock(return_value=Mock(code=255, stderr=refusal)))
-    with pytest.raises(SetupError, match="hamailctl sync enable mx2"):
-        peers.ask("n2", "mx2", b"")
-
-
-def test_a_renamed_server_s_key_is_trusted_only_under_its_new_name(tmp_path, monkeypatch):
-    """sshd uses the first line that has the key, and the old name is refused."""
-    monkeypatch.setattr(peers, "KNOWN_HOSTS", tmp_path / "known_hosts")
-    machine = Mock(path=lambda name: tmp_path / os.path.basename(name))
-    for node, key in (("old", "a+"), ("other", "bb"), ("new", "a+")):
-        peers.trust(machine, peers.CARD.search(f"hamail-sync:{node}:mx:{key * 34}:{key * 34}"), automatic=False)
-    lines = (tmp_path / "authorized_keys").read_text().splitlines()
-    assert [line.rpartition(":")[2] for line in lines] == ["other", "new"]
-
-
 @pytest.mark.parametrize(
     ("line", "copied"),
     [
@@ -291,3 +185,279 @@ def test_a_server_never_gets_another_server_s_own_address(cluster, line, copied)
     cluster.write("n1", "a/main.cf", changed := f"{before}biff = no\n{line}\n")
     assert cluster.sync() == (0 if copied else 1)
     assert cluster.read("a/main.cf")[1:] == [changed if copied else before] * 2
+
+
+def test_a_change_on_a_spare_is_overwritten_only_with_force_and_is_kept(cluster):
+    cluster.write("n3", "a/table", "spare")
+    cluster.write("n1", "a/other", "new")
+    assert cluster.sync() == 1
+    assert cluster.read("a/table") == ["default", "default", "spare"]
+    assert cluster.read("a/other") == ["new"] * 3
+    assert cluster.conflicts() == {("n3", "a/table"): "newer"}
+    assert cluster.sync("--force") == 0
+    assert cluster.read("a/table") == ["default"] * 3
+    assert "spare" in cluster.kept("n3", "a/table")
+
+
+def test_a_conflict_alone_starts_no_test_and_fails_no_dry_run(cluster):
+    cluster.write("n3", "a/table", "spare")
+    assert cluster.sync("--dry-run") == 0
+    assert not cluster.result.equal
+    assert cluster.sync() == 1
+    assert not any(transfer.error or transfer.copied for transfer in cluster.result.transfers)
+
+
+def test_a_change_that_missed_the_failover_is_not_replaced_by_the_older_file(cluster):
+    cluster.write("n1", "a/table", "new")
+    cluster.run_group("a", "n2")
+    assert cluster.sync(on="n2") == 1
+    assert cluster.read("a/table")[0] == "new"
+
+
+def test_a_deletion_is_copied_but_a_spare_s_own_file_needs_force(cluster):
+    cluster.write("n1", "a/old", "old")
+    assert cluster.sync() == 0
+    cluster.path("n1", "a/old").unlink()
+    cluster.write("n3", "a/own", "own")
+    assert cluster.sync() == 1
+    assert not cluster.path("n3", "a/old").exists()
+    assert cluster.kept("n3", "a/old") == ["old"]
+    assert cluster.path("n3", "a/own").exists()
+    assert cluster.sync("--force") == 0
+    assert not cluster.path("n3", "a/own").exists()
+
+
+def test_a_file_that_only_a_spare_s_settings_name_stays_on_the_source(cluster):
+    cluster.write("n1", "secret", "secret")
+    cluster.write("n2", "secret", "secret")
+    cluster.write("n3", "secret", "bait")
+    cluster.write("n3", "sync.conf", f"add {cluster.live}/secret")
+    assert cluster.sync("--force", "--diff") == 0
+    assert cluster.path("n3", "secret").read_text() == "bait"
+
+
+def test_only_copies_nothing_else(cluster):
+    cluster.write("n1", "a/table", "new")
+    cluster.write("n1", "shared", "new")
+    assert cluster.sync("--only", f"{cluster.live}/shared") == 0
+    assert cluster.read("a/table") == ["new", "default", "default"]
+
+
+def test_a_skip_rule_protects_a_spare_s_file(cluster):
+    cluster.write("n3", "sync.conf", f"skip {cluster.live}/a/table\nskip {cluster.live}/sync.conf")
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync("--force") == 1
+    assert cluster.read("a/table") == ["new", "new", "default"]
+
+
+def test_a_mistyped_rule_stops_the_sync(cluster):
+    cluster.write("n1", "sync.conf", f"skp {cluster.live}/a/table")
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync() == 1
+    assert cluster.read("a/table")[2] == "default"
+
+
+def test_nothing_on_the_storage_is_copied(cluster):
+    parameters = {"directory": f"{cluster.live}/a/mail/"}
+    disk = ResourceSpec(name="disk", agent="heartbeat:Filesystem", parameters=parameters)
+    cluster.groups["a"] = msgspec.structs.replace(cluster.groups["a"], resources=(disk, *cluster.groups["a"].resources))
+    cluster.write("n1", "a/mail/letter", "new")
+    assert cluster.sync() == 0
+    assert not cluster.path("n3", "a/mail").exists()
+
+
+def test_a_spare_keeps_its_host_name_and_what_a_new_rule_leaves_to_it(cluster):
+    before = cluster.read("a/main.cf")[0]
+    cluster.write("n3", "a/main.cf", f"{before}myhostname = three\nrelayhost = three\n")
+    cluster.write("n1", "a/main.cf", f"{before}myhostname = one\nrelayhost = one\nbiff = no\n")
+    cluster.write("n1", "sync.conf", "keep relayhost")
+    cluster.sync("--force")
+    assert cluster.read("a/main.cf")[2] == f"{before}myhostname = three\nrelayhost = three\nbiff = no\n"
+
+
+def test_a_key_and_its_new_folder_arrive_with_their_modes(cluster):
+    cluster.write("n1", "a/keys/key", "secret")
+    cluster.path("n1", "a/keys").chmod(0o700)
+    cluster.path("n1", "a/keys/key").chmod(0o640)
+    assert cluster.sync() == 0
+    assert cluster.path("n3", "a/keys").stat().st_mode & 0o777 == 0o700
+    assert cluster.path("n3", "a/keys/key").stat().st_mode & 0o777 == 0o640
+    cluster.path("n1", "a/keys/key").chmod(0o600)
+    assert cluster.sync() == 0
+    assert cluster.path("n3", "a/keys/key").stat().st_mode & 0o777 == 0o600
+    (backup, *_) = cluster.path("n3", "backups").iterdir()
+    assert backup.stat().st_mode & 0o777 == 0o700
+
+
+def test_all_links_of_a_certificate_move_together(cluster):
+    cluster.write("n1", "sync.conf", f"add {cluster.live}/letsencrypt/live/mx/cert.pem")
+    cluster.path("n1", "letsencrypt/live/mx").mkdir(parents=True)
+    for name in ("cert", "chain"):
+        cluster.write("n1", f"letsencrypt/archive/{name}1.pem", name)
+        cluster.path("n1", f"letsencrypt/live/mx/{name}.pem").symlink_to(f"../../archive/{name}1.pem")
+    assert cluster.sync() == 0
+    assert cluster.read("letsencrypt/live/mx/chain.pem") == ["chain"] * 3
+    assert cluster.path("n3", "letsencrypt/live/mx/chain.pem").is_symlink()
+
+
+def test_a_table_is_installed_together_with_its_compiled_form(cluster):
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync() == 0
+    assert cluster.read("a/table.db")[1:] == ["compiled"] * 2
+
+
+def test_a_missing_compiled_table_is_written_again(cluster):
+    cluster.path("n3", "a/table.db").unlink()
+    assert cluster.sync() == 0
+    assert cluster.path("n3", "a/table.db").read_text() == "compiled"
+
+
+@pytest.mark.parametrize(("has_it_anyway", "content"), [(False, "default"), (True, "new")])
+def test_only_a_new_flaw_keeps_the_files_out(cluster, has_it_anyway, content):
+    cluster.new_flaws["n3"] = [Flaw("a plugin is missing", shuts_out_users=False)]
+    if has_it_anyway:
+        cluster.present_flaws["n3"] = cluster.new_flaws["n3"]
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync() == (0 if has_it_anyway else 1)
+    assert cluster.read("a/table") == ["new", "new", content]
+
+
+@pytest.mark.parametrize(("shuts_out_users", "content"), [(True, "default"), (False, "new")])
+def test_files_that_shut_out_the_source_s_users_stay_there_even_with_force(cluster, shuts_out_users, content):
+    cluster.present_flaws["n1"] = [Flaw("a flaw", shuts_out_users)]
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync("--force") == int(shuts_out_users)
+    assert cluster.read("a/table")[2] == content
+
+
+def test_files_with_which_the_source_would_not_start_stay_there(cluster):
+    cluster.broken.add(("n1", "a"))
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync("--force") == 1
+    assert cluster.read("a/table")[2] == "default"
+
+
+@pytest.mark.parametrize(
+    "seen",
+    [
+        {"troubles": {"smtp": SimpleNamespace(outage=True)}, "clients": None},
+        {"troubles": {}, "clients": SimpleNamespace(state="not served")},
+    ],
+)
+def test_during_an_outage_nothing_is_copied_without_force(cluster, seen):
+    def run_deep_monitors(*_, **__):
+        cluster.client.status().groups = [SimpleNamespace(name="a", **seen)]
+
+    cluster.client.preflight = run_deep_monitors
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync() == 1
+    assert cluster.read("a/table")[2] == "default"
+    assert cluster.sync("--force") == 0
+    assert cluster.read("a/table")[2] == "new"
+
+
+@pytest.mark.parametrize(("node", "testing"), [("n1", "n1"), ("n3", "n1"), ("n3", "n3")])
+def test_a_file_that_is_edited_during_the_sync_is_neither_lost_nor_copied(cluster, node, testing):
+    def edit():
+        if cluster.answering == testing:
+            place = cluster.live / "a/table" if node == testing else cluster.path(node, "a/table")
+            place.write_text("edited")
+
+    cluster.write("n1", "a/table", "new")
+    cluster.during_trial = edit
+    assert cluster.sync() == 1
+    assert cluster.read("a/table")[2] == ("edited" if node == "n3" else "default")
+
+
+def test_a_failed_reload_is_a_failure_and_does_not_block_later_syncs(cluster):
+    cluster.reload_code = 1
+    cluster.write("n1", "shared", "new")
+    assert cluster.sync() == 1
+    assert cluster.read("shared") == ["new"] * 3
+    assert cluster.sync() == 0
+
+
+def test_a_server_that_is_down_fails_the_sync_but_the_others_get_the_files(cluster):
+    cluster.down.add("n2")
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync() == 1
+    assert not cluster.result.equal
+    assert cluster.read("a/table") == ["new", "default", "new"]
+    assert cluster.sync("--dry-run") == 1
+
+
+def test_a_lock_that_stays_taken_ends_the_sync_and_names_its_holder(cluster, monkeypatch):
+    monkeypatch.setattr(server, "LOCK_WAIT_S", 0)
+    with locks.locked(cluster.path("n3", "state/lock"), wait_s=0):
+        assert cluster.sync() == 1
+    (error, *_) = [transfer.error for transfer in cluster.result.transfers if transfer.target == "n3"]
+    assert str(os.getpid()) in error
+
+
+def test_a_sync_that_a_power_cut_has_interrupted_is_completed_before_the_next(cluster):
+    """This is the journal of 0.3.0."""
+    cluster.write("n1", "a/table", "new")
+    cluster.write("n3", "a/.table.hamail-sync", "new")
+    cluster.write("n3", "a/gone", "")
+    cluster.write("n3", "state/journal", f'{{"{cluster.live}/a/gone":false,"{cluster.live}/a/table":true}}')
+    assert cluster.sync("--dry-run") == 0
+    assert cluster.read("a/table")[2] == "new"
+    assert not cluster.path("n3", "a/gone").exists()
+
+
+def test_a_witness_or_a_removed_node_gets_no_answer_and_cannot_sync(cluster):
+    cluster.write("n1", "a/table", "new")
+    cluster.nodes["n3"].witness = True
+    assert cluster.sync(on="n3") == 3
+    for peer in ("n3", "n9"):
+        cluster.here = peer
+        answer = msgspec.json.decode(cluster.send("n1", "n1", b'{"action":"describe","groups":["a"]}'))
+        assert answer["error"]
+        assert not answer.get("versions")
+
+
+def test_a_node_on_which_sync_is_not_set_up_refuses(cluster, monkeypatch):
+    monkeypatch.setattr(peers, "KNOWN_HOSTS", cluster.folder / "missing")
+    assert cluster.sync() == 3
+
+
+def test_no_question_of_another_command_blocks_automatic_sync(cluster, monkeypatch):
+    monkeypatch.setattr(runner, "LOCK_WAIT_S", 0)
+    runner.RUN.mkdir(exist_ok=True)
+    cluster.write("n1", "a/table", "new")
+    codes = []
+
+    def run_timer(_question):
+        with locks.locked(runner.RUN / "machine.lock", wait_s=0):
+            codes.append(cluster.sync("--timer"))
+        return False
+
+    cluster.app.ask_yes_or_no = run_timer
+    cluster.sync(yes=False)
+    assert codes == [0]
+    assert cluster.read("a/table") == ["new"] * 3
+
+
+def test_automatic_sync_leaves_its_marker_and_retries_soon_until_it_succeeds(cluster):
+    cluster.write("n3", "a/table", "spare")
+    assert cluster.sync("--timer") == 1
+    assert peers.PENDING.exists()
+    retry_turns = int((peers.RUN / "turns").read_text())
+    cluster.write("n3", "a/table", "default")
+    assert cluster.sync("--timer") == 0
+    assert not peers.PENDING.exists()
+    assert retry_turns < int((peers.RUN / "turns").read_text())
+    assert f"{cluster.live}/a/table" in (peers.RUN / "watched").read_text().split("\0")
+
+
+def test_only_a_sync_by_hand_goes_by_the_times_of_files_that_were_never_equal(cluster):
+    cluster.write("n1", "a/new", "younger")
+    cluster.write("n3", "a/new", "older")
+    os.utime(cluster.path("n3", "a/new"), (0, 0))
+    assert cluster.sync("--timer") == 1
+    assert cluster.read("a/new")[2] == "older"
+    cluster.write("n2", "a/second", "older")
+    cluster.write("n1", "a/second", "younger")
+    os.utime(cluster.path("n2", "a/second"), (0, 0))
+    cluster.sync()
+    assert cluster.read("a/second") == ["younger"] * 3

@@ -1,0 +1,204 @@
+"""Three mail servers and a far server for tests of sync.
+
+Each server's files are a folder, which is moved to a common path while that server answers a request. Only SSH, the
+trial of the new files and the programs are replaced.
+"""
+
+import os
+import shutil
+import stat
+from contextlib import contextmanager, nullcontext
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from click.testing import CliRunner
+
+from hamail.admin import local_node
+from hamail.admin.procedure.exit_codes import exit_code_of
+from hamail.admin.procedure.model import Context
+from hamail.admin.ssh import peers as ssh_peers
+from hamail.admin.ssh import single
+from hamail.admin.sync import __main__ as forced_command
+from hamail.admin.sync import automatic, peers, server, system_users, trial
+from hamail.admin.sync.files import Entry
+from hamail.admin.sync.messages import SYNC
+from hamail.admin.sync.server import Server
+from hamail.admin.sync.transfer import Pair, Transfer
+from hamail.cli import procedures
+from hamail.cli.app import App
+from hamail.cli.commands import sync as command
+from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.services.mail import shared_files
+from hamail.system.errors import HamailError, SetupError
+from hamail.system.programs import Result
+from tests.unit.procedures.kit import in_another_process, kill_point
+
+NODES = ("n1", "n2", "n3")
+FAR = "far"
+
+
+class FarPair(Pair):
+    def __init__(self, here, cluster):
+        super().__init__(here, Transfer(source=here.name, target=FAR, groups=["a"]))
+        self._cluster = cluster
+
+    def _address(self, node):
+        return node
+
+    def _send(self, node, request):
+        return single.answer_once([SYNC.answered_by(Server(FAR, self._cluster.client).answer)], request)
+
+
+class Cluster:
+    """The groups `a` and `b` each have a Postfix instance with a table of its own. Both use the file `shared`."""
+
+    def __init__(self, folder, patch):
+        self.folder = folder
+        self.live = folder / "live"
+        self.here = "n1"  # The node on which the command runs.
+        self.answering = ""
+        self.nodes = {name: SimpleNamespace(address=name, witness=False) for name in NODES}
+        self.groups = {}
+        self.states = {}
+        self.reloaded = []  # Pairs of a node and a group.
+        self.compiled = []
+        self.broken = set()  # The pairs of a node and a group whose Postfix would not start.
+        self.down = set()
+        self.present_flaws = {}
+        self.new_flaws = {}
+        self.reload_code = 0
+        self.during_trial = lambda: None
+        spec = SimpleNamespace(groups=self.groups, nodes=self.nodes)
+        self.client = Mock(state=lambda: SimpleNamespace(spec=spec, group=self.states.get))
+        self.client.status().groups = []
+        self.app = Mock(spec=App, client=self.client, json=True)
+        self._replace_machine(patch)
+        self._replace_programs(patch)
+        for node in NODES:
+            self.install(node)
+
+    def _replace_machine(self, patch):
+        for method in ("answer", "listed_files", "files_it_has_had"):
+            patch.setattr(Server, method, self._on_its_own_files(getattr(Server, method)))
+        patch.setattr(automatic, "watch_files_of", self._on_its_own_files(automatic.watch_files_of))
+        for name, path in {"STATE": "state", "JOURNAL": "state/journal", "BACKUPS": "backups"}.items():
+            patch.setattr(server, name, self.live / path)
+        patch.setattr(server, "trusted_path", lambda _: None)
+        patch.setattr(shared_files, "RULES", self.live / "sync.conf")
+        patch.setattr(peers, "KNOWN_HOSTS", self.folder)
+        patch.setattr(peers, "RUN", self.folder / "run")
+        patch.setattr(peers, "PENDING", self.folder / "pending")
+        patch.setattr(local_node, "own_name", lambda: self.here)
+        patch.setattr(system_users, "own_accounts", dict)
+        patch.setattr(procedures, "context_of_this_machine", self._context)
+        for name in ("os.fsync", "os.fdatasync"):
+            patch.setattr(name, lambda _: None)
+
+    def _replace_programs(self, patch):
+        patch.setattr(ssh_peers, "send", self.send)
+        patch.setattr(forced_command, "ControlClient", lambda: self.client)
+        patch.setattr(command, "_open_far_pair", lambda here, *_: nullcontext(FarPair(here, self)))
+        patch.setattr(trial, "try_files", self._try_files)
+        patch.setattr(trial, "run", self._reload)
+
+    def _context(self, cluster, console, **_):
+        return Context(cluster=cluster, machine=None, console=console)
+
+    def _on_its_own_files(self, method):
+        def there(node, *arguments):
+            with nullcontext() if self.answering else self._being(node.name):
+                return method(node, *arguments)
+
+        return there
+
+    @contextmanager
+    def _being(self, node):
+        with in_another_process():
+            (self.folder / node).rename(self.live)
+        self.answering = node
+        try:
+            yield
+        finally:
+            self.answering = ""
+            with in_another_process():
+                self.live.rename(self.folder / node)
+
+    def send(self, node, _address, request):
+        if node in self.down:
+            raise SetupError("no route to host")
+        asking = self.here
+        self.here = node
+        try:
+            return single.answer_once(forced_command.handlers_for(asking), request)
+        finally:
+            self.here = asking
+
+    def _try_files(self, services, mounts, entries):
+        self.during_trial()
+        if any((self.answering, service.config[-1]) in self.broken for service in services):
+            raise SetupError("it would not start")
+        if entries is None:
+            return {}, self.present_flaws.get(self.answering, [])
+        tables = list(trial.tables_to_compile(services, mounts, entries))
+        self.compiled += [(self.answering, table) for table in tables]
+        table = Entry(stat.S_IFREG | 0o644, b"compiled", str(os.geteuid()), str(os.getegid()), 2**32)
+        return dict.fromkeys(tables, table), self.new_flaws.get(self.answering, [])
+
+    def _reload(self, *words):
+        kill_point()
+        self.reloaded.append((self.answering, words[2][-1]))
+        return Result(words[0], self.reload_code)
+
+    def install(self, node):
+        shutil.rmtree(self.folder / node, ignore_errors=True)
+        self.write(node, "state/key.pub", os.urandom(8).hex())
+        self.write(node, "shared", "default")
+        for group in "ab":
+            maps = f"cidr:{self.live}/shared hash:{self.live}/{group}/table"
+            self.write(node, f"{group}/main.cf", f"alias_maps =\ntransport_maps = {maps}\n")
+            self.write(node, f"{group}/table", "default")
+            self.write(node, f"{group}/table.db", "")
+            os.utime(self.path(node, f"{group}/table.db"), (2**32, 2**32))
+
+    def run_group(self, name, owner, nodes=NODES, former=None, *, far=False):
+        resources = [ResourceSpec(name=name, agent="hamail:postfix", parameters={"config_dir": f"{self.live}/{name}"})]
+        if far:
+            resources.append(ResourceSpec(name="far", agent="hamail:far", parameters={"server": FAR}))
+        self.groups[name] = GroupSpec(name=name, nodes=nodes, resources=tuple(resources))
+        self.states[name] = SimpleNamespace(owner=owner, former=former)
+
+    def path(self, node, name):
+        return self.folder / node / name
+
+    def write(self, node, name, text):
+        self.path(node, name).parent.mkdir(parents=True, exist_ok=True)
+        self.path(node, name).write_text(text)
+        self.path(node, name).chmod(0o644)
+
+    def read(self, name):
+        return [self.path(node, name).read_text() for node in NODES]
+
+    def kept(self, node, name):
+        """Return the contents that this file has in the node's backups."""
+        files = [backup / str(self.live / name).lstrip("/") for backup in sorted(self.path(node, "backups").glob("*"))]
+        return [file.read_text() for file in files if file.exists()]
+
+    def conflicts(self):
+        found = {}
+        for transfer in self.result.transfers:
+            for change in transfer.changes:
+                if change.conflict:
+                    found[transfer.target, os.path.relpath(change.path, self.live)] = change.conflict
+        return found
+
+    def sync(self, *options, on="n1", yes=True):
+        """Run the command, and return its exit code."""
+        self.here = on
+        self.app.print_json.reset_mock()
+        words = ["--yes", *options] if yes else options
+        try:
+            code = CliRunner().invoke(command.sync, words, obj=self.app, catch_exceptions=False).exit_code
+        except HamailError as error:
+            return exit_code_of(error)
+        self.result = self.app.print_json.call_args.args[0]
+        return code
