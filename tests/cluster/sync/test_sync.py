@@ -3,26 +3,25 @@
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import NAME, SAY, missing
-from tests.lab import ordinary, profile
-from tests.lab.clients import message
-from tests.lab.lab import Lab, Missing
+from tests.cluster.sync.kit import (
+    ADD_USER,
+    MAIN_CF,
+    USERS,
+    VMAILBOX,
+    changes,
+    has,
+    is_active_on,
+    ordinary_pair,
+    sync,
+)
+from tests.lab.lab import Lab
 from tests.lab.node import Node
 from tests.lab.ordinary import until
-from tests.profiles.administrator import make_pair, wait_for_status, witness
 
-PROFILE = replace(profile.load("instances"), packages=("openssh-server",))
-MAIN_CF, USERS, VMAILBOX = "/etc/postfix/main.cf", "/etc/dovecot/users", "/etc/postfix/vmailbox"
 LIVE = "/etc/letsencrypt/live/mail.lab"
-ADD_USER = f"""
-echo "$0@example.test:{{SHA512-CRYPT}}$(openssl passwd -6 secret):5000:5000::/home/vmail/example.test/$0::" >>{USERS}
-echo "$0@example.test example.test/$0/" >>{VMAILBOX}; postmap {VMAILBOX}
-"""
 RENEW = f"""
 mkdir -p {LIVE}; install -d -m 0700 /etc/letsencrypt/archive /etc/letsencrypt/archive/mail.lab
 cd /etc/letsencrypt/archive/mail.lab
@@ -42,19 +41,8 @@ SNAPSHOT = "find /etc/postfix* /etc/dovecot /etc/aliases* -type f -exec md5sum {
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    lab = Lab(f"{NAME[:6]}s", **SAY)
-    try:
-        lab.up(hamail=False, furnish=lambda node: ordinary.furnish(lab, node, PROFILE), profile=PROFILE)
-        make_pair(lab, PROFILE)
-        wait_for_status(lab, "n1")
-        for node in lab.nodes.values():
-            node.run("rm /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key")
-            node.run("systemctl restart ssh")
+    with ordinary_pair("s") as lab:
         yield lab
-    except Missing as error:
-        missing(error)
-    finally:
-        lab.down()
 
 
 @pytest.fixture
@@ -65,20 +53,6 @@ def n1(lab: Lab) -> Node:
 @pytest.fixture
 def n2(lab: Lab) -> Node:
     return lab.nodes["n2"]
-
-
-def sync(node: Node, options: str = "--yes", code: int = 0) -> dict[str, Any]:
-    done = node.run(f"hamailctl sync {options} --json", check=False, timeout_s=120)
-    assert done.returncode == code, done.stdout + done.stderr
-    return json.loads(done.stdout)["transfers"][0]
-
-
-def changes(transfer: dict[str, Any]) -> dict[str, str]:
-    return {change["path"]: change["conflict"] or change["action"] for change in transfer["changes"]}
-
-
-def has(node: Node, text: str, file: str) -> bool:
-    return text in node.run(["cat", file], check=False).stdout
 
 
 def test_pasted_cards_set_it_up_and_the_witness_gets_nothing(lab: Lab, n1: Node, n2: Node) -> None:
@@ -174,42 +148,15 @@ def test_a_certificate_is_renewed_on_the_spare_and_served_by_the_active_node(n1:
     assert not has(n2, "trial", "/etc/aliases")
 
 
-def test_a_new_user_logs_in_and_gets_mail_after_a_power_cut(lab: Lab, n1: Node, n2: Node) -> None:
-    key = n1.run("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub").stdout
-    n2.run("cat >>/root/.ssh/authorized_keys", input=key)
-    n1.run("echo StrictHostKeyChecking accept-new >/root/.ssh/config")
-    n1.run(f"hamailctl sync enable {lab.addresses.v4('n2')}")
-    for node in (n1, n2):
-        until(lambda: has(node, "540", "/run/hamail-sync/turns"), "a first sync")
-    n2.run("echo 'spare: root' >>/etc/aliases; postalias /etc/aliases")
-    n1.run(["sh", "-c", ADD_USER, "dave"])
-    until(lambda: has(n2, "dave", USERS), "the user is copied")
-    assert has(n2, "spare", "/etc/aliases")
-    until(lambda: "/etc/aliases" in n1.run("journalctl -u hamail-sync").stdout, "the conflict is logged")
-    n1.run("test -e /run/hamail-executor/sync-pending")
-    for node in (n1, n2):
-        node.run("systemctl stop hamail-sync.timer")
-        until(lambda: node.run("systemctl is-active hamail-sync", check=False).returncode, "sync ends with its timer")
+def test_a_returning_server_never_overwrites_newer_files(lab: Lab, n1: Node, n2: Node) -> None:
     n1.run(INTERRUPTED)
     lab.cut("n1")
-    until(lambda: (g := witness(lab).status().groups[0]).owner == "n2" and g.phase == "active", "n2 takes over")
-    client = ordinary.clients(lab, PROFILE, floating=True)[0]
-    client.send(25, "friend@client.lab", "dave@example.test", message("friend@client.lab", "dave@example.test", "hi"))
-    until(lambda: client.folders("dave@example.test")["INBOX"].mails, "dave has his mail")
-
-
-def test_a_returning_server_never_overwrites_newer_files(lab: Lab, n1: Node, n2: Node) -> None:
+    until(lambda: is_active_on(lab, "n2"), "n2 takes over")
     n2.run(["sh", "-c", ADD_USER, "frank"])
     lab.on("n1")
-    n1.run("systemctl stop hamail-sync.timer; test -e /root/half")
+    n1.run("test -e /root/half")
     until(lambda: n1.run("hamailctl sync --dry-run", check=False).returncode == 0, "n1 is back")
     assert changes(sync(n1, "--from-here --yes", 1))[USERS] == "newer"
     assert has(n2, "frank", USERS)
     n1.run("hamailctl sync --timer --yes", timeout_s=120)
-    assert has(n1, "frank", USERS) and has(n1, "spare", "/etc/aliases")
-
-
-def test_disable_leaves_only_the_administrator_s_own_key(n1: Node, n2: Node) -> None:
-    n2.run("hamailctl sync disable; test ! -e /var/lib/hamail-sync; ! systemctl is-enabled hamail-sync.timer")
-    assert n2.run("cat /root/.ssh/authorized_keys").stdout == n1.run("cat /root/.ssh/id_ed25519.pub").stdout
-    assert sync(n1, code=1)["error"]
+    assert has(n1, "frank", USERS)

@@ -30,9 +30,8 @@ def cluster(tmp_path, monkeypatch):
         for name, text in {"state/key.pub": node, "a/main.cf": "alias_maps =\n", "a/table": table}.items():
             cluster.write(node, name, text)
             os.utime(cluster.path(node, name), (mtime_s, mtime_s))
-    monkeypatch.setattr(
-        system_users, "own_accounts", lambda: {"erin": Account(1500, 1500, hashlib.sha256().hexdigest())}
-    )
+    accounts = {"erin": Account(1500, 1500, hashlib.sha256().hexdigest())}
+    monkeypatch.setattr(system_users, "own_accounts", lambda: accounts)
     monkeypatch.setattr(files, "_name", lambda *_: "mail")
     monkeypatch.setattr(files, "ids_of", lambda *_: (os.geteuid(), os.getegid()))
     monkeypatch.setattr(time, "time_ns", lambda: 5_000_000)
