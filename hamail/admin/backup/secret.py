@@ -12,7 +12,7 @@ from urllib.parse import quote, urlsplit
 
 from hamail.admin.backup.repository import read_secret
 from hamail.admin.backup.restic import memory_file
-from hamail.services.backup import checks
+from hamail.services.backup import secret_format
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -88,7 +88,7 @@ def install(file: Path, secret: Secret) -> None:
 
 
 def digest_of(secret: Secret) -> str:
-    return checks.digest(f"{name}={value}" for name, value in secret.items())
+    return secret_format.digest(f"{name}={value}" for name, value in secret.items())
 
 
 def add_credentials(secret: Secret, ask: Callable[[str, str], str]) -> None:

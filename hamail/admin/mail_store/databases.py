@@ -5,6 +5,7 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail.admin.mail_store import sql_scripts
 from hamail.admin.mail_store.store import Progress, Store, spare_bytes
@@ -18,31 +19,50 @@ DRIVERS = {"postgresql": "pgsql", "mariadb": "mysql"}  # The names that Postfix 
 SERVER_PROGRAMS = ("postgres", "mariadbd", "mysqld")
 
 
+class NeededDatabase(NamedTuple):
+    database: Database
+    place: str  # "replicated" by hamail, on the "storage" under another agent, or on each "node" for itself.
+
+
 def live_folders(store: Store) -> list[Path]:
     """Return the data folders of the database servers that run on the storage. A server works in its data folder."""
-    found = (processes.find(pid) for pid in processes.all_pids() if processes.name_of(pid) in SERVER_PROGRAMS)
-    folders = {Path(processes.working_directory(process)) for process in found if process}
-    return sorted(folder for folder in folders if any(map(folder.is_relative_to, store.mounts)))
+    folders = set()
+    for pid in processes.all_pids():
+        if processes.name_of(pid) not in SERVER_PROGRAMS:
+            continue
+        process = processes.find(pid)
+        if process:
+            folders.add(Path(processes.working_directory(process)))
+    return sorted(folder for folder in folders if store.holds(folder))
 
 
 def _is_used_for_mail(store: Store, kind: str) -> bool:
     mounts = [str(mount) for mount in store.mounts]
-    files = (
-        file for name, find in FILE_FINDERS.items() for config in store.configs(name) for file in find(config, mounts)
-    )
     setting = re.compile(rf"(?m)^[^#\n]*(\b{DRIVERS[kind]}:|driver\s*=\s*{DRIVERS[kind]})")
-    return any(setting.search(read_head(file)) for file in files)
+    for service, files_of in FILE_FINDERS.items():
+        for config in store.configs(service):
+            if any(setting.search(read_head(file)) for file in files_of(config, mounts)):
+                return True
+    return False
 
 
-def needed_databases(store: Store, live: list[Path]) -> list[tuple[Database, str]]:
-    """Return each database that the group needs, and its place: "replicated", "storage" or "node"."""
-    found = [(one, "replicated") for one in map(database_from_resource, store.group.resources) if one]
-    for one in all_running_databases():
-        with suppress(HamailError, OSError):  # If its folder is on the storage, `dump_all` reports it.
-            server = sql_scripts.server(one.kind, one.parameters)
-            if not server.is_replicated and (server.folder in live or _is_used_for_mail(store, one.kind)):
-                found.append((one, "storage" if server.folder in live else "node"))
-    return found
+def needed_databases(store: Store, live: list[Path]) -> list[NeededDatabase]:
+    """Return the databases that the group needs. `live` is the result of `live_folders`."""
+    needed = []
+    for resource in store.group.resources:
+        replicated = database_from_resource(resource)
+        if replicated:
+            needed.append(NeededDatabase(replicated, "replicated"))
+    for database in all_running_databases():
+        with suppress(HamailError, OSError):  # If its folder is on the storage, the backup reports it.
+            server = sql_scripts.server(database.kind, database.parameters)
+            if server.is_replicated:
+                continue
+            if server.folder in live:
+                needed.append(NeededDatabase(database, "storage"))
+            elif _is_used_for_mail(store, database.kind):
+                needed.append(NeededDatabase(database, "node"))
+    return needed
 
 
 def dump(kind: str, parameters: dict[str, str], file: Path, progress: Progress) -> str:

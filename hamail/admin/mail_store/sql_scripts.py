@@ -10,7 +10,7 @@ import select
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from hamail.services.mariadb import client as mariadb
 from hamail.services.mariadb.settings import OPTION_FILE, paths_from
@@ -32,6 +32,7 @@ def _output(
     """Yield a program's output. It must succeed, and print `end` in its last lines. `script` is its input."""
     name = Path(words[0]).name
     tail = b""
+    silence_s = None if script else SILENCE_S  # A script may run for long without any output.
     with (
         os.fdopen(os.memfd_create("errors"), "w+b") as errors,
         subprocess.Popen(
@@ -40,16 +41,19 @@ def _output(
     ):
         assert child.stdout
         try:
-            while select.select([child.stdout], [], [], None if script else SILENCE_S)[0]:
-                if not (part := os.read(child.stdout.fileno(), CHUNK_BYTES)):
+            while True:
+                readable, _, _ = select.select([child.stdout], [], [], silence_s)
+                if not readable:
+                    raise SetupError(f"{name} has printed nothing for {SILENCE_S} s")
+                part = os.read(child.stdout.fileno(), CHUNK_BYTES)
+                if not part:
                     break
                 tail = (tail + part)[-TAIL_BYTES:]
                 yield part
-            else:
-                raise SetupError(f"{name} has printed nothing for {SILENCE_S} s")
             if child.wait():
                 errors.seek(0)
-                raise SetupError(f"{name}: {' '.join(errors.read().decode(errors='replace').split())[-400:]}")
+                cause = " ".join(errors.read().decode(errors="replace").split())
+                raise SetupError(f"{name}: {cause[-400:]}")
         finally:
             child.kill()
     if end not in tail:
@@ -59,8 +63,11 @@ def _output(
 class Postgresql:
     def __init__(self, parameters: Mapping[str, str]) -> None:
         cluster = select_cluster(parameters.get("cluster", ""))
-        if cluster is None or (running := find_server(cluster)) is None:
-            raise SetupError(f"{cluster or 'PostgreSQL ' + parameters.get('cluster', '')} does not run on this machine")
+        if cluster is None:
+            raise SetupError(f"PostgreSQL {parameters.get('cluster', '')} does not run on this machine")
+        running = find_server(cluster)
+        if running is None:
+            raise SetupError(f"{cluster} does not run on this machine")
         self._cluster = cluster
         self.folder = cluster.data
         self.is_replicated = cluster.is_prepared
@@ -71,7 +78,7 @@ class Postgresql:
     def _run(
         self, program: str, *words: str, database: str = "postgres", script: IO[bytes] | None = None
     ) -> Iterator[bytes]:
-        (user, group) = self._cluster.owner
+        user, group = self._cluster.owner
         environment = self._environment | {"PGDATABASE": database}
         options = {"user": user, "group": group, "extra_groups": [], "env": environment}
         end = b"" if program == "psql" else b"dump complete"
@@ -86,7 +93,8 @@ class Postgresql:
         roles = re.sub(rb"(?m)^CREATE ROLE .*;$", creation, roles)
         yield re.sub(rb"(?m)^(ALTER ROLE .* WITH NOSUPERUSER .*?) LOGIN ", rb"\1 NOLOGIN ", roles)
         query = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datname <> 'postgres'"
-        for name in b"".join(self._run("psql", "-XAt0", "-c", f"{query} ORDER BY 1")).split(b"\0")[:-1]:
+        listing = b"".join(self._run("psql", "-XAt0", "-c", f"{query} ORDER BY 1"))
+        for name in listing.split(b"\0")[:-1]:
             yield b'DROP DATABASE IF EXISTS "%s" WITH (FORCE);\n' % name.replace(b'"', b'""')
             yield from self._run("pg_dump", "--create", database=os.fsdecode(name))
             yield b"\\connect postgres\n"
@@ -99,7 +107,14 @@ class Postgresql:
             list(self._run("psql", "-Xq", "--set=ON_ERROR_STOP=1", script=script))
 
 
+class AccountStatements(NamedTuple):
+    locks: list[str]
+    creations: list[str]  # They also unlock the accounts.
+    grants: list[str]
+
+
 class Mariadb:
+    ENCODING = "SET NAMES utf8mb4"
     OWN_ACCOUNTS = re.compile(
         rf"(root|mysql|mariadb\.sys|debian-sys-maint|{mariadb.AGENT_USER})@localhost|{mariadb.PEER_USER_PREFIX}.*@%"
     )
@@ -116,35 +131,41 @@ class Mariadb:
         with mariadb.Session(self._socket, QUERY_S) as session:
             if self.is_replicated and not session.is_writable():
                 raise SetupError("MariaDB is not the primary on this node")
-        password = {"MYSQL_PWD": mariadb.PASSWORD_FILE.read_text()} if session.user == mariadb.AGENT_USER else {}
+        environment = dict(CLEAN_ENVIRONMENT)
+        if session.user == mariadb.AGENT_USER:
+            environment["MYSQL_PWD"] = mariadb.PASSWORD_FILE.read_text()
         login = ["--no-defaults", f"--socket={self._socket}", f"--user={session.user}", "--max-allowed-packet=1G"]
         end = b"" if script else b"-- Dump completed"
-        return _output([program, *login, *words], {"env": CLEAN_ENVIRONMENT | password}, end, script)
+        return _output([program, *login, *words], {"env": environment}, end, script)
 
     def script(self) -> Iterator[bytes]:
-        locks = ["SET NAMES utf8mb4"]
-        accounts = ["SET NAMES utf8mb4"]
-        grants = list[str]()
         with mariadb.Session(self._socket, QUERY_S) as session:
             names = {row["Database"] for row in session.query("SHOW DATABASES")} - BUILT_IN_DATABASES
-            for row in session.query("SELECT User, Host, is_role FROM mysql.user ORDER BY 1, 2"):
-                if self.OWN_ACCOUNTS.fullmatch(f"{row['User']}@{row['Host']}"):
-                    continue
-                account = mariadb.quoted(row["User"])
-                if row["is_role"] != "Y":
-                    account += f"@{mariadb.quoted(row['Host'])}"
-                    (creation,) = session.first_row(f"SHOW CREATE USER {account}").values()
-                    accounts.append(creation.replace("CREATE", "CREATE OR REPLACE", 1))
-                    locks.append(f"ALTER USER IF EXISTS {account} ACCOUNT LOCK")
-                elif row["User"] != "PUBLIC":
-                    accounts.append(f"CREATE OR REPLACE ROLE {account}")
-                shown = session.query(f"SHOW GRANTS FOR {account}")
-                grants += [self.GRANT.format(grant) for line in shown for grant in line.values()]
-        yield "".join(f"{statement};\n" for statement in locks).encode()
-        if names := {name for name in names if not name.startswith("#mysql50#")}:  # Those are stray folders.
+            accounts = self._account_statements(session)
+        yield "".join(f"{statement};\n" for statement in (self.ENCODING, *accounts.locks)).encode()
+        databases = sorted(name for name in names if not name.startswith("#mysql50#"))  # Those are stray folders.
+        if databases:
             options = ("--single-transaction", "--routines", "--events", "--hex-blob", "--add-drop-database")
-            yield from self._run("mariadb-dump", *options, "--databases", "--", *sorted(names))
-        yield ("DELIMITER ;;\n" + "".join(f"{statement};;\n" for statement in (*accounts, *grants))).encode()
+            yield from self._run("mariadb-dump", *options, "--databases", "--", *databases)
+        statements = (self.ENCODING, *accounts.creations, *accounts.grants)
+        yield ("DELIMITER ;;\n" + "".join(f"{statement};;\n" for statement in statements)).encode()
+
+    def _account_statements(self, session: mariadb.Session) -> AccountStatements:
+        statements = AccountStatements(locks=[], creations=[], grants=[])
+        for row in session.query("SELECT User, Host, is_role FROM mysql.user ORDER BY 1, 2"):
+            if self.OWN_ACCOUNTS.fullmatch(f"{row['User']}@{row['Host']}"):
+                continue
+            account = mariadb.quoted(row["User"])
+            if row["is_role"] != "Y":
+                account += f"@{mariadb.quoted(row['Host'])}"
+                (creation,) = session.first_row(f"SHOW CREATE USER {account}").values()
+                statements.creations.append(creation.replace("CREATE", "CREATE OR REPLACE", 1))
+                statements.locks.append(f"ALTER USER IF EXISTS {account} ACCOUNT LOCK")
+            elif row["User"] != "PUBLIC":
+                statements.creations.append(f"CREATE OR REPLACE ROLE {account}")
+            for shown in session.query(f"SHOW GRANTS FOR {account}"):
+                statements.grants.extend(self.GRANT.format(grant) for grant in shown.values())
+        return statements
 
     def load(self, file: Path) -> None:
         with file.open("rb") as script:

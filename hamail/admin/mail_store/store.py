@@ -3,7 +3,7 @@
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
@@ -25,7 +25,9 @@ from hamail.system.trusted_files import trusted_path
 
 RUN = Path("/run/hamail-backup")
 LOCK_WAIT_S = 3600.0  # A backup that has the lock may be in the middle of a long upload.
+RESERVE_SHARE = 20
 RESERVE_BYTES_MAX = 1 << 30
+RESERVE_INODES_MAX = 500_000
 
 Progress: TypeAlias = Callable[[str], None]  # It receives a short description of the current step, and is called often.
 
@@ -38,6 +40,10 @@ class Store:
     source: str  # The text of the current cluster.toml.
     other_mounts: tuple[Path, ...] = ()  # The mount points of the other groups.
 
+    def holds(self, path: Path) -> bool:
+        """True if a real path is on this group's storage."""
+        return any(path.is_relative_to(mount) for mount in self.mounts)
+
     def refuse_repository_in(self, folder: Path | None) -> None:
         """Raise SetupError if a local repository's folder is on a mail disk, even by way of a link or a bind mount."""
         if folder is None:
@@ -45,14 +51,15 @@ class Store:
         holder = mount_table.mount_of(str(folder))
         for point in (*self.mounts, *self.other_mounts):
             mount = mounted_at(str(point))
-            if folder.is_relative_to(point) or (mount and holder and mount.device == holder.device):
+            is_same_device = mount and holder and mount.device == holder.device
+            if is_same_device or folder.is_relative_to(point):
                 raise SetupError(f"the repository {folder} is on the mail disk {point}, and would be lost with it")
 
     def configs(self, service: str) -> list[str]:
         """Return the configuration files of the group's Dovecot, or the configuration folders of its Postfix."""
         found = [server.config for server in GroupParts(self.group).mail_servers if server.program == service]
         for config in found:  # Otherwise hamaild could make root read a configuration that it has written itself.
-            trusted_path(Path(config, "main.cf" if service == "postfix" else ""))
+            trusted_path(Path(config, "main.cf") if service == "postfix" else Path(config))
         return found
 
     @contextmanager
@@ -70,7 +77,13 @@ class Store:
 def spare_bytes(folder: Path) -> int:
     """Return how much may be written to a disk. A twentieth of it, or at most 1 GiB, is left for arriving mail."""
     usage = shutil.disk_usage(folder)
-    return usage.free - min(usage.total // 20, RESERVE_BYTES_MAX)
+    return usage.free - min(usage.total // RESERVE_SHARE, RESERVE_BYTES_MAX)
+
+
+def has_spare_inodes(folder: Path) -> bool:
+    """True if a file may be added to a disk. A twentieth of its inodes, up to a limit, is left for arriving mail."""
+    disk = os.statvfs(folder)
+    return disk.f_favail >= min(disk.f_files // RESERVE_SHARE, RESERVE_INODES_MAX)
 
 
 def _mount_points(group: GroupSpec) -> dict[Path, str]:
@@ -82,7 +95,10 @@ def describe_store(state: ClusterState, group: str) -> Store:
     """Return the group's store without touching it. It may be mounted on another node."""
     assert state.config is not None
     spec = state.spec.groups[group]
-    others = (mount for other in state.spec.groups.values() if other.name != group for mount in _mount_points(other))
+    others: list[Path] = []
+    for other in state.spec.groups.values():
+        if other.name != group:
+            others += _mount_points(other)
     mounts = tuple(sorted(_mount_points(spec)))
     source = state.config.source
     return Store(cluster=state.spec.name, group=spec, mounts=mounts, source=source, other_mounts=tuple(others))
@@ -108,23 +124,34 @@ def open_store(state: ClusterState, group: str, node: str) -> Store:
     owner = state.group(group).owner
     if not store.mounts:
         raise SetupError(f"{group} has no storage")
+    if not owner:
+        raise SetupError(f"the mail is not on {node}: {group} is not active on any node")
     if owner != node:
-        where = f"is active on {owner}, so run this there" if owner else "is not active on any node"
-        raise SetupError(f"the mail is not on {node}: {group} {where}")
-    real = {Path(os.path.realpath(point)): device for point, device in _mount_points(store.group).items()}
-    for point, device in real.items():
-        if (mount := mounted_at(str(point))) is None:
+        raise SetupError(f"the mail is not on {node}: {group} is active on {owner}, so run this there")
+    devices = {Path(os.path.realpath(point)): device for point, device in _mount_points(store.group).items()}
+    for point, device in devices.items():
+        mount = mounted_at(str(point))
+        if mount is None:
             raise SetupError(f"the storage of {group} is not mounted at {point}")
-        claim = None
-        with suppress(claim_file.DamagedClaim):
-            claim = claim_file.load(str(point))
-        # btrfs reports a device number of its own.
-        other_device = (
-            Path(device).is_block_device() and mount.fstype != "btrfs" and device_number(device) != mount.device
-        )
-        if other_device or (claim and (claim.cluster, claim.group) != (store.cluster, group)):
+        if _is_other_device(mount, device) or _is_claimed_by_other(store, point):
             raise SetupError(f"{mount.source}, which is mounted at {point}, is not the storage of {group}")
-    return replace(store, mounts=tuple(sorted(real)))
+    return replace(store, mounts=tuple(sorted(devices)))
+
+
+def _is_other_device(mount: mount_table.Mount, device: str) -> bool:
+    if not Path(device).is_block_device() or mount.fstype == "btrfs":  # btrfs reports a device number of its own.
+        return False
+    return device_number(device) != mount.device
+
+
+def _is_claimed_by_other(store: Store, point: Path) -> bool:
+    try:
+        claim = claim_file.load(str(point))
+    except claim_file.DamagedClaim:
+        return False
+    if claim is None:
+        return False
+    return claim.cluster != store.cluster or claim.group != store.group.name
 
 
 def join_store(cluster: ControlClient, group: str) -> Store:

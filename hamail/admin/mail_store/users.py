@@ -4,11 +4,11 @@ import grp
 import os
 import pwd
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
@@ -32,7 +32,12 @@ NAMING = {
 ATTACHMENTS = "mail_ext_attachment_path"
 ATTRIBUTES = "attributes"
 ESCAPE = "mailbox_list_storage_escape_char"
+# Up to this many paths with rare variables are expanded for many users at once. More mean that users have their own.
+SHARED_TEMPLATES_MAX = 20
+_RARE_VARIABLE = re.compile(r"%(?!L?[und]|\{(user|username|domain)\})")
+_CRYPT_SECRET = re.compile(r"(mail_)?crypt_\w*(password|curve|private_key\d*)|crypt_global_private_key/.*")
 USUAL_FOLDERS = {"mdbox": "mdbox", "sdbox": "sdbox", "Maildir": "maildir", "mail": "mbox", "Mail": "mbox"}
+DRIVER_ALIASES = {"dbox": "sdbox", "": "maildir", "auto": "maildir"}
 
 
 class User(Struct, frozen=True, kw_only=True):
@@ -51,10 +56,15 @@ class User(Struct, frozen=True, kw_only=True):
 
 
 def mail_places(user: User) -> list[Path]:
-    return [Path(one[key]) for one in user.namespaces for key in ("mail_path", "mail_inbox_path") if key in one]
+    """Return the folders and mbox files that hold the user's mail, the inbox's namespace first."""
+    places = []
+    for space in user.namespaces:
+        places += [Path(space[key]) for key in ("mail_path", "mail_inbox_path") if key in space]
+    return places
 
 
 def printable(path: str) -> str:
+    """Return the path with escapes for the bytes that are not UTF-8."""
     return os.fsencode(path).decode(errors="backslashreplace")
 
 
@@ -68,10 +78,26 @@ def _real_path(path: str) -> str:
 
 
 @cache
-def _number(name: str, group: bool) -> int:
+def _user_id(name: str) -> int:
+    if name.isdecimal():
+        return int(name)
     with suppress(KeyError):
-        return int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid if group else pwd.getpwnam(name).pw_uid
+        return pwd.getpwnam(name).pw_uid
     return 0
+
+
+@cache
+def _group_id(name: str) -> int:
+    if name.isdecimal():
+        return int(name)
+    with suppress(KeyError):
+        return grp.getgrnam(name).gr_gid
+    return 0
+
+
+class Namespaces(NamedTuple):
+    own: list[dict[str, str]]  # Those that hold the user's own mail, the inbox's first.
+    ignored: list[str]  # The prefixes of all other folders.
 
 
 class Dovecot:
@@ -81,135 +107,208 @@ class Dovecot:
         self.file = file
         self.host = Host(ask=_ask)
         self.config = read_settings(_ask, file, "-nP")
-        self._settings = self.config.global_settings() | next(self.config.walk("plugin"), ConfigBlock()).values
-        self._known: dict[str, Fields] = {}
-        self._expanded: dict[str, dict[str, str]] = {}
+        plugin = next(self.config.walk("plugin"), ConfigBlock())
+        self._settings = self.config.global_settings() | plugin.values
+        self._names: list[str] = []  # The users who are being described.
+        self._expanded: dict[str, dict[str, str]] = {}  # For each path with rare variables, its value for each user.
 
     def look_up(self, name: str) -> Fields | None:
-        known = paths.look_up_users(self.host, self.file, [name]) if paths.PLAIN_NAME.fullmatch(name) else {}
+        if not paths.PLAIN_NAME.fullmatch(name):  # doveadm would take it for a pattern or an option.
+            return None
+        known = paths.look_up_users(self.host, self.file, [name])
         return next(iter(known.values()), None)
 
     def describe(self, users: Mapping[str, Fields]) -> dict[str, User]:
-        self._known = dict(users)
+        self._names = list(users)
         self._expanded = {}
         return {name: self._describe(name, fields) for name, fields in users.items()}
 
     def secrets(self, fields: Fields) -> dict[str, str]:
         """Return the passwords and inline keys that decrypt a user's mail. They must stay out of the manifest."""
-        found = {key: value for _, key, value in self.config.all_settings()} | dict(fields)
-        wanted = r"(mail_)?crypt_\w*(password|curve|private_key\d*)|crypt_global_private_key/.*"
-        return {key: value for key, value in found.items() if re.fullmatch(wanted, key) and value[:1] not in "</"}
+        settings = {key: value for _, key, value in self.config.all_settings()}
+        settings.update(fields)
+        secrets = {}
+        for key, value in settings.items():
+            names_file = value.startswith(("<", "/"))
+            if value and not names_file and _CRYPT_SECRET.fullmatch(key):
+                secrets[key] = value
+        return secrets
 
     def _describe(self, name: str, fields: Fields) -> User:
         own = {key.removeprefix("plugin/"): value for key, value in fields.items()}
-        settings = self._settings | own | ({"mail_location": own["mail"]} if "mail" in own else {})
+        settings = self._settings | own
+        if "mail" in own:
+            settings["mail_location"] = own["mail"]
         home = own.get("home") or self._expand(settings.get("mail_home", ""), name, "") or "/nonexistent"
 
         def real(path: str) -> str:
             return _real_path(self._expand(paths.make_template(path, "").path, name, home))
 
-        spaces, ignored = self._namespaces(settings, home)
-        for space in spaces:
-            space["mail_path"] = main = real(space["mail_path"])
-            for key in (space.keys() & PLACES.values()) - {"mail_path"}:
-                space[key] = real(space[key] if space[key][0] in "/~%" else f"{main}/{space[key]}")
-        attributes = [one.get("path") for block in self.config.walk("mail_attribute") for one in block.walk("dict")]
-        attributes += re.findall(r"^file:(.*)", settings.get("mail_attribute_dict", ""))
-        shared = {
-            ATTACHMENTS: settings.get("mail_attachment_dir") or settings.get(ATTACHMENTS),
-            ATTRIBUTES: next(filter(None, attributes), ""),  # This file has the keys, if each user has their own.
-        }
-        shared = {key: real(path) for key, path in shared.items() if path}
-        found = {space[key] for space in spaces for key in space.keys() & PLACES.values()}
-        found |= {real(one.path) for one in paths.sieve_templates(self.config, fields)}
+        namespaces = self._namespaces(settings, home)
+        places = {real(template.path) for template in paths.sieve_templates(self.config, fields)}
+        for space in namespaces.own:
+            _resolve_places(space, real)
+            places |= {space[key] for key in space.keys() & PLACES.values()}
+        shared = {key: real(path) for key, path in self._shared_paths(settings).items() if path}
+        if "mail_access_groups" in settings:
+            shared["mail_access_groups"] = settings["mail_access_groups"]
         return User(
-            uid=_number(own.get("uid") or settings.get("mail_uid", ""), False),
-            gid=_number(own.get("gid") or settings.get("mail_gid", ""), True),
+            uid=_user_id(own.get("uid") or settings.get("mail_uid", "")),
+            gid=_group_id(own.get("gid") or settings.get("mail_gid", "")),
             home=_real_path(home),
-            paths=sorted(path for path in found if not any(path.startswith(f"{other}/") for other in found)),
-            namespaces=spaces,
-            ignored=ignored,
+            paths=_outermost(places),
+            namespaces=namespaces.own,
+            ignored=namespaces.ignored,
             keys=[real(path) for path in self._key_files(settings)],
-            settings={key: settings[key] for key in ("mail_access_groups",) if key in settings}
-            | {key: path for key, path in shared.items() if path},
+            settings=shared,
         )
 
-    def _key_files(self, settings: Fields) -> list[str]:
-        old = [path[1:] for key, path in settings.items() if "global_private_key" in key and path[:1] == "<"]
-        blocks = self.config.walk("crypt_global_private_key")
-        return old + [path for one in blocks if (path := one.get("crypt_private_key_file")).startswith("/")]
+    def _shared_paths(self, settings: Fields) -> dict[str, str]:
+        """Return the folder of the attachments, and the file of attributes, which holds a user's own keys."""
+        attribute_files = []
+        for block in self.config.walk("mail_attribute"):
+            attribute_files += [dictionary.get("path") for dictionary in block.walk("dict")]
+        attribute_files += re.findall(r"^file:(.*)", settings.get("mail_attribute_dict", ""))
+        return {
+            ATTACHMENTS: settings.get("mail_attachment_dir") or settings.get(ATTACHMENTS, ""),
+            ATTRIBUTES: next(filter(None, attribute_files), ""),
+        }
 
-    def _namespaces(self, settings: Fields, home: str) -> tuple[list[dict[str, str]], list[str]]:
-        """Return the namespaces that hold the user's own mail, and the prefixes of all other folders."""
-        blocks = {block.name: dict(block.values) for block in self.config.child_blocks("namespace")}
+    def _key_files(self, settings: Fields) -> list[str]:
+        files = []
+        for key, value in settings.items():  # Dovecot 2.3 names a key's file in this way.
+            if "global_private_key" in key and value.startswith("<"):
+                files.append(value.removeprefix("<"))
+        for block in self.config.walk("crypt_global_private_key"):
+            file = block.get("crypt_private_key_file")
+            if file.startswith("/"):
+                files.append(file)
+        return files
+
+    def _namespace_blocks(self, settings: Fields) -> list[ConfigBlock]:
+        """Return the namespaces with the user's own overrides, the inbox's first. There always is one."""
+        by_name = {block.name: dict(block.values) for block in self.config.child_blocks("namespace")}
         for key, value in settings.items():
-            if given := re.fullmatch(r"namespace/([^/]+)/(\w+)", key):
-                blocks.setdefault(given[1], {})[given[2]] = value
-        spaces: list[dict[str, str]] = []
-        ignored = []
+            override = re.fullmatch(r"namespace/(?P<name>[^/]+)/(?P<key>\w+)", key)
+            if override:
+                by_name.setdefault(override["name"], {})[override["key"]] = value
+        blocks = [ConfigBlock("namespace", values=values) for values in by_name.values()]
+        blocks.sort(key=lambda block: block.get("inbox") != "yes")
+        return blocks or [ConfigBlock("namespace", values={})]
+
+    def _namespaces(self, settings: Fields, home: str) -> Namespaces:
+        found = Namespaces(own=[], ignored=[])
         expunged = settings.get("lazy_expunge") or settings.get("lazy_expunge_mailbox", "")
-        for values in sorted(blocks.values() or [{}], key=lambda values: values.get("inbox") != "yes"):
-            block = ConfigBlock("namespace", values=values)
-            space = _storage(settings, block, home)
-            prefix = block.get("prefix")
+        for block in self._namespace_blocks(settings):
             if block.get("disabled") == "yes":
                 continue
+            space = _storage(settings, block, home)
+            prefix = block.get("prefix")
             is_own = block.get("type", "private") == "private" and space["mail_driver"] not in paths.WITHOUT_FILES
-            is_alias = any(space["mail_path"] == other["mail_path"] for other in spaces)
-            if is_own and not is_alias and not (expunged and prefix == expunged):
-                spaces.append(space)
+            is_alias = any(space["mail_path"] == other["mail_path"] for other in found.own)
+            holds_expunged = bool(expunged) and prefix == expunged
+            if is_own and not is_alias and not holds_expunged:
+                found.own.append(space)
             elif prefix:
-                ignored.append(prefix.partition("%")[0])
-        if expunged and spaces:
-            ignored.append(expunged.removesuffix(spaces[0]["separator"]) + spaces[0]["separator"])
-        return spaces, ignored
+                found.ignored.append(prefix.partition("%")[0])
+        if expunged and found.own:
+            separator = found.own[0]["separator"]
+            found.ignored.append(expunged.removesuffix(separator) + separator)
+        return found
 
     def _expand(self, template: str, name: str, home: str) -> str:
-        """Expand a path's variables. Dovecot is asked for the rarer ones, such as hashes, for all users at once."""
-        if not re.search(r"%(?!L?[und]|\{(user|username|domain)\})", template):
+        """Expand a path's variables. Dovecot is asked for the rarer ones, such as hashes, for many users at once."""
+        if not _RARE_VARIABLE.search(template):
             return paths.expand_variables(template, name, home, {})
         known = self._expanded.setdefault(template, {})
+        command = ("doveadm", "-c", self.file, "user", "-e", "%{user}\t" + template)
         if name not in known:
-            names = list(self._known)
-            names = names[names.index(name) :][: paths.USERS_AT_ONCE if len(self._expanded) < 20 else 1]
-            words = ("doveadm", "-c", self.file, "user", "-e", "%{user}\t" + template)
-            known |= re.findall(r"(?m)^(.*)\t(.*)$", _ask(*words, *names, codes=range(256)))
-            if name not in known:  # The user database has changed the name, or the user cannot log in.
-                known[name] = _ask(*words, name, codes=range(256)).strip("\n").partition("\t")[2] or "/nonexistent"
-        return home + known[name][1:] if known[name].startswith("~") else known[name]
+            first = self._names.index(name)
+            count = paths.USERS_AT_ONCE if len(self._expanded) < SHARED_TEMPLATES_MAX else 1
+            answer = _ask(*command, *self._names[first : first + count], codes=range(256))
+            known.update(re.findall(r"(?m)^(.*)\t(.*)$", answer))
+        if name not in known:  # The user database has changed the name, or the user cannot log in.
+            answer = _ask(*command, name, codes=range(256))
+            known[name] = answer.strip("\n").partition("\t")[2] or "/nonexistent"
+        path = known[name]
+        if path.startswith("~"):
+            return home + path.removeprefix("~")
+        return path
+
+
+def _resolve_places(space: dict[str, str], real: Callable[[str], str]) -> None:
+    """Replace each path of a namespace by its real one. A relative path begins in the folder of the mail."""
+    space["mail_path"] = real(space["mail_path"])
+    for key in space.keys() & PLACES.values():
+        if key == "mail_path":
+            continue
+        path = space[key]
+        if not path.startswith(("/", "~", "%")):
+            path = f"{space['mail_path']}/{path}"
+        space[key] = real(path)
+
+
+def _outermost(places: set[str]) -> list[str]:
+    return sorted(path for path in places if not any(path.startswith(f"{other}/") for other in places))
 
 
 def _storage(settings: Fields, namespace: ConfigBlock, home: str) -> dict[str, str]:
     """Return the format, the paths and the naming of a namespace's folders."""
     merged = {**settings, **namespace.values}
     driver, main, options = paths.parse_mail_location(namespace.get("location") or merged.get("mail_location", ""))
-    given = {key: value if sign else "yes" for key, sign, value in (option.partition("=") for option in options)}
-    space = {key: given.get(old) or merged.get(key, "") for old, key in (PLACES | NAMING).items() if old in given}
-    space = {key: merged.get(key, "") for key in (*PLACES.values(), *NAMING.values(), ESCAPE)} | space
-    driver = merged.get("mail_driver") or driver
-    main = space["mail_path"] or main
-    if not main:  # Dovecot then looks for the usual folders in the home.
-        usual = [name for name, form in USUAL_FOLDERS.items() if driver in ("", "auto", form)]
-        folder = next((name for name in usual if Path(home, name).is_dir()), "Maildir")
-        driver = USUAL_FOLDERS[folder] if usual else driver
-        main = f"~/{folder}"
-        space["mail_inbox_path"] = space["mail_inbox_path"] or ("/var/mail/%u" if driver == "mbox" else "")
-    driver = {"dbox": "sdbox", "": "maildir", "auto": "maildir"}.get(driver, driver)
-    dotted = (space["mailbox_list_layout"].lower() or driver).startswith("maildir")
+    space = {key: merged.get(key, "") for key in (*PLACES.values(), *NAMING.values(), ESCAPE)}
+    given = {}
+    for option in options:
+        option_name, sign, value = option.partition("=")
+        given[option_name] = value if sign else "yes"
+    for option_name, key in (PLACES | NAMING).items():
+        if given.get(option_name):
+            space[key] = given[option_name]
+    space["mail_driver"] = merged.get("mail_driver") or driver
+    space["mail_path"] = space["mail_path"] or main
+    if not space["mail_path"]:
+        _detect_storage(space, home)
+    space["mail_driver"] = DRIVER_ALIASES.get(space["mail_driver"], space["mail_driver"])
     if "listescape" in settings.get("mail_plugins", ""):
         space[ESCAPE] = settings.get("listescape_char", "\\").replace("\\\\", "\\")
-    space |= {"mail_driver": driver, "mail_path": main, "prefix": namespace.get("prefix")}
-    space["separator"] = namespace.get("separator", "." if dotted else "/")
+    space["prefix"] = namespace.get("prefix")
+    space["separator"] = namespace.get("separator", "." if has_dotted_folders(space) else "/")
     return {key: value for key, value in space.items() if value and value != "MEMORY"}
 
 
-def find_user(files: list[str], name: str) -> tuple[Dovecot, str, User] | None:
-    """Return the Dovecot that knows the user, the user's proper name and their description."""
+def _detect_storage(space: dict[str, str], home: str) -> None:
+    """Without a path for the mail, Dovecot looks for the usual folders in the home."""
+    candidates = [folder for folder, driver in USUAL_FOLDERS.items() if space["mail_driver"] in ("", "auto", driver)]
+    existing = [folder for folder in candidates if Path(home, folder).is_dir()]
+    folder = existing[0] if existing else "Maildir"
+    if candidates:
+        space["mail_driver"] = USUAL_FOLDERS[folder]
+    space["mail_path"] = f"~/{folder}"
+    if space["mail_driver"] == "mbox" and not space["mail_inbox_path"]:
+        space["mail_inbox_path"] = "/var/mail/%u"
+
+
+def has_dotted_folders(space: Mapping[str, str]) -> bool:
+    """True if a namespace stores a subfolder as `.Parent.Child`, as Maildir usually does."""
+    layout = space.get("mailbox_list_layout") or space["mail_driver"]
+    return layout.lower().startswith("maildir")
+
+
+class KnownUser(NamedTuple):
+    dovecot: Dovecot
+    name: str  # The proper name, which the user database may have changed.
+    user: User
+
+
+def find_user(files: list[str], name: str) -> KnownUser | None:
+    """Look a user up in each Dovecot that has one of these configuration files."""
     for dovecot in map(Dovecot, files):
         try:
-            if (fields := dovecot.look_up(name)) is not None:
-                name = fields.get("user", name)
-                return dovecot, name, dovecot.describe({name: fields})[name]
+            fields = dovecot.look_up(name)
+            if fields is None:
+                continue
+            proper_name = fields.get("user", name)
+            return KnownUser(dovecot, proper_name, dovecot.describe({proper_name: fields})[proper_name])
         except programs.ProgramError as error:
             raise SetupError(f"Dovecot cannot look up {name}: {error}", "Check it: hamailctl status") from error
     return None

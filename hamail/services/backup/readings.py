@@ -11,12 +11,14 @@ ERROR_CHARACTERS_MAX = 400
 
 
 def one_line(error: str) -> str:
-    return "".join(c if c.isprintable() else "?" for c in " ".join(error.split())[:ERROR_CHARACTERS_MAX])
+    line = " ".join(error.split())[:ERROR_CHARACTERS_MAX]
+    return "".join(character if character.isprintable() else "?" for character in line)
 
 
 def report_job(call: Call, error: str, since: float) -> None:
     """Report why the job has been failing since the Unix time `since`. An empty `error` means that it is not."""
-    write_readings(call, "job", [], failure={"error": one_line(error), "since_ms": round(since * 1000) if error else 0})
+    since_ms = round(since * 1000) if error else 0
+    write_readings(call, "job", [], failure={"error": one_line(error), "since_ms": since_ms})
 
 
 def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_since: float) -> None:

@@ -23,23 +23,28 @@ TIERS = {"hourly": 48, "daily": 30, "monthly": 12, "yearly": 0}
 
 def interval_problem(text: str) -> str:
     try:
-        return "" if parse_duration(text) >= 1000 else "must be at least 1s"
+        interval_ms = parse_duration(text)
     except BadDuration as error:
         return f"must be a duration ({error})"
+    return "must be at least 1s" if interval_ms < 1000 else ""
 
 
 def _paths_problem(text: str) -> str:
     try:
-        return next(filter(None, map(absolute_path, shlex.split(text))), "")
+        paths = shlex.split(text)
     except ValueError:
         return "has a quotation mark that is not closed"
+    for path in paths:
+        if problem := absolute_path(path):
+            return problem
+    return ""
 
 
 PARAMETERS = (
     Parameter(name="every", short="Time between backups", default="1h", check=interval_problem),
     *(
-        Parameter(name=tier, short=f"Number of {tier} backups to keep", kind=Kind.INTEGER, default=str(n), minimum=0)
-        for tier, n in TIERS.items()
+        Parameter(name=tier, short=f"Number of {tier} backups to keep", kind=Kind.INTEGER, default=str(kept), minimum=0)
+        for tier, kept in TIERS.items()
     ),
     Parameter(
         name="expire",
@@ -78,6 +83,13 @@ def read_policy(parameters: Mapping[str, str]) -> Policy:
 def secret_file(resource: str) -> Path:
     """Return the file with the repository's address and password. cluster.toml cannot point to any other file."""
     return SECRETS / (resource if resource.startswith(FIRST) else f"{FIRST}-{resource}")
+
+
+def setup_command(resource: str) -> str:
+    """Return the command that completes the set-up of a repository."""
+    if resource == FIRST:
+        return "hamailctl backup setup"
+    return f"hamailctl backup setup --name {resource}"
 
 
 class BackupRecord(Struct, kw_only=True):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import TEXT_CHARS_MAX, ProgramFacts
-from hamail.services.backup.checks import digest
+from hamail.services.backup.secret_format import digest
 from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, values_differ, warn
 from hamail.services.dns.settings import Settings
 from hamail.services.vip.provider.api import ProviderError

@@ -16,8 +16,14 @@ from hamail.system.text.durations import parse_duration
 
 
 def _service_problem(text: str) -> str:
-    other = re.search(r"\.(timer|socket|target|path|mount|slice|scope)$", text)
-    return "must name a service" if other else systemd_units.unit_name_problem(text)
+    if re.search(r"\.(timer|socket|target|path|mount|slice|scope)$", text):
+        return "must name a service"
+    return systemd_units.unit_name_problem(text)
+
+
+def service_name(unit: str) -> str:
+    """Return the full name of a service, which the parameter `unit` may give without its suffix."""
+    return unit.removesuffix(".service") + ".service"
 
 
 PARAMETERS = (
@@ -44,7 +50,7 @@ PARAMETERS = (
 def _job(call: Call) -> schedule.Job:
     return scheduler.job_of(
         call,
-        unit=call.text("unit").removesuffix(".service") + ".service",
+        unit=service_name(call.text("unit")),
         at=call.text("at"),
         every_s=parse_duration(call.text("every") or "1d") / 1000,
         limit_s=parse_duration(call.text("timeout")) / 1000,

@@ -1,12 +1,12 @@
 """doctor's rules for jobs, cron jobs and timers."""
 
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import LINES_MAX, TEXT_CHARS_MAX, ProgramFacts
 from hamail.ocf.codes import Failure
 from hamail.services.base.checks import CheckResults, Findings, check, ok, warn
-from hamail.services.filesystem.settings import file_systems
 from hamail.services.job import cron
-from hamail.services.job.agent import require_unit
+from hamail.services.job.agent import require_unit, service_name
 from hamail.system.host import Host
 from hamail.system.processes import printable
 
@@ -15,18 +15,29 @@ FACTS = "jobs"  # The key in MachineFacts.programs. Its settings map each proble
 
 def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     host = Host()
-    found = {}
-    jobs = (one for group in groups for one in group.resources if one.agent == "hamail:job")
-    for unit in (job.parameters.get("unit", "").removesuffix(".service") + ".service" for job in jobs):
-        try:
-            require_unit(unit)
-        except Failure as failure:
-            found[f"a job would fail here: {failure.reason}"] = "install the same unit on each mail server"
-        for timer in (timer for timer, service in cron.enabled_timers(host).items() if service == unit):
-            found[f"{timer} starts {unit}, which is a job of hamail"] = f"systemctl disable --now {timer}"
-    for job in cron.unguarded_jobs(host, [directory for _, directory in file_systems(groups).values() if directory]):
-        found[f"{job}, and runs even while the mail is on another node"] = cron.REMEDY
-    return ProgramFacts(settings={printable(text)[:TEXT_CHARS_MAX]: found[text] for text in list(found)[:LINES_MAX]})
+    remedies = {}
+    mail_folders = []
+    for parts in map(GroupParts, groups):
+        mail_folders += [file_system.directory for file_system in parts.file_systems]
+        for job in parts.jobs:
+            remedies.update(_unit_problems(host, service_name(job.parameters.get("unit", ""))))
+    for description in cron.unguarded_jobs(host, mail_folders):
+        remedies[f"{description}, and runs even while the mail is on another node"] = cron.REMEDY
+    reported = list(remedies)[:LINES_MAX]
+    return ProgramFacts(settings={printable(problem)[:TEXT_CHARS_MAX]: remedies[problem] for problem in reported})
+
+
+def _unit_problems(host: Host, unit: str) -> dict[str, str]:
+    """Map each problem of a job's unit to its remedy."""
+    remedies = {}
+    try:
+        require_unit(unit)
+    except Failure as failure:
+        remedies[f"a job would fail here: {failure.reason}"] = "install the same unit on each mail server"
+    for timer, service in cron.enabled_timers(host).items():
+        if service == unit:
+            remedies[f"{timer} starts {unit}, which is a job of hamail"] = f"systemctl disable --now {timer}"
+    return remedies
 
 
 @check(
@@ -34,9 +45,10 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     "cron jobs and timers that use the mail without hamailctl is-active; whether each node has the units of the jobs",
     "on the spare, a job finds an empty folder: it fails, or it empties a backup that mirrors the mail",
 )
-def check_jobs(f: Findings) -> CheckResults:
-    for node in f.mail_nodes():
-        if (facts := f.program_facts(node, FACTS)) is None:
+def check_jobs(findings: Findings) -> CheckResults:
+    for node in findings.mail_nodes():
+        facts = findings.program_facts(node, FACTS)
+        if facts is None:
             continue
         for problem, remedy in facts.settings.items():
             yield warn(node, problem, f"on {node}: {remedy}")

@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -39,7 +40,10 @@ class Record(Struct, kw_only=True):
         self.ended_at = now
         self.error = error
         self.attempts = 0
-        self.failing_since = (self.failing_since or now) if error else 0
+        if not error:
+            self.failing_since = 0
+        elif not self.failing_since:
+            self.failing_since = now
 
 
 class Job(Struct, frozen=True, kw_only=True):
@@ -60,10 +64,15 @@ class Job(Struct, frozen=True, kw_only=True):
         return Path(self.mounts[0], RECORDS, f"{self.name}.job.json")
 
 
-def _split_zone(at: str) -> tuple[str, str]:
+class Calendar(NamedTuple):
+    expression: str
+    zone: str  # This is empty for the machine's own zone.
+
+
+def _parse_calendar(at: str) -> Calendar:
     found = _WITH_ZONE.fullmatch(at.strip())
     assert found is not None
-    return found[1], found[2] or ""
+    return Calendar(expression=found[1], zone=found[2] or "")
 
 
 def wall_clock(at: str, now: float) -> float:
@@ -72,7 +81,7 @@ def wall_clock(at: str, now: float) -> float:
     Schedules count in this time. So the run for 03:30 of a certain day happens once, even if daylight saving time skips
     or repeats that hour, or if the group moves to a server in another zone.
     """
-    zone = _split_zone(at)[1]
+    zone = _parse_calendar(at).zone
     time.tzset()  # The machine's zone may have changed since the agent server started.
     offset_s = utc_offset_s(zone, int(now * 1000)) if zone else time.localtime(now).tm_gmtoff
     if offset_s is None:
@@ -86,17 +95,22 @@ def next_clock(at: str, now: float, *, may_end: bool = False) -> float:
     With `may_end`, a schedule whose last time has passed is no error, and the result is NEVER.
     """
     base = f"--base-time=@{wall_clock(at, now):.0f}"
-    done = commands.run(["env", "TZ=UTC", "systemd-analyze", "calendar", base, "--", f"{_split_zone(at)[0]} UTC"], 5)
+    expression = f"{_parse_calendar(at).expression} UTC"
+    done = commands.run(["env", "TZ=UTC", "systemd-analyze", "calendar", base, "--", expression], 5)
     if may_end and "Next elapse: never" in done.stdout:
         return NEVER
-    if not (found := re.search(r"Next elapse: \w+ (\S+ \S+) UTC", done.stdout)):
+    found = re.search(r"Next elapse: \w+ (\S+ \S+) UTC", done.stdout)
+    if not found:
         raise Failure(Code.CONFIGURED, f'at = "{at}" names no time in the future; write it as "03:30" or "Sun 03:30"')
     return datetime.fromisoformat(found[1]).replace(tzinfo=UTC).timestamp()
 
 
 def needs_plan(job: Job, record: Record, now: float) -> bool:
     """True if `next_clock` is unknown, or was computed while the clock was far ahead."""
-    return bool(job.at) and (record.at != job.at or max(record.added_at, record.began_at) > now + DAY_S)
+    if not job.at:
+        return False
+    clock_was_ahead = max(record.added_at, record.began_at) > now + DAY_S
+    return record.at != job.at or clock_was_ahead
 
 
 def plan(job: Job, record: Record, now: float) -> None:
@@ -111,7 +125,9 @@ def plan(job: Job, record: Record, now: float) -> None:
 
 def is_due(job: Job, record: Record, now: float, up_since: float) -> bool:
     """`up_since` is when the resource started on this node. A move or a restart gives a failed job another try."""
-    if record.attempts or (record.error and record.ended_at < up_since <= now):
+    if record.attempts:
+        return True  # The last run was interrupted.
+    if record.error and record.ended_at < up_since <= now:
         return True
     if record.error and job.retry_s and abs(now - record.ended_at) >= job.retry_s:
         return True

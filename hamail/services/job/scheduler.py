@@ -25,6 +25,7 @@ from hamail.system.mounts import mounted_at
 from hamail.system.processes import boottime_s
 from hamail.system.text.durations import format_duration
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
+from hamail.system.waiting import wait_until
 
 # After a start, jobs wait for this many monitor intervals, or for this time.
 SETTLE_MONITORS = 3
@@ -32,6 +33,7 @@ SETTLE_S_MAX = 60
 ATTEMPTS_MAX = 3  # A job that is interrupted this often in a row has failed. It may be what brings the node down.
 READ_S = 2.0
 KILL_S = 0.3
+KILL_POLL_S = 0.005
 LOW_PRIORITY = ("Nice=10", "IOSchedulingClass=best-effort", "IOSchedulingPriority=7", "OOMScoreAdjust=500")
 T = TypeVar("T")
 
@@ -65,8 +67,9 @@ def up_since(job: Job) -> float:
 
 
 def start(call: Call) -> None:
-    saved_state.delete_note(note(job_of(call), "record"))
-    saved_state.write_note(note(job_of(call), "up"))
+    job = job_of(call)
+    saved_state.delete_note(note(job, "record"))
+    saved_state.write_note(note(job, "up"))
 
 
 def stop(call: Call) -> None:
@@ -81,14 +84,14 @@ def _end_run(job: Job) -> None:
         return
     with suppress(Failure, OSError):  # This cancels the start of a unit that is still waiting for another one.
         systemd_units.systemctl(["stop", "--no-block", units.slice_name(job.group, job.name)], KILL_S)
-    end_s = boottime_s() + KILL_S
-    while units.kill(job.group, job.name) and boottime_s() < end_s:
-        time.sleep(0.005)
+    wait_until(lambda: not units.kill(job.group, job.name), KILL_S, KILL_POLL_S)
 
 
 def probe(call: Call) -> Code | None:
     job = job_of(call)
-    return None if note_file(job, "up").exists() or units.processes(job.group, job.name) else Code.NOT_RUNNING
+    if note_file(job, "up").exists() or units.processes(job.group, job.name):
+        return None
+    return Code.NOT_RUNNING
 
 
 def require_storage(job: Job) -> None:
@@ -132,7 +135,7 @@ def advance(call: Call, job: Job, done_at: float = 0) -> Record:
             job = msgspec.structs.replace(job, retry_s=0)
         if running:
             _end_if_overdue(job, record, now)
-        elif now - up_since(job) >= min(SETTLE_S_MAX, SETTLE_MONITORS * int(call.meta("interval") or 0) / 1000):
+        elif now - up_since(job) >= _settle_s(call):
             _launch_if_due(job, record, now)
     except (Failure, OSError) as error:
         record = record or Record(added_at=up_since(job))
@@ -141,9 +144,17 @@ def advance(call: Call, job: Job, done_at: float = 0) -> Record:
     return record
 
 
+def _settle_s(call: Call) -> float:
+    """Return how long jobs wait after a start, so that they do not slow down the mail services' own start."""
+    interval_s = int(call.meta("interval") or 0) / 1000
+    return min(SETTLE_S_MAX, SETTLE_MONITORS * interval_s)
+
+
 def _end_if_overdue(job: Job, record: Record, now: float) -> None:
-    took_s = boottime_s() - (saved_state.read_note_time_s(note(job, "launched")) or boottime_s())
-    if record.attempts and took_s > job.limit_s:
+    launched_s = saved_state.read_note_time_s(note(job, "launched"))
+    if not launched_s or not record.attempts:
+        return
+    if boottime_s() - launched_s > job.limit_s:
         _end_run(job)
         _give_up(job, record, now, f"it had not ended after {format_duration(int(job.limit_s * 1000))}, and was killed")
 
@@ -157,12 +168,16 @@ def _launch_if_due(job: Job, record: Record, now: float) -> None:
     if record.attempts >= ATTEMPTS_MAX:
         _give_up(job, record, now, f"it was interrupted {record.attempts} times in a row")
         launch(job)
-    elif (due := schedule.is_due(job, record, now, up_since(job))) or schedule.needs_plan(job, record, now):
-        if job.at:
-            schedule.plan(job, record, now)
-        record.attempts += due
-        remember(job, record)
-        launch(job)
+        return
+    is_due = schedule.is_due(job, record, now, up_since(job))
+    if not is_due and not schedule.needs_plan(job, record, now):
+        return
+    if job.at:
+        schedule.plan(job, record, now)
+    if is_due:
+        record.attempts += 1
+    remember(job, record)
+    launch(job)
 
 
 def launch(job: Job, module: str = f"{__package__}.runner") -> None:
@@ -171,7 +186,7 @@ def launch(job: Job, module: str = f"{__package__}.runner") -> None:
     saved_state.write_note(note(job, "launched"))
     argv = ["systemd-run", "--quiet", "--collect", f"--unit=hamail-job-{job.group}:{job.name}.service"]
     argv += [f"--slice={units.slice_name(job.group, job.name)}", f"--description=hamail job {job.name} of {job.group}"]
-    argv += [f"--property={one}" for one in (*LOW_PRIORITY, "KillSignal=SIGKILL")]
+    argv += [f"--property={setting}" for setting in (*LOW_PRIORITY, "KillSignal=SIGKILL")]
     done = commands.run([*argv, sys.executable, "-Im", module, str(note_file(job, "settings"))], 5)
     if done.code:
         raise Failure(Code.GENERIC, f"systemd cannot start it: {done.last_line}")

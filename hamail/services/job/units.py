@@ -22,22 +22,29 @@ _EXPLAIN = 'cd /; read -r _; [ ! -e "$1" ] || echo "$2" >&2'
 
 def slice_name(*names: str) -> str:
     """Return the slice of all jobs, of a group's jobs, or of one job if the group's name is followed by the job's."""
-    return "-".join(("system", ALL_JOBS, *(name.replace("-", r"\x2d") for name in names))) + ".slice"
+    escaped = [name.replace("-", r"\x2d") for name in names]
+    return "-".join(["system", ALL_JOBS, *escaped]) + ".slice"
 
 
 def _folders(*names: str) -> list[Path]:
-    path = Path("system.slice", *(slice_name(*names[:depth]) for depth in range(len(names) + 1)))
+    path = Path("system.slice")
+    for depth in range(len(names) + 1):
+        path /= slice_name(*names[:depth])
     return [root / path for root in systemd_units.CGROUP_ROOTS if (root / path).is_dir()]
 
 
 def processes(*names: str) -> list[Process]:
-    return [process for folder in _folders(*names)[:1] for process in systemd_units.cgroup_processes(folder)]
+    folders = _folders(*names)
+    if not folders:
+        return []
+    return list(systemd_units.cgroup_processes(folders[0]))
 
 
 def kill(*names: str) -> bool:
     """Send SIGKILL to the processes of a job or group, and return whether there were any. Repeat it until none is."""
     found = processes(*names)
-    if found and len(names) == 1:
+    is_whole_group = len(names) == 1
+    if found and is_whole_group:
         with suppress(OSError):
             _killed_mark(names[0]).touch()
     with suppress(OSError):
