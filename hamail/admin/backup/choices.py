@@ -1,4 +1,7 @@
-"""Chooses the group and the repository that a command means, and opens that repository."""
+"""Chooses the group and the repository that a command means, and puts such choices back into a command line."""
+
+import shlex
+from pathlib import Path
 
 from hamail.admin.backup.repository import Repository, read_secret
 from hamail.admin.mail_store.store import Progress
@@ -21,6 +24,18 @@ def choose_resource(group: GroupSpec, resource: str) -> tuple[str, Policy]:
     if resource not in known:
         raise SetupError(f"{group.name} has no repository {resource!r}; repositories: {', '.join(known)}")
     return resource, read_policy(known[resource])
+
+
+def command_line(*words: str, **options: str | Path | bool | None) -> str:
+    """Return a command of hamailctl with those of the options that are set."""
+    line = ["hamailctl", *words]
+    for name, value in options.items():
+        option = "--" + name.replace("_", "-")
+        if value is True:
+            line.append(option)
+        elif value:
+            line += [option, str(value)]
+    return shlex.join(line)
 
 
 def open_repository(resource: str, progress: Progress, group: GroupSpec | None = None) -> Repository:

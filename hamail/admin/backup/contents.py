@@ -19,28 +19,33 @@ def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> li
     Links are listed together with their targets. The storage is not touched, so this works on the spare too.
     """
     mounts = [str(mount) for mount in (*store.mounts, *store.other_mounts)]
-    named = {
-        file
-        for service, files_of in FILE_FINDERS.items()
-        for config in store.configs(service)
-        for file in files_of(config, mounts, for_backup=True)
-    }
+    named: set[Path] = set()
+    for service, files_of in FILE_FINDERS.items():
+        for config in store.configs(service):
+            named.update(files_of(config, mounts, for_backup=True))
     search = Search(mounts, for_backup=True)
-    found = {Path(step) for file in named for step in search.trace(str(file))}
-    return sorted(path for path in found if not any(map(path.is_relative_to, left_out)))
+    with_links: set[Path] = set()
+    for file in named:
+        with_links.update(map(Path, search.trace(str(file))))
+    return sorted(path for path in with_links if not _is_below_any(path, left_out))
 
 
 def add_paths(store: Store, paths: Iterable[str], named_by: str, manifest: Manifest) -> None:
     """Add the real paths to the manifest's files, or note why they cannot be backed up."""
+    mounts = (*store.mounts, *store.other_mounts)
     for given in paths:
         path = Path(os.path.realpath(given))
         if not path.exists():
             manifest.problems.append(f"{given}, which {named_by} names, does not exist")
-        elif any(map(path.is_relative_to, store.mounts)):
+        elif store.holds(path):
             continue  # The snapshot has it.
-        elif any(mount.is_relative_to(path) or mount in path.parents for mount in (*store.mounts, *store.other_mounts)):
+        elif _is_below_any(path, mounts) or any(mount.is_relative_to(path) for mount in mounts):
             manifest.problems.append(
                 f"{given}, which {named_by} names, was left out, because it overlaps a group's storage"
             )
-        elif not any(map(path.is_relative_to, manifest.files)):
+        elif not _is_below_any(path, manifest.files):
             manifest.files.append(str(path))
+
+
+def _is_below_any(path: Path, folders: Iterable[str | Path]) -> bool:
+    return any(path.is_relative_to(folder) for folder in folders)

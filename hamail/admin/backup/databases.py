@@ -21,39 +21,44 @@ def dump_all(store: Store, manifest: Manifest, progress: Progress) -> list[Path]
     """
     folder = store.mounts[0] / FOLDER / DUMPS
     live = live_folders(store)
-    known = []
     with safe_walk.open_folder(folder.parent) as parent:
         safe_walk.remove(parent, DUMPS)
-    for one, place in needed_databases(store, live):
-        file = folder / f"{one.name}.sql"
+    known_folders = []
+    for database, place in needed_databases(store, live):
+        file = folder / f"{database.name}.sql"
         try:
-            known.append(sql_scripts.server(one.kind, one.parameters).folder)
-            sha256 = dump(one.kind, one.parameters, file, progress)
+            known_folders.append(sql_scripts.server(database.kind, database.parameters).folder)
+            sha256 = dump(database.kind, database.parameters, file, progress)
         except (HamailError, OSError) as error:
-            manifest.problems.append(f"{one.title} could not be dumped: {error}")
+            manifest.problems.append(f"{database.title} could not be dumped: {error}")
             continue
-        agent = f"hamail:{one.kind}"
-        parameters = one.parameters
-        manifest.dumps.append(
-            Dump(resource=one.name, agent=agent, file=file.name, sha256=sha256, parameters=parameters, place=place)
+        saved = Dump(
+            resource=database.name,
+            agent=f"hamail:{database.kind}",
+            file=file.name,
+            sha256=sha256,
+            parameters=database.parameters,
+            place=place,
         )
-    for path in (path for path in live if path not in known):
-        manifest.problems.append(f"a database server runs in {path}, and hamail cannot dump it")
+        manifest.dumps.append(saved)
+    for path in live:
+        if path not in known_folders:
+            manifest.problems.append(f"a database server runs in {path}, and hamail cannot dump it")
     return live
 
 
-def verify(one: Dump, folder: Path) -> None:
+def verify(saved: Dump, folder: Path) -> None:
     """Raise SetupError unless the folder has the dump exactly as it was made."""
-    file = folder / one.file
+    file = folder / saved.file
     if not file.is_file():
-        raise SetupError(f"the backup lacks the dump of the database {one.resource}")
+        raise SetupError(f"the backup lacks the dump of the database {saved.resource}")
     with file.open("rb") as content:
-        if hashlib.file_digest(content, "sha256").hexdigest() != one.sha256:
-            raise SetupError(f"the dump of the database {one.resource} is damaged")
+        if hashlib.file_digest(content, "sha256").hexdigest() != saved.sha256:
+            raise SetupError(f"the dump of the database {saved.resource} is damaged")
 
 
-def load(one: Dump, folder: Path, progress: Progress) -> None:
+def load(saved: Dump, folder: Path, progress: Progress) -> None:
     """Replace the databases and accounts that are in the dump. The server's other databases stay as they are."""
-    file = folder / one.file
-    progress(f"Loading the database {one.resource} ({format_bytes(file.stat().st_size)})")
-    sql_scripts.server(one.kind, one.parameters).load(file)
+    file = folder / saved.file
+    progress(f"Loading the database {saved.resource} ({format_bytes(file.stat().st_size)})")
+    sql_scripts.server(saved.kind, saved.parameters).load(file)

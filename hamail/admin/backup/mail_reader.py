@@ -1,19 +1,20 @@
 """Lists and reads one user's mails through doveadm, on the storage or in an unpacked backup."""
 
 import hashlib
+import os
 import re
 import subprocess
-import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import IO, NamedTuple
 
 from hamail.admin.mail_store.store import Progress
-from hamail.admin.mail_store.users import User
+from hamail.admin.mail_store.users import KnownUser, User
 from hamail.system import programs
 from hamail.system.errors import SetupError
 
+READ_BYTES = 1 << 20
 TRIES = 5  # A listing fails if a client renames a folder or deletes a mail at the wrong moment.
 # mbox keeps flags and UIDs in these headers, so they can differ between two copies of the same mail.
 _BOOKKEEPING = re.compile(
@@ -21,7 +22,10 @@ _BOOKKEEPING = re.compile(
 )
 _FIELDS = "mailbox-guid mailbox mailbox-guid uid {} mailbox-guid"
 # The labels are ignored, because they shift after a field that doveadm could not read.
-_RECORD = re.compile(rb"=([0-9a-f]{32})\s[a-z-]+=([^\n]+?)\s[a-z-]+=\1\s[a-z-]+=(\d+)\s[a-z-]+=")
+_RECORD_HEAD = re.compile(
+    rb"=(?P<folder_id>[0-9a-f]{32})\s[a-z-]+=(?P<folder>[^\n]+?)\s[a-z-]+=(?P=folder_id)"
+    rb"\s[a-z-]+=(?P<uid>\d+)\s[a-z-]+="
+)
 _FAILED = re.compile(r"failed for box=(.*?) uid=(\d+)")
 
 
@@ -38,12 +42,8 @@ class Content(NamedTuple):
 
 @cache
 def version() -> str:
-    return (
-        programs.run(["dovecot", "--version"], 60, env=programs.CLEAN_ENVIRONMENT)
-        .check()
-        .stdout.split()[0]
-        .partition("-")[0]
-    )
+    printed = programs.run(["dovecot", "--version"], 60, env=programs.CLEAN_ENVIRONMENT).check().stdout
+    return printed.split()[0].partition("-")[0]
 
 
 def is_2_3() -> bool:
@@ -62,11 +62,16 @@ class Mailbox:
     contents: dict[Mail, Content] = field(default_factory=dict)  # The mails that have been read without an error.
     error: str = ""  # Dovecot's first error in the latest listing or reading.
 
+    @classmethod
+    def live(cls, known: KnownUser, progress: Progress) -> "Mailbox":
+        return cls(known.name, known.user, known.dovecot.file, progress)
+
     def run(self, command: str, *arguments: str) -> programs.Result:
         return programs.run(self._words(command, *arguments), None, env=self._environment(), cwd="/")
 
     def change(self, command: str, *arguments: str) -> None:
-        if (done := self.run(command, *arguments)).code:
+        done = self.run(command, *arguments)
+        if done.code:
             raise SetupError(f"doveadm {command} failed for {self.name}: {first_error(done.stderr, done.code)}")
 
     def guids(self, *query: str) -> dict[Mail, bytes]:
@@ -80,38 +85,64 @@ class Mailbox:
     def read(self, *query: str) -> None:
         """Read the mails that match a search to their ends, and add them to `contents`."""
         for mail, text in self._fetch("text", *query):
-            head, gap, body = text.replace(b"\r\n", b"\n").partition(b"\n\n")
-            plain = _BOOKKEEPING.sub(b"", head + gap) + body
-            self.contents[mail] = Content(hashlib.sha256(plain.rstrip(b"\n")).digest()[:16], len(text))
+            self.contents[mail] = Content(digest=digest_of(text), size=len(text))
             if len(self.contents) % 1000 == 0:
                 self.progress(f"Reading the mail of {self.name}: {len(self.contents):,}")
 
     def _words(self, command: str, *arguments: str) -> list[str]:
-        who = (["--no-userdb-lookup"] * (not is_2_3())) if self.environment else ["-u", self.name]
+        if not self.environment:
+            who = ["-u", self.name]
+        elif is_2_3():
+            who = []
+        else:
+            who = ["--no-userdb-lookup"]
         return ["doveadm", "-c", self.config, "-f", "flow", *command.split(), *who, "--", *arguments]
 
     def _environment(self) -> dict[str, str]:
         return {**programs.CLEAN_ENVIRONMENT, **self.environment}
 
     def _fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
-        # A mail in a virtual folder is reported under the name of its real folder, so only the query can leave it out.
-        # That makes doveadm open every folder, which is needless if the query names one.
-        skipped = () if query[:1] == ("mailbox",) else self.user.ignored
-        others = [word for prefix in skipped for word in ("not", "mailbox", f"{prefix}*")]
-        words = self._words("fetch", _FIELDS.format(what), "all", *others, *query)
+        words = self._words("fetch", _FIELDS.format(what), "all", *self._without_foreign_folders(query), *query)
         separator = self.user.namespaces[0]["separator"]
-        with tempfile.TemporaryFile("w+", errors="replace", dir="/run") as log:
-            options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": log}
-            with subprocess.Popen(words, env=self._environment(), cwd="/", **options) as child:  # type: ignore[call-overload]
+        with os.fdopen(os.memfd_create("errors"), "w+", errors="replace") as log:
+            with subprocess.Popen(
+                words, env=self._environment(), cwd="/", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
+            ) as child:
+                assert child.stdout is not None
                 for mail, value in _records(child.stdout):
                     if not (mail.folder + separator).startswith(tuple(self.user.ignored)):
                         yield mail, value
             log.seek(0)
             errors = log.read()
         self.error = first_error(errors, child.returncode) if child.returncode else ""
-        failed = {(folder, int(uid)) for folder, uid in _FAILED.findall(errors)}
-        if failed and what == "text":
-            self.contents = {mail: one for mail, one in self.contents.items() if (mail.folder, mail.uid) not in failed}
+        if what == "text":
+            self._forget_damaged(errors)
+
+    def _without_foreign_folders(self, query: Sequence[str]) -> list[str]:
+        """A mail in a virtual folder is reported under its real folder's name, so only the query can leave it out.
+
+        That makes doveadm open every folder, which is needless if the query names one.
+        """
+        if query and query[0] == "mailbox":
+            return []
+        words = []
+        for prefix in self.user.ignored:
+            words += ["not", "mailbox", f"{prefix}*"]
+        return words
+
+    def _forget_damaged(self, errors: str) -> None:
+        """doveadm prints as much of a damaged mail as it can read, and names the mail among its errors."""
+        damaged = {(folder, int(uid)) for folder, uid in _FAILED.findall(errors)}
+        if damaged:
+            for mail in list(self.contents):
+                if (mail.folder, mail.uid) in damaged:
+                    del self.contents[mail]
+
+
+def digest_of(text: bytes) -> bytes:
+    head, gap, body = text.replace(b"\r\n", b"\n").partition(b"\n\n")
+    plain = _BOOKKEEPING.sub(b"", head + gap) + body
+    return hashlib.sha256(plain.rstrip(b"\n")).digest()[:16]
 
 
 def first_error(log: str, code: int) -> str:
@@ -122,16 +153,18 @@ def first_error(log: str, code: int) -> str:
 def _records(stream: IO[bytes]) -> Iterator[tuple[Mail, bytes]]:
     """Split doveadm's output, which escapes nothing. A record ends with its folder's GUID, which no sender knows."""
     data = bytearray()
-    searched = 0
-    while piece := stream.read(1 << 20):
+    searched = 0  # The end of the first record does not begin before this position.
+    while piece := stream.read(READ_BYTES):
         data += piece
-        while head := _RECORD.search(data):
-            mail = Mail(head[2].decode(errors="surrogateescape"), head[1].decode(), int(head[3]))
+        while head := _RECORD_HEAD.search(data):
+            folder_id = bytes(head["folder_id"])
             start = head.end()
-            if (end := data.find(mail.folder_id.encode(), max(start, searched))) < 0:
-                searched = len(data) - len(mail.folder_id)
+            end = data.find(folder_id, max(start, searched))
+            if end < 0:
+                searched = len(data) - len(folder_id)
                 break
-            label = max(data.rfind(b" ", start, end), data.rfind(b"\n", start, end), start)
-            yield mail, bytes(data[start:label])
-            del data[: end + len(mail.folder_id)]
+            mail = Mail(head["folder"].decode(errors="surrogateescape"), folder_id.decode(), int(head["uid"]))
+            last_label = max(data.rfind(b" ", start, end), data.rfind(b"\n", start, end), start)
+            yield mail, bytes(data[start:last_label])
+            del data[: end + len(folder_id)]
             searched = 0

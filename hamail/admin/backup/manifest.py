@@ -7,8 +7,9 @@ their real paths, together with /etc and some other files.
 
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.services.backup import snapshot_folder
 
@@ -45,12 +46,43 @@ class Manifest(Struct, kw_only=True):
     files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
     settings: list[str] = []  # The mail services' own files among those, which a bare machine gets.
     packages: list[str] = []  # The Debian packages of the mail services.
-    restless: list[str] = []  # The users whose mail changed without a pause, so that their copy may lack a mail.
+    # The users whose mail changed without a pause, so that their copy may lack a mail.
+    busy_users: list[str] = field(default_factory=list, name="restless")
     omitted: list[str] = []  # The paths that the tree lacks, because they are too deep or on another file system.
     outside: dict[str, str] = {}  # The users who have no mail on the storage and are left out, and where theirs is.
     problems: list[str] = []  # The parts that have failed. A backup with problems is not good.
 
+    @classmethod
+    def of(cls, store: Store) -> "Manifest":
+        """Return a manifest that lists nothing yet."""
+        return cls(cluster=store.cluster, group=store.group.name, mounts=[str(mount) for mount in store.mounts])
+
     def in_tree(self, path: str | Path) -> Path | None:
         """Return the path in the backup of a real path on the storage, or None if it lies elsewhere."""
-        mount = max((mount for mount in self.mounts if Path(path).is_relative_to(mount)), key=len, default=None)
-        return Path(mount, FOLDER, TREE, Path(path).relative_to(mount)) if mount else None
+        mounts = [mount for mount in self.mounts if Path(path).is_relative_to(mount)]
+        if not mounts:
+            return None
+        innermost = max(mounts, key=len)
+        return Path(innermost, FOLDER, TREE, Path(path).relative_to(innermost))
+
+    def in_backup(self, path: str | Path) -> Path:
+        """Return the path in the backup of any real path."""
+        return self.in_tree(path) or Path(path)
+
+    def dumps_folder(self, root: Path = Path("/")) -> Path:
+        """Return the folder of the dumps in the backup, or below the `root` into which it was unpacked."""
+        return root / Path(self.mounts[0], FOLDER, DUMPS).relative_to("/")
+
+    def warnings(self) -> list[str]:
+        """Describe what a good backup may still lack."""
+        warnings = []
+        for user in self.busy_users:
+            warnings.append(f"The mail of {user} changed without a pause, so its copy may lack a mail.")
+        for user, path in self.outside.items():
+            warnings.append(
+                f"The mail of {user} in {path} is not backed up, because it is not on the storage. "
+                "Move it with hamailctl storage adopt, or add it to the backup's parameter also."
+            )
+        for path in self.omitted:
+            warnings.append(f"{path!r} was left out, because it is nested too deeply or is another file system.")
+        return warnings

@@ -1,6 +1,5 @@
-"""Runs restic as a child process: passes on its progress, ends it if it hangs, and explains its errors."""
+"""Runs restic as a child process, passes on its progress, and ends it if it hangs."""
 
-import json
 import os
 import re
 import select
@@ -11,143 +10,38 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from hamail.admin.backup.restic_errors import Outcome, RepositoryError
 from hamail.admin.mail_store.store import Progress
-from hamail.system.errors import SetupError
+from hamail.admin.ssh import commands
+from hamail.services.backup.secret_format import ADDRESS, CA, SSH_HOSTS, SSH_KEY
 from hamail.system.programs import read_head
 
 TICK_S = 0.5
-LAST_WORDS_S = 3  # How long an interrupted restic gets to remove its lock.
-WORK_BYTES = 16 << 10  # restic reads and writes less than this while it only waits or renews its lock.
-# restic 0.18 would try for 15 minutes to open a repository that does not answer, or to write to a full one.
-_HOPELESS = re.compile(rb"(?im)^(?:stat\(<config.*retrying|save\(.*retrying.*(?:\(507\)|\(413\)|no space|quota))")
-RETRIES_MAX = 3
+EXIT_POLL_S = 0.01
+UNLOCK_S = 3  # How long an interrupted restic gets to remove its lock.
+IDLE_BYTES_MAX = 16 << 10  # restic reads and writes less than this while it only waits or renews its lock.
+READ_BYTES = 1 << 16
 ERROR_BYTES_MAX = 16 << 20
+RETRIES_MAX = 3
+RECENT_ERROR_BYTES = 16 << 10  # Retries are counted in this much of the end of the errors.
+# restic 0.18 would try for 15 minutes to open a repository that does not answer, or to write to a full one.
+_HOPELESS_RETRY = re.compile(rb"(?im)^(?:stat\(<config.*retrying|save\(.*retrying.*(?:\(507\)|\(413\)|no space|quota))")
+# A line of progress has either a fraction in JSON, or a percentage.
 _PROGRESS = re.compile(rb'(?m)^(?:.*"message_type":"status".*"percent_done":([\d.e-]+)|\[[\d:]+\] +([\d.]+)%).*\n')
-# Each kind of error has restic's words for it, our words, and a hint. The first kind that matches counts.
-ERRORS = {
-    "full": (
-        r"no space left|quota exceeded|insufficient storage|\(507\)|\(413\)",
-        "is full, or the disk of restic's cache is",
-        "Make room, or keep fewer backups",
-    ),
-    "password": (
-        r"wrong password|\(401\)|401 unauthorized|permission denied \(|access key id|signature we calculated",
-        "does not accept the password or key",
-        "Compare the secret with the copy that you keep elsewhere",
-    ),
-    "locked": (
-        r"already locked",
-        "is locked",
-        "Try again later. The lock of a process that has died is removed after 30 minutes",
-    ),
-    "unreachable": (
-        r"dial tcp|connection (refused|reset|lost)|timeout|sftp session|ssh command exited|x509|\(50[234]\)"
-        r"|host key verification|resolve hostname|ssh: connect",
-        "cannot be reached",
-        "Check the network and the repository's server",
-    ),
-    "missing": (
-        r"unable to open config file(?!.*(denied|403))|repository does not exist",
-        "does not exist",
-        "Check the address, and that its disk is mounted",
-    ),
-    "damaged": (
-        r"ciphertext|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
-        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker|nonce is invalid",
-        "is damaged",
-        "Run restic check --read-data, and follow its advice",
-    ),
-    "other": (r"", "cannot be used", ""),
-}
-
-
-class RepositoryError(SetupError):
-    """`kind` is one of password, missing, unreachable, locked, full, damaged, restic, secret and other."""
-
-    def __init__(self, kind: str, reason: str, hint: str = "") -> None:
-        super().__init__(reason, hint)
-        self.kind = kind
-
-
-class Outcome(NamedTuple):
-    code: int | None  # This is None if restic was ended because it did not get on.
-    output: bytes
-    errors: str
-
-
-def without_password(text: str) -> str:
-    """Hide the password of each address in the text, and the part of one that restic quotes if it cannot parse it."""
-    return re.sub(r"(://[^\s:/]*):.*@", r"\1:***@", re.sub(r"(invalid (port|URL escape)) \".*\"", r"\1", text))
-
-
-def _plain(line: str) -> str:
-    """Return the text of a line that restic may have printed as JSON."""
-    with suppress(ValueError, KeyError, TypeError):
-        message = json.loads(line)
-        return str(message.get("error", message)["message"]) if isinstance(message, dict) else line
-    return line
-
-
-def explain(address: str, outcome: Outcome) -> RepositoryError:
-    """Return the error for a failed run, with the line in which restic names the cause."""
-    errors = re.sub(r"(?m)^\S+\n\t\S+:\d+$", "", outcome.errors)  # restic 0.14 adds a stack trace to some errors.
-    lines = [line.strip() for given in errors.splitlines() for line in _plain(given).splitlines()]
-    lines = [
-        line for line in lines if line and not re.search(r"signal \w+ received|context canceled|There were \d", line)
-    ]
-    kind = next(kind for kind, row in ERRORS.items() if re.search(row[0], "\n".join(lines), re.IGNORECASE))
-    pattern = ERRORS[kind][0] or "^Fatal"
-    cause = next((line for line in lines if re.search(pattern, line, re.IGNORECASE)), "".join(lines[-1:]))
-    if outcome.code is None and kind == "other":
-        kind = "unreachable"
-        cause = cause or "it has stopped answering"
-    cause = re.sub(r"^Fatal: |^.* retrying after \S+ ", "", without_password(cause))[:300]
-    _, words, hint = ERRORS[kind]
-    return RepositoryError(kind, f"the repository {address} {words} ({cause or f'exit code {outcome.code}'})", hint)
-
-
-@contextmanager
-def memory_file(text: str) -> Iterator[str]:
-    """Yield the path of a file that stays in memory, so that a kill cannot leave a key behind."""
-    with os.fdopen(os.memfd_create("hamail"), "w") as file:
-        os.fchmod(file.fileno(), 0o600)
-        print(text.strip(), file=file, flush=True)
-        yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
-
-
-def _connection_options(secret: Mapping[str, str], files: ExitStack, ssh_log: str) -> list[str]:
-    """Return restic's options for a private CA or for SFTP, so that the secret alone is enough to connect."""
-    address = secret["RESTIC_REPOSITORY"]
-    if not address.startswith("sftp:"):
-        return ["--cacert", files.enter_context(memory_file(secret["HAMAIL_CA"]))] if secret.get("HAMAIL_CA") else []
-    words = ["ssh", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=30", "-E", ssh_log]
-    if address.startswith("sftp://"):
-        login = urlsplit(address).netloc
-        if port := re.search(r":(\d+)$", login):
-            login = login[: port.start()]
-            words = [*words, "-p", port[1]]
-    else:
-        login = address.split(":")[1]
-    if key := secret.get("HAMAIL_SSH_KEY"):
-        words += ["-F/dev/null", "-oIdentitiesOnly=yes", "-i", files.enter_context(memory_file(key))]
-    if hosts := secret.get("HAMAIL_SSH_HOSTS"):
-        words += ["-oStrictHostKeyChecking=yes", "-oUpdateHostKeys=no"]
-        words += [f"-oUserKnownHostsFile={files.enter_context(memory_file(hosts))}"]
-    return ["-o", "sftp.command=" + shlex.join([*words, "-s", "--", re.sub(r"[][]", "", login), "sftp"])]
 
 
 def run(
     words: Sequence[str | Path], environment: Mapping[str, str], patience_s: float, step: str, progress: Progress
 ) -> Outcome:
     """Run restic until it ends, or has done no work for `patience_s`. No process is left, even after Ctrl-C."""
-    with ExitStack() as files:
-        ssh_log = files.enter_context(memory_file(""))  # restic may end before it has passed on why ssh has failed.
+    with ExitStack() as stack:
+        ssh_log = stack.enter_context(_memory_file(""))  # restic may end before it has passed on why ssh has failed.
+        options = _connection_options(environment, stack, ssh_log)
         try:
             child = subprocess.Popen(
-                ["restic", *_connection_options(environment, files, ssh_log), *words],
+                ["restic", *options, *words],
                 env={name: value for name, value in environment.items() if not name.startswith("HAMAIL_")},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -158,44 +52,124 @@ def run(
         except FileNotFoundError:
             raise RepositoryError("restic", "restic is not installed", "Install it: apt install restic") from None
         assert child.stdout and child.stderr
-        with child.stdout, child.stderr:
-            try:
-                outcome = _follow(child, child.stdout.fileno(), child.stderr.fileno(), patience_s, step, progress)
-                return outcome._replace(errors=Path(ssh_log).read_text(errors="replace").lstrip() + outcome.errors)
-            finally:
-                for number in (signal.SIGINT, signal.SIGKILL):
-                    with suppress(ProcessLookupError, subprocess.TimeoutExpired, KeyboardInterrupt):
-                        if child.returncode is None:  # SIGINT spares ssh, through which restic removes its lock.
-                            (os.kill if number == signal.SIGINT else os.killpg)(child.pid, number)
-                            child.wait(LAST_WORDS_S)
+        stack.enter_context(child.stdout)
+        stack.enter_context(child.stderr)
+        stack.callback(_end, child)
+        outcome = Watcher(child, step).follow(patience_s, progress)
+        ssh_errors = Path(ssh_log).read_text(errors="replace").lstrip()
+        return outcome._replace(errors=ssh_errors + outcome.errors)
 
 
-def _follow(
-    child: "subprocess.Popen[bytes]", stdout: int, stderr: int, patience_s: float, step: str, progress: Progress
-) -> Outcome:
-    received = {stdout: bytearray(), stderr: bytearray()}
-    pipes = [stdout, stderr]
-    printed = 0
-    work = 0
-    worked_at = time.monotonic()
-    share = ""
-    while True:
-        ended = child.poll() is not None
-        ready = select.select(pipes, [], [], 0 if ended else TICK_S if pipes else 0.01)[0]
-        for pipe in ready:
-            if not (data := os.read(pipe, 1 << 16)):
-                pipes.remove(pipe)
-            received[pipe] += data
-            printed += len(data)
-        del received[stderr][:-ERROR_BYTES_MAX]
-        if stdout in ready and (found := _PROGRESS.findall(received[stdout]) if step else []):
-            share = f": {float(found[-1][1] or 100 * float(found[-1][0])):.0f}%"
-            received[stdout] = bytearray(_PROGRESS.sub(b"", received[stdout]))
-        progress(step + share if step else "Reading the repository")
-        counters = re.findall(r"(?m)^(?:rchar|wchar|read_bytes): (\d+)", read_head(Path(f"/proc/{child.pid}/io")))
-        if (done := sum(map(int, counters)) - printed) > work + WORK_BYTES or not counters:
-            work = done
-            worked_at = time.monotonic()
-        retries = len(_HOPELESS.findall(received[stderr][-WORK_BYTES:]))
-        if (ended and not ready) or time.monotonic() - worked_at > patience_s or retries > RETRIES_MAX:
-            return Outcome(child.returncode, bytes(received[stdout]), received[stderr].decode(errors="replace"))
+def _end(child: "subprocess.Popen[bytes]") -> None:
+    # SIGINT goes to restic alone. That spares ssh, through which restic removes its lock.
+    for send, number in ((os.kill, signal.SIGINT), (os.killpg, signal.SIGKILL)):
+        if child.returncode is not None:
+            return
+        with suppress(ProcessLookupError, subprocess.TimeoutExpired, KeyboardInterrupt):
+            send(child.pid, number)
+            child.wait(UNLOCK_S)
+
+
+@contextmanager
+def _memory_file(text: str) -> Iterator[str]:
+    """Yield the path of a file that stays in memory, so that a kill cannot leave a key behind."""
+    with os.fdopen(os.memfd_create("hamail"), "w") as file:
+        os.fchmod(file.fileno(), 0o600)
+        print(text.strip(), file=file, flush=True)
+        yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
+
+
+def _connection_options(secret: Mapping[str, str], stack: ExitStack, ssh_log: str) -> list[str]:
+    """Return restic's options for a private CA or for SFTP, so that the secret alone is enough to connect."""
+
+    def file_with(name: str) -> str:
+        return stack.enter_context(_memory_file(secret[name])) if secret.get(name) else ""
+
+    address = secret[ADDRESS]
+    if not address.startswith("sftp:"):
+        ca_file = file_with(CA)
+        return ["--cacert", ca_file] if ca_file else []
+    login, port = _login_and_port(address)
+    ssh = commands.for_sftp(login, port=port, key=file_with(SSH_KEY), known_hosts=file_with(SSH_HOSTS), log=ssh_log)
+    return ["-o", f"sftp.command={shlex.join(ssh)}"]
+
+
+def _login_and_port(address: str) -> tuple[str, str]:
+    """Return USER@HOST and the port, which may be empty, of an SFTP address in either of its forms."""
+    if not address.startswith("sftp://"):
+        return address.split(":")[1], ""
+    parts = re.fullmatch(r"(?P<login>.*?)(?::(?P<port>\d+))?", urlsplit(address).netloc)
+    assert parts is not None
+    login = parts["login"].replace("[", "").replace("]", "")  # ssh takes an IPv6 address without its brackets.
+    return login, parts["port"] or ""
+
+
+class Watcher:
+    """Collects the output of a running restic, and notices when it makes no progress."""
+
+    def __init__(self, child: "subprocess.Popen[bytes]", step: str) -> None:
+        assert child.stdout and child.stderr
+        self._child = child
+        self._step = step
+        self._output = bytearray()
+        self._errors = bytearray()
+        self._open_pipes = {child.stdout.fileno(): self._output, child.stderr.fileno(): self._errors}
+        self._printed_bytes = 0
+        self._worked_bytes = 0
+        self._worked_at_s = time.monotonic()
+        self._percent: float | None = None
+
+    def follow(self, patience_s: float, progress: Progress) -> Outcome:
+        while True:
+            has_ended = self._child.poll() is not None
+            has_printed = self._receive(has_ended=has_ended)
+            progress(self._progress_text())
+            is_stalled = self._idle_s() > patience_s
+            if (has_ended and not has_printed) or is_stalled or self._is_hopeless():
+                return Outcome(self._child.returncode, bytes(self._output), self._errors.decode(errors="replace"))
+
+    def _receive(self, *, has_ended: bool) -> bool:
+        """Wait a moment for output, and return whether any pipe was readable."""
+        if has_ended:
+            wait_s = 0.0
+        elif self._open_pipes:
+            wait_s = TICK_S
+        else:
+            wait_s = EXIT_POLL_S
+        readable, _, _ = select.select(list(self._open_pipes), [], [], wait_s)
+        for pipe in readable:
+            data = os.read(pipe, READ_BYTES)
+            received = self._open_pipes[pipe]
+            received += data
+            self._printed_bytes += len(data)
+            if not data:
+                del self._open_pipes[pipe]
+            elif received is self._output and self._step:
+                self._take_progress_lines()
+        del self._errors[:-ERROR_BYTES_MAX]
+        return bool(readable)
+
+    def _take_progress_lines(self) -> None:
+        lines = _PROGRESS.findall(self._output)
+        if lines:
+            fraction, percent = lines[-1]
+            self._percent = float(percent) if percent else 100 * float(fraction)
+            self._output[:] = _PROGRESS.sub(b"", self._output)
+
+    def _progress_text(self) -> str:
+        if self._percent is None:
+            return self._step or "Reading the repository"
+        return f"{self._step}: {self._percent:.0f}%"
+
+    def _idle_s(self) -> float:
+        """Return how long restic has read and written next to nothing, apart from its own messages."""
+        statistics = read_head(Path(f"/proc/{self._child.pid}/io"))
+        counters = re.findall(r"(?m)^(?:rchar|wchar|read_bytes): (\d+)", statistics)
+        worked_bytes = sum(map(int, counters)) - self._printed_bytes
+        if not counters or worked_bytes > self._worked_bytes + IDLE_BYTES_MAX:
+            self._worked_bytes = worked_bytes
+            self._worked_at_s = time.monotonic()
+        return time.monotonic() - self._worked_at_s
+
+    def _is_hopeless(self) -> bool:
+        return len(_HOPELESS_RETRY.findall(self._errors[-RECENT_ERROR_BYTES:])) > RETRIES_MAX

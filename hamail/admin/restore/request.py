@@ -6,7 +6,6 @@ from msgspec import Struct
 
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import Backup
-from hamail.admin.backup.run import warnings_of
 
 CLIENTS_WARNING = "Mail programs drop mail that is newer than the backup. Users should first save it from there."
 MBOX_WARNING = "The UIDs of mbox folders cannot be raised. Their users should clear their mail programs' caches."
@@ -42,7 +41,7 @@ class RestoreAllDocument(Struct, frozen=True, kw_only=True):
 
 
 def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
-    found = [CLIENTS_WARNING, *warnings_of(manifest)]
+    found = [CLIENTS_WARNING, *manifest.warnings()]
     if not backup.good:
         found.append(f"This backup is incomplete: {'; '.join(manifest.problems) or 'it lacks files'}")
     namespaces = (namespace for user in manifest.users.values() for namespace in user.namespaces)

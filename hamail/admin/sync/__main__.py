@@ -7,15 +7,13 @@ Without an argument, this only completes a sync that a power cut has interrupted
 import sys
 
 from hamail.admin import local_node
-from hamail.admin.backup import setup as backup_setup
+from hamail.admin.backup import handover
 from hamail.admin.ssh import single
 from hamail.admin.ssh.peers import require_mail_server
 from hamail.admin.sync import files, peers
 from hamail.admin.sync.messages import SYNC, Answer, Request
 from hamail.admin.sync.server import Server
 from hamail.api.client import ControlClient
-
-HANDOVER = single.SingleRequest[backup_setup.Handover, Answer](backup_setup.PREFIX)
 
 
 def main(peer: str = "") -> None:
@@ -36,11 +34,11 @@ def handlers_for(peer: str) -> list[single.Handler]:
     def answer_sync(request: Request) -> Answer:
         return this_server().answer(request)
 
-    def receive_secret(handover: backup_setup.Handover) -> Answer:
+    def receive_secret(request: handover.Handover) -> single.Outcome:
         server = this_server()
-        return backup_setup.receive(server.state.spec, server.name, HANDOVER.encode(handover))
+        return handover.receive(server.state.spec, server.name, request)
 
-    return [SYNC.answered_by(answer_sync), HANDOVER.answered_by(receive_secret)]
+    return [SYNC.answered_by(answer_sync), handover.HANDOVER.answered_by(receive_secret)]
 
 
 if __name__ == "__main__":

@@ -1,18 +1,18 @@
 """`hamailctl backup` makes, lists and tests backups."""
 
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import NoReturn
 
 import click
 from msgspec import Struct
 
-from hamail.admin.backup.choices import choose_group, choose_resource, open_repository
-from hamail.admin.backup.manifest import FOLDER
-from hamail.admin.backup.repository import ID_CHARACTERS, Backup
-from hamail.admin.backup.run import Run, take_snapshot, warnings_of
+from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions, RunResult
+from hamail.admin.backup.choices import choose_group, open_repository
+from hamail.admin.backup.repository import Backup
+from hamail.admin.backup.run import lend_snapshot
+from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command
 from hamail.cli.backup_options import group_and_repository_options, group_option, progress_line, working_on_store
+from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.cli.views.layout import Table, Text
 from hamail.cli.views.text_formatting import format_local_time, pluralize
@@ -21,8 +21,6 @@ from hamail.services.backup.settings import BackupRecord
 from hamail.system.errors import HamailError
 
 SUBCOMMANDS = {"setup": "hamail.cli.commands.backup_setup:setup", "done": "hamail.cli.commands.monitoring:done"}
-
-
 NAME_CHARACTERS_MAX = 100
 
 
@@ -30,6 +28,11 @@ class RunDocument(Struct, frozen=True, kw_only=True):
     backup: Backup
     warnings: list[str]
     record: BackupRecord
+
+
+class RunPlanDocument(Struct, frozen=True, kw_only=True):
+    repository: str
+    actions: list[str]
 
 
 class ListDocument(Struct, frozen=True, kw_only=True):
@@ -47,32 +50,37 @@ def backup() -> None:
     """Set up, make, list and test backups."""
 
 
-@contextmanager
-def _running(app: App, command: str, group: str, resource: str, one_line: bool = False) -> Iterator[Run]:
-    with working_on_store(app, command, group) as (store, progress):
-        try:
-            resource, policy = choose_resource(store.group, resource)
-            repository = open_repository(resource, progress)
-            store.refuse_repository_in(repository.folder)
-            with store.locked(progress):
-                yield Run(store, repository, resource, policy, progress)
-        except HamailError as error:
-            if one_line:  # The hint must not be the last line, from which the schedule takes the cause.
-                error.reason = ". ".join(filter(None, (" ".join(error.reason.split()), error.hint)))
-                error.hint = ""
+def _show_plan(app: App, kind: type[BackupRun], options: RunOptions) -> None:
+    procedure = show_plan(app, lambda context: kind(context, options))
+    app.print_json(RunPlanDocument(repository=procedure.repository_address, actions=procedure.actions), "backup-plan")
+
+
+def _run(app: App, kind: type[BackupRun], options: RunOptions) -> RunResult:
+    """Make a backup, and exit unless it is good."""
+    try:
+        result = run_procedure(app, lambda context: kind(context, options), yes=True)
+    except HamailError as error:
+        if not options.scheduled:
             raise
+        cause = "; ".join(getattr(error, "reasons", ())) or ". ".join(filter(None, (error.reason, error.hint)))
+        _fail(app, cause, exit_code_of(error))
+    app.warn(result.warnings)
+    if not result.backup.good:
+        _fail(app, f"backup {result.backup.short_id} is incomplete: {'; '.join(result.problems)}")
+    return result
 
 
-def _report(app: App, run: Run, made: Backup, failure: str = "") -> None:
-    """Print the result. A failure is one line, because the schedule turns the last line into an alert."""
-    app.warn(run.warnings)
-    short = made.id[:ID_CHARACTERS]
-    if not made.good:
-        app.abort(ExitCode.FAILED, " ".join(f"backup {short} is incomplete: {'; '.join(run.problems)}".split()))
-    if failure:
-        app.abort(ExitCode.FAILED, " ".join(f"backup {short} was saved, but {failure}".split()))
-    app.print(f"Saved backup {short}." + (f" It is named {made.name!r}, and never expires." if made.name else ""))
-    app.print_json(RunDocument(backup=made, warnings=run.warnings, record=run.record))
+def _fail(app: App, cause: str, code: ExitCode = ExitCode.FAILED) -> NoReturn:
+    """A failure is one line, because the schedule turns the last line into an alert."""
+    app.abort(code, " ".join(cause.split()))
+
+
+def _print_saved(app: App, result: RunResult) -> None:
+    text = f"Saved backup {result.backup.short_id}."
+    if result.backup.name:
+        text += f" It is named {result.backup.name!r}, and never expires."
+    app.print(text)
+    app.print_json(RunDocument(backup=result.backup, warnings=result.warnings, record=result.record))
 
 
 @backup.command(
@@ -85,31 +93,43 @@ def _report(app: App, run: Run, made: Backup, failure: str = "") -> None:
     "--scheduled", is_flag=True, help="Also test and remove old backups if that is due, as the schedule does."
 )
 @group_and_repository_options
+@dry_run_option
 @json_command
-def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: str) -> None:
+def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: str, dry_run: bool) -> None:
     """Make a backup now. Run it as root on the active node. It fails unless every part was saved."""
     if name is not None and scheduled:
         app.abort(ExitCode.USAGE, "--keep and --scheduled cannot be combined")
     name = "" if name is None else app.require_one_line("--keep", name, NAME_CHARACTERS_MAX)
-    with _running(app, "backup run", group, resource, one_line=scheduled) as run:
-        made, failure = run.as_scheduled() if scheduled else (run.back_up(name), "")
-    _report(app, run, made, failure and f"the old ones stay: {failure}")
+    options = RunOptions(group=group, resource=resource, name=name, scheduled=scheduled)
+    if dry_run:
+        _show_plan(app, BackupRun, options)
+        return
+    result = _run(app, BackupRun, options)
+    if result.expiry_failure:
+        _fail(app, f"backup {result.backup.short_id} was saved, but the old ones stay: {result.expiry_failure}")
+    _print_saved(app, result)
 
 
 @backup.command(
     "test", short_help="Prove that a backup can be restored.", epilog=format_examples("hamailctl backup test")
 )
 @group_and_repository_options
+@dry_run_option
 @json_command
-def test_now(app: App, group: str, resource: str) -> None:
+def test_now(app: App, group: str, resource: str, dry_run: bool) -> None:
     """Make a backup, and read some users' mail from it through Dovecot. Run it as root on the active node.
 
     The test also reads a thirtieth of the repository. It changes no mailbox.
     """
-    with _running(app, "backup test", group, resource) as run:
-        made = run.back_up_and_test()
-        record = run.record
-    _report(app, run, made, record.test_error and f"the restore test has failed: {record.test_error}")
+    options = RunOptions(group=group, resource=resource)
+    if dry_run:
+        _show_plan(app, BackupTest, options)
+        return
+    result = _run(app, BackupTest, options)
+    record = result.record
+    if record.test_error:
+        _fail(app, f"backup {result.backup.short_id} was saved, but the restore test has failed: {record.test_error}")
+    _print_saved(app, result)
     app.print(f"The test has read {pluralize(record.test_mails, 'mail')} of {pluralize(record.test_users, 'user')}.")
     if record.restore_s:
         app.print(f"A full restore would take about {format_seconds(max(1, round(record.restore_s)))}.")
@@ -126,12 +146,14 @@ def list_backups(app: App, group: str, resource: str) -> None:
         repository = open_repository(resource, progress, spec)
         listed = repository.backups(state.spec.name, spec.name)
     table = Table("ID", "TIME", "STATE", "NAME", wrapped=(3,))
-    for one in listed:
-        verdict = Text("good") if one.good else Text("incomplete", "yellow")
-        table.add_row(one.id[:ID_CHARACTERS], format_local_time(one.at_ms), verdict, one.name)
-    app.print_blocks(
-        *[table] * bool(listed), Text(f"{repository.address} has {pluralize(len(listed), 'backup')} of {spec.name}.")
-    )
+    for saved in listed:
+        verdict = Text("good") if saved.good else Text("incomplete", "yellow")
+        table.add_row(saved.short_id, format_local_time(saved.at_ms), verdict, saved.name)
+    summary = Text(f"{repository.address} has {pluralize(len(listed), 'backup')} of {spec.name}.")
+    if listed:
+        app.print_blocks(table, summary)
+    else:
+        app.print_blocks(summary)
     app.print_json(ListDocument(repository=repository.address, backups=listed))
 
 
@@ -153,18 +175,10 @@ def snapshot(app: App, command: tuple[str, ...], group: str) -> None:
     With a COMMAND, run that while the snapshot stays unchanged, and end with its exit code. The command is killed if
     the group stops. It is not run on the spare, or if a part of the snapshot has failed.
     """
-    with working_on_store(app, "backup snapshot", group) as (store, progress), store.locked(progress):
-        also = choose_resource(store.group, "")[1].also  # Mail may lie there, outside the storage.
-        manifest = take_snapshot(store, also, progress)
-        progress("")
-        if manifest.problems:
-            app.abort(ExitCode.FAILED, "the snapshot is incomplete", manifest.problems)
-        for warning in warnings_of(manifest):
-            click.echo(f"! {warning}", err=True)
-        if command:
-            code = subprocess.call(command)
-            raise SystemExit(code if code >= 0 else 128 - code)
-    folders = [*(str(mount / FOLDER) for mount in store.mounts), *also]
-    for folder in folders:
+    with working_on_store(app, "backup snapshot", group) as (store, progress):
+        lent = lend_snapshot(store, command, progress, warn=lambda warning: click.echo(f"! {warning}", err=True))
+    if command:
+        raise SystemExit(lent.exit_code)
+    for folder in lent.folders:
         app.print(folder)
-    app.print_json(SnapshotDocument(folders=folders, warnings=warnings_of(manifest)))
+    app.print_json(SnapshotDocument(folders=lent.folders, warnings=lent.warnings))

@@ -17,7 +17,7 @@ from tests.profiles.administrator import make_pair, wait_for_status
 PROFILE = replace(profile.load("maildir"), packages=("openssh-server", "restic"))
 SECRET = "/etc/hamail/secrets/backup"
 SERVICES = "cat /run/dovecot/master.pid /var/spool/postfix/pid/master.pid 2>&1; pgrep -x 'master|dovecot'"
-REFUSED, NOT_DONE = 3, 4
+REFUSED, UNFINISHED = 3, 1
 # A lab cannot reach Debian's archive, so this stands in for apt-get.
 WITHOUT_RESTIC = """
 mv /usr/bin/restic /root/restic
@@ -88,7 +88,7 @@ def test_without_ssh_between_the_servers_the_secret_is_copied_by_hand(lab: Lab, 
     services = n1.run(SERVICES).stdout
     (line,) = setup(n1, vault(lab), REFUSED)["reasons"]
     lab.nodes["n3"].run("cat >>/home/vault/.ssh/authorized_keys", input=f"{line}\n")
-    setup(n1, vault(lab), NOT_DONE)
+    setup(n1, vault(lab), UNFINISHED)
     assert not is_configured(n1)
     setup(n2, vault(lab), REFUSED)  # It must not make up a second password.
     n2.run("cat >/root/copy", input=content(n1).replace("\n", "\r\n"))
@@ -115,7 +115,7 @@ def test_sync_carries_the_secret_and_a_different_one_is_replaced_only_on_request
     n2.run(f"sed -i 's/^RESTIC_PASSWORD=.*/RESTIC_PASSWORD=other/' {SECRET}")
     other, right = content(n2), content(n1)
     setup(n1, vault(lab, "elsewhere"), REFUSED)
-    setup(n1, code=NOT_DONE)
+    setup(n1, code=UNFINISHED)
     assert (content(n2), doctor(n1)) == (other, [("mail", "warn")])
     setup(n1, "--replace")
     assert content(n1) == content(n2) == right and n2.run(f"cat {SECRET}.until-*").stdout == other
@@ -124,9 +124,9 @@ def test_sync_carries_the_secret_and_a_different_one_is_replaced_only_on_request
 def test_a_folder_that_is_another_one_on_each_server_is_detected(n1: Node, n2: Node) -> None:
     for node in (n1, n2):
         node.run("mkdir -p /mnt/disk; mount -t tmpfs none /mnt/disk")
-    setup(n1, "/mnt/disk/mail --name quick", NOT_DONE)
+    setup(n1, "/mnt/disk/mail --name quick", UNFINISHED)
     n2.run("base64 -d | tar x -C /mnt/disk", input=n1.run("tar c -C /mnt/disk mail | base64").stdout)
-    setup(n1, "/mnt/disk/mail --name quick", NOT_DONE)
+    setup(n1, "/mnt/disk/mail --name quick", UNFINISHED)
     assert not is_configured(n1, "quick") and not content(n1, f"{SECRET}-quick") + content(n2, f"{SECRET}-quick")
 
 

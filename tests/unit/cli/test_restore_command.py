@@ -21,6 +21,6 @@ WRONG = (
 
 @pytest.mark.parametrize("words", WRONG, ids=" ".join)
 def test_an_unclear_command_line_is_wrong_usage(run, monkeypatch, words):
-    for name in ("working_on_store", "restore_all"):
+    for name in ("run_procedure", "restore_all"):
         monkeypatch.setattr(restore, name, lambda *_, **__: pytest.fail("the command has started"))
     assert run("restore", *words, "--yes")[0] == 2

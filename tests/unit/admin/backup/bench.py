@@ -14,21 +14,20 @@ import sys
 import time
 from pathlib import Path
 
-from hamail.admin.backup import run
 from hamail.admin.backup.repository import Repository
 from hamail.admin.mail_store.store import Store
 from hamail.config.cluster import parse_cluster
-from tests.unit.admin.backup.room import CLUSTER, MOUNT, Room, inside, quiet
+from tests.unit.admin.backup.room import CLUSTER, MOUNT, Room, back_up, inside
 from tests.unit.services.support import sh
 
 MAILS_PER_USER, CHANGES = 2500, 100
 
 
-def back_up() -> None:
+def make_backup() -> None:
     group = parse_cluster(CLUSTER, "cluster.toml").groups["mail"]
     store = Store(cluster="example", group=group, mounts=(MOUNT,), source=CLUSTER)
     began_s = time.monotonic()
-    assert run.back_up(store, Repository(Room.secret()), [], quiet).good
+    assert back_up(store, Repository(Room.secret())).good
     own, children = (resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
     # ru_maxrss would include the peak of the process that started this one.
     own_kb = int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
@@ -46,7 +45,7 @@ def story(mails: int, size: int) -> dict[str, dict[str, float]]:
     room = Room(users=[f"user{number}" for number in range(max(1, mails // MAILS_PER_USER))])
     room.fill(min(mails, MAILS_PER_USER), size)
     room.secret(weak=False)
-    command = (sys.executable, "-c", f"from {__name__} import back_up; back_up()")
+    command = (sys.executable, "-c", f"from {__name__} import make_backup; make_backup()")
     first = json.loads(sh(*command))
     for user in random.choices(room.users, k=10):
         room.fill(CHANGES // 10, size, [user])

@@ -9,8 +9,7 @@ import resource
 import sys
 import time
 
-from hamail.admin.backup import run
-from tests.unit.admin.backup.room import Room, inside, quiet
+from tests.unit.admin.backup.room import Room, back_up, inside
 from tests.unit.admin.backup.test_restore_user import details, expunge, restore
 
 
@@ -24,7 +23,7 @@ def story(form: str, mails: int) -> str:
     room.fill(mails, 10_000)
     room.doveadm("flags", "add", "-u", "ann", "\\Flagged Label1", "uid", "1:50")
     before = details(room)
-    run.back_up(room.store, room.repository(weak=False), [], quiet)
+    back_up(room.store, room.repository(weak=False))
     expunge(room, "*")
     began = clocks()
     assert restore(room) == mails

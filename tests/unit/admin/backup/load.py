@@ -15,9 +15,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
-from hamail.admin.backup import run, snapshot
+from hamail.admin.backup import snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from tests.unit.admin.backup.room import FORMS, MOUNT, WORK, Room, inside, quiet, tokens_in
+from tests.unit.admin.backup.room import FORMS, MOUNT, WORK, Room, back_up, inside, tokens_in
 from tests.unit.services.support import sh
 
 RATE = 30  # The changes that each user attempts in a second.
@@ -47,12 +47,12 @@ def story(form: str, backups: int, apart: bool = False, listed: bool = True, pla
         if not listed:
             manifest.users.clear()
         (copy_plainly if plain else update)(manifest, *others)
-        restless.extend(manifest.restless)
+        restless.extend(manifest.busy_users)
 
     with patch.object(snapshot, "update", take), room.busy(RATE) as clients:
         for _ in range(backups):
             before = {user: {*filled[user], *clients.added[user]} for user in room.users}
-            backup = run.back_up(room.store, repository, [], quiet)
+            backup = back_up(room.store, repository)
             made.append((backup, {user: tokens - set(clients.deleted) for user, tokens in before.items()}))
     lacking, expected = [], 0
     for backup, wanted in made:

@@ -7,7 +7,7 @@ where /etc, /run, /mnt, /var/cache, /var/lib and /var/log are private, and its r
         room = Room(form)
         room.fill(20)
         with room.busy() as clients:
-            backup = run.back_up(room.store, room.repository(), [], quiet)
+            backup = back_up(room.store, room.repository())
         ...
 
     def test_story() -> None:
@@ -30,18 +30,23 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup import run
+from hamail.admin.backup.repository import Backup, Repository
 from hamail.admin.mail_store.store import Store
+from hamail.admin.procedure.model import Context
 from hamail.config.cluster import parse_cluster
+from hamail.core.model.cluster_spec import Objectives
 from tests import ROOT
+from tests.unit.procedures.kit import Console
 from tests.unit.services.support import PATIENCE_S, open_folder, require_privileges, sh, until
 
 FORMS = ("maildir", "mdbox", "sdbox", "mbox")
@@ -152,6 +157,20 @@ def inside(story: Callable[..., Any], *arguments: object, disk_mb: int = 256, ti
         done = subprocess.run(command, env=environ, cwd=ROOT, stdin=subprocess.DEVNULL, check=False, timeout=timeout_s)
         assert not done.returncode, f"{story.__name__} failed in the room; see its error output"
         return json.loads((folder / "result.json").read_text())
+
+
+def back_up(store: Store, repository: Repository, also: Sequence[str] = ()) -> Backup:
+    """Take the snapshot and save it, without a lock or a record."""
+    return run.save_snapshot(repository, run.take_snapshot(store, also, quiet))
+
+
+def context_for(store: Store, repository: Repository, module: Any, stack: ExitStack) -> Context:
+    """Let the procedures of a module work on this store and repository, as long as `stack` is open."""
+    stack.enter_context(patch.object(module, "choose_group", lambda *_: store.group.name))
+    stack.enter_context(patch.object(module, "join_store", lambda *_: store))
+    stack.enter_context(patch.object(module, "open_repository", lambda *_: repository))
+    cluster = Mock(**{"state.return_value.spec.objectives": Objectives()})
+    return Context(cluster=cluster, machine=None, console=Console())
 
 
 def quiet(_step: str) -> None:

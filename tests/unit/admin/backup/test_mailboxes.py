@@ -2,10 +2,24 @@
 
 import os
 import shutil
+from contextlib import ExitStack
 from pathlib import Path
 
-from hamail.admin.backup import mailboxes, run, unpacked
-from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, WORK, Room, inside, is_2_4, quiet, write_maildir
+from hamail.admin.backup import restore_drill, run
+from hamail.admin.procedure import runner
+from tests.unit.admin.backup.room import (
+    CONFIG,
+    MOUNT,
+    UID,
+    WORK,
+    Room,
+    back_up,
+    context_for,
+    inside,
+    is_2_4,
+    quiet,
+    write_maildir,
+)
 
 LOGINS = {False: "passdb {\n driver = static\n args = password=x\n}\n", True: "passdb static {\n password = x\n}\n"}
 VERSION = "dovecot_config_version = 2.4.0\ndovecot_storage_version = 2.4.0\n"
@@ -22,12 +36,12 @@ def reconfigured(old, new):
 
 def read_back(room, also=()):
     repository = room.repository()
-    backup = run.back_up(room.store, repository, also, quiet)
+    backup = back_up(room.store, repository, also)
     manifest = repository.manifest(backup)
-    with unpacked.scratch_folder(room.store.mounts, 0) as root:
-        repository.restore(backup, [], root)
-        reading = mailboxes.read_all(manifest, root, manifest.users, quiet)
-    return [sorted(manifest.users), len(manifest.problems), reading.mails, len(reading.problems)]
+    with ExitStack() as stack:
+        context = context_for(room.store, repository, restore_drill, stack)
+        drill = runner.carry_out(restore_drill.RestoreDrill(context, restore_drill.DrillOptions()), yes=True)
+    return [sorted(manifest.users), len(manifest.problems), drill.mails, len(drill.problems)]
 
 
 def static_users():
@@ -57,7 +71,7 @@ def system_users():
     (WORK / "ann/Maildir").symlink_to(MOUNT / "home/ann")
     os.lchown(WORK / "ann/Maildir", UID, UID)
     results = [read_back(room), read_back(room, [str(WORK / "bob")])]
-    assert len(run.warnings_of(run.take_snapshot(room.store, [], quiet))) == 1
+    assert len(run.take_snapshot(room.store, [], quiet).warnings()) == 1
     (WORK / "ann/Maildir").rename(WORK / "link")
     assert run.take_snapshot(room.store, [], quiet).problems, "no mailbox at all would be saved"
     (WORK / "link").rename(WORK / "ann/Maildir")

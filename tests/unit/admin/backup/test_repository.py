@@ -15,8 +15,7 @@ import pytest
 
 from hamail.admin.backup import repository as module
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
-from hamail.admin.backup.repository import Backup, Repository, RepositoryError, read_secret
-from hamail.admin.backup.restic import Outcome, explain
+from hamail.admin.backup.repository import Backup, Repository, RepositoryError
 from hamail.system.errors import SetupError
 from tests.lab.rest_server import Server
 from tests.unit.admin.backup.room import weaken_key
@@ -41,7 +40,7 @@ class Place:
     def plant(self, hours_ago: float, tags: str = "hamail,good", host: str = "c/mail") -> str:
         at = datetime.now().astimezone() - timedelta(hours=hours_ago)
         words = ("backup", "--json", f"--time={at:%F %T}", f"--tag={tags}", f"--host={host}", self.source)
-        return json.loads(self.repository.restic(*words)[1].splitlines()[-1])["snapshot_id"][:8]
+        return json.loads(self.repository.restic(*words).output.splitlines()[-1])["snapshot_id"][:8]
 
     def ids(self) -> set[str]:
         return {file.name[:8] for file in (self.folder / "r/snapshots").iterdir()}
@@ -162,13 +161,6 @@ def test_errors_have_a_kind_and_show_no_password(place: Place, monkeypatch: pyte
     assert kind_of(listing()) == "unreachable"
 
 
-def test_an_address_that_restic_cannot_parse_is_not_shown() -> None:
-    errors = (
-        'Fatal: parsing repository location failed: parse "http://ann:hu/sh @x@host/": invalid port ":hu" after host'
-    )
-    assert "hu" not in explain("", Outcome(1, b"", errors)).reason
-
-
 def test_ctrl_c_ends_restic_and_frees_its_lock(place: Place) -> None:
     def interrupt(_: str) -> None:
         if (place.folder / "busy").exists():
@@ -214,20 +206,3 @@ def test_faults_that_restic_retries(place: Place, fault: str) -> None:
             closed.bind(("127.0.0.1", 0))
             address = f"rest:http://ann:hush@127.0.0.1:{closed.getsockname()[1]}/"
             assert kind_of(Repository(place.secret | {"RESTIC_REPOSITORY": address}).create) == "unreachable"
-
-
-def test_the_secret_is_read_as_a_shell_reads_it(tmp_path: Path) -> None:
-    text = "# It's ours.\r\nexport RESTIC_REPOSITORY=/a\\ b # here\nRESTIC_PASSWORD=a#b'\"c'\nKEY='1\n# 2'\n"
-    (tmp_path / "secret").write_text(text)
-    assert read_secret(tmp_path / "secret") == {
-        "RESTIC_REPOSITORY": "/a b",
-        "RESTIC_PASSWORD": 'a#b"c',
-        "KEY": "1\n# 2",
-    }
-
-
-@pytest.mark.parametrize("rest", [None, "", "RESTIC_PASSWORD='hush", "RESTIC_PASSWORD=a hush", "hush", "\0hush"])
-def test_a_bad_secret_is_refused_without_being_shown(tmp_path: Path, rest: str | None) -> None:
-    if rest is not None:
-        (tmp_path / "secret").write_text(f"RESTIC_REPOSITORY=/a\n{rest}")
-    assert kind_of(lambda: read_secret(tmp_path / "secret")) == "secret"

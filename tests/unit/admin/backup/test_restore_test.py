@@ -35,7 +35,9 @@ def tested(room, record=None, *, in_tree=None, in_repository=None, skip=(), name
             shutil.rmtree(CACHE)
         return backup
 
-    restore_test.back_up_and_test(room.store, repository, record, back_up, quiet)
+    test = restore_test.RestoreTest(room.store, repository, quiet)
+    test.choose_users(record)
+    test.run(back_up(), record)
     if in_tree:
         shutil.rmtree(MOUNT / FOLDER)
     return record

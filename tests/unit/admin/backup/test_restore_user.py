@@ -4,16 +4,31 @@ import os
 import shutil
 import subprocess
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from hamail.admin.backup import restore_user, run, unpacked
-from hamail.admin.backup.restore_user import Request, Restore
+from hamail.admin.backup import missing_mail, restore_user, scratch
+from hamail.admin.backup.missing_mail import MissingMail
+from hamail.admin.backup.restore_user import Request, RestoreUser
+from hamail.admin.procedure import runner
 from hamail.system.errors import HamailError, SetupError
-from tests.unit.admin.backup.room import FORMS, MOUNT, UID, USERS, WORK, Room, inside, is_2_4, mail, quiet, tokens_in
+from tests.unit.admin.backup.room import (
+    FORMS,
+    MOUNT,
+    UID,
+    USERS,
+    WORK,
+    Room,
+    back_up,
+    context_for,
+    inside,
+    is_2_4,
+    mail,
+    tokens_in,
+)
 from tests.unit.services.support import sh
 
 ODD = ("a*", "ab", "-dash", 'Größe "50%"', "all")
@@ -21,24 +36,32 @@ QUOTA_2_3 = "mail_plugins = quota\nplugin {\n quota = count:q\n quota_vsizes = y
 QUOTA_2_4 = "mail_plugins {\n quota = yes\n}\nquota q {\n driver = count\n storage_size = 20k\n}"
 
 
-def back_up(room):
-    backup = run.back_up(room.store, room.repository(), [], quiet)
+def back_up_room(room):
+    backup = back_up(room.store, room.repository())
     assert backup.good, room.repository().manifest(backup).problems
     return backup
 
 
 @contextmanager
-def prepared(room, user="ann", **request):
-    repository = room.repository()
-    backup = repository.choose("example", "mail")
-    with restore_user.prepare(room.store, repository, backup, Request(user=user, **request), quiet) as work:
-        assert not work.damage
-        yield work
+def new_procedure(room, user="ann", **request):
+    with ExitStack() as stack:
+        context = context_for(room.store, room.repository(), restore_user, stack)
+        yield RestoreUser(context, Request(user=user, **request), show=lambda _: None)
+
+
+@contextmanager
+def prepared(room):
+    """Yield the comparison of a restore that has been checked."""
+    with new_procedure(room) as procedure, procedure.resources:
+        procedure.check()
+        yield procedure._mail
 
 
 def restore(room, user="ann", **request):
-    with prepared(room, user, **request) as work:
-        return work.add_missing()
+    with new_procedure(room, user, **request) as procedure:
+        result = runner.carry_out(procedure, yes=True)
+    assert not result.damage
+    return result.restored
 
 
 def save(room, folder, token, user="ann", size=0):
@@ -71,7 +94,7 @@ def losses(form):
     if form.endswith("dbox"):
         room.doveadm("altmove", "-u", "ann", "mailbox", "Projects")
     before = details(room)
-    back_up(room)
+    back_up_room(room)
     room.doveadm("mailbox", "delete", "-u", "ann", "Projects")
     expunge(room, "INBOX", "uid", "1:2")
     expunge(room, "Sent", "uid", "5")  # So one mail is gone from both of its folders, and another from one.
@@ -81,26 +104,29 @@ def losses(form):
     room.doveadm("purge", "-u", "ann")
 
     with prepared(room) as work:
-        assert {one.folder: one.missing for one in work.plan() if one.missing} == {
+        assert {one.folder: one.missing for one in work.by_folder() if one.missing} == {
             **{"Projects": 4, "INBOX": 2, "Sent": 1},
             **{name: 1 for name in ODD if name != "ab"},
-        }, work.plan()
-        assert {one.folder: one.moved for one in work.plan() if one.moved} == {"Archive": {"Trash": 3}}
+        }, work.by_folder()
+        assert {one.folder: one.moved for one in work.by_folder() if one.moved} == {"Archive": {"Trash": 3}}
         untouched = files()
-        work.old.read()
-        work.old.run("force-resync", "*")
+        work.saved.read()
+        work.saved.run("force-resync", "*")
         assert files() == untouched
         # The first run, on another day, is interrupted after two folders.
-        work.parent, real, calls = "Restored 2020-01-31", Restore._import, iter(range(2))
-        with patch.object(Restore, "_import", lambda *given: (next(calls), real(*given))), pytest.raises(StopIteration):
-            work.add_missing()
+        work.parent, real, calls = "Restored 2020-01-31", MissingMail._import, iter(range(2))
+        with (
+            patch.object(MissingMail, "_import", lambda *given: (next(calls), real(*given))),
+            pytest.raises(StopIteration),
+        ):
+            work.add()
     assert restore(room, folder="Sent") == 1
     assert restore(room, folder="Sent") == 0
     assert restore(room) == 8
     assert details(room) == before
     assert room.tokens("ann", "mailbox", 'Restored */Größe "50%"') == ["odd3"]
     assert restore(room) == 0
-    assert not list(unpacked.SCRATCH.iterdir())
+    assert not list(scratch.SCRATCH.iterdir())
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -111,7 +137,7 @@ def test_only_what_is_missing_comes_back_with_its_flags_and_only_once(form):
 def other_mailbox():
     room = Room("maildir", users=("ann", "b%ob"))
     tokens = room.fill(10)
-    back_up(room)
+    back_up_room(room)
     home = MOUNT / "home" / "audit"
     home.mkdir(0o700)
     os.chown(home, UID + 1, UID + 1)
@@ -135,7 +161,7 @@ def refusals():
     room = Room("maildir", users=("ann", "new"), extra=QUOTA_2_4 if is_2_4() else QUOTA_2_3)
     save_home(room, "ann")
     save(room, "Old", "old", size=12_000)
-    back_up(room)
+    back_up_room(room)
     expunge(room, "Old")
     save(room, "INBOX", "new", size=12_000)
     save_home(room, "new")
@@ -147,12 +173,12 @@ def refusals():
         with pytest.raises(SetupError):
             restore(room, **request)
     expunge(room, "INBOX")
-    for module in (unpacked, restore_user):
+    for module in (scratch, missing_mail):
         with patch.object(module, "room_in", lambda _: 0), pytest.raises(SetupError):
             restore(room)
-    with patch.object(Restore, "_import"), pytest.raises(HamailError) as lost:
+    with patch.object(MissingMail, "_import"), pytest.raises(HamailError) as lost:
         restore(room)
-    assert not isinstance(lost.value, SetupError)
+    assert lost.value.code == 1
     assert "Restored" not in room.doveadm("mailbox", "list", "-u", "ann")
     assert restore(room) == 1
 
@@ -225,7 +251,7 @@ def namespaces():
     folders = {"INBOX": "one", "INBOX.Work.2020": "two", "Old.Letters": "three", "Public.News": "four"}
     for folder, token in folders.items():
         save(room, folder, token)
-    back_up(room)
+    back_up_room(room)
     for folder in folders:
         expunge(room, folder)
     assert "one" in room.tokens("ann", "mailbox", "INBOX.Expunged")
@@ -241,7 +267,7 @@ def twins_and_a_virtual_folder():
     save_home(room, "ann")
     save(room, "INBOX", "twin")
     save(room, "INBOX.Work", "twin")
-    back_up(room)
+    back_up_room(room)
     expunge(room, "INBOX.Work")
     assert [restore(room), restore(room)] == [1, 0]
 
@@ -286,7 +312,7 @@ def stored_in_the_clear():
 
 def encrypted(form):
     room = encrypted_room(form)
-    back_up(room)
+    back_up_room(room)
     expunge(room, "INBOX")
     assert [restore(room), restore(room)] == [1, 0]
     assert (room.tokens("ann"), stored_in_the_clear()) == (["secret"], False)
@@ -305,7 +331,7 @@ def attachments():
     subprocess.run(["doveadm", "save", "-u", "ann"], input=text, check=True)
     before = room.doveadm("fetch", "-u", "ann", "text", "all")
     assert any(path.is_file() for path in (MOUNT / "home/parts").rglob("*"))
-    back_up(room)
+    back_up_room(room)
     expunge(room, "INBOX")
     assert restore(room) == 1
     assert room.doveadm("fetch", "-u", "ann", "text", "all") == before
@@ -320,13 +346,13 @@ def damage():
     tokens = room.fill(10)["ann"]
     first, second = sorted((room.home("ann") / "mail/cur").iterdir())
     os.truncate(first, 50)
-    repository, backup = room.repository(), back_up(room)
+    back_up_room(room)
     first.unlink()
     second.write_bytes(second.read_bytes().replace(b"TOKEN", b"XXXXX"))
-    with restore_user.prepare(room.store, repository, backup, Request(user="ann"), quiet) as work:
+    with prepared(room) as work:
         assert work.damage
-        assert [(one.missing, one.unreadable) for one in work.plan() if one.folder == "INBOX"] == [(1, 1)]
-        assert work.add_missing() == 1
+        assert [(one.missing, one.unreadable) for one in work.by_folder() if one.folder == "INBOX"] == [(1, 1)]
+        assert work.add() == 1
     assert Counter(tokens) - Counter(room.tokens("ann")) == {tokens[0]: 1}
 
 
@@ -338,14 +364,14 @@ def privacy():
     room = Room("maildir")
     room.fill(5)
     (room.home("ann") / "mail/.Linked").symlink_to(room.home("bob") / "mail/.Sent")
-    back_up(room)
-    left = unpacked.SCRATCH / "run-killed"
+    back_up_room(room)
+    left = scratch.SCRATCH / "run-killed"
     (left / "mail").mkdir(parents=True)
     with prepared(room) as work:
-        (root,) = unpacked.SCRATCH.iterdir()
+        (root,) = scratch.SCRATCH.iterdir()
         assert root != left
-        assert "Linked" not in [one.folder for one in work.plan()]
-        unpacked.scratch_places(room.store.mounts)
+        assert "Linked" not in [one.folder for one in work.by_folder()]
+        scratch.scratch_places(room.store.mounts)
         paths = [path for path in root.rglob("*,S") if path.is_file()]
         read = subprocess.run(["cat", *paths], user=UID + 1, group=UID + 1, capture_output=True, check=False)
         assert (len(paths), tokens_in(read.stdout.decode())) == (5, [])
@@ -361,12 +387,12 @@ def awkward_requests():
     save_home(room, "ann")
     for folder, token in (("L" * 240, "long"), ("M", "one"), ("M", "two"), ("N", "three")):
         save(room, folder, token)
-    back_up(room)
+    back_up_room(room)
     expunge(room, "*")
     assert restore(room, search=["subject", "one", "OR", "subject", "two"]) == 2
     with pytest.raises(HamailError) as failed:  # The first folder's name becomes too long for Maildir.
         restore(room)
-    assert not isinstance(failed.value, SetupError)
+    assert failed.value.code == 1
     assert room.tokens("ann") == ["one", "three", "two"]
 
 

@@ -1,22 +1,19 @@
-"""The rules of `backup setup` that need no repository, and doctor's rules about backups."""
+"""The addresses and files of secrets, and doctor's rules about backups."""
 
 import os
 import re
+from hashlib import sha256
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin import local_node
 from hamail.admin.backup import secret as secret_files
-from hamail.cli.commands import backup_setup
-from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.services.backup import checks
+from hamail.services.backup.secret_format import digest_of
 from hamail.services.base.checks import Findings
 from hamail.system.errors import SetupError
-from tests.unit.admin.backup.room import CLUSTER
 from tests.unit.admin.doctor.backups import READY, with_backups
 from tests.unit.admin.doctor.support import SPEC, findings, opinions
 
@@ -61,39 +58,20 @@ def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path,
     (tmp_path / "backup-pdu").write_text("a fence device's password")
     facts = checks.collect_facts(()).settings
     facts.pop("restic", None)
-    assert facts == dict.fromkeys(("backup", "backup-copy"), secret_files.digest_of(SECRET))
+    assert facts == dict.fromkeys(("backup", "backup-copy"), digest_of(SECRET))
     assert [secret_files.load(old)["RESTIC_PASSWORD"] for old in tmp_path.glob("*.until-*")] == ["old"]
 
 
-def command(monkeypatch, source: str, **given: object) -> backup_setup.BackupSetup:
-    app = Mock()
-    app.client.state().spec, app.client.state().config.source = parse_cluster(source, "cluster.toml"), source
-    monkeypatch.setattr(local_node, "own_name", lambda: "mail1")
-    options = dict.fromkeys(backup_setup.Options.__struct_fields__, "") | {"name": "backup", "repository": "/mnt/a"}
-    return backup_setup.BackupSetup(app, backup_setup.Options(**options | given))
+def test_doctor_does_not_accept_a_secret_that_a_backup_would_refuse(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(checks, "SECRETS", tmp_path)
+    (tmp_path / "backup").write_text("RESTIC_REPOSITORY=/a\n")
+    (tmp_path / "backup-b").write_text("RESTIC_REPOSITORY=/a\nRESTIC_PASSWORD=two words\n")
+    assert checks.collect_facts(()).settings.keys() <= {"restic"}
 
 
-def test_each_group_gets_the_resource_and_a_repetition_keeps_its_settings(monkeypatch) -> None:
-    second = CLUSTER[CLUSTER.index("[groups.mail]") : CLUSTER.index("[groups.mail.resources.dovecot]")]
-    source = CLUSTER + re.sub(r"([./])mail\b", r"\1lists", second)
-    edited = command(monkeypatch, source, every="2h", append_only=True)._edited_configuration()
-    groups = parse_cluster(edited, "cluster.toml").groups.values()
-    found = [(r.after, r.critical, r.parameters) for g in groups for r in g.resources if r.agent == "hamail:backup"]
-    assert found == [(("storage",), False, {"every": "2h", "expire": "false"})] * 2
-    assert command(monkeypatch, edited)._edited_configuration() == edited
-    only_one = command(monkeypatch, source, group="lists")._edited_configuration()
-    assert [group.name for group in command(monkeypatch, only_one, repository="").groups] == ["lists"]
-    with pytest.raises(SetupError):
-        command(monkeypatch, source, name="dovecot")._edited_configuration()
-
-
-@pytest.mark.parametrize("reports", [{}, {"mail2": findings().reports["n2"]}], ids=["silent", "an older release"])
-def test_nothing_begins_unless_the_other_server_can_make_backups(monkeypatch, reports: dict) -> None:
-    job = command(monkeypatch, CLUSTER)
-    job.app.client.reports.return_value = Mock(reports=reports, silent={})
-    with pytest.raises(SetupError, match="mail2"):
-        job.run()
-    assert not job.app.confirm.called
+def test_the_digest_of_a_secret_is_that_of_older_releases() -> None:
+    words = "['RESTIC_PASSWORD=b', 'RESTIC_REPOSITORY=/a']"
+    assert digest_of({"RESTIC_REPOSITORY": "/a", "RESTIC_PASSWORD": "b"}) == sha256(words.encode()).hexdigest()[:4]
 
 
 def test_the_hint_to_make_backups_ends_when_one_is_reported() -> None:

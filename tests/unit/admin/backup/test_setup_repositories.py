@@ -12,35 +12,37 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
-import msgspec
 import pytest
 from click.testing import CliRunner
 
 from hamail.admin import local_node
+from hamail.admin.backup import handover
 from hamail.admin.backup import secret as secret_files
-from hamail.admin.backup import setup as servers
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.setup import BackupSetup
+from hamail.admin.configuration import Configuration
+from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.admin.troubleshooting_archive import known_secrets
 from hamail.cli.app import App
 from hamail.cli.commands import backup_setup
 from hamail.config.cluster import parse_cluster
 from hamail.services.backup import settings
 from hamail.system import install_record
-from hamail.system.errors import SetupError
+from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.backup.room import CLUSTER, inside
 from tests.unit.services.support import sh, until
 
 pytestmark = pytest.mark.slow
 SPEC = parse_cluster(CLUSTER, "cluster.toml")
 HERE, THERE = Path("/etc/hamail/secrets/backup"), Path("/mnt/work/mail2/backup")
-REFUSED, NOT_DONE = 3, 4
+REFUSED = 3
 
 
-def to_mail2(_spec: object, _me: str, handover: servers.Handover) -> str:
+def to_mail2(_spec: object, _me: str, request: handover.Handover) -> str:
     with patch.object(settings, "SECRETS", THERE.parent):
         try:
-            return servers.receive(SPEC, "mail2", servers.PREFIX + msgspec.json.encode(handover)).error
+            return handover.receive(SPEC, "mail2", request).error
         except SetupError as error:
             return error.reason
 
@@ -52,17 +54,19 @@ def setup(*words: str, code: int = 0, source: str = CLUSTER, **environment: str)
         patch.object(App, "client", client),
         patch.object(local_node, "own_name", lambda: "mail1"),
         patch.object(install_record, "installation_problem", lambda: None),
-        patch.object(servers, "send", to_mail2),
-        patch.object(backup_setup.BackupSetup, "_facts_of_others", lambda _: {"mail2": {}}),
-        patch.object(backup_setup.BackupSetup, "_configure") as configure,
+        patch.object(handover, "send", to_mail2),
+        patch.object(Configuration, "check"),
+        patch.object(BackupSetup, "_facts_of_others", lambda _: {"mail2": {}}),
+        patch.object(BackupSetup, "_configure") as configure,
     ):
-        done = CliRunner().invoke(
-            backup_setup.setup, [*words, "--yes", "--json"], obj=App(""), env=environment, catch_exceptions=False
-        )
-    assert (done.exit_code, configure.called) == (code, not code), done.output
-    if not code:
-        assert HERE.read_text() == THERE.read_text() and HERE.stat().st_mode & 0o777 == 0o600
-        assert secret_files.load(HERE)["RESTIC_PASSWORD"] not in done.output
+        done = CliRunner().invoke(backup_setup.setup, [*words, "--yes", "--json"], obj=App(""), env=environment)
+    error = done.exception
+    assert error is None or isinstance(error, HamailError), error
+    assert (exit_code_of(error) if error else 0, configure.called) == (code, not code), (error, done.output)
+    if error:
+        return {"reasons": getattr(error, "reasons", ())}
+    assert HERE.read_text() == THERE.read_text() and HERE.stat().st_mode & 0o777 == 0o600
+    assert secret_files.load(HERE)["RESTIC_PASSWORD"] not in done.output
     return json.loads(done.stdout)
 
 
@@ -95,7 +99,7 @@ def local() -> None:
     password = secret_files.load(HERE)["RESTIC_PASSWORD"]
     setup("/mnt/work/other", code=REFUSED)
     lose_servers()
-    with patch.object(backup_setup, "_ask", Mock(return_value="wrong")) as prompt:
+    with patch.object(backup_setup, "_ask_secret", Mock(return_value="wrong")) as prompt:
         setup(folder, code=REFUSED)
     assert prompt.called
     setup(folder, code=REFUSED, RESTIC_PASSWORD="wrong")

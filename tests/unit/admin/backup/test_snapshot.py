@@ -1,5 +1,6 @@
 """The tree of hard links: what it holds, what it leaves out, and what it does when the store changes under it."""
 
+import errno
 import fcntl
 import os
 import socket
@@ -7,10 +8,12 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
-from hamail.admin.backup import link_tree, snapshot
+from hamail.admin.backup import link_tree, mail_files, snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
 from hamail.admin.mail_store.users import ATTACHMENTS, User
 from hamail.admin.setup.migration.folder_copier import FolderCopier
@@ -143,7 +146,7 @@ def test_entries_may_change_their_type_and_links_are_not_followed(disk: Disk) ->
             safe_walk.remove(folder, entry.name)
         make()
         manifest = disk.update(skip=[outside.parent], ann=["ann"], bob=["ann/entry/file"])
-        assert not manifest.problems + manifest.restless
+        assert not manifest.problems + manifest.busy_users
         assert (disk.tree / "ann/entry").lstat().st_mode == entry.lstat().st_mode
         assert outside.stat().st_nlink == 1
 
@@ -167,7 +170,7 @@ def test_a_mail_that_moves_during_the_snapshot_is_there_once(disk: Disk, moment:
             places.sort(key=Path.exists)
             places[1].rename(places[0])
 
-    assert not disk.update(move, **users).restless
+    assert not disk.update(move, **users).busy_users
     assert disk.files() == {str(path.relative_to(disk.top)) for path in places if path.exists()}
 
 
@@ -188,7 +191,7 @@ def test_an_attachment_that_is_renamed_meanwhile_is_there_under_both_names(disk:
 def test_a_user_who_never_rests_is_named(disk: Disk) -> None:
     disk.maildir("ann")
     manifest = disk.update(lambda _: disk.write("index/ann/log"), ann=["ann", "index/ann"], alias=["index/ann", "ann"])
-    assert manifest.restless == ["ann", "alias"]
+    assert manifest.busy_users == ["ann", "alias"]
 
 
 @pytest.mark.usefixtures("impatient")
@@ -202,9 +205,9 @@ def test_an_mbox_that_is_being_written_does_not_pass(disk: Disk, lock: str) -> N
             fcntl.flock(file, fcntl.LOCK_EX)
         else:
             disk.write("var/mail/ann.lock", "")
-        assert disk.update().restless == [str(box)]
+        assert disk.update().busy_users == [str(box)]
     box.with_suffix(".lock").unlink(missing_ok=True)
-    assert not disk.update().restless
+    assert not disk.update().busy_users
 
 
 @pytest.mark.parametrize("moment", range(8))
@@ -222,6 +225,56 @@ def test_the_run_after_an_interrupted_one_is_right(disk: Disk, moment: int) -> N
         disk.update(interrupt)
     disk.update()
     assert (disk.tree / "ann/box").read_bytes() == box.read_bytes()
+
+
+def test_the_manifest_keeps_its_stored_names() -> None:
+    stored = b'{"cluster": "c", "group": "g", "mounts": [], "restless": ["ann"]}'
+    manifest = msgspec.json.decode(stored, type=Manifest)
+    assert manifest.busy_users == msgspec.to_builtins(manifest)["restless"] == ["ann"]
+    assert len(manifest.warnings()) == 1
+
+
+def test_a_file_that_was_linked_is_not_written_to_when_it_is_copied(disk: Disk) -> None:
+    mail = disk.maildir("ann")
+    disk.write("ann/index", "new index")
+    disk.update()
+    (disk.tree / "ann/index").unlink()
+    os.link(mail, disk.tree / "ann/index")
+    disk.update()
+    assert (mail.read_text(), (disk.tree / "ann/index").read_text()) == ("text", "new index")
+
+
+def test_deleted_mail_leaves_the_tree(disk: Disk) -> None:
+    mail = disk.maildir("ann")
+    disk.update()
+    mail.unlink()
+    disk.update()
+    assert not disk.files()
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_fresh_lock_of_dovecot_counts_as_a_change(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mail_files, "LOCK_S", 3600)
+    disk.maildir("ann")
+    disk.write("ann/dovecot-uidlist.lock", "")
+    assert disk.update(ann=["ann"]).busy_users == ["ann"]
+
+
+@pytest.mark.parametrize(("name", "answer"), [("spare_bytes", -1), ("has_spare_inodes", False)])
+def test_a_full_disk_gets_the_space_of_the_tree_back(disk: Disk, monkeypatch, name: str, answer: object) -> None:
+    disk.maildir("ann")
+    disk.update()
+    disk.write("ann/index")
+    monkeypatch.setattr(link_tree, name, lambda _: answer)
+    with pytest.raises(SetupError):
+        disk.update()
+    assert not disk.tree.exists() and (disk.top / "ann/cur" / MAIL).exists()
+
+
+def test_a_file_that_cannot_be_copied_is_a_problem(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk.write("index")
+    monkeypatch.setattr(link_tree.LinkTree, "_copy", Mock(side_effect=OSError(errno.EIO, "broken")))
+    assert len(disk.update().problems) == 1
 
 
 def test_a_folder_that_others_can_enter_is_refused(disk: Disk) -> None:

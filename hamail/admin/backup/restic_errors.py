@@ -1,0 +1,112 @@
+"""Turns the output of a failed restic into an error of a known kind, which shows no password."""
+
+import json
+import re
+from typing import NamedTuple
+
+from hamail.system.errors import SetupError
+
+CAUSE_CHARACTERS_MAX = 300
+_STACK_TRACE = re.compile(r"(?m)^\S+\n\t\S+:\d+$")  # restic 0.14 adds one to some errors.
+_AFTERMATH = re.compile(r"signal \w+ received|context canceled|There were \d")
+_PREAMBLE = re.compile(r"^Fatal: |^.* retrying after \S+ ")
+
+
+class RepositoryError(SetupError):
+    """`kind` is one of password, missing, unreachable, locked, full, damaged, restic, secret and other."""
+
+    def __init__(self, kind: str, reason: str, hint: str = "") -> None:
+        super().__init__(reason, hint)
+        self.kind = kind
+
+
+class Outcome(NamedTuple):
+    code: int | None  # This is None if restic was ended because it made no progress.
+    output: bytes
+    errors: str
+
+
+class ErrorKind(NamedTuple):
+    pattern: str  # restic's words for it.
+    description: str  # It completes the sentence "the repository ...".
+    hint: str
+
+
+# The first kind that matches counts.
+ERROR_KINDS = {
+    "full": ErrorKind(
+        r"no space left|quota exceeded|insufficient storage|\(507\)|\(413\)",
+        "is full, or the disk of restic's cache is",
+        "Make room, or keep fewer backups",
+    ),
+    "password": ErrorKind(
+        r"wrong password|\(401\)|401 unauthorized|permission denied \(|access key id|signature we calculated",
+        "does not accept the password or key",
+        "Compare the secret with the copy that you keep elsewhere",
+    ),
+    "locked": ErrorKind(
+        r"already locked",
+        "is locked",
+        "Try again later. The lock of a process that has died is removed after 30 minutes",
+    ),
+    "unreachable": ErrorKind(
+        r"dial tcp|connection (refused|reset|lost)|timeout|sftp session|ssh command exited|x509|\(50[234]\)"
+        r"|host key verification|resolve hostname|ssh: connect",
+        "cannot be reached",
+        "Check the network and the repository's server",
+    ),
+    "missing": ErrorKind(
+        r"unable to open config file(?!.*(denied|403))|repository does not exist",
+        "does not exist",
+        "Check the address, and that its disk is mounted",
+    ),
+    "damaged": ErrorKind(
+        r"ciphertext|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
+        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker|nonce is invalid",
+        "is damaged",
+        "Run restic check --read-data, and follow its advice",
+    ),
+    "other": ErrorKind(r"^Fatal", "cannot be used", ""),
+}
+
+
+def without_password(text: str) -> str:
+    """Hide the password of each address in the text, and the part of one that restic quotes if it cannot parse it."""
+    text = re.sub(r"(invalid (port|URL escape)) \".*\"", r"\1", text)
+    return re.sub(r"(://[^\s:/]*):.*@", r"\1:***@", text)
+
+
+def explain(address: str, outcome: Outcome) -> RepositoryError:
+    """Return the error for a failed run, with the line in which restic names the cause."""
+    kind, cause = _kind_and_cause(_error_lines(outcome.errors))
+    if outcome.code is None and kind == "other":
+        kind = "unreachable"
+        cause = cause or "it has stopped answering"
+    cause = _PREAMBLE.sub("", without_password(cause))[:CAUSE_CHARACTERS_MAX]
+    cause = cause or f"exit code {outcome.code}"
+    known = ERROR_KINDS[kind]
+    return RepositoryError(kind, f"the repository {address} {known.description} ({cause})", known.hint)
+
+
+def _kind_and_cause(lines: list[str]) -> tuple[str, str]:
+    for kind, known in ERROR_KINDS.items():
+        for line in lines:
+            if re.search(known.pattern, line, re.IGNORECASE):
+                return kind, line
+    return "other", lines[-1] if lines else ""
+
+
+def _error_lines(errors: str) -> list[str]:
+    lines = []
+    for printed in _STACK_TRACE.sub("", errors).splitlines():
+        lines += [line.strip() for line in _text_of(printed).splitlines()]
+    return [line for line in lines if line and not _AFTERMATH.search(line)]
+
+
+def _text_of(line: str) -> str:
+    """Return the text of a line that restic may have printed as JSON."""
+    try:
+        message = json.loads(line)
+        return str(message.get("error", message)["message"])
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return line
