@@ -32,6 +32,7 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     resource: str = ""
     name: str = ""  # A backup with a name never expires.
     scheduled: bool = False  # Also test and remove old backups, if that is due.
+    shows_plan: bool = False  # A real run asks no question, so it prints only its result.
 
 
 class RunResult(Struct, frozen=True, kw_only=True):
@@ -92,7 +93,7 @@ class BackupRun(Procedure[RunResult]):
             actions.append("remove the backups that have expired, unless the restore test fails")
             steps.append(Step("Removing old backups", self._thin_out_as_due))
         self.actions = actions
-        return Plan(actions=actions, steps=steps)
+        return Plan(actions=actions if self._options.shows_plan else (), steps=steps)
 
     def result(self) -> RunResult:
         return RunResult(

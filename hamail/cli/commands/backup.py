@@ -100,7 +100,7 @@ def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: s
     if name is not None and scheduled:
         app.abort(ExitCode.USAGE, "--keep and --scheduled cannot be combined")
     name = "" if name is None else app.require_one_line("--keep", name, NAME_CHARACTERS_MAX)
-    options = RunOptions(group=group, resource=resource, name=name, scheduled=scheduled)
+    options = RunOptions(group=group, resource=resource, name=name, scheduled=scheduled, shows_plan=dry_run)
     if dry_run:
         _show_plan(app, BackupRun, options)
         return
@@ -121,7 +121,7 @@ def test_now(app: App, group: str, resource: str, dry_run: bool) -> None:
 
     The test also reads a thirtieth of the repository. It changes no mailbox.
     """
-    options = RunOptions(group=group, resource=resource)
+    options = RunOptions(group=group, resource=resource, shows_plan=dry_run)
     if dry_run:
         _show_plan(app, BackupTest, options)
         return
