@@ -5,9 +5,29 @@ from collections.abc import Iterator
 from hamail.core.model.alerts import Alert, make_alert
 from hamail.core.model.jobs import FarFacts
 from hamail.core.model.status import Status
+from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.core.wording.render import format_two_units
 
 RPO_MS = 300_000  # The limit for the lag, unless `rpo` in [objectives] is a duration.
+MERGE = "copies merge"
+
+
+def merge_command(group: str) -> str:
+    return f"hamailctl {MERGE} --group {group}"
+
+
+def unfinished_merges(status: Status) -> Iterator[UnfinishedWork]:
+    """Yield the merges of which a far server has a record. Any node on which the group is active can finish them."""
+    owners = {group.name: group.owner for group in status.groups}
+    for job in status.jobs:
+        if job.far and job.far.merge_unfinished:
+            yield UnfinishedWork(
+                procedure=MERGE,
+                command=merge_command(job.group),
+                node=owners.get(job.group) or "",
+                group=job.group,
+                running=job.far.merge_running and job.current,
+            )
 
 
 def lag_ms(far: FarFacts, at_ms: int) -> int:
@@ -15,33 +35,52 @@ def lag_ms(far: FarFacts, at_ms: int) -> int:
     return abs(at_ms - (far.good_ms or far.expected_ms))
 
 
+def format_rounded_up(duration_ms: int) -> str:
+    return format_two_units((duration_ms // 1000 + 1) * 1000)
+
+
 def describe(far: FarFacts, at_ms: int) -> str:
+    if far.closed:
+        cause = "an unfinished takeover" if far.takeover_unfinished else "a merge"
+        return f"{far.server} is CLOSED in {cause}, and serves nobody"
     if far.taken_over:
         return f"{far.server} has TAKEN OVER, and nothing is copied"
-    if not far.good_ms:
-        left = f"; {far.waiting:,} of {far.users:,} users are left" if far.waiting else ""
-        return f"{far.server} has no complete copy{left}"
-    return f"{far.server} is at most {format_two_units(lag_ms(far, at_ms) // 1000 * 1000 + 1000)} behind"
+    if far.good_ms:
+        return f"{far.server} is at most {format_rounded_up(lag_ms(far, at_ms))} behind"
+    if far.waiting:
+        return f"{far.server} has no complete copy; {far.waiting:,} of {far.users:,} users are left"
+    return f"{far.server} has no complete copy"
 
 
 def not_copied(far: FarFacts) -> Iterator[str]:
     if far.queued:
-        yield f"not copied: {far.queued:,} deferred or held mail{'s' * (far.queued != 1)} in Postfix's queue"
+        mails = "mail" if far.queued == 1 else "mails"
+        yield f"not copied: {far.queued:,} deferred or held {mails} in Postfix's queue"
     if far.ownerless:
         yield f"not copied, because it belongs to no user: {far.ownerless}"
 
 
 def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
-    for far in (job.far for job in status.jobs if job.group == group and job.far):
-        yield "far copy", describe(far, status.at_ms)
-        yield from (("", text) for text in (*not_copied(far), far.error) if text)
+    """Yield lines, each with its label."""
+    for job in status.jobs:
+        if job.group != group or job.far is None:
+            continue
+        yield "far copy", describe(job.far, status.at_ms)
+        for text in not_copied(job.far):
+            yield "", text
+        if job.far.error:
+            yield "", job.far.error
 
 
 def far_alerts(subject: str, far: FarFacts, status: Status, **words: str) -> Iterator[Alert]:
     limit_ms = status.objectives.rpo_ms or RPO_MS
     if far.taken_over:
         text = f"the far copy {far.server} has taken over {words['group']}, and has mail that is not here"
+        if far.closed:
+            text += "; it is closed, and serves nobody"
         yield make_alert("far-copy-active", subject, text, **words)
     elif lag_ms(far, status.at_ms) > limit_ms:
         text = f"the far copy {describe(far, status.at_ms)} (limit {format_two_units(limit_ms)})"
-        yield make_alert("far-copy-behind", subject, text + (f": {far.error}" if far.error else ""), **words)
+        if far.error:
+            text += f": {far.error}"
+        yield make_alert("far-copy-behind", subject, text, **words)

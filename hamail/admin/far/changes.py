@@ -3,12 +3,14 @@
 import hashlib
 import os
 import re
+import stat
 import time
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hamail.admin.far.protocol import FileDigests
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import users_of
 from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places
@@ -20,8 +22,10 @@ from hamail.system import programs, safe_walk
 from hamail.system.processes import boottime_s
 
 MAILDIR = ("cur", "new")
+MESSAGE_FOLDERS = ("/cur", "/new")
 SDBOX = "dbox-Mails"
-# A mail passes them in this order.
+DELETION_LOGS = ("/dovecot.mailbox.log", "/dovecot.mailbox.log.2")
+# A mail passes these folders of a queue in this order.
 MOVING = ("maildrop", "incoming", "active")
 RESTING = ("deferred", "hold")
 # Caches, locks, and the message files of dbox, whose changes the index log shows.
@@ -29,14 +33,12 @@ _IRRELEVANT = re.compile(
     r"dovecot\.(list\.|map\.|index(?!\.log$)).*|\.dovecot\.lda-dupes|maildirsize|[um]\.\d+|.*\.lock"
 )
 FRESH_NS = 1_000_000_000  # A folder that is younger may change again without getting another time.
+EARLIEST_S = 0.001  # A boot time of 0 would mean that none is known.
 
 
-class Look(NamedTuple):
-    """Digests of the times and sizes of a user's files."""
-
-    logs: str = ""
-    files: str = ""
-    sieve: str = ""
+class QueueSurvey(NamedTuple):
+    settled_s: float  # The boot time before which all mail was delivered, deferred or held.
+    resting: int  # The number of deferred and held mails.
 
 
 def _walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
@@ -47,14 +49,26 @@ def _walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
     except (FileNotFoundError, NotADirectoryError):
         yield top
         return
-    is_maildir = all(map(entries.get, MAILDIR))
+    is_maildir = all(entries.get(name) for name in MAILDIR)
     for name, is_folder in entries.items():
-        if (path := f"{top}/{name}") in skipped or (name == "tmp" if is_maildir else name.startswith(OWN_PREFIX)):
+        path = f"{top}/{name}"
+        is_left_out = name == "tmp" if is_maildir else name.startswith(OWN_PREFIX)
+        if is_left_out or path in skipped:
             continue
-        if not is_folder or (is_maildir and name in MAILDIR):
-            yield from () if _IRRELEVANT.fullmatch(name) else (path,)
+        if not is_folder:
+            if not _IRRELEVANT.fullmatch(name):
+                yield path
+        elif is_maildir and name in MAILDIR:
+            yield path
+        elif name == SDBOX:
+            yield f"{path}/{LOG}"
         else:
-            yield from (f"{path}/{LOG}",) if name == SDBOX else _walk(path, skipped)
+            yield from _walk(path, skipped)
+
+
+def _files_of(user: User) -> Iterator[str]:
+    for top in user.paths:
+        yield from _walk(top)
 
 
 def digest(paths: Iterable[str]) -> str:
@@ -63,65 +77,106 @@ def digest(paths: Iterable[str]) -> str:
     for path in sorted(paths):
         with suppress(FileNotFoundError, NotADirectoryError):
             status = os.lstat(path)
-            fresh = path.endswith(("/cur", "/new")) and abs(now_ns - status.st_mtime_ns) < FRESH_NS
-            found.append((path, status.st_ino, status.st_size, now_ns if fresh else status.st_mtime_ns))
+            is_fresh = path.endswith(MESSAGE_FOLDERS) and abs(now_ns - status.st_mtime_ns) < FRESH_NS
+            changed_ns = now_ns if is_fresh else status.st_mtime_ns
+            found.append((path, status.st_ino, status.st_size, changed_ns))
     return hashlib.blake2b(ascii(found).encode(), digest_size=8).hexdigest()
 
 
-def look_at(user: User) -> Look:
-    logs = list[str]()
-    files = list[str]()
-    sieve = [f"{user.home}/.dovecot.sieve"]
-    for path in (path for top in user.paths for path in _walk(top)):
-        (logs if path.endswith(LOG) else sieve if path.endswith(".sieve") else files).append(path)
-    return Look(digest(logs), digest(files), digest(sieve))
+def digests_of(user: User) -> FileDigests:
+    logs = []
+    files = []
+    scripts = [f"{user.home}/.dovecot.sieve"]
+    for path in _files_of(user):
+        if path.endswith(LOG):
+            logs.append(path)
+        elif path.endswith(".sieve"):
+            scripts.append(path)
+        else:
+            files.append(path)
+    return FileDigests(logs=digest(logs), files=digest(files), sieve=digest(scripts))
 
 
 def is_empty_maildir(user: User) -> bool:
-    folders = [path for top in user.paths for path in _walk(top) if path.endswith(("/cur", "/new"))]
-    return bool(folders) and not any(any(files) for folder in folders for _, _, files in os.walk(folder))
+    folders = [path for path in _files_of(user) if path.endswith(MESSAGE_FOLDERS)]
+    for folder in folders:
+        if any(files for _, _, files in os.walk(folder)):
+            return False
+    return bool(folders)
 
 
 def forget_deleted_folders(user: User) -> None:
     """Remove Dovecot's log of deleted folders. dsync would delete them on the other side, even with new mail."""
-    for path in (path for top in user.paths for path in _walk(top)):
-        if path.endswith(("/dovecot.mailbox.log", "/dovecot.mailbox.log.2")):
+    for path in _files_of(user):
+        if path.endswith(DELETION_LOGS):
             with suppress(FileNotFoundError), safe_walk.open_folder(Path(path).parent) as folder:
                 os.unlink(Path(path).name, dir_fd=folder)
 
 
+def is_stored(store: Store, path: Path) -> bool:
+    return any(path.is_relative_to(mount) for mount in store.mounts)
+
+
+def has_place_in_store(store: Store, user: User) -> bool:
+    return any(is_stored(store, place) for place in mail_places(user))
+
+
 def list_users(store: Store) -> dict[str, User]:
     """Return the users who have mail on the storage. Raises ProgramError if the list may be incomplete."""
-    users = users_of(Dovecot(store.configs("dovecot")[0]), strict=True).items()
-    return {n: u for n, u in users if any(p.is_relative_to(m) for p in mail_places(u) for m in store.mounts)}
+    users = users_of(Dovecot(store.configs("dovecot")[0]), strict=True)
+    return {name: user for name, user in users.items() if has_place_in_store(store, user)}
 
 
 def ownerless(store: Store, users: Iterable[User], queues: Iterable[str]) -> list[str]:
     """Return the paths that show mail on the storage outside the folders of these users."""
-    skipped = {path for user in users for path in (*user.paths, user.settings.get(ATTACHMENTS, ""))}
-    skipped.update(f"{queue}/{name}" for queue in queues for name in (*MOVING, *RESTING, "defer"))
-    found = (path for mount in store.mounts for path in _walk(str(mount), skipped))
-    return sorted(path for path in found if path.endswith(("/cur", "/new", f"/{LOG}", f"/{UIDLIST}")))
+    skipped = set()
+    for user in users:
+        skipped.update(user.paths)
+        skipped.add(user.settings.get(ATTACHMENTS, ""))
+    for queue in queues:
+        skipped.update(f"{queue}/{name}" for name in (*MOVING, *RESTING, "defer"))
+    signs_of_mail = (*MESSAGE_FOLDERS, f"/{LOG}", f"/{UIDLIST}")
+    found = []
+    for mount in store.mounts:
+        found += [path for path in _walk(str(mount), skipped) if path.endswith(signs_of_mail)]
+    return sorted(found)
 
 
-def queue_folders(store: Store) -> list[str]:
-    settings = (postfix.read_main(programs.output, folder, "queue_directory") for folder in store.configs("postfix"))
-    return [os.path.realpath(one["queue_directory"]) for one in settings]
+def queue_folders(store: Store, ask: Callable[..., str] = programs.output) -> list[str]:
+    queues = []
+    for folder in store.configs("postfix"):
+        settings = postfix.read_main(ask, folder, "queue_directory")
+        queues.append(os.path.realpath(settings["queue_directory"]))
+    return queues
 
 
-def look_at_queues(queues: list[str]) -> tuple[float, int]:
-    """Return the boot time before which all mail was delivered, deferred or held, and the number of the last two."""
+def _queued_paths(queue: str, folders: Iterable[str]) -> Iterator[str]:
+    for folder in folders:
+        yield from queue_files(f"{queue}/{folder}")
+
+
+def survey_queues(queues: list[str]) -> QueueSurvey:
     began_s = boottime_s()
     now = time.time()
-    age_s = 0.0
+    oldest_arrival = now
     resting = 0
     for queue in queues:
-        tried = {path.rpartition("/")[2] for path in queue_files(f"{queue}/defer")}
-        for path in (path for name in MOVING for path in queue_files(f"{queue}/{name}")):
-            with suppress(FileNotFoundError):
-                if path.rpartition("/")[2] in tried:
-                    resting += 1
-                elif (status := os.lstat(path)).st_mode & 0o100:  # Without this bit, it is still being received.
-                    age_s = max(age_s, now - (arrival_time(path) or status.st_mtime))
-        resting += sum(1 for name in RESTING for _ in queue_files(f"{queue}/{name}"))
-    return max(0.001, began_s - age_s), resting
+        tried = {Path(path).name for path in _queued_paths(queue, ["defer"])}
+        for path in _queued_paths(queue, MOVING):
+            if Path(path).name in tried:
+                resting += 1
+            else:
+                oldest_arrival = min(oldest_arrival, _arrival_of(path) or now)
+        resting += sum(1 for _ in _queued_paths(queue, RESTING))
+    return QueueSurvey(settled_s=max(EARLIEST_S, began_s - (now - oldest_arrival)), resting=resting)
+
+
+def _arrival_of(path: str) -> float | None:
+    """Return the Unix time at which a queued mail has arrived, or None if it is gone or still being received."""
+    try:
+        status = os.lstat(path)
+    except FileNotFoundError:
+        return None
+    if not status.st_mode & stat.S_IXUSR:
+        return None
+    return arrival_time(path) or status.st_mtime

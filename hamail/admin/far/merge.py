@@ -1,100 +1,116 @@
-"""Merges the mail of a far server that has taken over with that of the returned main site.
+"""`hamailctl copies merge`: merge the mail of a far server that has taken over with that of the returned main site.
 
 Most of the work is done while both sides serve. Then the far server closes, and the rest follows. Only when each of its
 mails has the same UID here may its clients come home, because no UID that they know can then mean another mail.
+
+The far server keeps the record of an unfinished merge. If this session ends early or falls silent, that server returns
+to its earlier mode, so that its clients are not shut out. A merge can be repeated from the start at any point.
 """
 
-import os
-import pwd
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Callable
 
-from hamail.admin.far import changes, dsync
-from hamail.admin.far.link import Link
-from hamail.admin.mail_store.store import Progress, Store
-from hamail.admin.mail_store.users import User
-from hamail.services.far.agent import PARALLEL
-from hamail.system import programs
-from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import HamailError, SetupError
+from msgspec import Struct
 
-ARRIVING = "hamail-far"  # The folder in a queue where a mail waits until the far server has deleted its own file.
+from hamail.admin import local_node
+from hamail.admin.far import link, names, protocol
+from hamail.admin.far.document import FarDocument
+from hamail.admin.far.heartbeat import SharedSession
+from hamail.admin.far.mailbox_merge import MailboxMerge
+from hamail.admin.far.queue_transfer import QueueTransfer
+from hamail.admin.mail_store.store import join_store
+from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.ssh.session import UnknownRequest
+from hamail.core.model.unfinished_work import work_in_log
+from hamail.monitoring.far_copies import MERGE, merge_command
+from hamail.system.errors import SetupError
 
 
-def refuse_emptied(empty: list[tuple[bool, bool]]) -> None:
-    """`empty` says for each user whether their Maildir is empty here and there. dsync takes lost files as deleted."""
-    for side, where in (((True, False), "here"), ((False, True), "on the far server")):
-        if 2 * empty.count(side) > len(empty) - empty.count((True, True)):
-            hint = "If their mail was lost, move their folders away on that side. If it was deleted on purpose: --force"
-            raise SetupError(f"most mailboxes are empty {where}, and a merge might empty the other side too", hint)
+class MergeResult(Struct, frozen=True, kw_only=True):
+    document: FarDocument
+    users: int
+    queued_mails: int
 
 
-class Merge:
-    """The methods raise HamailError or OSError. A merge can be repeated from the start at any point."""
+class MergeFarCopy(Procedure[MergeResult]):
+    name = MERGE
+    detached = True
 
-    def __init__(self, store: Store, link: Link, progress: Progress) -> None:
-        self._store = store
-        self._link = link
-        self._progress = progress
-        self._dsync = dsync.Dsync(
-            store.configs("dovecot")[0], dsync.shared_connections(store, link.server, "merge", PARALLEL)
-        )
-        self.merged: dict[str, changes.Look] = {}  # Each user's files on the far server, before the last good merge.
-        self.queued = 0
-        self._asking = threading.Lock()
+    def __init__(self, context: Context, group: str, *, force: bool) -> None:
+        super().__init__(context)
+        self.group = group
+        self._force = force
+        self._has_merged = False
 
-    def _forget_deleted_folders(self, user: User) -> None:
-        changes.forget_deleted_folders(user)
-        with self._asking:
-            self._link.ask("forget_deleted_folders", user)
+    @property
+    def command(self) -> str:
+        return merge_command(self.group)
 
-    def merge_changed_users(self, *, last: bool = False, may_empty: bool = True) -> None:
-        """Merge the users whose far side has changed. The copier later brings what has changed only here."""
-        self._flush()
-        found = self._link.ask("survey", kind=dict[str, tuple[User, changes.Look, bool]])
-        if not may_empty:
-            refuse_emptied([(changes.is_empty_maildir(user), is_empty) for user, _, is_empty in found.values()])
-        due = [name for name, (_, look, _) in found.items() if self.merged.get(name) != look]
-        problems = []
-        pool = ThreadPoolExecutor(PARALLEL)
+    @property
+    def choices(self) -> str:
+        return "--force" if self._force else ""
+
+    def check(self) -> Plan:
+        self._store = join_store(self.cluster, self.group)
+        server = link.far_server_of(self._store)
+        other_work = work_in_log(self.cluster.state().group(self.group), self.group)
+        if other_work is not None:  # The mailboxes may be half replaced, and the merge would take that for deletions.
+            hint = f"Finish it first: {other_work.command}"
+            raise SetupError(f"{other_work.procedure} is unfinished on {self.group}", hint)
+        names.check_access(self._store.group)
+        self._session = self.resources.enter_context(SharedSession(link.connect(self._store, server)))
+        self._session.ask(protocol.IS_SERVING)
+        self._mailboxes = MailboxMerge(self._store, self._session, self.console.progress)
+        self._queue = QueueTransfer(self._store, self._session, self.machine)
+        self._names = names.names_of(self._store.group)
+        steps = [
+            Step("Comparing both sides", self._begin),
+            Step("Merging the mailboxes", self._merging(last=False)),
+            Step("Merging what has changed meanwhile", self._merging(last=False)),
+            Step(f"Closing {server}", lambda: self._session.ask(protocol.CLOSE), no_return=True),
+            Step("Merging the rest", self._merging(last=True)),
+            Step("Fetching the queue", self._queue.fetch),
+            Step("Pointing the names here", self._point_names_home),
+            Step(f"Making {server} a copy again", lambda: self._session.ask(protocol.RESUME)),
+        ]
+        actions = [
+            "merge the mailboxes of both sides; a mail that was deleted on one side is deleted on both",
+            f"stop mail and logins on {server}, and merge the rest",
+            "point the names at this site" if self._names else "then you must point the DNS at this site",
+            f"make {server} a copy again; its databases are replaced, and files that were changed there are named",
+        ]
+        return Plan(steps=steps, actions=actions, question=f"Bring {self.group} home from {server}?")
+
+    def _begin(self) -> None:
+        self._session.start_heartbeat()
+        users = self._mailboxes.survey()
+        if not self._force:
+            self._mailboxes.refuse_emptied(users)
+
+    def _merging(self, *, last: bool) -> Callable[[], None]:
+        def merge() -> None:
+            self._has_merged = True
+            self._queue.flush()
+            self._mailboxes.merge_changed_users(last=last)
+
+        return merge
+
+    def _point_names_home(self) -> None:
+        names.point_home(self.cluster.state(), self._store.group, local_node.own_name())
+
+    def undo(self) -> bool:
+        if self._has_merged:
+            return False
         try:
-            futures = {n: pool.submit(self._dsync.merge, n, found[n][0], self._forget_deleted_folders) for n in due}
-            for number, (name, future) in enumerate(futures.items(), 1):
-                self._progress(f"Merging and comparing: {number} of {len(due)} users")
-                try:
-                    future.result()
-                    self.merged[name] = found[name][1]
-                except HamailError as error:
-                    if last or not isinstance(error, dsync.Restless | dsync.Different):  # Both sides still get mail.
-                        problems.append(f"{name}: {error}")
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)
-        if problems:
-            hint = "Fix that, and repeat this command. An account that was created on the far server is needed here too"
-            raise SetupError(f"the mail of {len(problems)} users could not be merged", hint, tuple(problems[:10]))
+            self._session.ask(protocol.ABANDON_MERGE)
+        except UnknownRequest:
+            self._session.close()  # That is how 0.3.0 learns of it.
+        return True
 
-    def _flush(self) -> None:
-        for folder in self._store.configs("postfix"):
-            with suppress(HamailError):
-                programs.run(["postqueue", "-c", folder, "-f"], 30, env=programs.CLEAN_ENVIRONMENT)
+    def document(self) -> FarDocument:
+        """Return what the command reports before it has moved anything."""
+        return FarDocument(group=self.group, server=self._session.server)
 
-    def fetch_queue(self) -> None:
-        """Move the mail that the far server could not deliver into the queue here."""
-        queues = [Path(queue) for queue in changes.queue_folders(self._store)]
-        while mails := self._link.ask("give_queue", kind=dict[str, bytes]):
-            for key, content in mails.items():
-                (folder := queues[int(key.partition(".")[0])] / ARRIVING).mkdir(0o700, exist_ok=True)
-                write_atomically(RealDisk(), folder / Path(key).name, content, mode=0o700)
-            self._link.ask("drop_queue", list(mails))
-        for file in (file for queue in queues for file in queue.glob(f"{ARRIVING}/*") if file.suffix != ".new"):
-            kind = file.name.split(".")[1]
-            owner = pwd.getpwnam("postfix")
-            os.chown(file, owner.pw_uid, owner.pw_gid)
-            folder = file.parents[1] / (kind if kind in ("hold", "maildrop") else "incoming")
-            file.rename(folder / f"{time.time_ns() // 1000 % 10**6:05X}{file.stat().st_ino:X}")  # As Postfix names it.
-            RealDisk().sync_directory(folder)
-            self.queued += 1
-        self._flush()
+    def result(self) -> MergeResult:
+        server = self._session.server
+        document = FarDocument(group=self.group, server=server, names=self._names, warnings=self._queue.warnings())
+        return MergeResult(document=document, users=self._mailboxes.merged_users, queued_mails=self._queue.fetched)

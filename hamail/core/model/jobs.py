@@ -45,12 +45,28 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     ownerless: str = ""  # A folder with mail that belongs to no user, and is therefore not copied.
     error: str = ""
     taken_over: bool | None = None  # None until the far server has answered.
+    closed: bool | None = None  # True if it serves nobody, within a takeover or at the end of a merge.
+    takeover_unfinished: bool = False
+    merge_unfinished: bool = False
+    merge_running: bool = False
+
+    def with_mode_of(self, other: "FarFacts") -> "FarFacts":
+        """Return these facts, with all that only the far server knows taken from the others."""
+        return replace(
+            self,
+            taken_over=other.taken_over,
+            closed=other.closed,
+            takeover_unfinished=other.takeover_unfinished,
+            merge_unfinished=other.merge_unfinished,
+            merge_running=other.merge_running,
+        )
 
     def after(self, old: "FarFacts") -> "FarFacts":
         """Return this report of the copier, with what it does not know taken from the previous one."""
-        taken_over = old.taken_over if self.taken_over is None else self.taken_over
-        good_ms = max(0, self.good_ms or old.good_ms)
-        return replace(self, expected_ms=old.expected_ms, good_ms=good_ms, taken_over=taken_over)
+        new = replace(self, expected_ms=old.expected_ms, good_ms=max(0, self.good_ms or old.good_ms))
+        if self.taken_over is None:  # Without an answer, it is not known that a merge still runs.
+            return replace(new.with_mode_of(old), merge_running=False)
+        return new
 
 
 class JobReport(Struct, frozen=True, kw_only=True):

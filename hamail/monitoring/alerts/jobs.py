@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from hamail.core.model.alerts import Alert, make_alert, with_next_step
 from hamail.core.model.backup_reports import DOUBTFUL
 from hamail.core.model.base import DAY_MS
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.jobs import BackupFacts, JobReport, JobView
 from hamail.core.model.state import ClusterState, Phase, Severity
 from hamail.core.model.status import GroupView, Status
@@ -33,14 +34,19 @@ def age_limits(report: JobReport, everything: Iterable[JobReport], given: Thresh
         return Threshold()
     every_ms = report.backup.every_ms
     if given is not None:
-        slower = any(o.group == report.group and o.backup and o.backup.every_ms < every_ms for o in everything)
-        first = given.warning or given.critical
-        if not (slower and first and first.amount * 1000 <= every_ms):
+        schedules = [other.backup.every_ms for other in everything if other.backup and other.group == report.group]
+        is_slower = any(other_ms < every_ms for other_ms in schedules)
+        first_limit = given.warning or given.critical
+        is_out_of_reach = first_limit is not None and first_limit.amount * 1000 <= every_ms
+        if not (is_slower and is_out_of_reach):
             return given
     warning_ms = min(3 * every_ms, every_ms + DAY_MS)
-    limits_ms = (warning_ms, max(DAY_MS, 2 * warning_ms))
-    warning, critical = (Limit(format_two_units(ms).replace(" ", ""), ms / 1000) for ms in limits_ms)
-    return Threshold(warning, critical)
+    critical_ms = max(DAY_MS, 2 * warning_ms)
+    return Threshold(_limit(warning_ms), _limit(critical_ms))
+
+
+def _limit(duration_ms: int) -> Limit:
+    return Limit(format_two_units(duration_ms).replace(" ", ""), duration_ms / 1000)
 
 
 def backup_age(job: JobView, backup: BackupFacts, at_ms: int) -> Reading:
@@ -67,71 +73,95 @@ def _replaces_reports(state: ClusterState, jobs: Sequence[JobView], at_ms: int) 
     If that tool went on reporting beside them, its silence raises the alert for a week.
     """
     since_ms = {job.group: job.backup.expected_ms for job in jobs if job.backup}
-    others = (r for group in state.spec.groups.values() if group.name not in since_ms for r in group.resources)
-    if not since_ms or any(r.agent.lower().endswith(":filesystem") for r in others):
+    without_backups = [group for group in state.spec.groups.values() if group.name not in since_ms]
+    if not since_ms or any(GroupParts(group).file_systems for group in without_backups):
         return False
+    if state.backup_ms <= min(since_ms.values()):
+        return True
     limits = thresholds.threshold_of(state.spec.thresholds, "backup_age")
     limit = limits.critical or limits.warning
+    limit_s = limit.amount if limit else 0
     silent_s = (at_ms - state.backup_ms) / 1000
-    return state.backup_ms <= min(since_ms.values()) or silent_s > (limit.amount if limit else 0) + 7 * DAY_S
+    return silent_s > limit_s + 7 * DAY_S
 
 
 def job_alerts(status: Status) -> Iterator[Alert]:
     yield from doubtful_report_alerts(status)
     for group in status.groups:
         step = _step_to_resume(group, status)
-        for job in (job for job in status.jobs if job.group == group.name):
+        jobs = [job for job in status.jobs if job.group == group.name]
+        for job in jobs:
             found = {alert.name: alert for alert in _alerts_of(job, group, status)}
-            shown = (a for a in found.values() if found.keys().isdisjoint(COVERED_BY.get(a.name, ())))
-            yield from (with_next_step(alert, step or alert.next_step) for alert in shown)
+            for name, alert in found.items():
+                is_covered = any(other in found for other in COVERED_BY.get(name, ()))
+                if not is_covered:
+                    yield with_next_step(alert, step or alert.next_step)
 
 
 def _step_to_resume(group: GroupView, status: Status) -> str:
     """Return the next step if the group's jobs cannot run at all, or else ""."""
-    scopes = [""] if status.maintenance.on else []
-    scopes += [f" --group {group.name}"] if group.policy and group.policy.maintenance else []
-    scopes += [f" --node {node.name}" for node in status.nodes if node.name == group.owner and node.maintenance]
-    if scopes:
-        return f"no job runs during maintenance; to end it: hamailctl maintenance off{scopes[0]}"
+    end_maintenance = "no job runs during maintenance; to end it: hamailctl maintenance off"
+    if status.maintenance.on:
+        return end_maintenance
+    if group.policy and group.policy.maintenance:
+        return f"{end_maintenance} --group {group.name}"
+    if any(node.name == group.owner and node.maintenance for node in status.nodes):
+        return f"{end_maintenance} --node {group.owner}"
     if group.phase is Phase.ACTIVE:
         return ""
-    return f"no job runs while the group is down: hamailctl {'start' if group.stopped else 'why'} {group.name}"
+    verb = "start" if group.stopped else "why"
+    return f"no job runs while the group is down: hamailctl {verb} {group.name}"
+
+
+def _subject(job: JobView) -> str:
+    return f"{job.group}/{job.resource}"
+
+
+def _backup_command(job: JobView) -> str:
+    return f"hamailctl backup run --group {job.group} --repository {job.resource}"
 
 
 def _alerts_of(job: JobView, group: GroupView, status: Status) -> Iterator[Alert]:
-    subject = f"{job.group}/{job.resource}"
-    backup = job.backup
-    error = job.failure.error
-    at_ms = status.at_ms
-    run = f"hamailctl backup run --group {job.group} --repository {job.resource}"
-    command = f"journalctl -u {job.unit or f'hamail-job-{job.group}:{job.resource}'}"
-
-    def alert(name: str, text: str, **more: str) -> Alert:
-        words = {"node": group.owner or "", "group": job.group, "resource": job.resource, "command": command} | more
-        return make_alert(name, subject, text, **words)
-
-    if error:
-        yield alert("job-failed", f"{subject} has been failing since {format_time(job.failure.since_ms)}: {error}")
-    elif job.unreported and job.resource not in group.troubles and group.resources.get(job.resource) != "failed":
+    subject = _subject(job)
+    unit = job.unit or f"hamail-job-{job.group}:{job.resource}"
+    # The next step of each alert is built from these words.
+    words = {"node": group.owner or "", "group": job.group, "resource": job.resource}
+    words["command"] = f"journalctl -u {unit}"
+    has_other_alert = job.resource in group.troubles or group.resources.get(job.resource) == "failed"
+    if job.failure.error:
+        text = f"{subject} has been failing since {format_time(job.failure.since_ms)}: {job.failure.error}"
+        yield make_alert("job-failed", subject, text, **words)
+    elif job.unreported and not has_other_alert:
         text = f"it is not known whether {subject} works: its record is missing or cannot be read"
-        yield alert("job-failed", text, command=run if backup else "journalctl -u hamail-executor")
+        command = _backup_command(job) if job.backup else "journalctl -u hamail-executor"
+        yield make_alert("job-failed", subject, text, **(words | {"command": command}))
     if job.far:
-        yield from far_alerts(subject, job.far, status, node=group.owner or "", group=job.group, command=command)
-    if backup is None:
-        return
+        yield from far_alerts(subject, job.far, status, **words)
+    if job.backup:
+        yield from _backup_alerts(job, job.backup, status.at_ms, words)
+
+
+def _backup_alerts(job: JobView, backup: BackupFacts, at_ms: int, words: dict[str, str]) -> Iterator[Alert]:
+    subject = _subject(job)
     known = "" if job.current else " known"
-    if (age := backup_age(job, backup, at_ms)).level:
-        time = format_rough_duration(int(age.value) * 1000)
-        text = f"the last{known} good backup in {subject} is {time} old"
-        text = text if backup.good_ms else f"{subject} has had no{known} good backup since its set-up {time} ago"
-        text += f" (limit {age.limit})" + (f": {error}" if error else "")
-        found = make_alert("backup-overdue", subject, text)
-        yield replace(found, severity=Severity(age.level), next_step=f"on {group.owner}: {run}")
-    untested_ms = abs(at_ms - (backup.tested_ms or backup.expected_ms))
+    age = backup_age(job, backup, at_ms)
+    if age.level:
+        duration = format_rough_duration(int(age.value) * 1000)
+        if backup.good_ms:
+            text = f"the last{known} good backup in {subject} is {duration} old"
+        else:
+            text = f"{subject} has had no{known} good backup since its set-up {duration} ago"
+        text += f" (limit {age.limit})"
+        if job.failure.error:
+            text += f": {job.failure.error}"
+        alert = make_alert("backup-overdue", subject, text)
+        next_step = f"on {words['node'] or 'the active node'}: {_backup_command(job)}"
+        yield replace(alert, severity=Severity(age.level), next_step=next_step)
     if backup.test_error:
         text = f"the restore test of {subject} failed at {format_time(backup.tested_ms)}: {backup.test_error}"
-        yield alert("restore-test-failed", text)
+        yield make_alert("restore-test-failed", subject, text, **words)
     # A test needs a new backup, so a repository that gets one less often than weekly has more time.
+    untested_ms = abs(at_ms - (backup.tested_ms or backup.expected_ms))
     if untested_ms >= max(TEST_OVERDUE_MS, backup.every_ms + DAY_MS):
         text = f"{subject} has had no{known} restore test in {format_rough_duration(untested_ms)}"
-        yield alert("restore-test-overdue", text)
+        yield make_alert("restore-test-overdue", subject, text, **words)

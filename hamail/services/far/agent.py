@@ -16,7 +16,9 @@ from hamail.ocf.commands import require_program
 from hamail.ocf.measurements import write_readings
 from hamail.ocf.parameters import Kind, Parameter
 from hamail.services.backup.readings import report_job
+from hamail.services.far import addresses
 from hamail.services.job import scheduler, units
+from hamail.services.job.schedule import Job
 from hamail.system.processes import boottime_s
 
 FAR_PLAN = Path("/var/lib/hamail-far/plan.json")  # This file exists only on a far server.
@@ -33,15 +35,19 @@ class CopierNote(Struct, frozen=True):
 
 
 def server_problem(text: str) -> str:
-    is_valid = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.-]*", text) or (":" in text and not addresses_problem(text))
-    return "" if is_valid and " " not in text else "must be a host name or an IP address, without a port"
+    is_name = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.-]*", text)
+    is_ipv6_address = ":" in text and " " not in text and not addresses_problem(text)
+    if is_name or is_ipv6_address:
+        return ""
+    return "must be a host name or an IP address, without a port"
 
 
 def addresses_problem(text: str) -> str:
     try:
-        return "" if [ipaddress.ip_address(word) for word in text.split()] else "is empty"
+        found = [ipaddress.ip_address(word) for word in text.split()]
     except ValueError:
         return "must be numeric IP addresses"
+    return "" if found else "is empty"
 
 
 PARAMETERS = (
@@ -54,28 +60,42 @@ PARAMETERS = (
 
 
 def start(call: Call) -> None:
-    scheduler.note_file(scheduler.job_of(call), "far").unlink(missing_ok=True)
+    job = scheduler.job_of(call)
+    scheduler.note_file(job, "far").unlink(missing_ok=True)
+    addresses.remember(job.group, call.text("public_address"))
     scheduler.start(call)
+
+
+def stop(call: Call) -> None:
+    scheduler.stop(call)
+    addresses.forget(scheduler.job_of(call).group)
+
+
+def _last_note(job: Job, server: str) -> CopierNote:
+    note = CopierNote(FarFacts(server=server), scheduler.started_s(job))
+    with suppress(OSError, ValueError):
+        note = msgspec.json.decode(scheduler.note_file(job, "far").read_bytes(), type=CopierNote)
+    if boottime_s() - note.at_s > 2 * PATIENCE_S:
+        facts = replace(note.facts, error="the copier does not report", merge_running=False)
+        return CopierNote(facts, at_s=note.at_s, failing_s=note.at_s)
+    return note
 
 
 def monitor(call: Call) -> Code | None:
     if call.probe:
         return scheduler.probe(call)
-    job = scheduler.job_of(call, command=[call.text("server"), str(call.values["parallel"])])
-    now_s = boottime_s()
-    up_s = scheduler.started_s(job)
-    note = CopierNote(FarFacts(server=call.text("server")), up_s)
-    with suppress(OSError, ValueError):
-        note = msgspec.json.decode(scheduler.note_file(job, "far").read_bytes(), type=CopierNote)
-    if now_s - note.at_s > 2 * PATIENCE_S:
-        note = CopierNote(replace(note.facts, error="the copier does not report"), note.at_s, note.at_s)
+    server = call.text("server")
+    job = scheduler.job_of(call, command=[server, str(call.values["parallel"])])
+    addresses.remember(job.group, call.text("public_address"))
+    note = _last_note(job, server)
     try:
         if not units.processes(job.group, job.name):
             scheduler.launch(job, "hamail.admin.far.copier")
     except (Failure, OSError) as error:
-        note = CopierNote(replace(note.facts, error=str(error)), now_s, note.at_s)
-    lasting = note.failing_s and now_s - note.failing_s > PATIENCE_S
-    report_job(call, note.facts.error if lasting else "", round(scheduler.up_since(job) - up_s + note.failing_s))
+        note = CopierNote(replace(note.facts, error=str(error)), at_s=boottime_s(), failing_s=note.at_s)
+    is_lasting = note.failing_s and boottime_s() - note.failing_s > PATIENCE_S
+    booted_at = scheduler.up_since(job) - scheduler.started_s(job)
+    report_job(call, note.facts.error if is_lasting else "", round(booted_at + note.failing_s))
     write_readings(call, "far", [], far=msgspec.to_builtins(note.facts))
     return None
 
@@ -93,7 +113,7 @@ AGENT = Agent(
     "A copy that falls behind raises an alert, and never moves the group. Works only under hamail.",
     parameters=PARAMETERS,
     start=Action(run=start, timeout_s=5),
-    stop=Action(run=scheduler.stop, timeout_s=5),
+    stop=Action(run=stop, timeout_s=5),
     monitor=Action(run=monitor, timeout_s=20, interval_s=5, depth=0),
     validate=Action(run=validate, timeout_s=10),
 )

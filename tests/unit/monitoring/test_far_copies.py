@@ -12,10 +12,12 @@ from hamail.core.model.cluster_spec import Objectives, ResourceSpec
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.monitoring import metrics
 from hamail.monitoring.alerts.pending import pending_alerts
-from hamail.ocf import unit_inhibit
+from hamail.monitoring.far_copies import unfinished_merges
+from hamail.ocf import saved_state, unit_inhibit
 from hamail.ocf.agent import Call
 from hamail.ocf.measurements import write_readings
 from hamail.services.backup.readings import report_job
+from hamail.services.far import addresses, agent
 from hamail.system.processes import boottime_s
 from tests.unit.admin.backup.room import CLUSTER
 from tests.unit.monitoring.test_jobs import MINUTE_MS, NODES, Cluster
@@ -90,3 +92,31 @@ def test_rpo_is_a_number_of_mails_or_a_duration(text, mails, ms):
 def test_any_other_rpo_is_refused(text):
     with pytest.raises(ConfigError):
         parse_cluster(f'{CLUSTER}[objectives]\nrpo = "{text}"\n', "cluster.toml")
+
+
+def test_every_node_knows_of_an_unfinished_merge_even_after_a_failover(cluster):
+    def work():
+        return [(merge.command, merge.node, merge.running) for merge in unfinished_merges(cluster.status("n3"))]
+
+    command = "hamailctl copies merge --group mail"
+    cluster.report(taken_over=True)
+    assert work() == []
+    cluster.report(taken_over=True, closed=True, merge_unfinished=True, merge_running=True)
+    owner = cluster.status("n3").groups[0].owner
+    assert work() == [(command, owner, True)]
+    cluster.report()
+    assert work() == [(command, owner, False)]
+    cluster.report(taken_over=False)
+    assert work() == []
+
+
+def test_other_agents_know_the_far_server_s_addresses_while_the_resource_runs(tmp_path, monkeypatch):
+    monkeypatch.setattr(saved_state, "RUN", tmp_path)
+    monkeypatch.setattr("hamail.services.job.units.kill", lambda *_: False)
+    environment = {"OCF_RESKEY_CRM_meta_hamail_group": "mail", "OCF_RESOURCE_INSTANCE": "far"}
+    call = Call("start", environment, {"public_address": "203.0.113.9 2001:DB8:0::9"}, 600_000)
+    agent.start(call)
+    assert addresses.lead_to_far_server("mail", {"2001:db8::9"})
+    assert not addresses.lead_to_far_server("mail", {"198.51.100.1"})
+    agent.stop(call)
+    assert not addresses.lead_to_far_server("mail", {"203.0.113.9"})

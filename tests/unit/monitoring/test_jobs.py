@@ -33,7 +33,7 @@ from tests.unit.config.samples import without_drain
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 NODES = ("n1", "n2", "n3")
-STORAGE = ResourceSpec(name="storage", agent="hamail:filesystem")
+STORAGE = ResourceSpec(name="storage", agent="hamail:filesystem", parameters={"directory": "/srv/mail"})
 PURGE = ResourceSpec(name="purge", agent="hamail:job", parameters={"unit": "purge.service"})
 OVERDUE, FAILED, TEST_FAILED = "backup-overdue", "job-failed", "restore-test-failed"
 

@@ -12,9 +12,7 @@ from msgspec.structs import replace
 
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.copier import Copier
-from hamail.admin.far.link import Standing
-from hamail.admin.far.merge import refuse_emptied
-from hamail.admin.mail_store.users import User
+from hamail.admin.far.protocol import StoreRecord
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
 from hamail.system.errors import HamailError, SetupError
@@ -37,27 +35,32 @@ class Sides(Room):
         sh("install", "-d", "-o", str(UID), FAR)
         FAR_CONFIG.write_text(CONFIG.read_text().replace("~/mail", f"{FAR}/%{{user}}"))
         SCRIPT.write_text(SSH)
-        changes.FRESH_NS, self.standing = 0, Standing(facts=FarFacts(taken_over=False))
+        changes.FRESH_NS = 0
+        self.answer = StoreRecord(facts=FarFacts(taken_over=False, closed=False))
         self.copier = Copier(self.store, "far", 2)
-        self.copier.dsync = dsync.Dsync(str(CONFIG), [["/bin/sh", str(SCRIPT)]] * 2)
-        self.copier._refresh_accounts, self.copier.far_offset_ms = lambda: None, 0
-        self.copier.introduced = set(self.users)
+        self.dsync = dsync.Dsync(str(CONFIG), [["/bin/sh", str(SCRIPT)]] * 2)
+        self.copier._dsync = self.dsync
+        self.copier._far_offset_ms = 0
+        self.copier.accounts.advance = lambda *_: None
+        self.copier.accounts.introduced = set(self.users)
         for user in self.users:
             self.save(user, f"first{user}")
 
-    def ask(self, _action: str, _facts: FarFacts, turn: int, **_: object) -> Standing:
-        self.standing = replace(self.standing, turn=self.standing.turn + (self.standing.turn >= turn))
-        return self.standing
+    def ask(self, _request: object, _facts: FarFacts, turn: int) -> StoreRecord:
+        self.answer = replace(self.answer, turn=self.answer.turn + (self.answer.turn >= turn))
+        return self.answer
 
     def save(self, user: str, token: str, far: bool = False, folder: str = "INBOX") -> None:
         command = ["doveadm", *("-c", FAR_CONFIG) * far, "save", "-u", user, "-m", folder]
         subprocess.run(command, input=mail(token), check=True)
 
     def merge(self, name: str) -> None:
-        def forget(user: User) -> None:
+        user = self.copier.copies.users[name]
+
+        def forget() -> None:
             changes.forget_deleted_folders(replace(user, paths=[*user.paths, str(FAR / name)]))
 
-        self.copier.dsync.merge(name, self.copier.users[name], forget)
+        self.dsync.merge(name, user, forget)
 
     def tokens(self, user: str, far: bool = True) -> list[str]:
         return sorted(tokens_in(self.doveadm(*("-c", FAR_CONFIG) * far, "fetch", "-u", user, "body", "all")))
@@ -66,9 +69,9 @@ class Sides(Room):
         """Take turns until one has nothing to do."""
         for _ in range(8):
             self.copier.turn(self)
-            if not self.copier.running and self.copier.facts.good_ms != INCOMPLETE:
+            if not self.copier.copies.running and self.copier.facts.good_ms != INCOMPLETE:
                 break
-            wait(self.copier.running.values())
+            wait(self.copier.copies.running.values())
         return self.copier.facts
 
 
@@ -77,15 +80,15 @@ def only_changes(form: str) -> None:
     before = sides.settle()
     assert sides.tokens("ann") == ["firstann"] and before.good_ms > 0, before
     assert sides.settle().syncs == before.syncs, "idle users are left alone"
-    bob = sides.copier.record.users["bob"]
+    bob = sides.copier.copies.record.users["bob"]
     sides.doveadm("mailbox", "create", "-u", "ann", "Work")
     sides.save("ann", "second")
     sides.doveadm("move", "-u", "ann", "Work", "mailbox", "INBOX", "uid", "1")
     saved_ms = boottime_s() * 1000
     sides.copier.turn(sides)
     assert sides.copier.facts.good_ms < saved_ms < sides.settle().good_ms
-    assert sides.tokens("ann") == ["firstann", "second"] and sides.copier.record.users["bob"] is bob
-    assert sides.copier.record.users["ann"].mails == 2
+    assert sides.tokens("ann") == ["firstann", "second"] and sides.copier.copies.record.users["bob"] is bob
+    assert sides.copier.copies.record.users["ann"].mails == 2
 
     # Both sides get mail after a takeover.
     raise_next_uids(str(FAR), quiet)
@@ -184,17 +187,17 @@ def losses() -> None:
     sides = Sides()
     sides.settle()
     sides.doveadm("-c", FAR_CONFIG, "expunge", "-u", "ann", "mailbox", "INBOX", "all")
-    sides.copier.began_at = time.time()  # The daily comparison is due.
+    sides.copier.copies.began_at = time.time()  # The daily comparison is due.
     facts = sides.settle()
     assert sides.tokens("ann", far=False) == ["firstann"], "the far side cannot delete mail here"
     assert facts.good_ms == INCOMPLETE and "ann" in facts.error and "bob" not in facts.error
 
     shutil.rmtree(FAR / "ann")
-    sides.copier.failed.clear()
+    sides.copier.copies.failed.clear()
     assert sides.settle().good_ms > 0 and sides.tokens("ann") == ["firstann"]
 
     shutil.rmtree(FAR / "bob")
-    sides.standing = replace(sides.standing, turn=0)
+    sides.answer = replace(sides.answer, turn=0)
     assert sides.settle().good_ms > 0 and sides.tokens("bob") == ["firstbob"], "a store that was set back is filled"
 
     shutil.rmtree(sides.home("bob"))
@@ -215,12 +218,20 @@ def test_a_loss_on_one_side_never_empties_the_other() -> None:
     inside(losses, timeout_s=120)
 
 
-def test_a_merge_is_refused_if_most_mailboxes_are_empty_on_one_side() -> None:
-    here, there, both, neither = (True, False), (False, True), (True, True), (False, False)
-    refuse_emptied([here, there, neither, both])
-    for side in (here, there):
-        with pytest.raises(SetupError):
-            refuse_emptied([side, side, neither, both, both])
+def paths_as_folders() -> None:
+    sides = Sides()
+    sides.settle()
+    for config in (CONFIG, FAR_CONFIG):
+        config.write_text(config.read_text() + "mail_full_filesystem_access = yes\n")
+    words = ["doveadm", "-c", CONFIG, *dsync.ONLY_MAILBOXES, "mailbox", "create", "-u", "ann"]
+    assert subprocess.run([*words, f"{MOUNT}/home/elsewhere"], check=False).returncode
+    assert not (MOUNT / "home/elsewhere").exists()
+    sides.doveadm("-c", CONFIG, "mailbox", "create", "-u", "ann", f"{MOUNT}/home/elsewhere")
+    assert (MOUNT / "home/elsewhere").exists(), "without the option, it would be a path"
+
+
+def test_with_the_options_of_a_sync_dovecot_takes_no_folder_name_for_a_path() -> None:
+    inside(paths_as_folders, timeout_s=120)
 
 
 def not_copied() -> None:
@@ -238,7 +249,7 @@ def not_copied() -> None:
     (MOUNT / "queue/active/B").unlink()
     assert sides.settle().good_ms > arrived_ms and "direct" in sides.tokens("ann")
 
-    sides.standing = replace(sides.standing, facts=FarFacts(taken_over=True))
+    sides.answer = replace(sides.answer, facts=FarFacts(taken_over=True, closed=False))
     sides.save("ann", "late")
     assert sides.settle().taken_over and "late" not in sides.tokens("ann")
 

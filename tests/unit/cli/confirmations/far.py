@@ -1,49 +1,53 @@
 """The questions of the far copy."""
 
-from contextlib import nullcontext
-from unittest.mock import MagicMock, Mock
-
-from msgspec.structs import replace
-
-from hamail.admin.far.link import Standing
-from hamail.api.client import ControlClient
+from hamail.admin.far import leave, link, modes
+from hamail.admin.far.mailbox_merge import MailboxMerge
+from hamail.admin.far.remove import RemoveFarCopy
+from hamail.admin.far.takeover import FarTakeover
+from hamail.admin.procedure.model import Context
 from hamail.cli.commands import far_copy
-from hamail.core.model.cluster_spec import ResourceSpec
-from tests.unit.cli.confirmation_scenes import bare_machine
+from hamail.services.base.setup_host import Machine
+from tests.unit.admin.far.sites import Sites
 
 
-def without_a_far_copy(stage, *resources):
-    store = Mock(group=replace(stage.backend.st.spec.groups["mail"], resources=resources))
-    stage.patch.setattr(far_copy, "working_on_store", lambda *_: nullcontext((store, Mock())))
-    stage.patch.setattr(far_copy, "Link", MagicMock())
-    stage.patch.setattr(far_copy, "Machine", Mock())
-    stage.patch.setattr(far_copy, "_with_far_copy", lambda *_: "")
-    stage.patch.setattr(ControlClient, "check_config", lambda *_: Mock(problems=(), refusals=()))
-    stage.patch.setattr(far_copy.accounts, "make_plan", lambda *_: Mock(mounts=["/srv/mail"]))
-    stage.ends_at(far_copy, "own_folder")
+def run_commands_on(patch, sites, machine):
+    def context(_cluster, console, **_):
+        return Context(cluster=sites.cluster, machine=machine, console=console)
+
+    patch.setattr(Machine, "is_root", staticmethod(lambda: True))
+    patch.setattr("hamail.system.install_record.installation_problem", lambda: None)
+    patch.setattr("hamail.cli.procedures.context_of_this_machine", context)
+    patch.setattr(far_copy, "context_of_this_machine", context)
+    if machine is sites.far:
+        for module in ("far_copy", "takeover", "copies"):
+            patch.setattr(f"hamail.cli.commands.{module}.FAR_PLAN", sites.state.plan_file)
+
+
+def without_a_far_copy(stage):
+    sites = Sites(stage.folder, stage.patch)
+    run_commands_on(stage.patch, sites, sites.main)
+    stage.ends_at(link, "own_folder")
 
 
 def with_a_far_copy(stage):
-    without_a_far_copy(stage, ResourceSpec(name="far", agent="hamail:far", parameters={"server": "oslo"}))
-    stage.patch.setattr(far_copy, "without_database", lambda *_: "")
-    stage.ends_at(far_copy, "Merge")
-    stage.ends_at(far_copy, "_apply")
+    sites = Sites(stage.folder, stage.patch).as_copy()
+    run_commands_on(stage.patch, sites, sites.main)
+    stage.ends_at(MailboxMerge, "survey")
+    stage.ends_at(RemoveFarCopy, "_remove_resource")
 
 
 def far_server(stage):
-    bare_machine(stage)
-    here = Mock(plan=Mock(group=stage.backend.st.spec.groups["mail"]), standing=Standing)
-    stage.patch.setattr(far_copy, "FarServer", lambda: here)
-    for module in ("far_copy", "takeover"):
-        stage.patch.setattr(f"hamail.cli.commands.{module}.FAR_PLAN", stage.folder)
-    stage.ends_at(here, "serve")
-    stage.ends_at(here, "leave")
+    sites = Sites(stage.folder, stage.patch).as_copy()
+    run_commands_on(stage.patch, sites, sites.far)
+    stage.ends_at(FarTakeover, "_begin")
+    stage.ends_at(modes, "serve")
+    stage.ends_at(leave, "leave")
 
 
 QUESTIONS = {
     "copies add": (without_a_far_copy, "copies add oslo --public-address 192.0.2.9", "own_folder"),
-    "copies merge": (with_a_far_copy, "copies merge", "Merge"),
-    "copies remove": (with_a_far_copy, "copies remove", "_apply"),
+    "copies merge": (with_a_far_copy, "copies merge", "survey"),
+    "copies remove": (with_a_far_copy, "copies remove", "_remove_resource"),
     "copies remove: a far server": (far_server, "copies remove", "leave"),
-    "takeover: a far server": (far_server, "takeover", "serve"),
+    "takeover: a far server": (far_server, "takeover", "_begin"),
 }

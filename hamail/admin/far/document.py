@@ -1,0 +1,13 @@
+"""What the commands of the far copy report."""
+
+from msgspec import Struct
+
+from hamail.core.model.jobs import FarFacts
+
+
+class FarDocument(Struct, frozen=True, kw_only=True):
+    group: str
+    server: str
+    names: list[str] = []  # The names in the DNS that were moved.
+    warnings: list[str] = []
+    far: FarFacts | None = None  # On a far server, what it knew before the command.

@@ -1,0 +1,90 @@
+"""All that the active node can ask of a far server. Released names and types must not change."""
+
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta, Struct
+
+from hamail.admin.mail_store.users import User
+from hamail.admin.setup.databases import Database
+from hamail.admin.ssh.session import Request
+from hamail.admin.sync.files import Entries
+from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.jobs import FarFacts
+from hamail.pki.enrolment.messages import MailFolders
+
+MODULE = "hamail.admin.far.server"  # It answers the requests.
+PREFIX = b"hamail-far:"
+ASK = "ask"  # The word with which the cluster's key reaches that module.
+CHUNK_BYTES = 4 << 20
+SHORT_BYTES = 1 << 20
+LONG_S = 6 * 3600.0  # For requests that read the whole store, or load or dump a database.
+# During a merge, the active node sends IS_SERVING at the first interval. The far server gives up after the second.
+HEARTBEAT_S = 5.0
+SILENCE_S = 45.0
+
+Count = Annotated[int, Meta(ge=0, le=1 << 53)]
+
+
+class FarPlan(Struct, frozen=True, kw_only=True):
+    """What a far server must know to hold a group's mail, and to serve it alone."""
+
+    cluster: str
+    group: GroupSpec
+    server: str
+    addresses: list[str]  # Its public addresses.
+    mounts: list[str]
+    links: MailFolders
+    files: Entries  # The folders above the mailboxes, and the few files that sync does not copy.
+    packages: list[str]
+    dovecot: str  # The version.
+
+    @property
+    def owner(self) -> str:
+        return f"{self.cluster}/{self.group.name}"
+
+
+class StoreRecord(Struct, frozen=True, kw_only=True):
+    """What the far server keeps beside the mail. Its times are Unix times by its own clock."""
+
+    owner: str = ""  # The cluster and the group.
+    turn: Count = 0  # This counts the reports, so that the copier notices a store that was set back.
+    heard_ms: Count = 0
+    facts: FarFacts = FarFacts()
+
+
+class FileDigests(NamedTuple):
+    """Digests of the times and sizes of a user's files."""
+
+    logs: str = ""
+    files: str = ""
+    sieve: str = ""
+
+
+class SurveyedUser(NamedTuple):
+    user: User  # Only the far server may use this. The active node looks the user up for itself.
+    digests: FileDigests
+    is_empty: bool
+
+
+# Only the administrator's own login may send these.
+CHECK = Request[[FarPlan], bool]("check", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+ENROL = Request[[FarPlan, str], list[str]]("enrol", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+
+# These keep the copy up to date.
+BEGIN = Request[[], StoreRecord]("begin", answer_bytes_max=SHORT_BYTES)
+REPORT = Request[[FarFacts, int], StoreRecord]("report", answer_bytes_max=SHORT_BYTES)
+IS_SERVING = Request[[], bool]("is_serving", answer_bytes_max=SHORT_BYTES)
+PREPARE = Request[[FarPlan], None]("prepare", answer_bytes_max=SHORT_BYTES)
+WRITE_DUMP = Request[[int, bytes, Database | None], None]("write_dump", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+SYNC = Request[[bytes], bytes]("sync")
+STAND_BY = Request[[], None]("stand_by", answer_bytes_max=SHORT_BYTES)
+LEAVE = Request[[], None]("leave", answer_bytes_max=SHORT_BYTES)
+
+# A merge sends these in this order. ABANDON_MERGE ends one that has merged nothing yet, and is unknown to 0.3.0.
+SURVEY = Request[[], dict[str, SurveyedUser]]("survey", limit_s=LONG_S)
+ABANDON_MERGE = Request[[], None]("abandon_merge", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+FORGET_DELETED_FOLDERS = Request[[User], None]("forget_deleted_folders", answer_bytes_max=SHORT_BYTES)
+CLOSE = Request[[], None]("close", answer_bytes_max=SHORT_BYTES)
+GIVE_QUEUE = Request[[], dict[str, bytes]]("give_queue", answer_bytes_max=512 << 20)
+DROP_QUEUE = Request[[list[str]], None]("drop_queue", answer_bytes_max=SHORT_BYTES)
+RESUME = Request[[], None]("resume", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)

@@ -1,0 +1,191 @@
+"""The commands of the far copy. A kill ends the processes on both sides, as a power cut of both would."""
+
+from hamail.admin.far import link
+from hamail.admin.far.add import AddFarCopy
+from hamail.admin.far.leave import LeaveFarCopy
+from hamail.admin.far.merge import MergeFarCopy
+from hamail.admin.far.remove import RemoveFarCopy
+from hamail.admin.far.state import Mode
+from hamail.admin.far.takeover import FarTakeover
+from hamail.core.model.group_parts import GroupParts
+from hamail.system import work_records
+from tests.unit.admin.far.sites import DOVECOT, FAR_ADDRESS, HOME_ADDRESS, HOST_KEY, SERVER, Sites, queue_file
+from tests.unit.procedures.kit import Scene
+
+OLD_MAIL = {"ann/old", "bob/old"}
+ALL_MAIL = {*OLD_MAIL, "ann/stranded", "ann/last", "bob/new"}
+
+
+class FarScene(Scene):
+    def __init__(self, folder, patch):
+        self.sites = Sites(folder, patch)
+        self.cluster = self.sites.cluster
+        self.machine = self.sites.main
+        self.prepare()
+
+    def prepare(self):
+        pass
+
+    def snapshot(self):
+        return self.sites.snapshot()
+
+
+class AddingAFarCopy(FarScene):
+    procedure = AddFarCopy
+
+    def make(self, context):
+        return AddFarCopy(context, "mail", SERVER, FAR_ADDRESS)
+
+    def after_interruption(self):
+        if GroupParts(self.sites.store.group).far_copy:
+            self.verify()
+
+    def verify(self):
+        sites = self.sites
+        resource = GroupParts(sites.store.group).far_copy
+        assert resource.parameters == {"server": SERVER, "public_address": FAR_ADDRESS}
+        assert resource.after == ("storage",)
+        assert (link.folder_path(sites.store) / "known_hosts").read_text() == f"hamail-far {HOST_KEY}\n"
+        assert sites.accepts_key() and (sites.state.folder / "gate").exists()
+        assert sites.far.serves_nobody() and DOVECOT in sites.far.running
+        sites.far.boot()
+        assert sites.far.serves_nobody() and sites.facts().taken_over is False
+        assert sites.main.mails() == OLD_MAIL
+
+
+class RemovingAFarCopy(FarScene):
+    procedure = RemoveFarCopy
+
+    def prepare(self):
+        self.sites.as_copy()
+        self.warnings = []
+
+    def make(self, context):
+        procedure = RemoveFarCopy(context, "mail")
+        procedure._warnings = self.warnings
+        return procedure
+
+    def verify(self):
+        sites = self.sites
+        assert GroupParts(sites.store.group).far_copy is None
+        assert not (link.folder_path(sites.store) / "key").exists()
+        assert self.warnings or not (sites.accepts_key() or sites.state.plan_file.exists())
+        assert sites.far.mails() == sites.main.mails() == OLD_MAIL
+        sites.far.boot()
+        assert sites.far.serves_nobody()
+
+
+class LeavingAsACopy(FarScene):
+    procedure = LeaveFarCopy
+    serves = False
+
+    def prepare(self):
+        self.sites.as_copy()
+        self.machine = self.sites.far
+
+    def make(self, context):
+        return LeaveFarCopy(context)
+
+    def after_interruption(self):
+        self.sites.far.boot()
+        assert self.sites.far.serves() == self.serves
+
+    def verify(self):
+        sites = self.sites
+        assert not sites.accepts_key() and not sites.state.folder.exists()
+        assert sites.far.path("/root/.ssh/authorized_keys").read_text() == "ssh-ed25519 AAAA administrator\n"
+        assert not [file for file in sites.far.path("/etc/systemd").rglob("hamail-far*") if file.suffix != ".new"]
+        assert sites.far.serves() == self.serves and sites.far.mails() >= OLD_MAIL
+        assert any(sites.far.mount.glob(".hamail-far.json")) != self.serves
+        self.after_interruption()
+
+
+class LeavingAfterATakeover(LeavingAsACopy):
+    serves = True
+
+    def prepare(self):
+        self.sites.after_takeover()
+        self.machine = self.sites.far
+
+
+class FarTakeoverThatIsRepeated(FarScene):
+    procedure = FarTakeover
+
+    def prepare(self):
+        self.sites.as_copy()
+        self.machine = self.sites.far
+
+    def make(self, context):
+        return FarTakeover(context)
+
+    def after_interruption(self):
+        sites = self.sites
+        assert sites.far.serves_nobody() or sites.far.has_raised_uids()
+        is_done = sites.far.serves() and sites.zone.addresses == [FAR_ADDRESS]
+        if sites.state.mode is not Mode.COPY and not is_done:
+            assert sites.facts().takeover_unfinished and not sites.facts().merge_unfinished
+            assert [work.command for work in work_records.read_all()] == ["hamailctl takeover"]
+
+    def verify(self):
+        sites = self.sites
+        assert sites.far.serves() and sites.far.has_raised_uids() and sites.far.mails() == OLD_MAIL
+        assert sites.zone.addresses == [FAR_ADDRESS] and sites.zone.guard.far == SERVER
+        assert sites.facts().taken_over and not sites.facts().takeover_unfinished
+        sites.far.boot()
+        assert sites.far.serves()
+
+
+class FarTakeoverWithAPowerCut(FarTakeoverThatIsRepeated):
+    def after_interruption(self):
+        sites = self.sites
+        sites.far.boot()
+        super().after_interruption()
+        sites.run_recovery()
+        if sites.state.mode is not Mode.COPY:
+            self.verify()
+
+
+class MergeThatIsRepeatedAtOnce(FarScene):
+    procedure = MergeFarCopy
+
+    def prepare(self):
+        self.sites.after_takeover()
+
+    def make(self, context):
+        return MergeFarCopy(context, "mail", force=False)
+
+    def after_interruption(self):
+        sites = self.sites
+        if sites.state.mode is Mode.COPY:
+            self.verify_mail()
+        elif not sites.far.serves() or sites.zone.addresses == [HOME_ADDRESS]:
+            assert sites.facts().merge_unfinished
+        assert not sites.facts().merge_running
+
+    def verify_mail(self):
+        sites = self.sites
+        assert sites.main.mails() == sites.far.mails() == ALL_MAIL
+        assert sites.main.queued() == sites.main.queued("incoming") == [queue_file("waiting")]
+        assert not sites.far.queued()
+        assert sites.zone.addresses == [HOME_ADDRESS] and (sites.zone.guard.epoch, sites.zone.guard.far) == (7, "")
+
+    def verify(self):
+        sites = self.sites
+        self.verify_mail()
+        assert sites.state.mode is Mode.COPY and not sites.facts().merge_unfinished
+        assert sites.far.serves_nobody() and "master_service_disable" not in sites.far.main_cf.read_text()
+        sites.far.boot()
+        assert sites.far.serves_nobody()
+
+
+class MergeWhoseFarProcessIsKilled(MergeThatIsRepeatedAtOnce):
+    def after_interruption(self):
+        super().after_interruption()
+        self.sites.run_recovery()
+        assert self.sites.far.serves() or self.sites.state.mode is Mode.COPY
+
+
+class MergeWithAPowerCutOfTheFarServer(MergeWhoseFarProcessIsKilled):
+    def after_interruption(self):
+        self.sites.far.boot()
+        super().after_interruption()
