@@ -80,9 +80,9 @@ class FarTakeover(Procedure[FarDocument]):
         all_names = names.names_of(self._plan.group)
         guard_names = " and ".join(GUARD_PREFIX + name for name in all_names)
         return (
-            f"This server keeps trying. To do it by hand, set the TXT record of {guard_names} to "
-            f'"{names.far_guard(self._plan)}", so that the main site leaves the names alone. '
-            f"Then point {' and '.join(all_names)} at {' and '.join(self._plan.addresses)}"
+            f"This server keeps trying. To do it by hand, point {' and '.join(all_names)} at "
+            f"{' and '.join(self._plan.addresses)}, and set the TXT record of {guard_names} to "
+            f'"{names.far_guard(self._plan)}"'
         )
 
     def result(self) -> FarDocument:

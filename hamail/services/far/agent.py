@@ -16,7 +16,6 @@ from hamail.ocf.commands import require_program
 from hamail.ocf.measurements import write_readings
 from hamail.ocf.parameters import Kind, Parameter
 from hamail.services.backup.readings import report_job
-from hamail.services.far import addresses
 from hamail.services.job import scheduler, units
 from hamail.services.job.schedule import Job
 from hamail.system.processes import boottime_s
@@ -60,15 +59,8 @@ PARAMETERS = (
 
 
 def start(call: Call) -> None:
-    job = scheduler.job_of(call)
-    scheduler.note_file(job, "far").unlink(missing_ok=True)
-    addresses.remember(job.group, call.text("public_address"))
+    scheduler.note_file(scheduler.job_of(call), "far").unlink(missing_ok=True)
     scheduler.start(call)
-
-
-def stop(call: Call) -> None:
-    scheduler.stop(call)
-    addresses.forget(scheduler.job_of(call).group)
 
 
 def _last_note(job: Job, server: str) -> CopierNote:
@@ -86,7 +78,6 @@ def monitor(call: Call) -> Code | None:
         return scheduler.probe(call)
     server = call.text("server")
     job = scheduler.job_of(call, command=[server, str(call.values["parallel"])])
-    addresses.remember(job.group, call.text("public_address"))
     note = _last_note(job, server)
     try:
         if not units.processes(job.group, job.name):
@@ -113,7 +104,7 @@ AGENT = Agent(
     "A copy that falls behind raises an alert, and never moves the group. Works only under hamail.",
     parameters=PARAMETERS,
     start=Action(run=start, timeout_s=5),
-    stop=Action(run=stop, timeout_s=5),
+    stop=Action(run=scheduler.stop, timeout_s=5),
     monitor=Action(run=monitor, timeout_s=20, interval_s=5, depth=0),
     validate=Action(run=validate, timeout_s=10),
 )

@@ -114,9 +114,9 @@ class Sites:
             assert self.known.setdefault((user, uid), subject) == subject, f"{user}: UID {uid} was reused"
         return list(found.values())
 
-    def read_all(self, host: str) -> Counter[str]:
+    def read_all(self, host: str, users: list[str] = USERS) -> Counter[str]:
         with ThreadPoolExecutor(8) as pool:
-            return Counter(itertools.chain(*pool.map(lambda user: self.read(host, user), USERS)))
+            return Counter(itertools.chain(*pool.map(lambda user: self.read(host, user), users)))
 
     def is_open(self, port: int) -> bool:
         with in_netns(netns(self.lab, "client")), socket.socket() as client:
@@ -149,18 +149,19 @@ def furnish(lab: Lab, node: Node) -> None:
     cluster.enable(node.root, node.name)
 
 
-@pytest.fixture(scope="module")
-def sites() -> Iterator[Sites]:
-    lab = Lab(f"{NAME[:6]}f", **SAY)
+@contextmanager
+def two_sites(suffix: str, detection: str, delay_ms: int) -> Iterator[Sites]:
+    lab = Lab(f"{NAME[:6]}{suffix}", **SAY)
     try:
         more = {"packages": ["openssh-server"], "newcomer": True, "volatile": True, "lun_bytes": 2 << 30}
-        lab.up("3s", hamail=False, furnish=lambda node: furnish(lab, node), **more)
+        lab.up(detection, hamail=False, furnish=lambda node: furnish(lab, node), **more)
         made = Sites(lab)
         for name in cluster.MAIL_NODES:
             made.names.install(lab.nodes[name].root)
         for name in ("n1", "n4"):
             lab.nodes[name].run(ACCESS)
-        lab.delay(160, hosts=["n4"])
+        if delay_ms:
+            lab.delay(delay_ms, hosts=["n4"])
         until(
             lambda: (lab.status("n3") or {}).get("groups") and lab.status("n3")["groups"][0]["phase"] == "active", "up"
         )
@@ -169,8 +170,15 @@ def sites() -> Iterator[Sites]:
         missing(error)
     finally:
         for node in (node for node in lab.nodes.values() if node.powered and node.name != "n3"):
-            print(node.run("journalctl -q -n 12 -u 'hamail-job-*'; journalctl -q -n 8 -perr", check=False).stdout)
+            journal = "journalctl -q -n 12 -u 'hamail-job-*' -u 'hamail-far-*'; journalctl -q -n 8 -perr"
+            print(node.run(journal, check=False).stdout)
         lab.down()
+
+
+@pytest.fixture(scope="module")
+def sites() -> Iterator[Sites]:
+    with two_sites("f", "3s", delay_ms=160) as made:
+        yield made
 
 
 def test_a_node_and_a_server_with_other_mail_are_refused(sites: Sites) -> None:
@@ -279,7 +287,7 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     command(sites.lab.nodes["n3"], f"dissolve --keep {sites.active.name} --yes", REFUSED)
     merging = sites.active.run("hamailctl copies merge --yes >/dev/null 2>&1 & echo $!").stdout.strip()
     until(lambda: not sites.is_open(25), "the merge has closed the far server")
-    sites.active.run(f"kill -KILL {merging}")
+    sites.active.run(f"kill -KILL $(cat /proc/{merging}/task/{merging}/children)")  # This is its worker.
     until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has reopened")
     until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
     with sites.sending(USERS[:12], 5, main, far):

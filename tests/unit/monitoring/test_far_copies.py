@@ -13,11 +13,10 @@ from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.monitoring import metrics
 from hamail.monitoring.alerts.pending import pending_alerts
 from hamail.monitoring.far_copies import unfinished_merges
-from hamail.ocf import saved_state, unit_inhibit
+from hamail.ocf import unit_inhibit
 from hamail.ocf.agent import Call
 from hamail.ocf.measurements import write_readings
 from hamail.services.backup.readings import report_job
-from hamail.services.far import addresses, agent
 from hamail.system.processes import boottime_s
 from tests.unit.admin.backup.room import CLUSTER
 from tests.unit.monitoring.test_jobs import MINUTE_MS, NODES, Cluster
@@ -108,15 +107,3 @@ def test_every_node_knows_of_an_unfinished_merge_even_after_a_failover(cluster):
     assert work() == [(command, owner, False)]
     cluster.report(taken_over=False)
     assert work() == []
-
-
-def test_other_agents_know_the_far_server_s_addresses_while_the_resource_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr(saved_state, "RUN", tmp_path)
-    monkeypatch.setattr("hamail.services.job.units.kill", lambda *_: False)
-    environment = {"OCF_RESKEY_CRM_meta_hamail_group": "mail", "OCF_RESOURCE_INSTANCE": "far"}
-    call = Call("start", environment, {"public_address": "203.0.113.9 2001:DB8:0::9"}, 600_000)
-    agent.start(call)
-    assert addresses.lead_to_far_server("mail", {"2001:db8::9"})
-    assert not addresses.lead_to_far_server("mail", {"198.51.100.1"})
-    agent.stop(call)
-    assert not addresses.lead_to_far_server("mail", {"203.0.113.9"})

@@ -219,14 +219,14 @@ def test_a_loss_on_one_side_never_empties_the_other() -> None:
 
 
 def paths_as_folders() -> None:
-    sides = Sides()
+    sides = Sides("sdbox")
     sides.settle()
     for config in (CONFIG, FAR_CONFIG):
         config.write_text(config.read_text() + "mail_full_filesystem_access = yes\n")
     words = ["doveadm", "-c", CONFIG, *dsync.ONLY_MAILBOXES, "mailbox", "create", "-u", "ann"]
-    assert subprocess.run([*words, f"{MOUNT}/home/elsewhere"], check=False).returncode
+    assert subprocess.run([*words, "../../../elsewhere"], check=False).returncode
     assert not (MOUNT / "home/elsewhere").exists()
-    sides.doveadm("-c", CONFIG, "mailbox", "create", "-u", "ann", f"{MOUNT}/home/elsewhere")
+    sides.doveadm("-c", CONFIG, "mailbox", "create", "-u", "ann", "../../../elsewhere")
     assert (MOUNT / "home/elsewhere").exists(), "without the option, it would be a path"
 
 

@@ -1,0 +1,139 @@
+"""A far copy, two takeovers and two merges. Each command loses its terminal or its machine while mail is stopped."""
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tests.cluster.far_copy.test_far_copy import USERS, Sites, command, two_sites
+from tests.lab.node import Node
+from tests.lab.ordinary import until
+from tests.profiles.administrator import witness
+
+FEW_USERS = USERS[:3]
+FAR_STATE = "var/lib/hamail-far"
+# While this file is there, Dovecot's unit on the far server does not finish stopping. Both commands stop it once the
+# server is closed, so each interruption comes at that very point, however fast the machine is.
+PAUSE = "/run/pause"
+PAUSING_UNIT = f"""[Service]
+ExecStopPost=/bin/sh -c 'while [ -e {PAUSE} ]; do touch {PAUSE}d; sleep 0.1; done'
+TimeoutStopSec=300
+"""
+
+
+@pytest.fixture(scope="module")
+def sites() -> Iterator[Sites]:
+    with two_sites("j", "5s", delay_ms=0) as made:
+        yield made
+
+
+@contextmanager
+def paused_in(sites: Sites, node: Node, words: str) -> Iterator[str]:
+    """Start a command in a session of its own. Yield its process number once the far server serves no new mail."""
+    sites.far.run(f"rm -f {PAUSE}d; touch {PAUSE}")
+    pid = node.run(f"setsid hamailctl {words} --yes </dev/null >/root/command.log 2>&1 & echo $!").stdout.strip()
+
+    def has_paused() -> bool:
+        assert node.run(f"kill -0 {pid}", check=False).returncode == 0, node.run("cat /root/command.log").stdout
+        return sites.far.run(f"test -e {PAUSE}d", check=False).returncode == 0
+
+    until(has_paused, f"{words} has closed the far server")
+    assert (sites.far.root / FAR_STATE / "closed").exists() and not sites.is_open(25)
+    yield pid
+    if sites.far.powered:
+        sites.far.run(f"rm -f {PAUSE}")
+
+
+def hang_up(node: Node, pid: str) -> None:
+    node.run(["bash", "-c", f"kill -HUP -- -{pid}"])
+    until(lambda: node.run(f"kill -0 {pid}", check=False).returncode, "the command has ended")
+
+
+def far_facts(sites: Sites) -> dict:
+    return json.loads(sites.far.run("hamailctl copies --json").stdout)["far"]["mail"]
+
+
+def send_to_all(sites: Sites, host: str) -> None:
+    for user in FEW_USERS:
+        sites.send(host, user)
+
+
+def assert_all_mail(sites: Sites, host: str) -> None:
+    until(lambda: sites.read_all(host, FEW_USERS).keys() == sites.acknowledged.keys(), f"all mail is on {host}")
+    assert set(sites.read_all(host, FEW_USERS).values()) == {1}
+
+
+def assert_taken_over(sites: Sites) -> None:
+    """The main site is still running, and must leave the name alone."""
+    until(lambda: sites.names.addresses() == {sites.far_address}, "the name leads to the far server")
+    until(lambda: not far_facts(sites)["takeover_unfinished"], "the takeover is finished")
+    send_to_all(sites, sites.far_address)
+    assert_all_mail(sites, sites.far_address)
+    until(lambda: "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
+    send_to_all(sites, sites.main_address)
+
+
+def assert_merged(sites: Sites) -> None:
+    until(lambda: not far_facts(sites)["taken_over"], "the far server is a copy again")
+    assert sites.names.addresses() == {sites.lab.addresses.v4(sites.active.name)}
+    assert not sites.is_open(25) and not sites.is_open(143)
+    assert_all_mail(sites, sites.main_address)
+    sites.until_copied()
+    assert sites.on_far_disk({}) == sites.acknowledged.keys()
+    until(lambda: not witness(sites.lab).status().unfinished, "no work is unfinished")
+
+
+def test_the_mail_is_copied(sites: Sites) -> None:
+    send_to_all(sites, sites.main_address)
+    command(sites.active, f"copies add {sites.far_address} --yes")
+    sites.until_copied()
+    assert sites.on_far_disk({}) == sites.acknowledged.keys()
+    drop_in = "/etc/systemd/system/dovecot.service.d/pause.conf"
+    sites.far.run(f"cat >{drop_in}; systemctl daemon-reload", input=PAUSING_UNIT)
+
+
+def test_a_takeover_goes_on_after_a_hang_up(sites: Sites) -> None:
+    with paused_in(sites, sites.far, "takeover") as pid:
+        hang_up(sites.far, pid)
+    assert_taken_over(sites)
+
+
+def test_a_merge_goes_on_after_a_hang_up_and_brings_the_queue_home(sites: Sites) -> None:
+    sites.far.run(f"echo Subject: waits | sendmail 'somebody@[{sites.lab.addresses.v4('pdu')}]'")
+    until(lambda: '"deferred"' in sites.far.run("postqueue -j").stdout, "the mail is deferred")
+    with paused_in(sites, sites.active, "copies merge") as pid:
+        hang_up(sites.active, pid)
+    assert_merged(sites)
+    queued = [json.loads(line) for line in sites.active.run("postqueue -j").stdout.splitlines()]
+    assert [mail["queue_name"] != "hold" for mail in queued if "somebody@" in str(mail)] == [True]
+
+
+def test_a_takeover_is_finished_after_a_power_cut(sites: Sites) -> None:
+    with paused_in(sites, sites.far, "takeover"):
+        sites.lab.cut("n4")
+    sites.lab.on("n4")
+    assert_taken_over(sites)
+
+
+def test_after_a_power_cut_in_a_merge_the_far_server_reopens_and_status_leads_home(sites: Sites) -> None:
+    first = sites.active
+    with paused_in(sites, first, "copies merge"):
+        until(lambda: sites.facts().merge_unfinished, "the cluster knows of the merge")
+        sites.lab.cut(first.name)
+    until((sites.far.root / FAR_STATE / "serving").exists, "the far server has noticed the silence")
+    until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
+    assert sites.names.addresses() == {sites.far_address}
+    send_to_all(sites, sites.far_address)
+
+    def first_advice() -> dict | None:
+        status = json.loads(sites.lab.nodes["n3"].run("hamailctl status --json", check=False).stdout)
+        waiting = [work for work in status["unfinished"][:1] if work["node"] and not work["running"]]
+        return waiting[0] if waiting and status["groups"][0]["phase"] == "active" else None
+
+    advice = until(first_advice, "status names the merge")
+    program, *words = shlex.split(advice["command"])
+    assert program == "hamailctl"
+    command(sites.lab.nodes[advice["node"]], f"{shlex.join(words)} --yes")
+    assert_merged(sites)
