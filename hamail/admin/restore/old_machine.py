@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.mail_store.packages import MORE_SETTINGS
-from hamail.admin.setup.migration import joining_server, symlinks
+from hamail.admin.setup.migration import joining_server, owner_ids, symlinks
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.admin.sync import files
 from hamail.pki.enrolment.messages import MailFolders
@@ -86,7 +86,7 @@ class OldMachine:
             has_group = any(account.gid == group.gr_gid for group in grp.getgrall())
             if has_group and not is_taken:
                 self._add_user(machine, name, account)
-        joining_server.require_same_ids(machine, self.owners)
+        owner_ids.require_same_ids(machine, self.owners)
         self._restore_passwords()
 
     def _add_user(self, machine: Machine, name: str, account: Account) -> None:

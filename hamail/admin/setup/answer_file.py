@@ -1,36 +1,28 @@
-"""Read and validate the answer file for an unattended `init` or `join`, and compare it with an existing cluster.
+"""Read and validate the answer file for an unattended `init` or `join`.
 
 Validation reads nothing else on the machine, so an answer file can be checked anywhere.
 """
 
 import re
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
 
-from hamail.admin.setup import databases, probe_account
+from hamail.admin.setup import probe_account
 from hamail.admin.setup.answers import SECRETS, Answers, FenceAnswers
 from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.databases import TITLES
-from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.config import rules, toml_reader
 from hamail.config.cluster import read_cluster, read_device_kind
-from hamail.config.problem import ConfigError, KeyLineIndex, KeyPath, Problem, ProblemCollector
-from hamail.config.rules.addresses import parse_floating_addresses, standard_addresses, vip_resources
+from hamail.config.problem import ConfigError, KeyLineIndex, Problem, ProblemCollector
+from hamail.config.rules.addresses import parse_floating_addresses, standard_addresses
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, did_you_mean_hint, parse_ip, path_problem, read_toml
-from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, ResourceSpec
-from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.hosting_provider import PROVIDER_PARAMETERS
 from hamail.core.model.mailtest import RECIPIENT_PATTERN
-from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
-from hamail.services.base.setup_host import Machine
-from hamail.services.drbd import settings
-from hamail.services.filesystem.setup import group_storages
 from hamail.system.errors import SetupError
-from hamail.system.text.files import TextError, read_secret, read_text
+from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import looks_secret
 
 NO_WATCHDOG = "none"
@@ -436,130 +428,3 @@ secret_files = { password = "/root/pdu.password" }  # on the first server; join 
 # servers = "n1=4711 n2=4712"       # what the provider calls each mail server
 # credentials_file = "/etc/hamail/secrets/provider"   # put it there on the first server; join gets a copy
 """
-
-
-# The functions below compare an answer file with an existing cluster. Anything that the cluster has in addition to the
-# answer file, such as a node added later, does not count as a difference.
-
-Differences = Iterator[tuple[KeyPath, str]]
-
-
-def cluster_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
-    yield from _compare(("cluster",), answers.cluster, spec.name)
-    for name, node in answers.nodes.items():
-        known = spec.nodes.get(name)
-        if known is None:
-            yield ("nodes", name), f"the cluster has no such node, only {', '.join(spec.nodes)}"
-            continue
-        yield from _compare(("nodes", name, "address"), node.address, str(parse_ip(known.address)))
-        yield from _compare(("nodes", name, "witness"), node.witness, known.witness)
-        for key in (key for key in ("site", "public_address") if getattr(node, key)):
-            yield from _compare(("nodes", name, key), getattr(node, key), getattr(known, key) or "")
-        if answers.watchdog and not known.witness:
-            yield from _compare(("watchdog",), answers.watchdog, known.watchdog_device or NO_WATCHDOG)
-    yield from _address_differences(answers, spec)
-    yield from _storage_differences(answers, spec)
-    for key in (key for key in ("probe_user", "probe_address") if getattr(answers, key)):
-        yield from _compare((key,), getattr(answers, key), probe_account.parameter_in(spec, key))
-    for fence in answers.fencing:
-        if fence.name in spec.fencing:
-            yield from _fence_differences(fence, spec.fencing[fence.name])
-        else:
-            yield ("fencing", fence.name), "the cluster has no such fence device"
-    if answers.no_fencing and spec.fencing:
-        yield ("no_fencing",), f"the cluster has a fence device: {', '.join(spec.fencing)}"
-
-
-def machine_differences(
-    answers: AnswerFile, spec: ClusterSpec, me: str, machine: Machine, layout: FileLayout
-) -> Differences:
-    """Yield the differences between the answer file and the local files of a mail server that is already set up."""
-    if answers.apply_mail_settings and not (layout.etc / MAIL_FOLDERS_FILE).exists():
-        yield ("apply_mail_settings",), "this server was set up without it; hamailctl doctor lists what is missing"
-    for fence in (fence for fence in answers.fencing if fence.name in spec.fencing):
-        for key, kept in spec.fencing[fence.name].secret_files.items():
-            # The secret in the file that the answer file names, or "" if that file was deleted after `hamailctl init`.
-            given = _secret_or_empty(fence.secrets.get(key, ""))
-            if given and _secret_or_empty(kept) not in (given, ""):
-                yield ("fencing", fence.name, "secret_files"), f"{fence.secrets[key]} has a different {key} from {kept}"
-    given = _secret_or_empty(answers.probe_password_file)
-    kept = probe_account.parameter_in(spec, "probe_password_file")
-    if given and _secret_or_empty(kept) not in (given, ""):
-        yield ("probe_password_file",), f"{answers.probe_password_file} has a different password from {kept}"
-    mirrors = _mirrors(spec)
-    files = [machine.path(f"{settings.FOLDER}/{mirror.parameters['resource']}.res") for mirror in mirrors]
-    words = {word.strip('";') for file in files if file.exists() for word in file.read_text(errors="replace").split()}
-    for key, disk in zip(("device", "meta_device"), answers.node_disks(me), strict=True):
-        if answers.drbd and words and disk and disk not in words:
-            place = ("nodes", me, key) if getattr(answers.nodes[me], key) else (key,)
-            yield place, f"DRBD does not use {disk} on this server; see {settings.FOLDER}"
-
-
-def _mirrors(spec: ClusterSpec) -> list[ResourceSpec]:
-    return [mirror for group in spec.groups.values() for mirror in GroupParts(group).mirrors]
-
-
-def _compare(path: KeyPath, answered: object, found: object) -> Differences:
-    if answered != found:
-        yield path, f"is {_format_value(answered)}, but the cluster has {_format_value(found)}"
-
-
-def _format_value(value: object) -> str:
-    if isinstance(value, tuple):
-        return ", ".join(map(repr, value))
-    if isinstance(value, bool):
-        return str(value).lower()
-    return repr(value) if value else "none"
-
-
-def _address_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
-    given = (resource.parameters for _, resource, _ in vip_resources(spec))
-    known = {address: p for p in given for address in parse_floating_addresses(p.get("address", ""))}
-    for address in parse_floating_addresses(" ".join(answers.vip)):
-        if address not in known:
-            yield from _compare(("vip",), str(address), tuple(map(str, known)) or "")
-            continue
-        if answers.interface:
-            yield from _compare(("interface",), answers.interface, known[address].get("interface", ""))
-        for key, value in answers.provider.items():
-            yield from _compare(("provider", "name" if key == "provider" else key), value, known[address].get(key, ""))
-
-
-def _storage_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
-    resources = [resource for group in spec.groups.values() for resource in group.resources]
-    mirrored = {mirror.parameters.get("device") for mirror in _mirrors(spec)}
-    disks = [disk for group in spec.groups.values() for disk in group_storages(group)]
-    fitting = [d for d in disks if (d.device in mirrored if answers.drbd else d.device == answers.device)]
-    if answers.drbd and not fitting:
-        yield from _compare(("drbd",), True, False)
-    elif answers.device and not fitting:
-        yield from _compare(("device",), answers.device, tuple(disk.device for disk in disks) or "")
-    for key in ("mount", "fstype"):
-        found = tuple(getattr(disk, key) for disk in fitting or disks)
-        if (answered := getattr(answers, key)) and answered not in found:
-            yield from _compare((key,), answered, found or "")
-    replicated = [database for database in map(databases.database_from_resource, resources) if database]
-    for option in answers.database:
-        if not any(option in (database.kind, database.option) for database in replicated):
-            yield ("database",), f"the cluster does not replicate {option}"
-
-
-def _fence_differences(fence: FenceAnswers, device: FenceDeviceSpec) -> Differences:
-    path = ("fencing", fence.name)
-    yield from _compare((*path, "agent"), fence.agent, device.agent)
-    for node, plugs in fence.targets.items():
-        yield from _compare((*path, "targets", node), plugs, device.plugs(node) if node in device.targets else "")
-    for key, value in fence.parameters.items():
-        yield from _compare((*path, "parameters", key), value, device.parameters.get(key, ""))
-    for key in sorted(fence.secrets.keys() - device.secret_files.keys()):
-        yield (*path, "secret_files"), f"the cluster has no {key} for this device"
-    for key in ("together", "never_suspended", "kind"):
-        if getattr(fence, key):
-            yield from _compare((*path, key), getattr(fence, key), getattr(device, key))
-
-
-def _secret_or_empty(file: str) -> str:
-    try:
-        return read_secret(file).strip() if file else ""
-    except TextError:
-        return ""

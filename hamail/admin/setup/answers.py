@@ -239,7 +239,9 @@ def parse_floating_addresses(text: str, nodes: dict[str, str], interface: str, m
                 "Choose a free one. If clients should keep using this one, first give the server a new address",
             )
         if not interface and not ("/" in word and machine.interface_for(address)):
-            around = [i.network for own in machine.interfaces.values() for i in own if address.ip in i.network]
+            around = [
+                entry.network for own in machine.interfaces.values() for entry in own if address.ip in entry.network
+            ]
             fixed = (f"{address.ip}/{around[0].prefixlen}" if other == word else other for other in words)
             why = (
                 f"no interface of this machine is in the network of {word}" if "/" in word else f"{word} has no prefix"

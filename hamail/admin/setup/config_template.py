@@ -150,7 +150,9 @@ def cluster_toml(answers: Answers) -> str:
             fstype=toml_string(answers.fstype),
             needs=needs,
             probe=f"parameters = {{ {_format_pairs(answers.probe.parameters)} }}\n" if answers.probe else "",
-            instances="".join(INSTANCE.format(name=n, folder=toml_string(f), needs=needs) for n, f in named.items()),
+            instances="".join(
+                INSTANCE.format(name=name, folder=toml_string(folder), needs=needs) for name, folder in named.items()
+            ),
         )
     )
     servers = ", ".join(map(toml_string, ("dovecot", "postfix", *named)))
@@ -228,7 +230,8 @@ def _fence_section(fence: FenceAnswers) -> str:
 
 def _format_plugs(targets: dict[NodeName, tuple[str, ...]]) -> str:
     found = {
-        node: toml_string(p[0]) if len(p) == 1 else f"[{', '.join(map(toml_string, p))}]" for node, p in targets.items()
+        node: toml_string(plugs[0]) if len(plugs) == 1 else f"[{', '.join(map(toml_string, plugs))}]"
+        for node, plugs in targets.items()
     }
     return ", ".join(f"{node} = {plugs}" for node, plugs in found.items())
 
@@ -240,7 +243,7 @@ def _format_pairs(values: dict[str, str]) -> str:
 
 
 def _is_bare_key(key: str) -> bool:
-    return key.isascii() and all(c.isalnum() or c in "-_" for c in key)
+    return key.isascii() and all(character.isalnum() or character in "-_" for character in key)
 
 
 def toml_string(text: str) -> str:

@@ -262,6 +262,8 @@ def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) 
     files = [layout.etc / name for name in ("pki/ca.pem", "pki/node.pem", "node.toml", "cluster.toml")]
     for path in (keep, layout.state / "log", *own, *files):
         remove(path)
+        if path.exists():
+            raise SetupError(f"{path} could not be removed")
 
 
 def _fence_secrets(answers: Answers) -> dict[str, str]:

@@ -11,7 +11,7 @@ from msgspec import Struct
 from hamail.admin.setup import databases
 from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.admin.setup.init import check_storage
-from hamail.admin.setup.migration import joining_server
+from hamail.admin.setup.migration import owner_ids
 from hamail.admin.setup.node_provisioning import (
     FileLayout,
     node_files,
@@ -148,7 +148,7 @@ class JoinSession:
             if mirror is None and _mirrors_of(spec, offer.node):
                 remarks.append("DRBD is already set up on this machine, and is used as it is")
             folders = self._fetch_mail_folders()
-            joining_server.require_same_ids(self._machine, folders)
+            owner_ids.require_same_ids(self._machine, folders)
             if watchdog and not self._machine.path(watchdog).exists():
                 remarks.append(
                     f"{watchdog} is missing: without it nothing resets this machine if a stop hangs. modprobe softdog; "

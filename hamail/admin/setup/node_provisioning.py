@@ -106,7 +106,9 @@ def node_files(
 
 def require_not_set_up(layout: FileLayout, machine: Machine) -> None:
     """Raise SetupError if this machine is already a node, listing the files that show this."""
-    there = [p for p in (layout.etc / "cluster.toml", layout.etc / "node.toml", layout.certificate) if p.exists()]
+    there = [
+        path for path in (layout.etc / "cluster.toml", layout.etc / "node.toml", layout.certificate) if path.exists()
+    ]
     if (layout.state / "log" / "journal").exists():
         there.append(layout.state / "log" / "journal")
     if there:

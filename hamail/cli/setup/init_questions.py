@@ -120,8 +120,10 @@ class InitQuestions:
             ", with its prefix (10.0.0.100/24), or none for two sites",
             " ".join(_as_strings(given["vips"])) or ("none" if given.get("sites") or given.get("public") else ""),
             "",
-            lambda t: (
-                () if t == "none" else setup_answers.parse_floating_addresses(t, nodes | witness, interface, machine)
+            lambda text: (
+                ()
+                if text == "none"
+                else setup_answers.parse_floating_addresses(text, nodes | witness, interface, machine)
             ),
         )
         everybody = nodes | witness
@@ -249,7 +251,7 @@ class InitQuestions:
         whose = "this server's own" if own else "the disk that both servers see"
         more = f", {whose} ({'number or ' if listed else ''}path)"
         found = self._answer_for(
-            topic, more, option, proposal, lambda t: setup_answers.parse_device(t, listed, self._machine, own)
+            topic, more, option, proposal, lambda text: setup_answers.parse_device(text, listed, self._machine, own)
         )
         # Store the disk's path instead of the menu number that the user may have typed, because the menu's numbering
         # may change.
@@ -335,7 +337,10 @@ class InitQuestions:
         last = self._last_answers
         if last is not None and self._topic_to_change != FENCING_TOPIC and (last.fences or last.drbd == drbd):
             renamed = dict(zip(last.nodes, nodes, strict=True))
-            kept = (replace(f, targets={renamed[n]: plugs for n, plugs in f.targets.items()}) for f in last.fences)
+            kept = []
+            for fence in last.fences:
+                targets = {renamed[name]: plugs for name, plugs in fence.targets.items()}
+                kept.append(replace(fence, targets=targets))
             return tuple(kept), last.unsafe_reason
         me = next((name for name, address in nodes.items() if address in self._machine.addresses()), "")
         dialogue = FenceQuestions(self._app, nodes, me)

@@ -1,6 +1,5 @@
 """Plan the copying of mail, and refuse an unsafe migration. Functions only read, and raise SetupError, OSError."""
 
-import itertools
 import os
 import shlex
 import stat
@@ -57,16 +56,14 @@ def plan_migration(
     if mail.blockers:
         raise SetupError("the mail settings cannot be changed for a pair yet", reasons=mail.blockers)
     record = replace(record, mail=mail)
+    known = known or {}
     surveys = {
-        f.path: (known or {}).get(f.path) or survey(machine.path(f.path), not f.link) for f in record.moved_folders
+        folder.path: known.get(folder.path) or survey(machine.path(folder.path), not folder.link)
+        for folder in record.moved_folders
     }
-    suffixes = (ORIGINAL_SUFFIX if number == 1 else f"{ORIGINAL_SUFFIX}-{number}" for number in itertools.count(1))
-    suffix = next(
-        s for s in suffixes if not any(os.path.lexists(machine.path(f.path + s)) for f in record.moved_folders)
-    )
     record = replace(
         record,
-        suffix=suffix,
+        suffix=_unused_suffix(machine, record.moved_folders),
         partitions=_mounted_mail_folders(machine, record),
         running=service_control.running_mail_units(machine),
     )
@@ -76,6 +73,16 @@ def plan_migration(
     if record.first:
         return _plan_for_storage(machine, replace(plan, remarks=_check_outward_links(machine, plan)))
     return _check_joining_server(plan)
+
+
+def _unused_suffix(machine: Machine, folders: tuple[FolderMove, ...]) -> str:
+    """Return a suffix for the original folders that no earlier migration has used."""
+    suffix = ORIGINAL_SUFFIX
+    number = 1
+    while any(os.path.lexists(machine.path(folder.path + suffix)) for folder in folders):
+        number += 1
+        suffix = f"{ORIGINAL_SUFFIX}-{number}"
+    return suffix
 
 
 def _check_joining_server(plan: MigrationPlan) -> MigrationPlan:
@@ -93,11 +100,12 @@ def _check_joining_server(plan: MigrationPlan) -> MigrationPlan:
             "Move it to another place; `doveadm import` on the active server can import what you need",
             tuple(f"in {folder.path}, for example {mail}" for folder, mail in found.items()),
         )
-    remarks = (
-        f"this server's own mail, such as {mail}, is set aside: "
-        + (f"users will not see it. It stays in {f.path}{record.suffix}" if f.link else "it will not be delivered")
-        for f, mail in found.items()
-    )
+    remarks = []
+    for folder, mail in found.items():
+        fate = "it will not be delivered"
+        if folder.link:
+            fate = f"users will not see it. It stays in {folder.path}{record.suffix}"
+        remarks.append(f"this server's own mail, such as {mail}, is set aside: {fate}")
     return replace(plan, remarks=tuple(remarks))
 
 
@@ -175,7 +183,9 @@ def _plan_for_storage(machine: Machine, plan: MigrationPlan) -> MigrationPlan:
             setup.require_unclaimed(top, record.claim)
         ours = {folder.target for folder in record.copies}
         new = [
-            f for f in record.moved_folders if f.target not in ours and _needs_copy(machine, plan, f, there[f.target])
+            folder
+            for folder in record.moved_folders
+            if folder.target not in ours and _needs_copy(machine, plan, folder, there[folder.target])
         ]
         free = _require_room(top, disk.device, [plan.surveys[folder.path] for folder in new])
         needed = record.needs_mount or bool(record.moved_folders) or not all(map(safe_walk.has_content, there.values()))
@@ -222,8 +232,8 @@ def _needs_copy(machine: Machine, plan: MigrationPlan, folder: FolderMove, targe
 def _require_room(top: Path, device: str, surveys: list[FolderSurvey]) -> int:
     room = os.statvfs(top)
     free = room.f_bavail * room.f_frsize
-    space = SPACE_FACTOR * sum(s.space for s in surveys)
-    inodes = int(SPACE_FACTOR * sum(s.inodes for s in surveys))
+    space = SPACE_FACTOR * sum(found.space for found in surveys)
+    inodes = int(SPACE_FACTOR * sum(found.inodes for found in surveys))
     if space > free:
         raise SetupError(
             f"the mail needs {render.format_bytes(space)}, but {device} has {render.format_bytes(free)} free",

@@ -113,11 +113,10 @@ class Migration:
         if record.start or record.moved_folders:
             self.stopped_s = time.monotonic() if record.running else None
             service_control.stop_mail(machine)
-        originals = [
-            f"{f.path}/{part}"
-            for f in record.moved_folders
-            for part in (("",) if f.link else symlinks.CHECKED_FOR_WRITERS)
-        ]
+        originals = []
+        for folder in record.moved_folders:
+            parts = ("",) if folder.link else symlinks.CHECKED_FOR_WRITERS
+            originals += [f"{folder.path}/{part}" for part in parts]
         service_control.require_no_writer(machine, originals)
         for mirror in mirrors:
             mirror.finish()
@@ -266,7 +265,7 @@ class Migration:
             record = replace(record, claim=found, served=True, copies=tuple(self._queues()))
             if any(folder.link for folder in record.moved_folders):
                 filesystem_setup.ensure_fstab_line(machine, record.storage)
-                mail = replace(record.mail, folders=tuple(f for f in record.mail.folders if not f.link))
+                mail = replace(record.mail, folders=tuple(folder for folder in record.mail.folders if not folder.link))
                 record = replace(
                     record, mail=mail, was_mounted=True, partitions=(), fstab=filesystem_setup.read_fstab(machine)
                 )

@@ -22,7 +22,9 @@ def make_parents(machine: Machine, folder: FolderMove) -> None:
     The permissions matter because a folder such as ~/mail may be protected only by the private home folder above it.
     """
     pairs = zip(Path(folder.path).parents[:-1] if folder.link else (), Path(folder.target).parents, strict=False)
-    for original, copy in reversed([(machine.path(str(a)), machine.path(str(b))) for a, b in pairs]):
+    for original_name, copy_name in reversed(list(pairs)):
+        original = machine.path(str(original_name))
+        copy = machine.path(str(copy_name))
         if original.exists() and not copy.exists():
             found = original.stat()
             safe_walk.make_folder(copy, found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode))

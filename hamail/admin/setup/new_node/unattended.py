@@ -9,8 +9,9 @@ from typing import Any
 
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.admin.procedure.model import Context, Plan
-from hamail.admin.setup import answer_file, node_provisioning, probe_account
+from hamail.admin.setup import node_provisioning, probe_account
 from hamail.admin.setup.answer_file import NO_WATCHDOG, AnswerFile
+from hamail.admin.setup.answer_file_differences import cluster_differences, machine_differences
 from hamail.admin.setup.new_node import invitations
 from hamail.admin.setup.new_node.base import SetupProcedure
 from hamail.admin.setup.new_node.choices import SetupChoices
@@ -306,7 +307,7 @@ def _compare_with_existing_node(procedure: SetupProcedure[Any], file: LoadedFile
     if known_name != me:
         file.problems.add(("nodes", me), f"this machine is set up as {known_name}")
     if not is_witness:
-        for key, why in answer_file.machine_differences(file.answers, spec, me, procedure.machine, procedure.layout):
+        for key, why in machine_differences(file.answers, spec, me, procedure.machine, procedure.layout):
             file.problems.add(key, why)
     _require_matching_cluster(file, spec)
     # Stopped services are only reported, because they may have been stopped on purpose.
@@ -320,7 +321,7 @@ def _compare_with_existing_node(procedure: SetupProcedure[Any], file: LoadedFile
 
 
 def _require_matching_cluster(file: LoadedFile, spec: ClusterSpec) -> None:
-    for key, why in answer_file.cluster_differences(file.answers, spec):
+    for key, why in cluster_differences(file.answers, spec):
         file.problems.add(key, why)
     if file.problems:
         raise SetupError(

@@ -132,7 +132,7 @@ def test_only_owners_of_mail_are_created_and_only_locked_ones_get_their_password
     monkeypatch.setattr(old_machine, "SHADOW", tmp_path / "shadow")
     monkeypatch.setattr(pwd, "getpwall", list)
     monkeypatch.setattr(grp, "getgrall", lambda: [SimpleNamespace(gr_name="mail-owners", gr_gid=5000)])
-    monkeypatch.setattr(old_machine.joining_server, "require_same_ids", lambda *_: None)
+    monkeypatch.setattr(old_machine.owner_ids, "require_same_ids", lambda *_: None)
     monkeypatch.setattr(old_machine.programs, "run", lambda *_, stdin: given.append(stdin) or Result("chpasswd", 0))
     machine = Bench(tmp_path)
     machine.said[("useradd",)] = (0, "")

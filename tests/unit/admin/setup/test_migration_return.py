@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.setup.migration import first_start, joining_server, service_control
+from hamail.admin.setup.migration import first_start, owner_ids, service_control
 from hamail.admin.setup.migration.progress_record import Phase
 from hamail.admin.setup.migration.steps import Migration
 from hamail.core.executor.effects import Checkpoint
@@ -108,7 +108,7 @@ def test_only_inboxes_of_system_accounts_are_impersonal(server: Server) -> None:
 def test_renumbering_never_merges_two_owners(numbers: tuple[int, ...]) -> None:
     here = dict(zip(("postfix", "opendkim", "sshd"), numbers, strict=True))
     wanted = {"postfix": 101, "opendkim": 102, "vmail": 500}
-    for step in list(joining_server.plan_id_changes("user", wanted, here)):
+    for step in list(owner_ids.plan_id_changes("user", wanted, here)):
         assert step.old == here.get(step.name) and step.new not in here.values()
         here[step.name] = step.new
     assert wanted.items() <= here.items()
@@ -116,7 +116,7 @@ def test_renumbering_never_merges_two_owners(numbers: tuple[int, ...]) -> None:
 
 def test_missing_owners_come_with_commands(server: Server, expect_message) -> None:
     with pytest.raises(SetupError) as refusal:
-        joining_server.require_same_ids(server, MailFolders(users={"no-such": 54321}, groups={"no-such": 54322}))
+        owner_ids.require_same_ids(server, MailFolders(users={"no-such": 54321}, groups={"no-such": 54322}))
     expect_message(refusal.value)
     assert "groupadd -g 54322 no-such\nuseradd -u 54321 -g no-such no-such\n" in refusal.value.hint
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.setup.migration import joining_server
+from hamail.admin.setup.migration import joining_server, owner_ids
 from hamail.admin.setup.migration.adopt_folders import FolderAdoption
 from hamail.admin.setup.migration.progress_record import Phase
 from hamail.services.filesystem import claim_file
@@ -146,7 +146,7 @@ def test_the_second_server_learns_links_and_owners(server: Server) -> None:
     assert [f.target for f in joining_server.with_first_server_links(server, MailPlan(), told).folders] == [
         f.target for f in FOLDERS[:2]
     ]
-    joining_server.require_same_ids(server, told)
+    owner_ids.require_same_ids(server, told)
 
 
 def test_adoption_overwrites_nothing(server: Server) -> None:
