@@ -124,8 +124,8 @@ TYPO_SIMILARITY = 0.75  # With less, unrelated words are suggested, such as `fen
 # thousands of objects, which never become garbage.
 GC_THRESHOLD = 100_000
 EXIT_CODES = """\
-  0 done, 1 failed, 2 wrong usage, 3 refused (with reasons), 4 certainly not done,
-  5 outcome unknown (the printed request id makes a retry safe),
+  0 done, 1 failed, 2 wrong usage, 3 refused (nothing has changed), 4 certainly not done,
+  5 outcome unknown (the work goes on, or the printed request id makes a retry safe),
   6 the answer is no (plan: service would stop)
 """
 

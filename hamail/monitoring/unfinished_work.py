@@ -10,6 +10,7 @@ from hamail.core.model.manual_takeover import groups_taken_over, taken_over_by
 from hamail.core.model.state import ClusterState, Phase, Severity
 from hamail.core.model.status import GroupView, Status
 from hamail.core.model.unfinished_work import UnfinishedWork, as_reason, work_in_log
+from hamail.monitoring import far_copies
 
 ALERT = "work-unfinished"
 END_TAKEOVER = "takeover --end"
@@ -21,7 +22,9 @@ def find_all(status: Status, state: ClusterState, records: Iterable[UnfinishedWo
     """Return each piece of work once. `records` are those that the nodes have reported."""
     found = list(_recorded(status, records))
     # A node's record knows more than the traces that the same work has left on a group.
-    for work in _on_groups(status, state):
+    # A far server reports its merges. It is less trusted, so its reports must not replace any other advice.
+    merges = (replace(work, comes_first=False) for work in far_copies.unfinished_merges(status))
+    for work in (*_on_groups(status, state), *merges):
         if not any(_is_same_work(known, work) for known in found):
             found.append(work)
     return tuple(found)
