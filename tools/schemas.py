@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from hamail.admin.certificates.revoke import RevocationDocument
 from hamail.admin.setup.new_node.results import InitDocument, JoinDocument
 from hamail.api.messages import Scheduled, Why
 from hamail.cli import app, order_progress
@@ -147,7 +148,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "page-show": (page.PageDocument, "The status page's settings."),
     "pki-create": (pki.CreationDocument, "The folders with the certificates of a new cluster."),
     "pki-renew": (pki.RenewalDocument, "The result of renewing this node's certificate."),
-    "pki-revoke": (pki.RevocationDocument, "The result of revoking a node's certificates."),
+    "pki-revoke": (RevocationDocument, "The result of revoking a node's certificates."),
     "pki-rotate": (pki.RenewalDocument, "The result of starting the change to a new certificate authority."),
     "pki-status": (pki.CertificatesDocument, "The certificates and their expiry dates."),
     "plan": (Plan, "A forecast of what the given failures would cause."),

@@ -31,7 +31,7 @@ from hamail.config.rules import copies
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts
-from hamail.pki.authority import PkiError, issue, new_key, private_pem, public_pem
+from hamail.pki.authority import new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import drbd_secret_file
 from hamail.services.base.file_transaction import remove
@@ -209,40 +209,6 @@ def apply_plan(plan: InitPlan, layout: FileLayout, *, keep: Path = CA_FOLDER) ->
         certificate = ca_store.certify(plan.node, key.public_key(), days=CERTIFICATE_DAYS)
         pair = (private_pem(key) + public_pem(certificate)).decode()
         write(files(configuration=plan.configuration, pair=pair, authorities=ca_store.bundle()), False)
-
-
-def create_certificates(spec: ClusterSpec, out: Path, layout: FileLayout, *, keep: Path) -> dict[NodeName, Path]:
-    """Create the CA of a cluster that is set up by hand, and return a folder with certificates for each node.
-
-    Raises SetupError, and has then changed nothing.
-    """
-    ca_store = CaStore(keep)
-    folders = {node: out.absolute() / node for node in spec.nodes}
-    if layout.certificate.exists():
-        raise SetupError("this machine already has a certificate", "To see it: hamailctl pki status")
-    if any(keep.glob("*")):
-        hint = "If no node uses its certificates yet, you can remove that folder and start again"
-        raise SetupError(f"this machine already has a CA in {keep}", hint)
-    for own in (keep, layout.certificate.parent):
-        if out.resolve().is_relative_to(own.resolve()):
-            raise SetupError(f"hamail keeps its own keys in {own}", "Name a new folder elsewhere, such as /root/pki")
-    try:
-        out.mkdir(mode=0o700)
-    except OSError as error:
-        hint = "Name a new folder inside one that exists"
-        raise SetupError(f"{out} cannot be created: {error.strerror}", hint) from error
-    try:
-        ca_store.create(spec.name)
-        for node, folder in folders.items():
-            issue(keep / ca_store.state.certifies, spec.name, node, folder, days=CERTIFICATE_DAYS)
-            ca_store.record_joined(node)  # A later join with this name then counts as a node that has lost its state.
-    except BaseException as error:
-        remove(out)
-        remove(keep)
-        if isinstance(error, PkiError):
-            raise SetupError(f"{error}; all changes were undone") from error
-        raise
-    return folders
 
 
 def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) -> None:

@@ -3,14 +3,13 @@
 The folders themselves show how far an interrupted run has come. `setup.migration.adopt_folders` moves them.
 """
 
-import time
+from functools import partial
 from pathlib import Path
 
-from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.procedure.model import Console, Context, Plan, Procedure, Step
 from hamail.admin.setup import node_provisioning
-from hamail.admin.setup.migration import joining_server, service_control
+from hamail.admin.setup.migration import copying, joining_server, service_control
 from hamail.admin.setup.migration.adopt_folders import FolderAdoption, folders_outside_storage, plan_adoption
-from hamail.admin.setup.migration.folder_copier import FILE_COST_BYTES
 from hamail.admin.storage import alerts
 from hamail.admin.storage.pause import ServicePause
 from hamail.core.model.cluster_spec import GroupSpec
@@ -25,8 +24,23 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
 FOLDERS_SHOWN = 12
-CATCH_UP_PASSES = 5
-CAUGHT_UP_S = 1.0
+
+
+class CopyProgress:
+    def __init__(self, console: Console, total_work: int) -> None:
+        self._console = console
+        self._total_work = max(1, total_work)
+        self._done_work = 0
+        self.activity = ""
+
+    def advance(self, work: int) -> None:
+        self._done_work += work
+        # The total is only an estimate, because mail keeps arriving.
+        percent = min(99, self._done_work * 100 // self._total_work)
+        self._console.progress(f"{self.activity.capitalize()} the mail: {percent}%")
+
+    def finish(self) -> None:
+        self._console.say("The mail is copied and verified.")
 
 
 class OtherMailUnits:
@@ -161,28 +175,9 @@ class AdoptFolders(Procedure[tuple[str, ...]]):
         self._adoption.begin()
 
     def _copy(self) -> None:
-        """Copy and verify all mail. Then copy what has changed, so that little is left while mail is stopped."""
-        copiers = self._adoption.copiers
-        surveys = [self._plan.surveys[folder.path] for folder in copiers]
-        passes = ("Copying", "Verifying")
-        total = len(passes) * sum(survey.size + survey.files * FILE_COST_BYTES for survey in surveys)
-        done = 0
-        activity = ""
-
-        def advance(work: int) -> None:
-            nonlocal done
-            done += work
-            # The total is only an estimate, because mail keeps arriving.
-            self.console.progress(f"{activity} the mail: {min(99, done * 100 // max(1, total))}%")
-
-        for activity in passes:  # noqa: B007 - `advance` reads it.
-            for copier in copiers.values():
-                copier.run_pass(advance)
-        for _ in range(CATCH_UP_PASSES):
-            began_s = time.monotonic()
-            corrected = sum(copier.run_pass() for copier in copiers.values())
-            if not corrected or time.monotonic() - began_s < CAUGHT_UP_S:
-                return
+        copiers = list(self._adoption.copiers.values())
+        copying.copy_and_verify(self._plan, copiers, partial(CopyProgress, self.console))
+        copying.copy_recent_changes(copiers)
 
     def _stop_mail(self) -> None:
         self._pause.begin()

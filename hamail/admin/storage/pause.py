@@ -47,7 +47,9 @@ class ServicePause:
         if not self.is_open:
             return
         try:
-            self._hold.release()
+            failures = self._hold.release()
         finally:
             self._hold.end()
             self.is_open = False
+        if failures:
+            raise SetupError("; ".join(failures), f"See why: hamailctl why {self._group}")

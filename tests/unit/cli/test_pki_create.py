@@ -61,6 +61,6 @@ def test_a_failure_leaves_nothing_behind(machine, monkeypatch):
         raise PkiError("the disk is full")
 
     before = sorted(machine.rglob("*"))
-    monkeypatch.setattr(init, "issue", fail)
+    monkeypatch.setattr("hamail.admin.certificates.create.issue", fail)
     assert run("pki", "create", str(machine / "out")).exit_code == 3
     assert sorted(machine.rglob("*")) == before

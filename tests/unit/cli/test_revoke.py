@@ -11,9 +11,10 @@ from click.testing import CliRunner, Result
 from cryptography import x509
 from msgspec.structs import replace
 
+from hamail.admin.certificates import revoke
+from hamail.admin.certificates.revoke import revocation_checks
 from hamail.admin.setup import certificate_renewal
 from hamail.cli.commands import join_tokens, pki
-from hamail.cli.commands.pki import _revocation_checks
 from hamail.cli.main import cli
 from hamail.core.model.base import serial_issue_number
 from hamail.core.model.preflight import PreflightVerdict
@@ -44,8 +45,8 @@ def room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Room]:
         monkeypatch.setattr(module, "CLUSTER_FILE", room.cluster_file)
     monkeypatch.setattr(TokenStore.__init__, "__defaults__", (room.tokens.folder,))
     monkeypatch.setattr("hamail.admin.setup.node_provisioning.FileLayout.group_id", property(lambda _: os.getgid()))
-    monkeypatch.setattr(pki, "CUT_OFF_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(pki, "POLL_S", 0.05)
+    monkeypatch.setattr(revoke, "CUT_OFF_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(revoke, "POLL_S", 0.05)
     real = certificate_renewal.find_issuer
     here = ("127.0.0.1", room.port)
     monkeypatch.setattr(certificate_renewal, "find_issuer", lambda _, *words: real([here], *words))
@@ -182,16 +183,16 @@ def test_what_it_would_do(screen) -> None:
     group = replace(status.groups[0], owner="n2", phase=Phase.ACTIVE)
     nodes = tuple(replace(n, alive=True) for n in status.nodes)
     calm = replace(status, quorum=True, nodes=nodes, groups=(replace(group, owner="n1"),))
-    assert not [c for c in _revocation_checks(calm, "n2") if c.verdict is PreflightVerdict.WARNING]
+    assert not [c for c in revocation_checks(calm, "n2") if c.verdict is PreflightVerdict.WARNING]
     active = replace(calm, groups=(group,))
-    (warning,) = [c for c in _revocation_checks(active, "n2") if c.verdict is PreflightVerdict.WARNING]
+    (warning,) = [c for c in revocation_checks(active, "n2") if c.verdict is PreflightVerdict.WARNING]
     assert mentions(warning.reason, "n2", "mail") and "hamailctl switchover mail" in warning.next_step
     screen(warning.name, warning.reason, name="active")
     alone = replace(calm, nodes=tuple(replace(n, alive=n.name == calm.node) for n in nodes))
-    (warning,) = [c for c in _revocation_checks(alone, "n2") if c.verdict is PreflightVerdict.WARNING]
+    (warning,) = [c for c in revocation_checks(alone, "n2") if c.verdict is PreflightVerdict.WARNING]
     screen(warning.name, warning.reason, name="alone")
     blind = replace(calm, quorum=False)
-    (warning,) = [c for c in _revocation_checks(blind, "n2") if c.verdict is PreflightVerdict.WARNING]
+    (warning,) = [c for c in revocation_checks(blind, "n2") if c.verdict is PreflightVerdict.WARNING]
     screen(warning.name, warning.reason, name="without a majority")
 
 

@@ -102,6 +102,12 @@ def test_no_folder_is_replaced_while_a_service_does_not_stop(scene):
     assert not is_linked(scene, "anna") and not is_linked(scene, "bob") and not scene.cluster.group.bans
 
 
+def test_a_service_that_does_not_start_again_is_no_success(scene, monkeypatch):
+    monkeypatch.setattr(FolderAdoption, "finish", lambda _: scene.cluster.failing.add("dovecot"))
+    assert exit_code(scene) is ExitCode.FAILED
+    assert not scene.cluster.group.bans and scene.machine.own_units == {OUTSIDER}
+
+
 def test_mail_runs_again_if_a_program_still_writes_to_a_folder(scene, monkeypatch):
     def refuse(*_):
         raise SetupError("procmail writes there")

@@ -1,0 +1,159 @@
+"""Judges this node's certificates and the CA's records for `hamailctl pki status`. Functions raise PkiError."""
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+from msgspec import Struct
+
+from hamail.admin.setup.ca_node import CaNode
+from hamail.core.model.base import NodeName, serial_issue_number
+from hamail.pki.authority import CertificateDescription, PkiError, describe, read
+from hamail.pki.ca_store import CaState, CaStore, CertificateHistory, Revocation, RotationPhase
+from hamail.pki.revocation_verifier import REVOCATIONS_FILE, merge_revocations
+from hamail.pki.revocations import find_statements
+
+RENEW_DAYS = 240  # A certificate is renewed when it has this many days left.
+WARN_DAYS = 60
+HEALTHY_VERDICTS = ("good", "authority")
+
+
+class CertificateRow(Struct, frozen=True, kw_only=True):
+    file: str
+    subject: str
+    serial: str
+    expires: str
+    days_left: int
+    # The certificate's state: "good", "ends soon", "expired" or "revoked". For a CA, "authority" replaces "good".
+    verdict: str
+    sentence: str
+
+
+class IssuedCertificates(Struct, frozen=True, kw_only=True):
+    """A node's newest certificate, and any misuse or revocation of its older ones. Unknown values are empty."""
+
+    serial: str
+    issued_at: str
+    misused_at: str
+    misused_from: str
+    revoked_at: str
+    revoked_reason: str
+
+
+class AuthorityView(Struct, frozen=True, kw_only=True):
+    phase: str
+    sentence: str
+    nodes: dict[NodeName, str]
+    lines: dict[NodeName, IssuedCertificates]
+
+
+class Verdict(Struct, frozen=True):
+    code: str
+    sentence: str
+
+
+def certificate_rows(folder: Path, state_dir: Path) -> list[CertificateRow]:
+    """Describe this node's certificate, and the CA certificates that this node trusts."""
+    trust = read(folder / "ca.pem").decode(errors="replace")
+    revocations = trust
+    from_other_nodes = state_dir / REVOCATIONS_FILE
+    if from_other_nodes.exists():
+        revocations += read(from_other_nodes).decode(errors="replace")
+    rows = []
+    for path in (folder / "node.pem", folder / "ca.pem"):
+        for certificate in _load_certificates(path):
+            about = describe(certificate)
+            verdict = _expiry_verdict(about)
+            if not about.authority and _is_revoked(about.name, certificate.serial_number, revocations, trust):
+                verdict = Verdict("revoked", "REVOKED: no other node accepts it; hamailctl pki renew --token TOKEN")
+            row = CertificateRow(
+                file=str(path),
+                subject=about.name,
+                serial=f"{certificate.serial_number:x}",
+                expires=about.expires_at.isoformat(),
+                days_left=about.days_left,
+                verdict=verdict.code,
+                sentence=verdict.sentence,
+            )
+            rows.append(row)
+    return rows
+
+
+def authority_view(ca: CaNode, format_time: Callable[[str], str]) -> AuthorityView | None:
+    """Return the CA's records of all nodes, or None if this node does not have the CA."""
+    if not ca.exists:
+        return None
+    ca_store = CaStore(ca.folder)
+    state = ca_store.state
+    nodes = tuple(sorted(ca.load_spec().nodes))
+    if state.phase is RotationPhase.SETTLED:
+        sentence = "This node has the CA. It is not being replaced."
+    else:
+        step = "to be trusted by" if state.phase is RotationPhase.INTRODUCING else "to certify"
+        waiting = ", ".join(ca_store.waiting_for(nodes)) or "nobody"
+        sentence = f"A new CA is {step} every node; waiting for {waiting}."
+    return AuthorityView(
+        phase=state.phase.value,
+        sentence=sentence,
+        nodes={node: _describe_holding(state, node, format_time) for node in nodes},
+        lines={node: _issued_certificates(state, node) for node in nodes},
+    )
+
+
+def needs_attention(rows: list[CertificateRow], authority: AuthorityView | None) -> bool:
+    if any(row.verdict not in HEALTHY_VERDICTS for row in rows):
+        return True
+    return authority is not None and any(issued.misused_at for issued in authority.lines.values())
+
+
+def _load_certificates(path: Path) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(read(path))
+    except ValueError as error:
+        raise PkiError(f"{path}: is not a PEM certificate") from error
+
+
+def _is_revoked(name: str, serial: int, revocations: str, trust: str) -> bool:
+    """`revocations` come from `ca.pem` or from other nodes. `trust` holds the certificates of the trusted CAs."""
+    cluster, node = name.split("/")[-2:]
+    statements = find_statements(revocations, cluster, trust)
+    first_valid_number = merge_revocations(statements.values()).get(node, 0)
+    return serial_issue_number(serial) < first_valid_number
+
+
+def _expiry_verdict(about: CertificateDescription) -> Verdict:
+    days = about.days_left
+    if days < 0:
+        return Verdict("expired", f"EXPIRED {-days} days ago")
+    if about.authority and days < 2 * RENEW_DAYS:
+        return Verdict("ends soon", f"expires in {days} days: hamailctl pki rotate --ca")
+    if about.authority:
+        return Verdict("authority", "trusted")
+    if days < WARN_DAYS:
+        return Verdict("ends soon", f"expires in {days} days, and was not renewed automatically: hamailctl pki renew")
+    return Verdict("good", f"valid; renewal in {max(0, days - RENEW_DAYS)} days")
+
+
+def _describe_holding(state: CaState, node: NodeName, format_time: Callable[[str], str]) -> str:
+    holding = state.holdings.get(node)
+    if holding is None:
+        return "has joined, has not asked yet" if node in state.joined else "has not joined"
+    asked = format_time(holding.at)
+    if node in state.revoked and node not in state.lines:
+        return f"revoked; last asked {asked}"
+    days = (datetime.fromisoformat(holding.expires) - datetime.now(UTC)).days
+    return f"certificate valid for {days} days; last asked {asked}"
+
+
+def _issued_certificates(state: CaState, node: NodeName) -> IssuedCertificates:
+    history = state.lines.get(node, CertificateHistory())
+    revoked = state.revoked.get(node, Revocation(below=0, reason="", at=""))
+    return IssuedCertificates(
+        serial=history.newest,
+        issued_at=history.issued_at,
+        misused_at=history.misused_at,
+        misused_from=history.misused_from,
+        revoked_at=revoked.at,
+        revoked_reason=revoked.reason,
+    )
