@@ -114,3 +114,13 @@ def test_a_repetition_writes_into_no_other_folder_that_exists(build):
     scene.out = scene.folder / "mine"
     write(scene.out / "n1/node.key", "mine")
     assert exit_code(scene.run) is ExitCode.REFUSED and files_in(scene.out) == {"n1/node.key": b"mine"}
+
+
+def test_a_new_ca_is_not_introduced_with_an_outdated_list_of_nodes(build, monkeypatch):
+    def fail(*_):
+        raise OSError("read-only")
+
+    scene = build(CaIsRotated)
+    without_node(scene, "n3")
+    monkeypatch.setattr("hamail.admin.setup.ca_node.CaNode.follow_node_list", fail)
+    assert exit_code(scene.run) is ExitCode.FAILED and scene.room.keep.state.made == 1

@@ -29,7 +29,6 @@ def with_authority(stage):
     write(stage.folder / "cluster.toml", CLUSTER % "/etc/hamail/secrets")
     write(stage.folder / "node.toml", 'node = "n1"\n')
     stage.patch.setattr(os, "geteuid", lambda: 0)
-    stage.patch.setattr(join_tokens, "sync_ca_with_node_list", lambda *_: None)
     for module in (join_tokens, pki):
         stage.patch.setattr(module, "CA_FOLDER", keep.folder)
         stage.patch.setattr(module, "CLUSTER_FILE", stage.folder / "cluster.toml")
