@@ -1,13 +1,16 @@
 """The exit codes and documents of the commands for backups, on a pair with a fake restic and Dovecot."""
 
 import json
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
+from hamail.cli.commands import backup
 from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.fake_dovecot import UNREADABLE
 from tests.unit.admin.backup.pair import ADDRESS, DONE, FAILED, REFUSED, USAGE
+from tests.unit.admin.backup.room import quiet
 from tests.unit.cli.confirmations.backups import on_a_pair
 
 
@@ -79,3 +82,9 @@ def test_the_drill_asks_first_and_ends_with_1_unless_it_passes(run, pair):
     assert run("drill", "restore", "--yes")[0] == DONE
     pair.restic.errors["restore"] = [fake_restic.DAMAGED]
     assert run("drill", "restore", "--yes")[0] == FAILED
+
+
+def test_a_snapshot_prints_only_its_folders_or_ends_as_its_command_does(run, pair, monkeypatch):
+    monkeypatch.setattr(backup, "working_on_store", lambda *_: nullcontext((pair.store, quiet)))
+    assert run("backup", "snapshot")[:2] == (DONE, f"{pair.mount}/.hamail-backup\n")
+    assert run("backup", "snapshot", "--", "sh", "-c", "exit 42")[0] == 42

@@ -1,14 +1,17 @@
 """What a backup contains, when it counts, and what a scheduled run does when."""
 
+import dataclasses
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.admin.backup import backup_run, choices, contents, databases, run
 from hamail.admin.backup.backup_run import DAY_S, HOUR_S
 from hamail.admin.backup.manifest import FOLDER
 from hamail.admin.mail_store import store
 from hamail.admin.procedure import runner
+from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.system import locks
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.trusted_files import Untrusted
@@ -16,6 +19,7 @@ from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.fake_dovecot import deliver
 from tests.unit.admin.backup.pair import DONE, FAILED, REFUSED, backup_resource, exit_code, failure_of
 from tests.unit.admin.backup.room import quiet
+from tests.unit.procedures.kit import files_in
 
 UPKEEP = {"check", "forget", "prune"}
 
@@ -248,3 +252,27 @@ def test_another_tool_runs_under_the_lock_and_only_on_a_complete_snapshot(pair):
     pair.with_backups(f'also = "{pair.folder}/missing"')
     assert exit_code(lambda: lend(f"touch {pair.folder}/ran")) == FAILED
     assert not (pair.folder / "ran").exists()
+
+
+@pytest.mark.parametrize("agent", ["hamail:postfix", "heartbeat:postfix"])
+def test_only_deferred_and_held_mail_of_the_queue_is_saved(pair, monkeypatch, agent):
+    for name in ("active", "deferred"):
+        (pair.mount / "queue" / name).mkdir(parents=True)
+        (pair.mount / "queue" / name / "A1").write_text(name)
+    monkeypatch.setattr(run, "read_main", lambda *_: {"queue_directory": str(pair.mount / "queue")})
+    group = pair.store.group
+    with_postfix = replace(group, resources=(*group.resources, ResourceSpec(name="postfix", agent=agent)))
+    manifest = run.take_snapshot(dataclasses.replace(pair.store, group=with_postfix), [], quiet)
+    assert list(files_in(manifest.in_tree(pair.mount / "queue")).values()) == [b"deferred"]
+
+
+def test_a_test_that_has_failed_while_a_run_waited_for_the_lock_stops_the_expiry(pair, monkeypatch):
+    real_locked = store.Store.locked
+
+    def locked(*arguments):
+        pair.change_record(test_error="a mail is missing")
+        return real_locked(*arguments)
+
+    monkeypatch.setattr(store.Store, "locked", locked)
+    scheduled(pair)
+    assert pair.record.test_error and not upkeep(pair)

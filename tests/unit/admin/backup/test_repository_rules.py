@@ -65,7 +65,7 @@ def test_a_backup_is_not_good_if_restic_could_not_read_a_file_that_counts(pair, 
     assert any(backup.good or backup.name for backup in pair.repository.backups()) == is_good
 
 
-@pytest.mark.parametrize(("code", "errors"), [(3, ""), (0, "/etc/key does not exist, skipping")])
+@pytest.mark.parametrize(("code", "errors"), [(3, ""), (0, "/etc/key does not exist, skipping")])  # not wording: restic
 def test_other_signs_of_missing_files_count_too(code, errors):
     assert module._unread_files(Outcome(code, b"", errors))
 
@@ -74,6 +74,13 @@ def test_a_backup_that_the_repository_does_not_list_is_an_error(pair):
     pair.vault.plant(1)
     pair.restic.after_backup = pair.vault.snapshots.remove
     assert kind_of(lambda: save(pair.repository)) == "damaged"
+
+
+def test_a_backup_waits_for_a_short_lock(pair, monkeypatch):
+    monkeypatch.setattr(module, "wait_until", lambda attempt, *_: attempt() or attempt())
+    pair.restic.errors["backup"] = [fake_restic.LOCKED] * 3
+    assert kind_of(lambda: save(pair.repository)) == "locked"
+    assert save(pair.repository).good
 
 
 def test_expiry_removes_only_the_groups_own_backups_that_no_rule_keeps(pair):
@@ -155,9 +162,9 @@ def test_no_error_shows_the_password_in_an_address() -> None:
     ("errors", "kind"),
     [
         ('{"message_type":"exit_error","message":"Fatal: no space left"}', "full"),
-        ("Fatal: unable to open config file: 403 Forbidden", "other"),
-        ("Fatal: unable to open config file: dial tcp", "unreachable"),
-        ("Fatal: unable to open config file: no such file", "missing"),
+        ("Fatal: unable to open config file: 403 Forbidden", "other"),  # not wording: restic
+        ("Fatal: unable to open config file: dial tcp", "unreachable"),  # not wording: restic
+        ("Fatal: unable to open config file: no such file", "missing"),  # not wording: restic
         ("Fatal: ciphertext verification failed", "damaged"),
         ("5", "other"),
     ],

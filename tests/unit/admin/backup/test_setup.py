@@ -20,6 +20,11 @@ from tests.unit.admin.doctor.support import SPEC, findings, opinions
 SECRET = {"RESTIC_REPOSITORY": "/mnt/Jörg's #1", "RESTIC_PASSWORD": 'a "b" $c\\', "HAMAIL_SSH_KEY": "one\ntwo\n"}
 
 
+@pytest.fixture(autouse=True)
+def own_secrets(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(checks, "SECRETS", tmp_path)
+
+
 def verdicts(check: str, found: Findings) -> list[str]:
     return [f"{result.subject} {result.verdict}" for result in opinions(check, found)]
 
@@ -50,8 +55,7 @@ def test_other_addresses_are_refused_and_not_repeated(address: str) -> None:
     assert address not in raised.value.reason
 
 
-def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(checks, "SECRETS", tmp_path)
+def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path) -> None:
     secret_files.install(tmp_path / "backup", SECRET | {"RESTIC_PASSWORD": "old"})
     secret_files.install(tmp_path / "backup", SECRET)
     (tmp_path / "backup-copy").write_text("\ufeff" + (tmp_path / "backup").read_text(), newline="\r\n")
@@ -62,8 +66,7 @@ def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path,
     assert [secret_files.load(old)["RESTIC_PASSWORD"] for old in tmp_path.glob("*.until-*")] == ["old"]
 
 
-def test_doctor_does_not_accept_a_secret_that_a_backup_would_refuse(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(checks, "SECRETS", tmp_path)
+def test_doctor_does_not_accept_a_secret_that_a_backup_would_refuse(tmp_path: Path) -> None:
     (tmp_path / "backup").write_text("RESTIC_REPOSITORY=/a\n")
     (tmp_path / "backup-b").write_text("RESTIC_REPOSITORY=/a\nRESTIC_PASSWORD=two words\n")
     assert checks.collect_facts(()).settings.keys() <= {"restic"}
@@ -79,7 +82,9 @@ def test_the_hint_to_make_backups_ends_when_one_is_reported() -> None:
     assert verdicts("backup-ready", findings(backup_reported=True)) == []
 
 
-def test_a_snapshot_that_is_no_longer_renewed_is_found(tmp_path: Path) -> None:
+def test_a_snapshot_that_is_no_longer_renewed_is_found(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(checks, "config_file", lambda _: str(tmp_path / "dovecot/dovecot.conf"))
+
     def warnings(*more: ResourceSpec) -> int:
         storage = ResourceSpec(name="storage", agent="hamail:filesystem", parameters={"directory": str(tmp_path)})
         facts = checks.collect_facts((replace(SPEC.groups["mail"], resources=(storage, *more)),)).settings

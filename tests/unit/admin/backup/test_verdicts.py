@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup import databases, restore_drill, restore_test, scratch
+from hamail.admin.backup import databases, restore_drill, restore_test, scratch, snapshot
 from hamail.admin.backup.manifest import CONFIGURATION, Dump
 from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill
 from tests.unit.admin.backup import fake_restic
@@ -19,17 +19,17 @@ from tests.unit.services.support import open_folder
 
 
 def leave_out(part):
-    def damage(snapshot):
-        snapshot.entries = {path: content for path, content in snapshot.entries.items() if part not in path}
+    def damage(saved):
+        saved.entries = {path: content for path, content in saved.entries.items() if part not in path}
 
     return damage
 
 
 def alter(old, new):
-    def damage(snapshot):
-        for path, content in snapshot.entries.items():
+    def damage(saved):
+        for path, content in saved.entries.items():
             if isinstance(content, bytes):
-                snapshot.entries[path] = content.replace(old, new)
+                saved.entries[path] = content.replace(old, new)
 
     return damage
 
@@ -96,6 +96,18 @@ def test_damage_fails_the_drill(pair, damage):
 def test_an_unreadable_mail_fails_the_test_even_if_the_live_one_has_gone(pair):
     (mail,) = pair.deliver("ann", "INBOX", UNREADABLE.decode())
     pair.restic.after_backup = lambda _: mail.unlink()
+    assert pair.back_up_and_test().record.test_error
+
+
+def test_a_mailbox_that_the_snapshot_has_missed_fails_the_test(pair, monkeypatch):
+    for user in ("cy", "dee"):
+        pair.deliver(user, "INBOX", user)
+    real_update = snapshot.update
+
+    def update(manifest, _skip, progress):
+        real_update(manifest, [pair.dovecot.homes["dee"]], progress)
+
+    monkeypatch.setattr(snapshot, "update", update)
     assert pair.back_up_and_test().record.test_error
 
 

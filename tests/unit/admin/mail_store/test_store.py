@@ -7,18 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import databases as backup_databases
-from hamail.admin.backup import run
-from hamail.admin.mail_store import databases, sql_scripts, store
+from hamail.admin.mail_store import store, users
 from hamail.admin.mail_store.user_list import users_of
 from hamail.admin.mail_store.users import Dovecot
-from hamail.admin.setup.databases import Database
+from hamail.services.dovecot.settings import ConfigBlock
 from hamail.services.filesystem import claim_file
-from hamail.system.errors import SetupError
 from hamail.system.programs import ProgramError
 from hamail.system.trusted_files import Untrusted
 from tests.unit.admin.backup.pair import REFUSED, USAGE, Pair, exit_code
-from tests.unit.admin.backup.room import quiet
 
 GIB = 1 << 30
 
@@ -99,43 +95,20 @@ def test_a_strict_list_of_users_is_never_an_old_one(pair):
         users_of(Dovecot(""), strict=True, earlier=earlier)
 
 
-@pytest.fixture
-def server(pair, monkeypatch):
-    """A database server on the storage."""
-    fake = Mock(folder=pair.mount / "db", is_replicated=False, script=lambda: iter([b"SELECT 1;"]))
-    monkeypatch.setattr(sql_scripts, "server", lambda *_: fake)
-    monkeypatch.setattr(databases, "all_running_databases", lambda: [Database(kind="mariadb", name="db")])
-    monkeypatch.setattr(backup_databases, "live_folders", lambda _: [fake.folder])
-    return fake
-
-
-def test_a_dump_is_private_and_has_a_checksum(pair, server):
-    manifest = run.take_snapshot(pair.store, [], quiet)
-    (dump,) = manifest.dumps
-    backup_databases.verify(dump, manifest.dumps_folder())
-    assert (manifest.problems, dump.place) == ([], "storage")
-    assert (manifest.dumps_folder() / dump.file).stat().st_mode & 0o077 == 0
-
-
-@pytest.mark.parametrize("cause", ["server", "space"])
-def test_a_failed_dump_is_a_problem_and_leaves_no_older_or_partial_file(pair, server, monkeypatch, cause):
-    def broken_script():
-        yield b"SELECT"
-        raise SetupError("the server has gone")
-
-    run.take_snapshot(pair.store, [], quiet)
-    if cause == "server":
-        server.script = broken_script
-    else:
-        monkeypatch.setattr(databases, "spare_bytes", lambda _: 0)
-    manifest = run.take_snapshot(pair.store, [], quiet)
-    assert manifest.problems and not manifest.dumps and not list(manifest.dumps_folder().iterdir())
-
-
-@pytest.mark.parametrize("script", ["echo half", "echo complete; exit 1", "echo complete; exec sleep 600"])
-def test_a_dump_that_is_cut_short_fails_or_hangs_is_an_error(monkeypatch, script):
-    assert b"".join(sql_scripts._output(["echo", "complete"], {}, b"complete")) == b"complete\n"
-    if "sleep" in script:
-        monkeypatch.setattr(sql_scripts, "SILENCE_S", 0)
-    with pytest.raises(SetupError):
-        list(sql_scripts._output(["sh", "-c", script], {}, b"complete"))
+def test_only_private_namespaces_hold_a_users_own_mail(pair, monkeypatch):
+    namespaces = {
+        "public": {"type": "public", "prefix": "Public/", "location": "maildir:/srv/public"},
+        "virtual": {"prefix": "Virtual/", "location": "virtual:/etc/virtual"},
+        "off": {"prefix": "Off/", "disabled": "yes", "location": "maildir:~/off"},
+        "expunged": {"prefix": "Gone/", "location": "maildir:~/gone"},
+        "archive": {"prefix": "Old/", "location": "mdbox:~/old:INDEX=/srv/index/%u"},
+        "alias": {"prefix": "mail/"},
+        "inbox": {"inbox": "yes", "separator": "/"},
+    }
+    blocks = [ConfigBlock("namespace", name, values) for name, values in namespaces.items()]
+    config = ConfigBlock(values={"mail_location": "maildir:~/mail", "lazy_expunge": "Gone/"}, blocks=blocks)
+    monkeypatch.setattr(users, "read_settings", lambda *_: config)
+    ann = Dovecot("").describe({"ann": {"home": "/srv/ann"}})["ann"]
+    assert [space["mail_path"] for space in ann.namespaces] == ["/srv/ann/mail", "/srv/ann/old"]
+    assert ann.paths == ["/srv/ann/mail", "/srv/ann/old", "/srv/index/ann"]
+    assert set(ann.ignored) == {"Public/", "Virtual/", "Gone/", "mail/"}

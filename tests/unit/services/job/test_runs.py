@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from hamail.ocf.codes import Code, Failure
 from hamail.services.backup import agent as backup_agent
 from hamail.services.job import runner, schedule, scheduler, units
 from hamail.services.job.schedule import Job, Record
+from hamail.services.job.scheduler import launch as real_launch
 from hamail.system import processes
 
 
@@ -161,3 +163,22 @@ def test_the_backup_agent_runs_a_scheduled_backup_of_its_own_repository(job, mon
     monkeypatch.setattr(scheduler, "mounted_at", lambda _: None)
     monkeypatch.setattr(scheduler, "run_with_deadline", Mock(side_effect=scheduler.ProbeFailed("not mounted")))
     assert backup_agent.monitor(call) is None and reported.call_args.args[1]
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_the_runner_starts_in_the_jobs_slice(job, monkeypatch, exit_code):
+    systemd_run = Mock(return_value=Mock(code=exit_code))
+    monkeypatch.setattr(scheduler.commands, "run", systemd_run)
+    with pytest.raises(Failure) if exit_code else nullcontext():
+        real_launch(job)
+    assert f"--slice={units.slice_name('mail', 'job')}" in systemd_run.call_args.args[0]
+
+
+def test_a_command_moves_into_its_groups_slice(monkeypatch, tmp_path):
+    move = Mock()
+    monkeypatch.setattr(systemd_units, "systemd_runs", lambda: True)
+    monkeypatch.setattr(units.unit_inhibit, "FOLDER", tmp_path)
+    monkeypatch.setattr(os, "posix_spawn", Mock())
+    monkeypatch.setattr(units, "_move_to_scope", move)
+    units.join_group("mail")
+    assert move.call_args.args[0] == units.slice_name("mail")
