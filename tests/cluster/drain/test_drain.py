@@ -1,73 +1,19 @@
 """No sender notices a planned move. HAMAIL_ROUNDS sets the number of switchovers under load."""
 
 import os
-import smtplib
-import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from statistics import median
 
-import pytest
-
+from tests.cluster.drain.support import holds_connections, open_smtp, switch
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
-from tests.lab.instruments import netns, other
-from tests.lab.kernel import in_netns
 from tests.lab.probe import outage
 from tests.lab.senders import send, senders, undelivered
 
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "3"))
 DRAIN = '\n[groups.mail.resources.drain]\nagent = "hamail:drain"\nafter = ["vip"]\n'
-
-
-def switch(world: World) -> None:
-    target = other(world.active)
-    world.ctl(WITNESS, "switchover mail --yes --force")
-    world.until_active(target)
-
-
-def holds_connections(world: World, node: str) -> bool:
-    return "hamail_drain" in world.nodes[node].run("nft list tables").stdout
-
-
-def connect(world: World, port: int) -> socket.socket:
-    with in_netns(netns(world.lab, "client")):
-        return socket.create_connection((world.lab.addresses.vip, port), 20)
-
-
-def open_smtp(world: World) -> smtplib.SMTP:
-    with in_netns(netns(world.lab, "client")):
-        return smtplib.SMTP(world.lab.addresses.vip, 25, "client.test", 20)
-
-
-def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_told(world: World) -> None:
-    former = world.active
-    with closing(open_smtp(world)) as smtp, connect(world, 143) as imap, ThreadPoolExecutor() as pool:
-        imap.sendall(b"a LOGIN idle@example.test any\r\nb SELECT INBOX\r\nc IDLE\r\n")
-        assert any(line.startswith(b"+") for line in imap.makefile("rb"))
-        smtp.helo()
-        smtp.mail("a@client.test")
-        smtp.rcpt("once@example.test")
-        time.sleep(2.2)  # The connection is now as silent as an idle one.
-        moved = pool.submit(world.ctl, WITNESS, f"standby {former} --yes --force")
-        world.until(lambda: holds_connections(world, former), 20, "the drain has begun")
-        held = pool.submit(send, world.lab, (world.lab.addresses.vip6, 25), 0)
-        with connect(world, 143) as second:
-            assert second.recv(99).startswith(b"* OK")
-        world.nodes[former].run("bash -c 'head -1 </dev/tcp/127.0.0.1/25 | grep ^220'")
-        assert not held.done() and smtp.data("Subject: slow\r\n\r\ntext")[0] == 250
-        smtp.quit()
-        finished_s = time.monotonic()
-        with suppress(ConnectionResetError):
-            while imap.recv(999):
-                pass
-        print(f"the idle IMAP client was told {time.monotonic() - finished_s:.3f} s after the last mail")
-        moved.result()
-        assert not held.result().error
-    world.until_active(other(former))
-    world.until(lambda: not holds_connections(world, former), 5, "the rules are removed")
-    world.ctl(WITNESS, f"unstandby {former}")
 
 
 def test_a_sender_that_postscreen_keeps_waiting_is_served(world: World) -> None:
@@ -104,22 +50,6 @@ def test_an_idle_smtp_connection_is_not_waited_for(world: World) -> None:
         smtp.helo()
         switch(world)
     world.apply(source, interrupt=True)
-
-
-@pytest.mark.parametrize("planned", [True, False])
-def test_queued_mail_is_delivered_after_a_move(world: World, planned: bool) -> None:
-    former = world.nodes[world.active]
-    former.run("postconf -e defer_transports=lmtp; postfix reload; postconf -h defer_transports")
-    attempt = send(world.lab, (world.lab.addresses.vip, 25), 0.1)
-    waiting = f"grep -rqa {attempt.id} /srv/mail/queue/deferred"
-    world.until(lambda: former.run(waiting, check=False).returncode == 0, 10, "the mail is deferred")
-    former.run("postconf -X defer_transports; sync -f /srv/mail")
-    if planned:
-        switch(world)
-    else:
-        world.lab.cut(former.name)
-        world.until_active(other(former.name), 30)
-    world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 20, "the mail is delivered")
 
 
 def test_a_long_queue_is_not_flushed(world: World) -> None:

@@ -1,0 +1,66 @@
+"""A planned move lets mail under way finish, and queued mail is delivered after every move."""
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+
+from tests.cluster.drain.support import connect, holds_connections, open_smtp, switch
+from tests.cluster.patient_lab import patient_worlds
+from tests.cluster.world import World
+from tests.lab.cluster import WITNESS
+from tests.lab.instruments import other
+from tests.lab.senders import send, undelivered
+
+
+@pytest.fixture(scope="module")
+def worlds() -> Iterator[list[World]]:
+    with patient_worlds() as running:
+        yield running
+
+
+def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_told(world: World) -> None:
+    former = world.active
+    with closing(open_smtp(world)) as smtp, connect(world, 143) as imap, ThreadPoolExecutor() as pool:
+        imap.sendall(b"a LOGIN idle@example.test any\r\nb SELECT INBOX\r\nc IDLE\r\n")
+        assert any(line.startswith(b"+") for line in imap.makefile("rb"))
+        smtp.helo()
+        smtp.mail("a@client.test")
+        smtp.rcpt("once@example.test")
+        time.sleep(2.2)  # The connection is now as silent as an idle one.
+        moved = pool.submit(world.ctl, WITNESS, f"standby {former} --yes --force")
+        world.until(lambda: holds_connections(world, former), 20, "the drain has begun")
+        held = pool.submit(send, world.lab, (world.lab.addresses.vip6, 25), 0)
+        with connect(world, 143) as second:
+            assert second.recv(99).startswith(b"* OK")
+        world.nodes[former].run("bash -c 'head -1 </dev/tcp/127.0.0.1/25 | grep ^220'")
+        assert not held.done() and smtp.data("Subject: slow\r\n\r\ntext")[0] == 250
+        smtp.quit()
+        finished_s = time.monotonic()
+        with suppress(ConnectionResetError):
+            while imap.recv(999):
+                pass
+        print(f"the idle IMAP client was told {time.monotonic() - finished_s:.3f} s after the last mail")
+        moved.result()
+        assert not held.result().error
+    world.until_active(other(former))
+    world.until(lambda: not holds_connections(world, former), 5, "the rules are removed")
+    world.ctl(WITNESS, f"unstandby {former}")
+
+
+@pytest.mark.parametrize("planned", [True, False])
+def test_queued_mail_is_delivered_after_a_move(world: World, planned: bool) -> None:
+    former = world.nodes[world.active]
+    former.run("postconf -e defer_transports=lmtp; postfix reload; postconf -h defer_transports")
+    attempt = send(world.lab, (world.lab.addresses.vip, 25), 0.1)
+    waiting = f"grep -rqa {attempt.id} /srv/mail/queue/deferred"
+    world.until(lambda: former.run(waiting, check=False).returncode == 0, 10, "the mail is deferred")
+    former.run("postconf -X defer_transports; sync -f /srv/mail")
+    if planned:
+        switch(world)
+    else:
+        world.lab.cut(former.name)
+        world.until_active(other(former.name), 60)
+    world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 20, "the mail is delivered")
