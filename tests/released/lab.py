@@ -14,7 +14,7 @@ from tests.lab.lab import Lab, Missing, silent, top_folder
 from tests.lab.node import ENVIRONMENT, Node
 from tests.lab.profile import Profile
 from tests.lab.switch import ip_batch
-from tests.released.releases import Release
+from tests.released.releases import WITH_BACKUPS, Release
 
 NEW_PACKAGE, OLD_PACKAGE = "/root/new.deb", "/root/old.deb"
 OLD_HAMAILCTL = "/opt/old/bin/python -I /opt/old/bin/hamailctl"  # a copy that the upgrade does not replace
@@ -28,6 +28,17 @@ cp -r state/. /var/lib/hamail
 chown -R hamail: /var/lib/hamail
 chmod -R go= /var/lib/hamail
 cp -a /usr/lib/hamail /opt/old
+"""
+
+# The stored cluster has backups, and one job that succeeds and one that fails. Each mail server gets the repository.
+BACKUPS = "/var/backups/released"
+RESTORE_JOBS = f"""
+unit() {{ printf '[Service]\\nType=oneshot\\nExecStart=%s\\n' "$2" >"/etc/systemd/system/$1"; }}
+unit dovecot-good.service /bin/true
+unit dovecot-bad.service /bin/false
+umask 077
+secret=/etc/hamail/secrets/backup
+printf "RESTIC_REPOSITORY='{BACKUPS}/repository'\\nRESTIC_PASSWORD='%s'\\n" "$(cat {BACKUPS}/backup-password)" >"$secret"
 """
 
 
@@ -65,6 +76,8 @@ class ReleasedLab(Lab):
 
     def up(self, **options: Any) -> None:
         """The cluster comes up in maintenance, as it was saved, so no group starts."""
+        if self.release in WITH_BACKUPS:
+            options["packages"] = ("restic",)
         super().up(**options, hamail=False, furnish=self._restore_data, volatile=True)
         self._connect_second_addresses()
 
@@ -88,6 +101,9 @@ class ReleasedLab(Lab):
         self.release.unpack(node.root / "root/data")
         script = f"cd /root/data/{node.name}{RESTORE}"
         subprocess.run(["chroot", node.root, "sh", "-ec", script], check=True, env=ENVIRONMENT)
+        if self.release in WITH_BACKUPS and node.name in cluster.MAIL_NODES:
+            self.release.unpack_mail(node.root / BACKUPS.lstrip("/"))
+            subprocess.run(["chroot", node.root, "sh", "-ec", RESTORE_JOBS], check=True, env=ENVIRONMENT)
         for channel in self.spec.get("notify", {}).get("channels", {}).values():
             if "url_file" in channel:
                 secret = node.root / channel["url_file"].lstrip("/")

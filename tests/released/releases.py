@@ -5,6 +5,7 @@ To add a release, add its row and these files:
     VERSION-surface.json     the names that it offers; see surface.py
     VERSION-reads.json.xz    what its hamaild and its executor can read; see reads.py
     VERSION-nodes.tar.xz     the stored data of one of its clusters; see pack.py
+    VERSION-mail.tar.xz      that cluster's mail disk and its repository of backups; see pack.py
     VERSION.jsonl.xz         logs with their results, if it has a new edition; see record.py
 """
 
@@ -25,7 +26,7 @@ FOLDER = Path(__file__).parent
 class Stored:
     """What the stored data holds beyond the status.json and situation.json in it."""
 
-    last_entry: int
+    last_entry: int  # the last one with a command
     maintenance_since: int  # the data is always saved during maintenance
     events: int  # up to the last entry
     revoked: tuple[str, ...] = ()  # nodes whose certificates the CA has revoked
@@ -61,20 +62,28 @@ class Release:
 
     def unpack(self, folder: Path) -> None:
         """Each node's /etc/hamail goes to NODE/etc, and its /var/lib/hamail to NODE/state."""
-        with tarfile.open(self.archive) as archive:
-            for member in archive:  # Python 3.11.2 of Debian 12 has no extraction filters.
-                if member.isfile():
-                    file = folder / member.name
-                    file.parent.mkdir(parents=True, exist_ok=True)
-                    file.write_bytes(archive.extractfile(member).read())
-                    file.chmod(member.mode & 0o755)
-                elif member.isdir():
-                    (folder / member.name).mkdir(parents=True, exist_ok=True)
+        _unpack(self.archive, folder)
+
+    def unpack_mail(self, folder: Path) -> None:
+        """The mail disk goes to `disk`, and the backups go to `repository`, beside its password and its lists."""
+        _unpack(FOLDER / f"{self.version}-mail.tar.xz", folder)
 
     def reported(self, document: str) -> dict[str, Any]:
         """The "status" or the "situation" of the stored cluster, as one of its nodes reported it."""
         with tarfile.open(self.archive) as archive:
             return json.load(archive.extractfile(f"{document}.json"))
+
+
+def _unpack(packed: Path, folder: Path) -> None:
+    with tarfile.open(packed) as archive:
+        for member in archive:  # Python 3.11.2 of Debian 12 has no extraction filters.
+            if member.isfile():
+                file = folder / member.name
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_bytes(archive.extractfile(member).read())
+                file.chmod(member.mode & 0o755)
+            elif member.isdir():
+                (folder / member.name).mkdir(parents=True, exist_ok=True)
 
 
 RELEASES = (
@@ -100,7 +109,14 @@ RELEASES = (
             *("message ports_ask", "message ports_told", "message digests_ask", "message digests_told"),
         ),
     ),
+    Release(
+        "0.3.0",
+        commit="f6bed05b",
+        edition=2,
+        stored=Stored(last_entry=2082, maintenance_since=2079, events=65, revoked=("n4", "n5"), waiting=("chat",)),
+    ),
 )
+WITH_BACKUPS = RELEASES[2:]  # These also have jobs and sync.
 FIRST = RELEASES[0]  # the only one that refuses unknown fields, so it has some tests of its own
 
 

@@ -12,34 +12,57 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 from xml.etree import ElementTree
 
 import click
 from click.testing import CliRunner
 
+from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.api.server import command_handlers
 from hamail.api.server.server import ControlServer
 from hamail.cli.main import cli
 from hamail.core.model.admin_command_table import ORDERS
 from hamail.core.model.alerts import Alert
+from hamail.core.model.manual_takeover import TakeoverRequest
 from hamail.core.model.notifications import MoveSummary, Notification
 from hamail.core.model.state import Severity
+from hamail.daemon.manual_takeover import ManualTakeover
 from hamail.ocf import agent, codes, parameters, replica, trouble
 
 ROOT = Path(__file__).parents[2]
 
 
-def command_line(command: click.Command = cli, typed: str = "hamailctl") -> Iterator[str]:
-    yield typed
-    for parameter in command.params:
-        form = "{} <{}>" if isinstance(parameter, click.Argument) else "{} {}"
-        yield from (form.format(typed, name) for name in parameter.opts + parameter.secondary_opts)
+def _commands(command: click.Command = cli, typed: str = "hamailctl") -> Iterator[tuple[str, click.Command]]:
+    yield typed, command
     if isinstance(command, click.Group):
         with click.Context(command) as context:
             below = {name: command.get_command(context, name) for name in command.list_commands(context)}
         for name, subcommand in below.items():
-            yield from command_line(subcommand, f"{typed} {name}")
+            yield from _commands(subcommand, f"{typed} {name}")
+
+
+def _parameters() -> Iterator[tuple[str, click.Parameter]]:
+    for typed, command in _commands():
+        for parameter in command.params:
+            form = "{} <{}>" if isinstance(parameter, click.Argument) else "{} {}"
+            for name in parameter.opts + parameter.secondary_opts:
+                yield form.format(typed, name), parameter
+
+
+def command_line() -> Iterator[str]:
+    yield from (typed for typed, _ in _commands())
+    yield from (typed for typed, _ in _parameters())
+
+
+def fixed_choices() -> Iterator[str]:
+    """The words that an option or an argument accepts, such as the names of drills."""
+    for typed, parameter in _parameters():
+        yield from (f"{typed} {word}" for word in getattr(parameter.type, "choices", ()))
+
+
+def exit_codes() -> Iterator[str]:
+    return (f"{code.value} {code.name.lower()}" for code in ExitCode)
 
 
 def _schemas() -> Iterator[tuple[str, dict[str, Any]]]:
@@ -180,6 +203,13 @@ def api_routes() -> Iterator[str]:
         yield from (f"POST /v1/{order.path} {field}" for field in order.request.__struct_encode_fields__)
 
 
+def takeover_routes() -> Iterator[str]:
+    """hamaild adds these routes itself, so `api_routes` does not see them."""
+    routes = ManualTakeover.routes(MagicMock())
+    yield from (f"{route.methods[0]} {route.path}" for route in routes)
+    yield from (f"POST {routes[0].path} {field}" for field in TakeoverRequest.__struct_encode_fields__)
+
+
 def units_and_rules() -> Iterator[str]:
     """The units that the manual tells people to use, and the Prometheus rules that their alert routes may name."""
     pages = {*(ROOT / "docs").rglob("*.md")} - {*(ROOT / "docs/dev").rglob("*.md")}
@@ -208,6 +238,9 @@ AREAS: dict[str, Callable[[], Iterator[str]]] = {
     "notifications": notifications,
     "api": api_routes,
     "installed": units_and_rules,
+    "choices": fixed_choices,
+    "exit codes": exit_codes,
+    "takeover api": takeover_routes,
 }
 
 if __name__ == "__main__":

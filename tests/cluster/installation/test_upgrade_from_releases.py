@@ -15,7 +15,7 @@ from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import SERVICES, other
 from tests.lab.lab import Missing
 from tests.released.lab import NEW_PACKAGE, OLD_HAMAILCTL, ReleasedLab
-from tests.released.releases import RELEASES, Release
+from tests.released.releases import RELEASES, WITH_BACKUPS, Release
 
 LISTS = {"revisions": "config history", "scheduled": "scheduled", "incidents": "incident list", "moves": "history"}
 DPKG_S = 180.0
@@ -143,6 +143,19 @@ def ask_questions(world: ReleasedWorld, node: str, stored: dict[str, Any]) -> No
     assert [name for name in MAIL_NODES if answer.reports[name].machine is None] == []
 
 
+def continue_the_backups(world: ReleasedWorld, release: Release) -> None:
+    """The jobs still have their results, and this version adds a good backup to those of the release."""
+
+    def failing(jobs: list[dict[str, Any]]) -> dict[str, bool]:
+        return {job["resource"]: bool(job["failure"]["error"]) for job in jobs}
+
+    expected = failing(release.reported("status")["jobs"])
+    world.until(lambda: failing(world.ask("status")["jobs"]) == expected, HEALTHY_S, f"the jobs fail as in {expected}")
+    world.ctl(world.active, "backup run --name upgraded", timeout_s=DPKG_S)
+    backups = world.ctl_json(world.active, "backup list")["backups"]
+    assert {"released", "upgraded"} <= {backup["name"] for backup in backups if backup["good"]}
+
+
 def replace_the_old_executor(world: ReleasedWorld, release: Release) -> None:
     """First it gets a changed resource, which it either applies or leaves for the next start."""
     active, epoch, vip = world.active, world.epoch(), f"{world.lab.addresses.vip}/24"
@@ -192,7 +205,10 @@ def test_upgrade_node_by_node(released: ReleasedWorld, release: Release) -> None
     world = released
     generations = {node: world.nodes[node].generation for node in NODES}
     connections = upgrade_unnoticed(world, release)
-    world.apply(world.source().replace('"fence_lab"', '"fence_lab"\nkind = "power-strip"'))
+    if release in WITH_BACKUPS:
+        continue_the_backups(world, release)
+    if "power-strip" not in world.source():
+        world.apply(world.source().replace('"fence_lab"', '"fence_lab"\nkind = "power-strip"'))
     replace_the_old_executor(world, release)
     start_stopped_groups(world)
     assert generations == {node: world.nodes[node].generation for node in NODES}, "a node was fenced"
