@@ -37,8 +37,8 @@ unit() {{ printf '[Service]\\nType=oneshot\\nExecStart=%s\\n' "$2" >"/etc/system
 unit dovecot-good.service /bin/true
 unit dovecot-bad.service /bin/false
 umask 077
-secret=/etc/hamail/secrets/backup
-printf "RESTIC_REPOSITORY='{BACKUPS}/repository'\\nRESTIC_PASSWORD='%s'\\n" "$(cat {BACKUPS}/backup-password)" >"$secret"
+password=$(cat {BACKUPS}/backup-password)
+printf "RESTIC_REPOSITORY='{BACKUPS}/repository'\\nRESTIC_PASSWORD='%s'\\n" "$password" >/etc/hamail/secrets/backup
 """
 
 

@@ -149,11 +149,16 @@ def continue_the_backups(world: ReleasedWorld, release: Release) -> None:
     def failing(jobs: list[dict[str, Any]]) -> dict[str, bool]:
         return {job["resource"]: bool(job["failure"]["error"]) for job in jobs}
 
+    def good_backups() -> dict[str, str]:
+        backups = world.ctl_json(world.active, "backup list", timeout_s=DPKG_S)["backups"]
+        return {backup["id"]: backup["name"] for backup in backups if backup["good"]}
+
     expected = failing(release.reported("status")["jobs"])
     world.until(lambda: failing(world.ask("status")["jobs"]) == expected, HEALTHY_S, f"the jobs fail as in {expected}")
-    world.ctl(world.active, "backup run --name upgraded", timeout_s=DPKG_S)
-    backups = world.ctl_json(world.active, "backup list")["backups"]
-    assert {"released", "upgraded"} <= {backup["name"] for backup in backups if backup["good"]}
+    before = good_backups()
+    world.ctl(world.active, "backup run", timeout_s=DPKG_S)
+    after = good_backups()
+    assert after.keys() - before.keys() and "released" in after.values()
 
 
 def replace_the_old_executor(world: ReleasedWorld, release: Release) -> None:

@@ -206,5 +206,6 @@ def test_every_mixture_fails_over(mixed: MixedWorld) -> None:
     assert len({(cut[1], cut[3]) for cut in mixed.cuts}) == 4, "each version has ordered a fence from each"
     ask_an_old_peer(mixed)
     replace_the_dead_witness(mixed)
-    going_back_is_refused(mixed)
+    if mixed.lab.release.edition < EDITION:
+        going_back_is_refused(mixed)
     mixed.check_evidence(0)

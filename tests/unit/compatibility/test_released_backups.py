@@ -126,7 +126,7 @@ def restore_all_files(version):
         for user in room.users:
             (saved,) = manifest.users[user].paths
             room.home(user).mkdir()
-            (target / str(manifest.in_tree(saved)).lstrip("/")).rename(room.home(user) / "mail")
+            sh("mv", target / str(manifest.in_tree(saved)).lstrip("/"), room.home(user) / "mail")
             sh("chown", "-R", f"{UID}:{UID}", room.home(user))
         assert comparable(served_mails(room), with_uids=True) == comparable(mails, with_uids=True)
         restored += len(mails)

@@ -22,7 +22,7 @@ def main(argv, environ):
         return 0
     if action == "monitor" and environ["OCF_RESKEY_CRM_meta_interval"] == "0":
         return 7
-    given = [environ["OCF_RESKEY_CRM_meta_hamail_" + key] for key in ("leaving", "resources")]
+    given = [environ.get("OCF_RESKEY_CRM_meta_hamail_" + key, "") for key in ("leaving", "resources")]
     with open(environ["OCF_RESKEY_state"] + ".log", "a") as log:
         print(action, *given, sep=",", file=log)
     return 0

@@ -1,6 +1,7 @@
 """Who may change a name, and when the agent reports that all is well."""
 
 import dns.rcode
+import dns.resolver
 import msgspec
 import pytest
 
@@ -204,6 +205,17 @@ def test_the_servers_are_remembered_for_when_the_primary_is_down(site):
     assert site.call("n1", later_s=20) == SERVER
     assert site.start("n2", 3) == MOVING  # This node knows no server, so nothing confirms its address.
     assert site.call("n2", later_s=20) == ELSEWHERE
+
+
+def test_a_server_outside_the_zone_is_looked_up_and_remembered(site, monkeypatch):
+    site.zone.set(ZONE, "NS", "ns.provider.test.")
+    with monkeypatch.context() as patch:
+        patch.setattr(dns.resolver, "resolve", lambda _, kind, **__: ["127.0.0.2"] if kind == "A" else [])
+        assert site.start("n1", 1) == GOOD
+    assert site.start("n1", 2) == GOOD
+    site.freeze_secondary()
+    site.secondary.point(FAR)
+    assert site.call("n1", later_s=60) == MOVING
 
 
 def test_a_name_that_the_primary_shows_elsewhere_voids_the_agreement(site):

@@ -43,6 +43,12 @@ def test_a_connection_shows_that_the_server_owes_an_answer(connection):
     assert found.received_ms_ago < found.sent_ms_ago
 
 
+@pytest.mark.parametrize(("packed", "address"), [("::ffff:192.0.2.1", "192.0.2.1"), ("2001:db8::1", "2001:db8::1")])
+def test_an_ipv4_client_of_an_ipv6_socket_counts_for_the_ipv4_address(packed, address):
+    identity = bytes(4) + socket.inet_pton(socket.AF_INET6, packed)
+    assert str(sockets._local_address(socket.AF_INET6, identity)) == address
+
+
 @pytest.mark.privileged
 def test_a_reset_reaches_the_client_and_can_be_repeated(connection):
     listener, client, _ = connection
