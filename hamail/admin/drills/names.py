@@ -5,9 +5,9 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from hamail import registry
 from hamail.admin.drills.report import Check, Names
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.services.dns.settings import Settings
 from hamail.services.vip.provider.api import ProviderError
 
@@ -19,8 +19,7 @@ class NameWatch:
     """It asks the servers itself, in a thread. It does nothing for a group without hamail:dns."""
 
     def __init__(self, spec: ClusterSpec, group: str, source: str, now_ms: Callable[[], float]) -> None:
-        resources = spec.groups[group].resources
-        self._settings = [Settings.of(r.parameters) for r in resources if r.agent == registry.DNS_AGENT]
+        self._settings = [Settings.of(resource.parameters) for resource in GroupParts(spec.groups[group]).dns_names]
         self._addresses = {node: spec.nodes[node].public_addresses for node in spec.groups[group].nodes}
         self._source = source
         self._now_ms = now_ms
@@ -49,7 +48,8 @@ class NameWatch:
 
         answers = [answer for settings, found in self._servers for answer in servers.survey(settings, found)]
         for node, addresses in self._addresses.items():
-            self._problems[node] = "; ".join(filter(None, dict.fromkeys(a.disagreement(addresses) for a in answers)))
+            disagreements = dict.fromkeys(answer.disagreement(addresses) for answer in answers)
+            self._problems[node] = "; ".join(filter(None, disagreements))
             if not self._problems[node] and node != self._source:
                 self._agreed_ms[node] = self._now_ms()
 

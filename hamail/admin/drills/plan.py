@@ -9,6 +9,7 @@ from hamail.admin.drills.report import Check, Expectation, limit_ms
 from hamail.core.forecast import sandbox
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, RequiredProof, Timings
 from hamail.core.model.drills import Fault
+from hamail.core.model.group_parts import agent_type
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.model.status import Status
 from hamail.core.state import placement_vetoes, proof_of_stop
@@ -56,15 +57,15 @@ class DrillPlan(Struct, frozen=True, kw_only=True):
 
 
 def plan_drill(
-    state: ClusterState, t: Timings, name: str, group: str, duration_ms: int, resource: str, objective: int | None
+    state: ClusterState, timings: Timings, name: str, group: str, duration_ms: int, resource: str, objective: int | None
 ) -> DrillPlan:
     """Plan the drill called `name`. The group must be configured and have an active node."""
     spec = state.spec
-    g = state.group(group)
-    source = g.owner or ""
+    group_state = state.group(group)
+    source = group_state.owner or ""
     site_nodes = spec.site_of(source) if name == SITE_LOSS else ()
-    outside = (n for n in spec.groups[group].nodes if n not in (source, *site_nodes))
-    others = [n for n in outside if not placement_vetoes.first_veto(state, group, n)]
+    outside = (node for node in spec.groups[group].nodes if node not in (source, *site_nodes))
+    others = [node for node in outside if not placement_vetoes.first_veto(state, group, node)]
     target = source if name == SERVICE_KILL else (others[0] if others else "")
     device, by = _choose_fence_device(state, source)
     return DrillPlan(
@@ -72,14 +73,14 @@ def plan_drill(
         group=group,
         source=source,
         target=target,
-        epoch=g.epoch,
+        epoch=group_state.epoch,
         node=by if name == NODE_LOSS else source,
         device=device,
         power_by=by,
         duration_ms=duration_ms,
         resource=resource,
         site_nodes=site_nodes,
-        expected=_expected_outage(state, t, name, group, source, target, objective),
+        expected=_expected_outage(state, timings, name, group, source, target, objective),
     )
 
 
@@ -90,11 +91,11 @@ def with_postscreen_delay(plan: DrillPlan, delay_ms: int) -> DrillPlan:
     """
     if not delay_ms:
         return plan
-    e = plan.expected
+    expected = plan.expected
     total = plan.expected.rto_ms + delay_ms
-    limit = e.limit_ms + (delay_ms if e.objective_ms is None else 0)
-    basis = f"postscreen's wait {delay_ms} ms + {e.basis}"
-    return replace(plan, expected=replace(e, rto_ms=total, limit_ms=limit, basis=basis))
+    limit = expected.limit_ms + (delay_ms if expected.objective_ms is None else 0)
+    basis = f"postscreen's wait {delay_ms} ms + {expected.basis}"
+    return replace(plan, expected=replace(expected, rto_ms=total, limit_ms=limit, basis=basis))
 
 
 def _choose_fence_device(state: ClusterState, target: str) -> tuple[str, str]:
@@ -107,27 +108,29 @@ def _choose_fence_device(state: ClusterState, target: str) -> tuple[str, str]:
 
 
 def _expected_outage(
-    state: ClusterState, t: Timings, name: str, group: str, source: str, target: str, objective: int | None
+    state: ClusterState, timings: Timings, name: str, group: str, source: str, target: str, objective: int | None
 ) -> Expectation:
-    e = sandbox.estimates_for(state, group)
+    estimates = sandbox.estimates_for(state, group)
     spec = state.spec.groups[group]
     fenced = name != SITE_LOSS and (
         spec.requires is RequiredProof.FENCING
         or (spec.requires is RequiredProof.COPIES and bool(state.spec.fence_devices_for(source)))
     )
-    wait = {"fencing": e.fence_ms} if fenced else {"waiting for the lease": _lease_wait_ms(spec, t)}
-    loss = {"detection": t.detection_ms, **wait, "start": e.start_ms}
+    wait = {"fencing": estimates.fence_ms} if fenced else {"waiting for the lease": _lease_wait_ms(spec, timings)}
+    loss = {"detection": timings.detection_ms, **wait, "start": estimates.start_ms}
     parts = {
-        SWITCHOVER: {"stop": e.stop_ms, "start": e.start_ms},
-        SERVICE_KILL: {"restart": e.restart_ms},
+        SWITCHOVER: {"stop": estimates.stop_ms, "start": estimates.start_ms},
+        SERVICE_KILL: {"restart": estimates.restart_ms},
         NODE_LOSS: loss,
         NETWORK_LOSS: loss,
         SITE_LOSS: loss,
-        STORAGE_LOSS: {"noticing": _storage_detection_ms(spec), "stop": e.stop_ms, "start": e.start_ms},
+        STORAGE_LOSS: {"noticing": _storage_detection_ms(spec), "stop": estimates.stop_ms, "start": estimates.start_ms},
     }[name]
     total = sum(parts.values())
     basis = " + ".join(f"{word} {ms} ms" for word, ms in parts.items())
-    origin = f"as in the last {e.seen} moves" if e.seen else "assumed, since no move has measured it yet"
+    origin = "assumed, since no move has measured it yet"
+    if estimates.seen:
+        origin = f"as in the last {estimates.seen} moves"
     return Expectation(
         rto_ms=total,
         limit_ms=limit_ms(total, objective),
@@ -138,14 +141,14 @@ def _expected_outage(
     )
 
 
-def _lease_wait_ms(spec: GroupSpec, t: Timings) -> int:
+def _lease_wait_ms(spec: GroupSpec, timings: Timings) -> int:
     """Return the time from detecting a node's failure until its group may start elsewhere without a fence."""
-    wait = t.watchdog_wait_ms if spec.requires is RequiredProof.WATCHDOG else t.wait_ms
-    return max(0, wait - t.detection_ms)
+    wait = timings.watchdog_wait_ms if spec.requires is RequiredProof.WATCHDOG else timings.wait_ms
+    return max(0, wait - timings.detection_ms)
 
 
 def _storage_detection_ms(spec: GroupSpec) -> int:
-    intervals = [r.monitor_interval_ms for r in spec.resources if r.agent.endswith(":filesystem")]
+    intervals = [resource.monitor_interval_ms for resource in spec.resources if agent_type(resource) == "filesystem"]
     return min([DEEP_CHECK_MS, *intervals])
 
 
@@ -183,7 +186,7 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
 
     `here_only` is True if the drill's test client runs on this machine.
     """
-    group = next((g for g in status.groups if g.name == plan.group), None)
+    group = next((view for view in status.groups if view.name == plan.group), None)
     yield Check(
         name="this node hears a majority",
         ok=status.quorum and not status.why_not_ready,
@@ -209,21 +212,22 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
         ok=still_ms >= SINCE_MOVE_MIN_MS or plan.name == SERVICE_KILL,
         detail=f"it moved {max(0, still_ms) // 1000} s ago; wait for {SINCE_MOVE_MIN_MS // 1000} s",
     )
-    able = [c for c in group.candidates if c.can_take_over and c.node != group.owner]
-    why = "; ".join(f"{c.node}: {c.reason}" for c in group.candidates if c.node != group.owner and not c.can_take_over)
+    spares = [candidate for candidate in group.candidates if candidate.node != group.owner]
+    able = [spare for spare in spares if spare.can_take_over]
+    why = "; ".join(f"{spare.node}: {spare.reason}" for spare in spares if not spare.can_take_over)
     yield Check(name="another node could take over", ok=bool(able), detail=why)
-    ready = {n.name: n for n in status.nodes}
+    ready = {node.name: node for node in status.nodes}
     source = ready.get(plan.source)
-    broken = {} if source is None else {d: w for d, w in source.fence_devices.items() if w}
+    broken = {} if source is None else {device: error for device, error in source.fence_devices.items() if error}
     working = source is not None and len(broken) < len(source.fence_devices)
     if plan.name in CUTS_POWER:
-        fence_errors = "; ".join(f"{d}: {w}" for d, w in broken.items()) or "no device is configured"
+        fence_errors = "; ".join(f"{device}: {error}" for device, error in broken.items()) or "no device is configured"
         if plan.name == NODE_LOSS and state.spec.groups[plan.group].requires is RequiredProof.COPIES:
             fence_errors += f"; the drill {NETWORK_LOSS} tests a failover without one"
         needs = plan.name == NODE_LOSS or state.spec.groups[plan.group].requires is RequiredProof.FENCING
         if needs or working:
             yield Check(name=f"a fence device of {plan.source} answers", ok=working, detail=fence_errors)
-    lost = [n.name for n in status.nodes if not n.alive]
+    lost = [node.name for node in status.nodes if not node.alive]
     yield Check(name="every node is heard", ok=not lost, detail=f"{', '.join(lost)} unreachable")
     if plan.name != SERVICE_KILL and here_only:
         inside = status.node in state.spec.groups[plan.group].nodes
@@ -233,7 +237,7 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
     yield Check(name="no other drill", ok=not busy, detail="hamailctl drill --abort ends it")
 
 
-def site_checks(state: ClusterState, status: Status, plan: DrillPlan, t: Timings) -> Iterator[Check]:
+def site_checks(state: ClusterState, status: Status, plan: DrillPlan, timings: Timings) -> Iterator[Check]:
     """Yield the checks that show whether the other sites could take over automatically."""
     spec = state.spec
     lost = plan.site_nodes
@@ -247,16 +251,16 @@ def site_checks(state: ClusterState, status: Status, plan: DrillPlan, t: Timings
     yield Check(name="every node of the site can be cut off", ok=not witnesses, detail=detail)
     yield Check(name="this node is in another site", ok=status.node not in lost, detail="run the drill on the witness")
     for group in (group for group in status.groups if group.owner in lost):
-        g = state.group(group.name)
+        group_state = state.group(group.name)
         wanted = spec.groups[group.name]
         why = proof_of_stop.why_lease_expiry_is_no_proof(
-            wanted.requires, g, state.node(g.owner or ""), state.maintenance
+            wanted.requires, group_state, state.node(group_state.owner or ""), state.maintenance
         )
         yield Check(name=f"{group.name} can move without a fence", ok=not why, detail=render_reason(why or ""))
         old = {copy.node for copy in group.copies if not copy.current}
         detail = f"the copy on {' and '.join(sorted(old))} is old" if old else "no spare there is ready"
         able = not group.no_failover and bool(set(group.spares) - old - set(lost))
         yield Check(name=f"another site could run {group.name}", ok=able, detail=group.no_failover or detail)
-        needed_ms = max(needed_ms, t.detection_ms + _lease_wait_ms(wanted, t) + GRANT_MARGIN_MS)
+        needed_ms = max(needed_ms, timings.detection_ms + _lease_wait_ms(wanted, timings) + GRANT_MARGIN_MS)
     detail = f"give --duration {needed_ms // 1000 + 1}s or more"
     yield Check(name="the site stays away until the lease has ended", ok=plan.duration_ms >= needed_ms, detail=detail)

@@ -6,7 +6,6 @@ import imaplib
 import shlex
 import subprocess
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
@@ -16,6 +15,7 @@ from hamail.monitoring.probe.connection import IMAP_PROTOCOLS
 from hamail.monitoring.probe.delivery_check import MailboxCursor, fetch_new_ids
 from hamail.monitoring.probe.prober import IdleSessions, ProbePlan, Prober
 from hamail.monitoring.probe.result_records import AnyRecord, ConnectionAttempt, RunStart
+from hamail.system.waiting import wait_until
 
 STEADY_MS = 1000.0  # Every probe must succeed for this long before service counts as restored.
 REMOTE_STOP_TIMEOUT_S = 90.0
@@ -79,7 +79,7 @@ class LocalProbe:
         account = self._plan.account
         if prober is None or account is None or not (prober.sends_mail and prober.reads_mail):
             return None
-        service = next(s for s in self._plan.services if s.name in IMAP_PROTOCOLS)
+        service = next(service for service in self._plan.services if service.name in IMAP_PROTOCOLS)
         try:
             fetch_new_ids(service, account, prober.run_id, MailboxCursor())
         except (OSError, imaplib.IMAP4.error) as error:
@@ -191,10 +191,5 @@ def services_are_stable(lines: Sequence[AnyRecord], services: Sequence[str], now
 
 
 def wait_steady(probe: Probe, services: Sequence[str], seconds: float) -> bool:
-    end_s = time.monotonic() + seconds
-    since = probe.now_ms()
-    while time.monotonic() < end_s:
-        if services_are_stable(probe.lines(), services, probe.now_ms(), since):
-            return True
-        time.sleep(0.1)
-    return False
+    since_ms = probe.now_ms()
+    return wait_until(lambda: services_are_stable(probe.lines(), services, probe.now_ms(), since_ms), seconds, 0.1)

@@ -39,11 +39,17 @@ def _document(report: DrillReport, *timeline: Block) -> Document:
         return f"{at_ms - (report.fault_ms or report.started_ms):+.0f} ms"
 
     gaps = [
-        (g.service, offset(g.from_ms), _format_ms(g.ms), str(report.failed_checks.get(g.service, 0)))
-        for g in report.gaps
+        (gap.service, offset(gap.from_ms), _format_ms(gap.ms), str(report.failed_checks.get(gap.service, 0)))
+        for gap in report.gaps
     ]
-    phases = [(p.name, offset(p.from_ms), offset(p.to_ms), _format_ms(p.to_ms - p.from_ms)) for p in report.phases]
-    checks = [": ".join(filter(None, (CHECK_RESULTS[c.ok], c.name, "" if c.ok else c.detail))) for c in report.checks]
+    phases = [
+        (phase.name, offset(phase.from_ms), offset(phase.to_ms), _format_ms(phase.to_ms - phase.from_ms))
+        for phase in report.phases
+    ]
+    checks = []
+    for check in report.checks:
+        detail = "" if check.ok else check.detail
+        checks.append(": ".join(filter(None, (CHECK_RESULTS[check.ok], check.name, detail))))
     blocks = (
         Paragraph(f"{report.group} of cluster {report.cluster}, {format_utc(report.started_ms)}"),
         Facts(headline_figures(report), prominent=True),
@@ -162,9 +168,9 @@ def draw_timeline(report: DrillReport, lines: Sequence[AnyRecord]) -> Html:
         return Html()
     # Begin the timeline just before the fault or outage. It ends just after the failover, because including a much
     # later event, such as a node's reboot, would make the outage too small to see.
-    begin_ms = min([report.fault_ms, *(g.from_ms for g in report.gaps)]) - BEFORE_MS
-    back_ms = [g.to_ms for g in report.gaps if g.to_ms is not None] or [report.ended_ms]
-    x = _TimeScale(begin_ms, max(back_ms + [p.to_ms for p in report.phases]) + AFTER_MS)
+    begin_ms = min([report.fault_ms, *(gap.from_ms for gap in report.gaps)]) - BEFORE_MS
+    back_ms = [gap.to_ms for gap in report.gaps if gap.to_ms is not None] or [report.ended_ms]
+    x = _TimeScale(begin_ms, max(back_ms + [phase.to_ms for phase in report.phases]) + AFTER_MS)
     shown = [line for line in lines if x.begin_ms <= line.at_ms <= x.end_ms]
     rows: list[Html] = []
     y = TOP
@@ -187,7 +193,7 @@ def draw_timeline(report: DrillReport, lines: Sequence[AnyRecord]) -> Html:
 
 
 def _axis(zero_ms: float, x: _TimeScale, bottom: int) -> Iterator[Html]:
-    step = next((s for s in STEPS_MS if (x.end_ms - x.begin_ms) / s <= TICKS_MAX), STEPS_MS[-1])
+    step = next((step_ms for step_ms in STEPS_MS if (x.end_ms - x.begin_ms) / step_ms <= TICKS_MAX), STEPS_MS[-1])
     for number in range(-int((zero_ms - x.begin_ms) // step), int((x.end_ms - zero_ms) // step) + 1):
         at = x(zero_ms + number * step)
         yield tag("line", x1=at, y1=24, x2=at, y2=bottom, stroke="#e4e6e9")

@@ -134,7 +134,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         rto = self.rto_ms
         limit = self.expected.limit_ms
         if rto is None:
-            gone = ", ".join(g.service for g in self.gaps if g.to_ms is None) or "no service"
+            gone = ", ".join(gap.service for gap in self.gaps if gap.to_ms is None) or "no service"
             found.append(f"service did not come back: {gone}")
         elif rto > limit:
             found.append(f"the outage of {rto} ms is longer than {limit} ms")

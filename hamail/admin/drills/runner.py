@@ -12,6 +12,7 @@ from math import inf
 
 from msgspec.structs import replace
 
+from hamail.admin.drills.abort import is_confirmed_off
 from hamail.admin.drills.names import NameWatch
 from hamail.admin.drills.plan import FAULTS, NODE_LOSS, SERVICE_KILL, STORAGE_LOSS, SWITCHOVER, DrillPlan
 from hamail.admin.drills.probe import Probe, services_are_stable
@@ -25,6 +26,7 @@ from hamail.core.model.state import ClusterState, Move, Phase
 from hamail.core.wording import render_reason
 from hamail.monitoring.probe import result_records
 from hamail.monitoring.probe.availability import answer_times, longest_gap_after
+from hamail.system.waiting import wait_until
 
 POLL_S = 0.1
 ANSWER_TIMEOUT_S = 90.0  # How long to wait for the result from the node that injects the fault.
@@ -96,14 +98,14 @@ class Drill:
         return self._state
 
     def _wait_until(self, condition: Callable[[], bool], seconds: float, *, even_if_stopped: bool = False) -> bool:
-        end_s = time.monotonic() + seconds
-        while not condition():
+        def holds() -> bool:
+            if condition():
+                return True
             if not even_if_stopped and not self.aborted:
                 self._raise_if_aborted()
-            if time.monotonic() > end_s:
-                return False
-            time.sleep(POLL_S)
-        return True
+            return False
+
+        return wait_until(holds, seconds, POLL_S)
 
     def _raise_if_aborted(self) -> None:
         """Raise DrillAborted if the administrator has stopped the drill, in this process or with `drill --abort`."""
@@ -160,25 +162,23 @@ class Drill:
         done = self.client.send_order(body)
         if not rehearse and fault is not Fault.POWER_ON:
             self._fault_order_id = done.index
-        found: list[DrillOrder] = []
+        latest = DrillOrder(
+            id=done.index, fault=fault, group=plan.group, epoch=plan.epoch, node=body.node, target=plan.source
+        )
 
-        def answered() -> bool:
+        def is_answered() -> bool:
+            nonlocal latest
             state = self.state()
-            order = state.drill
-            if order is not None and order.id == done.index:
-                found[:] = [order]
-            gone = state.applied >= done.index and (order is None or order.id != done.index)
-            return gone or bool(found and found[0].result)
+            if state.drill is not None and state.drill.id == done.index:
+                latest = state.drill
+                return bool(latest.result)
+            return state.applied >= done.index  # The request has been ended or replaced.
 
         # True if the node is about to cut its own network. It then cannot report a result until the network is back, so
         # wait only briefly.
         cut_off = fault in (Fault.NETWORK_LOSS, Fault.SITE_LOSS) and not rehearse
-        self._wait_until(answered, 1.0 if cut_off else ANSWER_TIMEOUT_S, even_if_stopped=True)
-        if found:
-            return found[0]
-        return DrillOrder(
-            id=done.index, fault=fault, group=plan.group, epoch=plan.epoch, node=body.node, target=plan.source
-        )
+        self._wait_until(is_answered, 1.0 if cut_off else ANSWER_TIMEOUT_S, even_if_stopped=True)
+        return latest
 
     def run(self) -> None:
         """Inject the fault, wait for recovery, and restore redundancy. Cluster errors become notes in the report."""
@@ -194,7 +194,7 @@ class Drill:
                 f"Stopping, since {self.aborted}: undoing as much as possible. Press Ctrl-C again to exit at once."
             )
         except ControlError as error:
-            self.notes.append(f"hamaild: {error.reason}" + "".join(f"; {r}" for r in error.reasons))
+            self.notes.append("; ".join((f"hamaild: {error.reason}", *error.reasons)))
             if self.fault_ms is None:
                 self.fault = error.reason
         self.probe.end_sessions()
@@ -243,16 +243,19 @@ class Drill:
             with suppress(BadAnswer, SurelyNotDone):
                 self._reachable -= {node.name for node in self.client.status().nodes if not node.alive}
         state = self.state()
-        g = state.group(self.plan.group)
+        group = state.group(self.plan.group)
         # Ending the drill gives the fence devices back, so every group must have left a lost site by then.
-        if g.phase is not Phase.ACTIVE or any(one.owner in self.plan.site_nodes for one in state.groups.values()):
+        if group.phase is not Phase.ACTIVE or any(
+            other.owner in self.plan.site_nodes for other in state.groups.values()
+        ):
             return False
-        if g.epoch != self.plan.epoch:
+        if group.epoch != self.plan.epoch:
             return True
         if self.plan.name in (SERVICE_KILL, STORAGE_LOSS):
             repaired = any(
-                e.index > self.first_event and e.group == self.plan.group and e.kind not in ("drill", "note")
-                for e in state.events
+                event.group == self.plan.group and event.kind not in ("drill", "note")
+                for event in state.events
+                if event.index > self.first_event
             )
             assert self.fault_ms is not None
             waited = self.plan.name == SERVICE_KILL and self.probe.now_ms() - self.fault_ms > OUTAGE_WAIT_MS
@@ -276,12 +279,10 @@ class Drill:
         if self.fault_ms is None:
             return
         try:
-            if (
-                self._wait_until(
-                    lambda: self._is_redundant() or self._is_source_fenced(), REDUNDANT_S, even_if_stopped=True
-                )
-                and self._is_source_fenced()
-            ):
+            self._wait_until(
+                lambda: self._is_redundant() or self._is_source_fenced(), REDUNDANT_S, even_if_stopped=True
+            )
+            if self._is_source_fenced():
                 self._switch_on()
             if self._wait_until(self._is_redundant, REDUNDANT_S, even_if_stopped=True):
                 self.redundant_ms = self.probe.now_ms() - self.fault_ms
@@ -296,11 +297,16 @@ class Drill:
             status = self.client.status()
         except (BadAnswer, SurelyNotDone):
             return False
-        groups = all(g.phase is Phase.ACTIVE for g in status.groups)
-        if any(g.name == self.plan.group and g.copies and not g.spares for g in status.groups):
-            return False  # The former owner's copy is still catching up.
-        able = all(n.alive and (n.witness or (n.joined and n.ready)) and n.fence is None for n in status.nodes)
-        return groups and able and not self._is_failover_pending()
+        for group in status.groups:
+            if group.phase is not Phase.ACTIVE:
+                return False
+            if group.name == self.plan.group and group.copies and not group.spares:
+                return False  # The former owner's copy is still catching up.
+        for node in status.nodes:
+            is_ready = node.witness or (node.joined and node.ready)
+            if not node.alive or not is_ready or node.fence is not None:
+                return False
+        return not self._is_failover_pending()
 
     def _is_failover_pending(self) -> bool:
         """True if the drill has powered off the active node, but the failover has not happened yet.
@@ -314,9 +320,8 @@ class Drill:
     def _is_source_fenced(self) -> bool:
         """True if the formerly active node has been fenced. Only then may the drill switch that node on again."""
         state = self.state()
-        node = state.node(self.plan.source)
-        held = any(g.owner == self.plan.source for g in state.groups.values())
-        return node.incarnation is None and node.fence is None and not held and node.fenced_at > self.first_event
+        source = self.plan.source
+        return is_confirmed_off(state, source) and state.node(source).fenced_at > self.first_event
 
     def _switch_on(self) -> None:
         if not self.plan.power_by:
@@ -343,27 +348,27 @@ class Drill:
         """Return `report` with the drill's measurements filled in. Call this after the probe has stopped."""
         lines = self.probe.lines()
         state = self.state()
-        moves = [m for m in state.moves if m.id > self.first_event and m.group == self.plan.group]
+        moves = [move for move in state.moves if move.id > self.first_event and move.group == self.plan.group]
         if len(moves) > 1:
             self.notes.append(f"{self.plan.group} moved {len(moves)} times")
-        g = state.group(self.plan.group)
+        group = state.group(self.plan.group)
         # After a storage-loss drill, the group may stay on its original node, because remounting there also fixes the
         # fault.
         also_allowed = (self.plan.source,) if self.plan.name == STORAGE_LOSS else ()
-        if self.fault_ms is not None and self.plan.target and g.owner not in (self.plan.target, *also_allowed):
-            self.notes.append(f"{self.plan.group} is on {g.owner or 'no node'}, not on {self.plan.target}")
-        events = [e for e in state.events if e.index > self.first_event][:EVENTS_MAX]
-        dns = self.names.result(g.owner or "", self.fault_ms or 0, wait=not self.aborted)
+        if self.fault_ms is not None and self.plan.target and group.owner not in (self.plan.target, *also_allowed):
+            self.notes.append(f"{self.plan.group} is on {group.owner or 'no node'}, not on {self.plan.target}")
+        events = [event for event in state.events if event.index > self.first_event][:EVENTS_MAX]
+        dns = self.names.result(group.owner or "", self.fault_ms or 0, wait=not self.aborted)
         return replace(
             report,
             dns=dns,
             reachable=() if self.aborted else tuple(sorted(self._reachable)),
-            target=g.owner or "",
+            target=group.owner or "",
             ended_ms=self.probe.now_ms(),
             fault_ms=self.fault_ms,
             fault=self.fault,
-            phases=tuple(x for m in moves for x in move_phases(m)),
-            told=tuple(Told(at_ms=e.at_ms, sentence=render_reason(e.sentence)) for e in events),
+            phases=tuple(phase for move in moves for phase in move_phases(move)),
+            told=tuple(Told(at_ms=event.at_ms, sentence=render_reason(event.sentence)) for event in events),
             gaps=() if self.fault_ms is None else service_outages(lines, self.services, self.fault_ms),
             failed_checks=count_failed_checks(lines, self.fault_ms),
             mails=mail_statistics(lines),
@@ -380,8 +385,8 @@ def move_phases(move: Move) -> tuple[Span, ...]:
     rank = {stamp.value: number for number, stamp in enumerate(Milestone)}
     points = sorted(move.stamps.items(), key=lambda item: (item[1], rank.get(item[0], len(rank))))
     return tuple(
-        Span(name=PHASE_NAMES.get((a, b), f"until {b}"), from_ms=from_ms, to_ms=to_ms)
-        for (a, from_ms), (b, to_ms) in pairwise(points)
+        Span(name=PHASE_NAMES.get((begin, end), f"until {end}"), from_ms=from_ms, to_ms=to_ms)
+        for (begin, from_ms), (end, to_ms) in pairwise(points)
         if to_ms > from_ms
     )
 
