@@ -10,7 +10,10 @@ from msgspec import Struct
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from hamail.admin.certificates.revoke import RevocationDocument
+from hamail.admin.drills.session import DrillDocument
+from hamail.admin.recovery.takeover import TakeoverDocument
 from hamail.admin.setup.new_node.results import InitDocument, JoinDocument
+from hamail.admin.system_mail import SystemMailDocument
 from hamail.api.messages import Scheduled, Why
 from hamail.cli import app, order_progress
 from hamail.cli.app import JSON_SCHEMA
@@ -42,7 +45,6 @@ from hamail.cli.commands import (
     restrictions,
     storage,
     sync,
-    takeover,
     timing_version_help,
 )
 from hamail.cli.page import command as page
@@ -97,7 +99,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "database-remove": (order_progress.OrderDocument, "The result of ending the replication of a database."),
     "dissolve": (local_machine.DissolveDocument, "The steps for leaving the cluster, and whether this node has left."),
     "doctor": (doctor.DoctorDocument, "The findings of all checks."),
-    "drill": (drill.DrillDocument, "The report of a drill, with its measurements and verdict."),
+    "drill": (DrillDocument, "The report of a drill, with its measurements and verdict."),
     "drill-abort": (drill.DrillAbortDocument, "The result of aborting a drill."),
     "drill-restore": (drill_restore.RestoreDrillDocument, "The result of practising a restore."),
     "error": (app.ErrorDocument, "From any command that fails: the message, its reasons and the exit code."),
@@ -172,9 +174,9 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "storage-reclaim": (storage.ReclaimDocument, "The storages that were repaired after a restore."),
     "switchover": (order_progress.OrderDocument, "The result of a planned move."),
     "sync": (sync.SyncDocument, "The files that differ between the mail servers, and the result of copying them."),
-    "system-mail-disable": (local_machine.SystemMailDocument, "The result of disabling system mail from the spare."),
-    "system-mail-enable": (local_machine.SystemMailDocument, "The result of enabling system mail from the spare."),
-    "takeover": (takeover.TakeoverDocument, "The result of a takeover by hand, or of its end."),
+    "system-mail-disable": (SystemMailDocument, "The result of disabling system mail from the spare."),
+    "system-mail-enable": (SystemMailDocument, "The result of enabling system mail from the spare."),
+    "takeover": (TakeoverDocument, "The result of a takeover by hand, or of its end."),
     "takeover-far": (far_copy.FarDocument, "The result of a takeover on a far server."),
     "test-mail": (MailTest, "The result of the test mail."),
     "timing": (timing_version_help.TimingDocument, "The durations that follow from `detection`."),

@@ -28,6 +28,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, NotifyView, Timings
 from hamail.core.model.jobs import JobView
 from hamail.core.model.log_commands import Annotate, AnyCommand, Outcome, UnknownOutcome
 from hamail.core.model.node_report import NodeReport
+from hamail.core.model.node_reset import is_rejoining
 from hamail.core.model.plan import SITUATION_MOVES_MAX, SITUATION_SCHEMA, NodeFacts, Situation
 from hamail.core.model.preflight import MaintenanceEndPreview, Preflight, PreflightRequest
 from hamail.core.model.reason import Reason, Text, as_reason, reason
@@ -224,7 +225,8 @@ class DaemonBackend:
         facts = engine.facts()
         health = self._shell.health()
         spec = state.spec if state.config.revision else engine.bootstrap
-        heard = sum(1 for n in spec.voters() if facts.node(n).alive)
+        voters = [facts.node(name) for name in spec.voters()]
+        heard = sum(1 for voter in voters if voter.alive and not is_rejoining(voter.cause))
         ends = self._certificate_expiries()
         return Status(
             schema=STATUS_SCHEMA,
@@ -271,6 +273,8 @@ class DaemonBackend:
         detail = (
             heard.problem if n.left is None else describe_current(n.left, heard.alive, restarted, state.maintenance.on)
         )
+        if heard.alive and is_rejoining(heard.cause):
+            detail = heard.problem
         never_joined = not (spec.nodes[name].witness or n.incarnation_index or n.incarnation)
         if (name in spec.joining or never_joined) and not heard.alive:
             detail = reason("unready.joining", node=name)

@@ -32,6 +32,7 @@ from hamail.daemon.executor_link import ExecutorLink, ExecutorRpc
 from hamail.daemon.mail_checks import MailBannerProber, MailTestRunner
 from hamail.daemon.manual_takeover import ManualTakeover
 from hamail.daemon.node_reports import ReportCollector
+from hamail.daemon.node_reset import NodeResetHandlers
 from hamail.daemon.notifier import Notifier
 from hamail.daemon.peer_rpc import PeerRpc
 from hamail.daemon.state_files import RevokedEpochsError, RevokedEpochsFile
@@ -142,6 +143,7 @@ class Daemon:
             notify_test_route(self.notifications.send_test),
             restore_note_route(),
             *self.takeover.routes(),
+            *NodeResetHandlers(self.engine, self.backend, self.consensus, node.state_dir).routes(),
         )
         self.prober = MailBannerProber(self.shell, self.reports)
         self.disk_space = DiskSpaceWatch(node.state_dir, self.shell.on_disk_full)

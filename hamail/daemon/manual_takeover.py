@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from hamail.api import http_server
 from hamail.api.http_server import json_response, read_json
 from hamail.core.model import executor_messages as a
-from hamail.core.model.base import FIRST_MANUAL_EPOCH, Epoch, Evidence, GroupName, ResourceName
+from hamail.core.model.base import FIRST_MANUAL_EPOCH, Epoch, Evidence, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.manual_takeover import (
     API_PATH,
@@ -31,45 +31,16 @@ from hamail.core.model.manual_takeover import (
     TakeoverRequest,
     groups_taken_over,
 )
+from hamail.core.model.node_reset import is_rejoining
+from hamail.core.model.plan import NodeFacts
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.core.model.state import ClusterState, CopyRecord
-from hamail.core.state.apply import apply, empty_state
 from hamail.core.state.replica_eligibility import replicated_resources
-from hamail.daemon.consensus import codec
-from hamail.daemon.consensus.journal import FILE as JOURNAL_FILE
-from hamail.daemon.consensus.journal_format import CorruptJournal, Entry, Snapshot, Truncated, scan
 from hamail.daemon.engine_shell import EngineShell, boottime_ns, wall_ms
 from hamail.daemon.executor_link import ExecutorFailed
+from hamail.daemon.saved_logs import ReplayedLog, replay_journal
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.tasks import Supervisor
-
-
-def replay_journal(folder: Path) -> tuple[ClusterState, int]:
-    """Rebuild the cluster's state from this node's Raft journal, including entries that may be uncommitted.
-
-    The running hamaild cannot supply this state, because it applies no entries without a majority. Return the state and
-    the time of the last entry. If the journal is unreadable, return the empty state.
-    """
-    state = empty_state(0)
-    at_ms = 0
-    entries = dict[int, bytes]()
-    try:
-        for record in scan((folder / JOURNAL_FILE).read_bytes())[0]:
-            if isinstance(record, Snapshot):
-                state = msgspec.msgpack.decode(record.data, type=ClusterState)
-            elif isinstance(record, Entry):
-                entries[record.index] = record.command
-            elif isinstance(record, Truncated):
-                entries = {index: entry for index, entry in entries.items() if index < record.index}
-        for index, entry in entries.items():
-            if entry != codec.NO_OP:
-                command = codec.decode_command(entry).command
-                state = apply(state, index, command)[0] if index > state.applied else state
-                at_ms = command.at_ms
-    except (OSError, CorruptJournal, codec.CodecError, msgspec.MsgspecError):
-        return empty_state(0), 0
-    return state, at_ms
-
 
 POLL_S = 0.5
 # The most checks whether the Raft log has recorded the manual takeover. Several may be needed, because a majority that
@@ -77,7 +48,8 @@ POLL_S = 0.5
 RECORD_POLLS = 40
 # During a manual takeover, the executor stops a group after these times unless hamaild keeps extending them. This is a
 # dead-man's switch. The executor accepts at most an hour.
-SOFT_DEADLINE_NS, HARD_DEADLINE_NS = (minutes * 60 * 10**9 for minutes in (50, 55))
+SOFT_DEADLINE_NS = 50 * 60 * 10**9
+HARD_DEADLINE_NS = 55 * 60 * 10**9
 # The first id for requests to the executor during a takeover. It is large so that the ids never collide with the ids of
 # the engine's requests.
 FIRST_REQUEST_ID = 1 << 40
@@ -159,6 +131,8 @@ class ManualTakeover:
                 starting=duty.starting,
                 running=tuple(self._held) if self._diverted else (),
                 problems=tuple(self._problems),
+                has_executor=self._diverted,
+                caught_up=self._engine.caught_up,
             )
         )
 
@@ -170,12 +144,13 @@ class ManualTakeover:
             if body.action == "end":
                 await self._end()
                 return await self._handle_progress(request)
-            state, at_ms = await asyncio.to_thread(replay_journal, self._state_dir / "log")
-            spec = state.spec if state.config.revision else self._engine.spec
-            plan = self._plan(body, spec, state, at_ms)
+            saved = await asyncio.to_thread(replay_journal, self._state_dir / "log")
+            spec = saved.state.spec if saved.state.config.revision else self._engine.spec
+            plan = self._plan(body, spec, saved)
             if body.action == "look":
                 return json_response(plan)
-            if unconfirmed := sorted(set(plan.must_be_off) - set(body.off)):
+            unconfirmed = sorted(set(plan.must_be_off) - set(body.off))
+            if unconfirmed:
                 raise http_server.refused(f"nobody has confirmed that {' and '.join(unconfirmed)} is off", ())
             self._duty.starting = True
             self._problems = []
@@ -183,46 +158,67 @@ class ManualTakeover:
             self._tasks.report_on_failure("start of a takeover", self._begin(spec, plan, body.force))
             return await self._handle_progress(request)
 
-    def _plan(self, body: TakeoverRequest, spec: ClusterSpec, state: ClusterState, at_ms: int) -> TakeoverPlan:
-        engine = self._engine
-        taken = self._duty.groups
-        me = engine.me
-        facts = engine.facts()
+    def _plan(self, body: TakeoverRequest, spec: ClusterSpec, saved: ReplayedLog) -> TakeoverPlan:
+        me = self._engine.me
+        state = saved.state
         own = [name for name, group in spec.groups.items() if me in group.nodes]
-        names = body.groups or [name for name in own if state.group(name).stopped is None]
-        others = sorted({node for name in names if name in own for node in spec.groups[name].nodes} - {me})
-        heard = [node for node in engine.members.peers if facts.node(node).alive]
+        names = body.groups or tuple(name for name in own if state.group(name).stopped is None)
+        servers = sorted({node for name in names if name in own for node in spec.groups[name].nodes} - {me})
         refusals = [f"{me} cannot run a group called {name}" for name in names if name not in own]
-        theirs = {node: (*(facts.node(node).holds or ()), *groups_taken_over(facts.node(node).cause)) for node in heard}
-        refusals += [f"{node} has {name}" for node in heard for name in names if name in theirs[node]]
-        refusals += [
-            f"another node has run {name} meanwhile" for name in names if taken.get(name, TakeoverRecord()).overruled
-        ]
+        refusals += self._why_groups_run_elsewhere(names)
         if not names:
             refusals.append(f"{me} has no group to start; name one that was stopped, or run this on a mail server")
-        elif not taken and self._reaches_majority():
-            refusals.append(f"{me} reaches a majority, so the cluster decides; see: hamailctl status")
-        elif not taken:
-            refusals += [f"{node} is not off: its hamaild answers" for node in others if node in heard]
-            refusals += [f"{name} has not stopped here yet; see: hamailctl status" for name in engine.local.held]
+        elif not self._duty.groups:
+            refusals += self._why_first_takeover_is_unsafe(servers)
         if refusals:
             raise http_server.refused(f"{me} does not take over; nothing was changed", tuple(refusals))
-        copies = {
-            name: {r: self._local_replica_state(state, name, r) for r in replicated_resources(spec.groups[name])}
-            for name in names
-        }
+        copies = {}
+        for name in names:
+            resources = replicated_resources(spec.groups[name])
+            copies[name] = {resource: self._local_replica_state(state, name, resource) for resource in resources}
+        heard = self._heard_peers()
+        rejoining = tuple(node for node in servers if node in heard and is_rejoining(heard[node].cause))
         return TakeoverPlan(
             node=me,
-            known_at_ms=at_ms,
+            known_at_ms=saved.last_entry_ms,
             copies=copies,
-            must_be_off=tuple(node for node in others if node not in heard),
+            must_be_off=tuple(node for node in servers if node not in heard or node in rejoining),
+            rejoining=rejoining,
             source=state.config.source,
             warnings=(OLD_NODES_WARNING,) if state.config.revision and state.edition < 2 else (),
         )
 
+    def _heard_peers(self) -> dict[NodeName, NodeFacts]:
+        facts = self._engine.facts()
+        return {name: facts.node(name) for name in self._engine.members.peers if facts.node(name).alive}
+
+    def _why_groups_run_elsewhere(self, names: tuple[GroupName, ...]) -> list[str]:
+        refusals = []
+        for node, facts in self._heard_peers().items():
+            theirs = (*(facts.holds or ()), *groups_taken_over(facts.cause))
+            refusals += [f"{node} has {name}" for name in names if name in theirs]
+        refusals += [f"another node has run {name} meanwhile" for name in names if self._record(name).overruled]
+        return refusals
+
+    def _why_first_takeover_is_unsafe(self, servers: list[NodeName]) -> list[str]:
+        engine = self._engine
+        if self._reaches_majority():
+            return [f"{engine.me} reaches a majority, so the cluster decides; see: hamailctl status"]
+        refusals = []
+        for node, facts in self._heard_peers().items():
+            # A server without its state file may stay on. It cannot take over too, because this node answers.
+            may_stay_on = is_rejoining(facts.cause) and not engine.rejoining
+            if node in servers and not may_stay_on:
+                refusals.append(f"{node} is not off: its hamaild answers")
+        refusals += [f"{name} has not stopped here yet; see: hamailctl status" for name in engine.local.held]
+        return refusals
+
+    def _record(self, name: GroupName) -> TakeoverRecord:
+        return self._duty.groups.get(name, TakeoverRecord())
+
     def _local_replica_state(self, state: ClusterState, group: GroupName, resource: ResourceName) -> CopyRecord:
         """Return the state of this node's replica. A replica promoted by an earlier takeover counts as up to date."""
-        if resource in self._duty.groups.get(group, TakeoverRecord()).promoted:
+        if resource in self._record(group).promoted:
             return CopyRecord(current=True, primary=True)
         if self._engine.local.copies.restoration.was_restored(group, resource):
             return CopyRecord()
@@ -262,18 +258,20 @@ class ManualTakeover:
         """
         name = group.name
         before = self._duty.groups
-        earlier = before.get(name, TakeoverRecord())
-        forced = tuple(r for r, copy in copies.items() if force or not copy.current or r in earlier.forced)
+        earlier = self._record(name)
+        forced = tuple(
+            resource for resource, copy in copies.items() if force or not copy.current or resource in earlier.forced
+        )
         await self._save(before | {name: TakeoverRecord(promoted=tuple(copies), forced=forced)})
-        terms = {
-            resource: CopyInstructions(
+        instructions = {}
+        for resource, copy in copies.items():
+            is_forced = resource in forced or copy.forced
+            instructions[resource] = CopyInstructions(
                 nodes={node: spec.nodes[node].address for node in group.nodes},
                 alone=tuple(node for node in group.nodes if node != self._engine.me),
-                forced=resource in forced or copy.forced,
-                run=None if resource in forced or copy.primary or copy.forced else copy.run,
+                forced=is_forced,
+                run=None if is_forced or copy.primary else copy.run,
             )
-            for resource, copy in copies.items()
-        }
         epoch = max(wall_ms(), FIRST_MANUAL_EPOCH)
         now_ns = boottime_ns()
         start = a.StartGroup(
@@ -283,18 +281,23 @@ class ManualTakeover:
             soft_ns=now_ns + SOFT_DEADLINE_NS,
             hard_ns=now_ns + HARD_DEADLINE_NS,
             evidence=Evidence.CONFIRMED,
-            copies=terms,
+            copies=instructions,
         )
-        *steps, last = await self._ask_executor(start, a.GroupUp, a.GroupStartFailed)
-        if not isinstance(last, a.GroupStartFailed):
+        notices = await self._ask_executor(start, a.GroupUp, a.GroupStartFailed)
+        outcome = notices[-1]
+        if not isinstance(outcome, a.GroupStartFailed):
             self._held[name] = epoch
             return
-        self._problems.append(f"{name} could not be started: {last.resource}: {last.detail}")
-        started = {step.resource for step in steps if isinstance(step, a.ResourceUp) and step.group == name}
-        if last.clean:
-            promoted = tuple(r for r in copies if r in started or r in earlier.promoted)
-            kept = TakeoverRecord(promoted=promoted, forced=tuple(r for r in forced if r in promoted))
-            await self._save(before | {name: kept} if started else before)
+        self._problems.append(f"{name} could not be started: {outcome.resource}: {outcome.detail}")
+        if not outcome.clean:
+            return
+        started = {notice.resource for notice in notices if isinstance(notice, a.ResourceUp) and notice.group == name}
+        if not started:
+            await self._save(before)
+            return
+        promoted = tuple(resource for resource in copies if resource in started or resource in earlier.promoted)
+        still_forced = tuple(resource for resource in forced if resource in promoted)
+        await self._save(before | {name: TakeoverRecord(promoted=promoted, forced=still_forced)})
 
     async def _ask_executor(self, request: a.AnyRequest, *ends: type) -> list[a.AnyNotice]:
         """Send a request to the executor. Return its messages up to and including the first of a type in `ends`."""
@@ -315,15 +318,12 @@ class ManualTakeover:
         If a group turns out to run on another node too, stop the group on this node.
         """
         while self._duty.groups:
-            for name in [] if self._duty.starting else list(self._duty.groups):
-                async with self._changing:
-                    taken = self._duty.groups.get(name)
-                    if taken is not None and not taken.overruled and self._duty.runs_elsewhere(name):
-                        await self._save(self._duty.groups | {name: replace(taken, overruled=True)})
+            if not self._duty.starting:
+                await self._overrule_groups_that_run_elsewhere()
             for name, epoch in self._held.items():
                 number = next(self._numbers)
                 now_ns = boottime_ns()
-                if self._duty.groups.get(name, TakeoverRecord()).overruled:
+                if self._record(name).overruled:
                     self._send(a.StopGroup(id=number, group=name, epoch=epoch, why="it runs elsewhere", at_once=True))
                 else:
                     soft_ns = now_ns + SOFT_DEADLINE_NS
@@ -331,30 +331,42 @@ class ManualTakeover:
                     self._send(a.ExtendDeadlines(id=number, group=name, epoch=epoch, soft_ns=soft_ns, hard_ns=hard_ns))
             await asyncio.sleep(POLL_S)
 
+    async def _overrule_groups_that_run_elsewhere(self) -> None:
+        async with self._changing:
+            for name, record in list(self._duty.groups.items()):
+                if not record.overruled and self._duty.runs_elsewhere(name):
+                    await self._save(self._duty.groups | {name: replace(record, overruled=True)})
+
     async def _end(self) -> None:
         """End the manual takeover: delete its local record once the Raft log has recorded the takeover.
 
         hamailctl then restarts the executor. That restart stops the groups, and automatic failover resumes.
         """
-        engine = self._engine
-        duty = self._duty
-        promoted = any(taken.promoted for taken in duty.groups.values())
         for _ in range(RECORD_POLLS):
             if not self._reaches_majority():
-                raise http_server.refused(
-                    "there is no majority to hand back to; start the witness or another server", ()
-                )
-            known = engine.caught_up and engine.state.config.revision
-            if known and (all(map(duty.is_recorded, duty.groups)) if engine.state.edition >= 2 else not promoted):
+                problem = "there is no majority to hand back to; start the witness or another server"
+                raise http_server.refused(problem, ())
+            if self._may_forget_takeover():
                 await self._save({})
                 return
             await asyncio.sleep(POLL_S)
-        why = "see: hamailctl status" if engine.state.edition >= 2 else "it cannot until all nodes are upgraded"
+        why = "see: hamailctl status" if self._engine.state.edition >= 2 else "it cannot until all nodes are upgraded"
         raise http_server.not_done(f"the log has not recorded the takeover yet; {why}")
 
+    def _may_forget_takeover(self) -> bool:
+        state = self._engine.state
+        if not self._engine.caught_up or not state.config.revision:
+            return False
+        if state.edition < 2:  # Such a log cannot record a takeover, which matters only for replicated data.
+            return not any(record.promoted for record in self._duty.groups.values())
+        return all(map(self._duty.is_recorded, self._duty.groups))
+
     def _reaches_majority(self) -> bool:
+        """A node that has lost its state file answers, but cannot vote."""
         facts = self._engine.facts()
-        return sum(facts.node(node).alive for node in self._engine.members.voters) >= self._engine.majority()
+        voters = [facts.node(name) for name in self._engine.members.voters]
+        voting = [voter for voter in voters if voter.alive and not is_rejoining(voter.cause)]
+        return len(voting) >= self._engine.majority()
 
     def _send(self, request: a.AnyRequest) -> bool:
         return self._shell.executor is not None and self._shell.executor.send(request)

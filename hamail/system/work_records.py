@@ -42,6 +42,18 @@ def forget(procedure: str, group: str = "") -> None:
         RealDisk().sync_directory(FOLDER)
 
 
+def forget_all_except(procedure: str) -> None:
+    """Delete all other records, and what procedures keep beside them."""
+    for file in list(FOLDER.glob("*")):
+        if file != _file(procedure, ""):
+            file.unlink(missing_ok=True)
+
+
+def find(procedure: str) -> UnfinishedWork | None:
+    """Return the record of a procedure that belongs to this node, and not to a group."""
+    return next((work for work in read_all() if work.procedure == procedure and not work.group), None)
+
+
 def read_all() -> list[UnfinishedWork]:
     """Return the work that is running or was interrupted on this machine."""
     found = []

@@ -66,7 +66,8 @@ def plan_drill(
     site_nodes = spec.site_of(source) if name == SITE_LOSS else ()
     outside = (node for node in spec.groups[group].nodes if node not in (source, *site_nodes))
     others = [node for node in outside if not placement_vetoes.first_veto(state, group, node)]
-    target = source if name == SERVICE_KILL else (others[0] if others else "")
+    first_spare = next(iter(others), "")
+    target = source if name == SERVICE_KILL else first_spare
     device, by = _choose_fence_device(state, source)
     return DrillPlan(
         name=name,

@@ -22,13 +22,17 @@ MAINTENANCE_REASON = "taken over by hand; to hand it back: hamailctl takeover --
 
 def groups_taken_over(cause: Reason | None) -> tuple[GroupName, ...]:
     """Return the groups that a node took over by hand, as listed in `cause`, its reason for not being ready."""
-    groups = cause.values.get("groups") if cause is not None and cause.code == UNREADY_CODE else None
+    if cause is None or cause.code != UNREADY_CODE:
+        return ()
+    groups = cause.values.get("groups")
     return tuple(map(str, groups)) if isinstance(groups, tuple) else ()
 
 
-def taken_over_by(g: GroupState) -> NodeName | None:
+def taken_over_by(group: GroupState) -> NodeName | None:
     """Return the node that has taken this group over by hand, according to the log, or None."""
-    return g.maintenance.actor if g.maintenance is not None and g.maintenance.reason == MAINTENANCE_REASON else None
+    if group.maintenance is None or group.maintenance.reason != MAINTENANCE_REASON:
+        return None
+    return group.maintenance.actor
 
 
 class TakeoverRecord(Struct, frozen=True, kw_only=True):
@@ -57,6 +61,8 @@ class TakeoverPlan(Struct, frozen=True, kw_only=True):
     known_at_ms: int
     copies: dict[GroupName, dict[ResourceName, CopyRecord]]
     must_be_off: tuple[NodeName, ...]
+    # The servers among `must_be_off` that are on, but have lost their state files. They only must not run mail.
+    rejoining: tuple[NodeName, ...] = ()
     source: str = ""  # The newest configuration in the state file.
     warnings: tuple[str, ...] = ()
 
@@ -67,6 +73,8 @@ class TakeoverProgress(Struct, frozen=True, kw_only=True):
     starting: bool = False
     running: tuple[GroupName, ...] = ()
     problems: tuple[str, ...] = ()  # The errors from the last attempt to start the groups.
+    has_executor: bool = False  # True until a restart of the executor has returned it to the cluster's control.
+    caught_up: bool = True  # False until hamaild has applied the log, which needs a majority.
 
 
 def dissolve_command(keep: str) -> str:
@@ -82,5 +90,7 @@ def node_kept_by_dissolve(status: Status) -> str:
 
     That server sends no heartbeats, so the other nodes would fence it if it were not in maintenance.
     """
-    silent = (node for node in status.nodes if not node.alive)
-    return next((n.name for n in silent if n.maintenance and n.maintenance.reason == dissolve_command(n.name)), "")
+    for node in status.nodes:
+        if not node.alive and node.maintenance and node.maintenance.reason == dissolve_command(node.name):
+            return node.name
+    return ""

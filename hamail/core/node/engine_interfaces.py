@@ -76,6 +76,7 @@ class EngineContext(Protocol):
     leading: bool
     fatal_problem: str
     log_problem: str
+    rejoining: bool
     disk_full: bool
     stalled_ms: int
 

@@ -91,7 +91,7 @@ class ManualTakeover:
     @property
     def why_unready(self) -> Reason | None:
         groups = tuple(name for name, taken in sorted(self.groups.items()) if not taken.overruled)
-        return reason("unready.taken_over", groups=groups) if self.groups else None
+        return reason("unready.taken_over", groups=groups, rejoining=self.ctx.rejoining) if self.groups else None
 
     def _competing_node(self, name: GroupName) -> NodeName | None:
         """Return the other node that the log records as running the group, through a manual takeover or normally."""

@@ -29,7 +29,7 @@ def why_unready(ctx: EngineContext, host: LocalMachine, cleaning: BootCleanup) -
     if ctx.fatal_problem:
         return reason("unready.fault", detail=ctx.fatal_problem)
     if ctx.log_problem:
-        return reason("unready.log_stalled", detail=ctx.log_problem)
+        return reason("unready.log_stalled", detail=ctx.log_problem, rejoining=ctx.rejoining)
     if not ctx.caught_up:
         return reason("unready.behind")
     if not failure_detector.hears_majority(ctx.members, ctx.missed_nodes()):

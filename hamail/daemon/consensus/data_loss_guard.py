@@ -11,14 +11,18 @@ The node then receives the log, but does not vote, acknowledge or lead until a m
 
 A starting node waits for the marks of all peers before it votes or acknowledges anything. The wait has a timeout,
 because otherwise two nodes of three could not start while the third is dead.
+
+If a majority has lost data, no leader can be elected without it. An administrator can then let a node adopt the log of
+the others. For a short time, that node votes for them and acknowledges their entries, but still does not campaign.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 import structlog
 
-from hamail.core.model.base import NodeName
-from hamail.daemon.consensus.codec import Envelope, HistoryCheck, HistoryCheckAnswer, StepDown
+from hamail.core.model.base import LogIndex, NodeName
+from hamail.daemon.consensus.codec import AppendEntries, Envelope, HistoryCheck, HistoryCheckAnswer, PreVote, StepDown
 from hamail.daemon.consensus.journal import NO_MARK, Journal, JournalMark
 from hamail.daemon.consensus.journal_format import NONCE_BITS
 from hamail.daemon.consensus.raft_transport import RaftTransport
@@ -35,6 +39,13 @@ ADVANCE_INTERVAL_MS = 10_000
 INCARNATION_LEAP_MAX = 2**20
 
 log = structlog.get_logger("hamail.consensus.standing")
+
+
+class LogEnd(NamedTuple):
+    """The last entry of a log. As in Raft's elections, the greater one belongs to the newer log."""
+
+    last_term: int
+    last_index: LogIndex
 
 
 class DataLossGuard:
@@ -72,6 +83,9 @@ class DataLossGuard:
         self._terms: dict[NodeName, int] = {}
         self._step_down_asked_ns = 0
         self._advanced_ns = 0
+        self.log_ends: dict[NodeName, LogEnd] = {}  # From each peer's last PreVote or AppendEntries.
+        self._adopted: frozenset[NodeName] = frozenset()  # The peers whose log this node is adopting.
+        self._adopt_until_ns = 0
         self.has_copies = False
         self.copies_settled = False
         self._update_mute()
@@ -98,7 +112,22 @@ class DataLossGuard:
         about_history = isinstance(envelope.body, HistoryCheck | HistoryCheckAnswer)
         if about_history or not unverified:
             self._terms[peer] = max(envelope.term, self._terms.get(peer, 0))
-        return not about_history and not unverified
+        if about_history or unverified:
+            return False
+        if isinstance(envelope.body, PreVote):
+            self.log_ends[peer] = LogEnd(envelope.body.last_term, envelope.body.last_index)
+        elif isinstance(envelope.body, AppendEntries):
+            self.log_ends[peer] = LogEnd(envelope.body.previous_term, envelope.body.previous_index)
+        return not self._adopted or peer in self._adopted
+
+    def adopt_log(self, peers: Iterable[NodeName], until_ns: int) -> None:
+        """Take part in Raft with these peers only, although this node has lost data. The caller has checked ADR 14.
+
+        The permission is kept only in memory. If it ends before a leader is elected, this node is mute as before.
+        """
+        if self._journal.rejoining.pending:
+            self._adopted = frozenset(peers)
+            self._adopt_until_ns = until_ns
 
     def _handle_check_answer(self, peer: NodeName, answered: JournalMark, envelope: Envelope) -> None:
         known = self._journal.peer_marks.get(peer, NO_MARK)
@@ -133,6 +162,7 @@ class DataLossGuard:
         self._link.discard()
         self._journal.record_data_loss(mark)
         self._terms.clear()
+        self._adopted = frozenset()
         self._stand_down()
 
     def is_accepted_by(self, peer: NodeName) -> bool:
@@ -155,6 +185,8 @@ class DataLossGuard:
             self._link.enqueue(peer, HistoryCheck(*self._journal.peer_marks.get(peer, NO_MARK)))
         self._unverified_peers.clear()
         self._record_highest_possible_vote_term()
+        if now_ns >= self._adopt_until_ns:
+            self._adopted = frozenset()
         self._update_mute()
 
     def _queue_dummy_write_if_due(self, now_ns: int) -> bool:
@@ -214,15 +246,19 @@ class DataLossGuard:
         rejoining, term = self._journal.rejoining, self._journal.term
         if rejoining.above_term and caught_up == term > rejoining.above_term:
             self._journal.end_rejoining()
+            self._adopted = frozenset()
             self._update_mute()
             log.info("this node has caught up after losing its state file and votes again")
             return
         ready = leader is None or (rejoining.above_term and caught_up == term)
         if ready and now_ns - self._step_down_asked_ns >= STEP_DOWN_REPEAT_MS * MS:
             self._step_down_asked_ns = now_ns
+            if leader in self._adopted:
+                # That leader has nobody to hand over to. A higher term makes it hold a new election instead.
+                term += 1
             for peer in [leader] if leader is not None else self._peers:
                 self._link.enqueue(peer, StepDown(term))
 
     def _update_mute(self) -> None:
-        rejoining = self._journal.rejoining.pending
+        rejoining = self._journal.rejoining.pending and not self._adopted
         self._link.mute = rejoining or any(peer not in self._checked_by for peer in self._peers)

@@ -571,7 +571,7 @@ class SyncObjConsensus:
 
     @property
     def _may_campaign(self) -> bool:
-        return not self._link.mute and self._node in self._voters.names
+        return not self._link.mute and not self._journal.rejoining.pending and self._node in self._voters.names
 
     @property
     def _is_leader(self) -> bool:
@@ -588,6 +588,10 @@ class SyncObjConsensus:
             return None
         name: NodeName = member.id
         return name
+
+    @property
+    def recovery(self) -> DataLossGuard:
+        return self._recovery
 
     def health(self) -> ConsensusHealth:
         if self._library is None or self._stopped:

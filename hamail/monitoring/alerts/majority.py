@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from hamail.core.model.alerts import Alert, make_alert, with_next_step
 from hamail.core.model.base import NodeName
+from hamail.core.model.node_reset import adopters, is_rejoining
 from hamail.core.model.reason import Reason, reason, reason_code
 from hamail.core.model.state import Phase
 from hamail.core.model.status import GroupView, NodeView, Status
@@ -21,20 +22,27 @@ def quorum_alerts(status: Status) -> Iterator[Alert]:
         whom = _missing_voters_reason(status)
         yield with_next_step(make_alert("no-majority", me, render_statement(whom), whom), render_remedy(whom))
     elif not status.quorum:
-        yield make_alert("no-coordinator", me, f"nothing is decided: {me} knows of no coordinator{why and f' ({why})'}")
+        text = f"nothing is decided: {me} knows of no coordinator"
+        yield make_alert("no-coordinator", me, f"{text} ({why})" if why else text)
 
 
 def reaches_majority(status: Status) -> bool:
-    return sum(node.alive for node in status.voters) * 2 > len(status.voters)
+    return len(_voting_nodes(status)) * 2 > len(status.voters)
+
+
+def _voting_nodes(status: Status) -> list[NodeName]:
+    """A node that has lost its state file answers, but cannot vote."""
+    return [node.name for node in status.voters if node.alive and not is_rejoining(node.cause)]
 
 
 def _missing_voters_reason(status: Status) -> Reason:
-    """Return a Reason that lists the voters which this node cannot reach, and advises what to do about them."""
-    silent = sorted(
-        (node for node in status.voters if not node.alive), key=lambda node: _switch_on_sort_key(node, status)
-    )
-    names: tuple[NodeName, ...] = tuple(node.name for node in silent)
-    needed = len(status.voters) // 2 + 1 - (len(status.voters) - len(silent))
+    """Return a Reason that lists the voters whose votes are missing, and advises what to do about them."""
+    silent = [node for node in status.voters if not node.alive]
+    silent.sort(key=lambda node: _switch_on_sort_key(node, status))
+    names = tuple(node.name for node in silent)
+    needed = len(status.voters) // 2 + 1 - len(_voting_nodes(status))
+    if needed > len(silent):
+        return _lost_state_files_reason(status, names)
     # This node has no configuration, so either the cluster is new or the node has lost its state.
     if not status.config_revision:
         join = reason("minority.join", nodes=names)
@@ -42,6 +50,17 @@ def _missing_voters_reason(status: Status) -> Reason:
     step = reason("minority.switch_on", nodes=names, count="one is" if needed == 1 else f"{needed} are")
     since = tuple(reason("minority.silent", node=node.name, silent_ms=node.silent_ms) for node in silent)
     return reason("minority.missing", node=status.node, nodes=since, remedy=step)
+
+
+def _lost_state_files_reason(status: Status, silent: tuple[NodeName, ...]) -> Reason:
+    """So many nodes have lost their state files that all the others together are no majority."""
+    rejoining = tuple(node.name for node in status.voters if node.alive and is_rejoining(node.cause))
+    survivors = tuple(node.name for node in status.voters if node.name not in rejoining)
+    if survivors:
+        step = reason("minority.adopt", silent=silent, nodes=tuple(adopters(status.voters)), survivors=survivors)
+    else:
+        step = reason("minority.no_log")
+    return reason("minority.rejoining", node=status.node, nodes=rejoining, remedy=step)
 
 
 def _switch_on_sort_key(node: NodeView, status: Status) -> tuple[bool, bool]:
@@ -65,7 +84,9 @@ def last_known_state(group: GroupView, status: Status) -> Reason:
     if group.owner == me and group.phase is Phase.ACTIVE:
         if group.held or group.lease_ms:
             return _still_running_reason(group, status)
-        others = tuple(node for node in group.nodes if node != me)
+        # A server that answers without a vote has no majority either, so the group cannot be running there.
+        rejoining = {node.name for node in status.nodes if node.alive and is_rejoining(node.cause)}
+        others = tuple(node for node in group.nodes if node != me and node not in rejoining)
         if status.own_node is not None and reason_code(status.own_node.cause) == "unready.behind":
             return reason("minority.restarted", group=name, node=me, others=others)
         if not status.fault:
@@ -95,4 +116,6 @@ def why_without_majority(group: GroupView, status: Status, known: tuple[Reason, 
         whom = _missing_voters_reason(status)
         lines += [reason("why.minority", why=Reason(whom.code, whom.values)), reason("why.next", step=whom.remedy)]
     past = [line for line in known if line.code in ("why.last_step", "why.last_move")]
-    return (*lines, *([reason("why.last_known")] if past else []), *past)
+    if past:
+        lines += [reason("why.last_known"), *past]
+    return tuple(lines)

@@ -37,10 +37,13 @@ def node_alerts(node: NodeView, status: Status) -> Iterator[Alert]:
         lasted = (
             f"{node.silent_ms / 1000:.1f} s" if node.silent_ms < MINUTE_MS else format_rough_duration(node.silent_ms)
         )
-        role, kind = ("witness ", "witness-lost") if node.witness else ("", "node-not-heard")
+        role = "witness " if node.witness else ""
+        kind = "witness-lost" if node.witness else "node-not-heard"
         found = make_alert(kind, name, f"{role}{name} has been silent for {lasted}")
-        if off := _power_off_text_and_advice(node):
-            found = with_next_step(make_alert(kind, name, f"{found.text}: {off[0]}", node.power_cause), off[1])
+        power_off = _power_off_text_and_advice(node)
+        if power_off:
+            text, advice = power_off
+            found = with_next_step(make_alert(kind, name, f"{found.text}: {text}", node.power_cause), advice)
         elif node.witness and missing_spares.has_bare_majority(status):
             found = make_alert(kind, name, f"{found.text}: if another node fails, mail stops")
         yield found
@@ -144,37 +147,46 @@ def fence_device_alerts(status: Status, awaited: frozenset[NodeName]) -> Iterato
     The devices of the `awaited` nodes are left out. A group is waiting for those nodes to be fenced, so the group's own
     alert already reports the failure.
     """
-    refuted = {d for n in status.nodes if n.ran_on and n.refuted is not None for d in n.refuted.devices}
-    wrong = {n.name: {d: why for d, why in n.wrong_devices.items() if d not in refuted} for n in status.nodes}
+    yield from _wrong_device_alerts(status)
+    for nodes, devices in _group_devices_by_nodes(_failing_devices(status, awaited)):
+        whose = " and ".join(nodes)
+        sentences = []
+        for device, errors in devices.items():
+            sentences.append(f"{device} does not work for {whose} ({', '.join(dict.fromkeys(errors))})")
+        unprovable = {group.owner for group in status.groups if group.unprovable}
+        owners = [name for name in nodes if name in unprovable]
+        if owners:
+            sentences.append(f"if {' or '.join(owners)} dies, mail stays down until you confirm that it is off")
+        found = make_alert("fence-not-ready", "-".join(nodes), "; ".join(sentences))
+        step = f"fix {' and '.join(devices)}, its address or its password, then: {found.next_step}"
+        yield with_next_step(found, step)
+
+
+def _wrong_device_alerts(status: Status) -> Iterator[Alert]:
+    """A device whose fence a node has survived is left out, because it has an alert of its own."""
+    refuted: set[DeviceName] = set()
+    for node in status.nodes:
+        if node.ran_on and node.refuted is not None:
+            refuted.update(node.refuted.devices)
+    wrong = {}
+    for node in status.nodes:
+        wrong[node.name] = {device: why for device, why in node.wrong_devices.items() if device not in refuted}
     for nodes, devices in _group_devices_by_nodes(wrong):
         whys = "; ".join(dict.fromkeys(why for found in devices.values() for why in found))
         text = f"no failover from {' or '.join(nodes)} relies on {' and '.join(devices)}: {whys}"
         yield make_alert("fence-wrong", "-".join(nodes), text, nodes=" and ".join(nodes), node=nodes[0])
-    silent = {
-        n.name: {
-            d: why for d, why in n.fence_devices.items() if why and d not in (*n.wrong_devices, *n.unchecked_devices)
-        }
-        for n in status.nodes
-    }
-    covered = {device for n in status.nodes if n.name in awaited for device in n.fence_devices}
-    # The nodes that are down. Their fence devices raise no alert, because the devices may have lost power too.
-    away = {n.name for n in status.nodes if not n.alive}
-    rest = {
-        name: {d: why for d, why in found.items() if d not in covered}
-        for name, found in silent.items()
-        if name not in away and name not in awaited
-    }
-    for nodes, devices in _group_devices_by_nodes(rest):
-        whose = " and ".join(nodes)
-        text = "; ".join(
-            f"{d} does not work for {whose} ({', '.join(dict.fromkeys(why))})" for d, why in devices.items()
-        )
-        if owners := [name for name in nodes if any(g.unprovable and g.owner == name for g in status.groups)]:
-            text += f"; if {' or '.join(owners)} dies, mail stays down until you confirm that it is off"
-        found = make_alert("fence-not-ready", "-".join(nodes), text)
-        yield with_next_step(
-            found, f"fix {' and '.join(devices)}, its address or its password, then: {found.next_step}"
-        )
+
+
+def _failing_devices(status: Status, awaited: frozenset[NodeName]) -> DeviceProblems:
+    """The devices of a node that is down raise no alert, because they may have lost power too."""
+    reported = {device for node in status.nodes if node.name in awaited for device in node.fence_devices}
+    failing = {}
+    for node in status.nodes:
+        if node.alive and node.name not in awaited:
+            ignored = {*reported, *node.wrong_devices, *node.unchecked_devices}
+            errors = node.fence_devices.items()
+            failing[node.name] = {device: error for device, error in errors if error and device not in ignored}
+    return failing
 
 
 def _group_devices_by_nodes(
@@ -185,7 +197,7 @@ def _group_devices_by_nodes(
     Yield pairs of (node names, mapping from each device to its error messages).
     """
     found: dict[tuple[NodeName, ...], dict[DeviceName, list[str]]] = {}
-    for device in sorted({d for devices in problems.values() for d in devices}):
+    for device in sorted({device for devices in problems.values() for device in devices}):
         nodes = tuple(sorted(name for name, devices in problems.items() if device in devices))
         found.setdefault(nodes, {})[device] = [problems[name][device] for name in nodes]
     yield from found.items()

@@ -11,6 +11,7 @@ import socket
 from pathlib import Path
 
 from hamail.services.postfix import settings
+from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
 from hamail.system.programs import CLEAN_ENVIRONMENT, ProgramError, run
 
@@ -112,10 +113,12 @@ def floating_address_relayhost(addresses: list[str]) -> str:
             "A witness does not need this command; on a mail server, name another server with --relay"
         )
     instance = settings.read_instance(_run, settings.CONFIG, *settings.LISTENER_KEYS)
-    plain = [one for one in instance.listeners() if not one.proxy and not one.tls]
+    plain = [listener for listener in instance.listeners() if not listener.proxy and not listener.tls]
     for address in addresses:
-        family, endpoint = (6, f"[{address}]:25") if ":" in address else (4, f"{address}:25")
-        listens = any(one.endpoint == endpoint or (one.everywhere and one.endpoint.endswith(":25")) for one in plain)
+        family = 6 if ":" in address else 4
+        endpoint = f"[{address}]:25" if family == 6 else f"{address}:25"
+        listens_everywhere = any(listener.everywhere and listener.endpoint.endswith(":25") for listener in plain)
+        listens = listens_everywhere or any(listener.endpoint == endpoint for listener in plain)
         if listens and family in settings.ip_versions(instance.value("inet_protocols")):
             return format_relayhost(endpoint)
     raise SystemMailError(
@@ -123,9 +126,8 @@ def floating_address_relayhost(addresses: list[str]) -> str:
     )
 
 
-def enable(relay: str) -> None:
-    """Set up the relay instance of Postfix, start it, and then replace sendmail. It is safe to call this again."""
-    diverted = _is_sendmail_diverted()
+def main_cf_text(relayhost: str) -> str:
+    """Return the relay instance's main.cf, which takes some settings from the main instance."""
     copied = ("myorigin", "mydomain", "message_size_limit")
     main = settings.read_main(_run, settings.CONFIG, *copied, "myhostname", "inet_protocols")
     name = f"{socket.gethostname().partition('.')[0]}.{main['mydomain']}"
@@ -134,32 +136,52 @@ def enable(relay: str) -> None:
         # own name in the server's greeting and report a mail loop.
         name = f"system.{name}"
     own = {key: main[key] for key in copied}
-    own |= {"myhostname": name, "relayhost": relay, "inet_protocols": main["inet_protocols"]}
+    own |= {"myhostname": name, "relayhost": relayhost, "inet_protocols": main["inet_protocols"]}
+    return MAIN_CF + "".join(f"{key} = {value}\n" for key, value in own.items())
+
+
+def write_instance(main_cf: str) -> None:
     for folder in (CONFIG, QUEUE):
         folder.mkdir(exist_ok=True)
         folder.chmod(0o755)
-    _write_atomically(CONFIG / "main.cf", MAIN_CF + "".join(f"{key} = {value}\n" for key, value in own.items()))
+    _write_atomically(CONFIG / "main.cf", main_cf)
     _write_atomically(CONFIG / "master.cf", MASTER_CF)
     _write_atomically(UNIT, SERVICE)
+
+
+def start_instance() -> None:
     _run("systemctl", "enable", UNIT.name)
     _run("systemctl", "restart", UNIT.name)
     _set_instance_allowed(wanted=True)
-    if not diverted:
+
+
+def replace_sendmail() -> None:
+    """Keep Postfix's sendmail under another name, and put the script in its place."""
+    is_diverted = is_sendmail_diverted()
+    # An interrupted `restore_sendmail` leaves the diversion, although Postfix's program is back in its place.
+    if not is_diverted or not ORIGINAL_SENDMAIL.exists():
         ORIGINAL_SENDMAIL.unlink(missing_ok=True)
         ORIGINAL_SENDMAIL.hardlink_to(SENDMAIL)
+    if not is_diverted:
         _run(*DIVERT, "--add", str(SENDMAIL))
     _write_atomically(SENDMAIL, SENDMAIL_SCRIPT, 0o755)
 
 
-def disable() -> None:
-    """Remove the relay instance if its queue is empty. The queue folder stays, in case a mail arrives meanwhile."""
-    queues = ("maildrop", "incoming", "active", "deferred", "hold")
-    if any(path.is_file() for name in queues for path in (QUEUE / name).rglob("*")):
-        raise SystemMailError(f"system mail is still waiting, so nothing was changed. See: postqueue -c {CONFIG} -p")
-    if _is_sendmail_diverted():
+def require_empty_queue() -> None:
+    for name in ("maildrop", "incoming", "active", "deferred", "hold"):
+        if any(path.is_file() for path in (QUEUE / name).rglob("*")):
+            raise SystemMailError(f"system mail is still waiting. See: postqueue -c {CONFIG} -p")
+
+
+def restore_sendmail() -> None:
+    if is_sendmail_diverted():
         if ORIGINAL_SENDMAIL.exists():
             ORIGINAL_SENDMAIL.replace(SENDMAIL)
         _run(*DIVERT, "--remove", str(SENDMAIL))
+
+
+def remove_instance() -> None:
+    """The queue folder stays, in case a mail has arrived meanwhile."""
     _set_instance_allowed(wanted=False)
     if UNIT.exists():
         _run("systemctl", "disable", "--now", UNIT.name)
@@ -170,7 +192,7 @@ def disable() -> None:
             shutil.rmtree(folder)
 
 
-def _is_sendmail_diverted() -> bool:
+def is_sendmail_diverted() -> bool:
     where = Path(_run("dpkg-divert", "--truename", str(SENDMAIL)))
     if where not in {SENDMAIL, ORIGINAL_SENDMAIL}:
         raise SystemMailError(f"{SENDMAIL} is already diverted to {where}, so nothing was changed")
@@ -197,7 +219,4 @@ def _run(*words: str) -> str:
 
 
 def _write_atomically(path: Path, text: str, mode: int = 0o644) -> None:
-    fresh = path.with_name(f".{path.name}.new")
-    fresh.write_text(text)
-    fresh.chmod(mode)
-    fresh.replace(path)
+    write_atomically(RealDisk(), path, text.encode(), mode=mode)

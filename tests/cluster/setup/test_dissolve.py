@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.conftest import BARE_NAME, SAY, missing
+from tests.cluster.interrupting import hang_up, hold_up, mail_flows, start_command, until_no_work_is_left
 from tests.cluster.world import World
 from tests.lab import fenced, mail
 from tests.lab.cluster import WITNESS
@@ -12,6 +13,8 @@ from tests.lab.instruments import other
 from tests.lab.lab import Lab, Missing
 
 REFUSED = 3
+# On a real machine, systemd makes this unit from /etc/fstab. In a container, it ignores the lines with a device.
+MOUNT_UNIT = "[Mount]\nWhat=/dev/lun\nWhere=/srv/mail\n"
 
 
 @pytest.fixture
@@ -19,18 +22,13 @@ def pair() -> Iterator[World]:
     world = World(Lab(BARE_NAME, **SAY))
     try:
         world.lab.down()
-        world.start()
+        world.start(detection="5s")
         yield world
     except Missing as error:
         missing(error)
     finally:
         world.stop()
         world.lab.down()
-
-
-def mail_flows(world: World) -> None:
-    before = world.load.progress().acknowledged
-    world.until(lambda: world.load.progress().acknowledged > before + 2, 120, "mail is accepted")
 
 
 def test_one_server_serves_all_mail_without_hamail(pair: World) -> None:
@@ -59,6 +57,36 @@ def test_one_server_serves_all_mail_without_hamail(pair: World) -> None:
         assert pair.nodes[spare].run(f"systemctl start {unit}", check=False).returncode
         pair.nodes[spare].run(f"systemctl stop {unit}")
     assert not pair.holds(spare)
+    assert fenced.since(pair.lab, 0) == []
+    verdict = mail.verdict(pair.load, pair.load.stop(), lambda script: server.run(script).stdout, 150)
+    assert verdict.passed, verdict
+
+
+def test_mail_comes_back_after_a_power_cut_and_a_hang_up(pair: World) -> None:
+    keep = pair.active
+    spare = other(keep)
+    server = pair.nodes[keep]
+    command = f"dissolve --keep {keep}"
+    mail_flows(pair)
+    hold_up(pair.nodes[spare], "hamail-leave.service", "ExecStop", seconds=3)
+    hang_up(pair.nodes[spare], f"{command} --yes", when="test ! -e /etc/hamail/node.toml")
+    until_no_work_is_left(pair, spare)
+    assert pair.ctl_json(spare, f"{command} --dry-run")["left"]
+
+    hold_up(server, "hamail-leave.service", "ExecStop", seconds=100)
+    start_command(server, f"{command} --yes", until="test ! -e /etc/hamail/node.toml")
+    pair.lab.cut(keep)
+    pair.lab.on(keep)
+    assert "/srv/mail" not in server.run("cat /etc/fstab /proc/mounts", check=False).stdout
+    status = pair.ctl(keep, "status", code=None)
+    assert f"hamailctl {command}" in status.stdout + status.stderr
+
+    server.run("cat >/run/systemd/system/srv-mail.mount", input=MOUNT_UNIT)
+    hold_up(server, "dovecot.service", "ExecStartPre", seconds=3)
+    hang_up(server, f"{command} --yes", when="grep -q /srv/mail /etc/fstab")
+    until_no_work_is_left(pair, keep)
+    mail_flows(pair)
+    pair.ctl(WITNESS, f"{command} --yes", timeout_s=180)
     assert fenced.since(pair.lab, 0) == []
     verdict = mail.verdict(pair.load, pair.load.stop(), lambda script: server.run(script).stdout, 150)
     assert verdict.passed, verdict

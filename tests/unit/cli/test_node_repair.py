@@ -2,11 +2,11 @@
 
 import pytest
 
-from hamail.admin.setup import dissolve
-from hamail.admin.setup.migration import service_control
+from hamail.admin.recovery.reset import ResetNode
 from hamail.admin.setup.node_provisioning import require_not_set_up
 from tests.unit.admin.setup.migration_kit import write
 from tests.unit.cli import confirmation_scenes as scenes
+from tests.unit.cli.confirmations.leaving import this_node
 
 REFUSED = 3
 PRIVATE = ("etc/hamail/secrets/pdu", "etc/hamail/pki/node.pem", "var/lib/hamail-issuer/ca.key")
@@ -15,7 +15,7 @@ PRIVATE = ("etc/hamail/secrets/pdu", "etc/hamail/pki/node.pem", "var/lib/hamail-
 @pytest.fixture
 def stage(backend, tmp_path, monkeypatch):
     stage = scenes.Stage(backend, tmp_path, monkeypatch)
-    scenes.this_node(stage)
+    this_node(stage)
     for name in (*PRIVATE, "var/lib/hamail/log/journal"):
         write(stage.machine.root / name, "x")
     return stage
@@ -37,18 +37,6 @@ def test_a_machine_that_was_off_when_it_was_removed_needs_force_and_is_then_bare
     require_not_set_up(stage.layout, stage.machine)
 
 
-@pytest.mark.parametrize("options", [[], ["--before-init"]])
-def test_the_server_that_dissolve_has_kept_still_starts_mail_unless_init_follows(run, stage, options):
-    unit, machine = f"{dissolve.UNITS}/{dissolve.ADDRESS_UNIT}", stage.machine
-    machine.path(dissolve.UNITS).mkdir(parents=True)
-    dissolve.leave_cluster(
-        machine,
-        dissolve.DissolveRecord(cluster="mail", node="n1", keep="n1", boot=dissolve.BootPlan(files={unit: "x"})),
-    )
-    assert (run("node", "erase", "--yes", *options)[0], left(stage)) == (0, [])
-    assert machine.path(unit).exists() == (not options)
-
-
 def test_the_active_node_keeps_its_journal(run, stage):
     scenes.holding(stage)
     assert run("node", "reset", "--yes")[0] == REFUSED
@@ -57,6 +45,6 @@ def test_the_active_node_keeps_its_journal(run, stage):
 
 def test_a_journal_is_kept_while_another_node_has_not_caught_up_after_losing_its_own(run, stage):
     scenes.holding(stage, held=False)
-    stage.ends_at(service_control, "systemctl")
+    stage.ends_at(ResetNode, "_reserve")
     stage.backend.node_changes = {"n3": {"ready": False}}
     assert (run("node", "reset", "--yes")[0], stage.effects()) == (REFUSED, [])

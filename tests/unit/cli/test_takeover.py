@@ -47,11 +47,18 @@ def test_mail_is_not_handed_back_if_the_cluster_would_not_start_it_there(run, st
     assert (run("takeover", "--end", "--yes")[0], stage.effects()) == (REFUSED, [])
 
 
-@pytest.mark.parametrize(("check", "expected"), [("on", (REFUSED, [])), ("off", (0, ["end"]))])
-def test_mail_is_not_handed_back_while_something_holds_the_storage(run, stage, check, expected):
+@pytest.mark.parametrize(
+    ("agent_name", "more", "expected"),
+    [
+        ("hamail:filesystem", {}, (REFUSED, [])),
+        ("heartbeat:Filesystem", {}, (REFUSED, [])),
+        ("hamail:filesystem", {"holder_check": "off"}, (0, ["end"])),
+    ],
+)
+def test_mail_is_not_handed_back_while_something_holds_the_storage(run, stage, agent_name, more, expected):
     last_server(stage)
-    parameters = {"device": "/dev/lun", "directory": "/proc", "holder_check": check}
-    stage.change_resources(ResourceSpec(name="disk", agent="hamail:filesystem", parameters=parameters))
+    parameters = {"device": "/dev/lun", "directory": "/proc", **more}
+    stage.change_resources(ResourceSpec(name="disk", agent=agent_name, parameters=parameters))
     stage.patch.setattr(unmount, "find_holders", lambda *_: ["a swap file"])
     assert (run("takeover", "--end", "--yes")[0], stage.effects()) == expected
 
@@ -67,10 +74,22 @@ def test_a_claim_that_has_stopped_a_takeover_or_a_restart_is_overruled(run, stag
     assert (run("storage", "reclaim", "--yes")[0], stage.effects()) == (0, [*orders, "/srv/mail"])
 
 
-def test_nothing_is_mounted_while_another_machine_answers_for_the_address(run, stage):
+@pytest.mark.parametrize(
+    ("agent_name", "parameters"),
+    [
+        ("hamail:vip", {"address": "10.0.0.100/24"}),
+        ("heartbeat:IPaddr2", {"ip": "10.0.0.100", "cidr_netmask": "24"}),
+        ("heartbeat:IPaddr", {"ip": "10.0.0.100"}),
+    ],
+)
+def test_nothing_is_mounted_while_another_machine_answers_for_the_address(run, stage, agent_name, parameters):
+    def describe_conflict(given):
+        probed = [str(address.ip) for address in agent.parse_addresses(given["address"])]
+        return "another machine answers" if probed == ["10.0.0.100"] else ""
+
     last_server(stage)
-    stage.change_resources(ResourceSpec(name="ip", agent="hamail:vip", parameters={"address": "10.0.0.100/24"}))
-    stage.patch.setattr(agent, "describe_conflict", lambda _: "another machine answers")
+    stage.change_resources(ResourceSpec(name="ip", agent=agent_name, parameters=parameters))
+    stage.patch.setattr(agent, "describe_conflict", describe_conflict)
     assert (run("takeover", "--i-know-it-is-off", "n1", "--force", "--yes")[0], stage.effects()) == (REFUSED, [])
 
 
@@ -85,6 +104,6 @@ def test_nothing_is_mounted_while_the_other_site_accepts_mail(run, stage):
     nodes = {name: replace(node, public_address=f"198.51.100.{name[1]}") for name, node in state.spec.nodes.items()}
     stage.backend.st = replace(state, spec=replace(state.spec, nodes=nodes))
     stage.change_resources(ResourceSpec(name="postfix", agent="hamail:postfix"))
-    stage.patch.setattr("hamail.cli.commands.takeover.try_connect", lambda *place: asked.append(place) or "")
+    stage.patch.setattr("hamail.admin.recovery.other_servers.try_connect", lambda *place: asked.append(place) or "")
     assert (run("takeover", "--i-know-it-is-off", "n1", "--force", "--yes")[0], stage.effects()) == (REFUSED, [])
     assert asked == [("198.51.100.1", 25)]

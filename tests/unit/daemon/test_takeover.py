@@ -7,7 +7,8 @@ import pytest
 from hamail.api.client import ControlClient, RequestRefused
 from hamail.core.model.base import FIRST_MANUAL_EPOCH
 from hamail.core.model.manual_takeover import API_PATH, RECORD_FILE, TakeoverPlan, TakeoverProgress, TakeoverRequest
-from hamail.daemon.manual_takeover import ManualTakeover, replay_journal
+from hamail.daemon.manual_takeover import ManualTakeover
+from hamail.daemon.saved_logs import replay_journal
 from tests.unit.daemon.world import World
 
 
@@ -49,7 +50,7 @@ async def test_it_outlasts_a_restart_and_ends_only_once_the_log_has_it(world: Wo
     assert world.executors["n2"].held["mail"].epoch >= FIRST_MANUAL_EPOCH
     await world.daemons["n2"].stop()
     again = await world.boot("n2")
-    assert replay_journal(world.root / "n2/log")[0].group("mail").owner == "n1", "which hamaild cannot apply alone"
+    assert replay_journal(world.root / "n2/log").state.group("mail").owner == "n1", "which hamaild cannot apply alone"
     assert (await ask(world, "look", TakeoverPlan)).must_be_off == ("n1",)
     assert [alert.name for alert in again.control.changes.status().alerts if alert.name == "taken-over"]
     with pytest.raises(RequestRefused):

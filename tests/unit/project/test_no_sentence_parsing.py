@@ -35,7 +35,7 @@ ALLOWED = {
     "' 4.3.5 ' not in str(error)",
     "client_view.SYSTEM_ERROR.search(str(error))",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
-    "n.maintenance.reason == dissolve_command(n.name)",
+    "node.maintenance.reason == dissolve_command(node.name)",
     # These are restic's words.
     "'not found in snapshot' in error.reason",  # not wording: restic prints this
     # This is a DNS record, and not one of hamail's sentences.

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.setup.dissolve import plan_boot
+from hamail.admin.leaving.boot_plan import plan_boot
+from hamail.admin.leaving.replication import ReplicatedData
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
 from hamail.core.model.cluster_spec import ResourceSpec
@@ -132,7 +133,7 @@ def test_the_status_is_never_good_while_the_name_has_a_problem(cause, alerts, le
 
 
 def test_dissolve_leaves_the_name_alone():
-    assert not plan_boot(SPEC.groups.values(), None).units
+    assert not plan_boot(SPEC.groups.values(), None, ReplicatedData()).units
 
 
 def test_an_executor_of_0_2_0_gets_a_process_from_start_to_stop(tmp_path, monkeypatch):

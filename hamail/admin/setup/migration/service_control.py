@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hamail.admin.setup import dissolve
+from hamail.admin.leaving import own_units
 from hamail.services.base.setup_host import COMMAND_TIMEOUT_S, Machine, run
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -130,9 +130,9 @@ def stop_hamail(machine: Machine) -> None:
     The executor daemon is stopped before hamaild, so that hamaild can still report to the cluster that mail has
     stopped.
     """
-    systemctl(machine, "disable", dissolve.ENABLED_UNITS)
-    dissolve.start_watchdog_feeder(machine, dissolve.unstoppable_watchdog(machine))
-    for units in ((dissolve.EXECUTOR,), ("hamail-leave.service",), ("hamaild.service", *dissolve.UNITS_TO_STOP)):
+    systemctl(machine, "disable", own_units.ENABLED_UNITS)
+    own_units.start_watchdog_feeder(machine, own_units.unstoppable_watchdog(machine))
+    for units in ((own_units.EXECUTOR,), ("hamail-leave.service",), ("hamaild.service", *own_units.UNITS_TO_STOP)):
         systemctl(machine, "stop", units)
 
 
@@ -146,5 +146,5 @@ def forget_epochs(machine: Machine, state: Path) -> None:
 
 
 def stop_watchdog_feeder(machine: Machine) -> None:
-    if machine.is_unit_active(dissolve.WATCHDOG_FEEDER):
-        systemctl(machine, "stop", (dissolve.WATCHDOG_FEEDER,))
+    if machine.is_unit_active(own_units.WATCHDOG_FEEDER):
+        systemctl(machine, "stop", (own_units.WATCHDOG_FEEDER,))

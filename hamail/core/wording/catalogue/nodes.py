@@ -7,6 +7,8 @@ WORDING = {
     "event.node_replaced": "{node} is being replaced. The new machine ({address}) votes when it has caught up.",
     "event.node_renumbered": "{node} is now at {address}, port {port}<<, and at {also}>>.",
     "event.node_votes": "{node} has caught up and votes. The voters are {voters:series}.",
+    "event.reset_reserved": "{node} is about to reset its state file. No other node may do so meanwhile.",
+    "event.reset_released": "{node} has finished or given up the reset of its state file.",
     "copy.replaced": "its machine is being replaced",
     "unready.joining": "waiting for the new machine; hamailctl token create --node {node} lets it join",
     "unready.vote_held": "gets its vote when {nodes:series} is back; to cancel that: hamailctl node remove {node}",
@@ -88,11 +90,14 @@ WORDING = {
     "unready.leftovers": "{detail}{detail:|leftovers could not be cleaned up}",
     "unready.disk_full": "the disk with hamail's state is full: it will soon drop out of the cluster",
     "unready.fault": "{detail}",
-    "unready.log_stalled": "{detail}",
+    "unready.log_stalled": "{detail}<<{rejoining:|}>>",
     "unready.behind": "it has not caught up with the log since it started",
     "unready.no_majority": "it cannot reach a majority of the nodes",
     "unready.no_executor": "its executor is not running (systemctl status hamail-executor)",
-    "unready.taken_over": "it is out of the cluster's control after a takeover by hand<< of {groups}>>",
+    "unready.taken_over": (
+        "it is out of the cluster's control after a takeover by hand<< of {groups}>>"
+        "<<{rejoining:, and has lost its state file|}>>"
+    ),
     "unready.stop_failed": "it could not stop {group}",
     "unready.old_epoch": "it still has {group} from epoch {epoch}, which is over",
     "unready.not_joined": "it has not joined the cluster yet",
@@ -139,6 +144,15 @@ WORDING = {
         "if they are on, "
         "check the network, and there: hamailctl status; only if they are destroyed, see 'Manual takeover' in: "
         "hamailctl runbook"
+    ),
+    "minority.rejoining": "{node} has no majority: {nodes:series} cannot vote after the loss of the state file",
+    "minority.adopt": (
+        "<<switch on {silent:series}; then, >>on {nodes:series}: hamailctl node reset --adopt (the cluster goes on "
+        "with the log of {survivors:series}, and keeps all machines and the history)"
+    ),
+    "minority.no_log": (
+        "switch off all nodes but the mail server with the newest mail, and there: hamailctl takeover; then see "
+        "'Two of three nodes are lost' in /usr/share/doc/hamail/docs/recovery.md"
     ),
     "minority.waiting": "{node} is waiting for {nodes:series}",
     "minority.join": (

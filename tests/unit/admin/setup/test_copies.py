@@ -12,7 +12,8 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hamail.admin.setup import databases, dissolve, init
+from hamail.admin.leaving import boot_plan, replication
+from hamail.admin.setup import databases, init
 from hamail.admin.setup.databases import Database, ReplicatedDatabase
 from hamail.admin.setup.migration.progress_record import Phase
 from hamail.admin.setup.new_node.choices import SetupChoices
@@ -308,14 +309,14 @@ def test_the_server_that_stays_boots_without_drbd(
     ready.said |= {("drbdadm",): (0, ""), ("drbdadm", "sh-ll-dev"): (0, f"{DEVICE}\n")}
     write(file := ready.root / "etc/drbd.d/both.res", "resource mail2 { }\nresource other { }")
     with pytest.raises(SetupError) as raised:
-        dissolve.find_replicated_data([group], "n1", ready)
+        replication.find_replicated_data([group], "n1", ready)
     expect_message(raised.value)
     write(file, "resource mail2 { }")
-    found = dissolve.find_replicated_data([group], "n1", ready)
-    plan = dissolve.plan_boot([group], ready, found)
+    found = replication.find_replicated_data([group], "n1", ready)
+    plan = boot_plan.plan_boot([group], ready, found)
     assert plan.disks[0].fstab.startswith(f"{DEVICE} /srv/mail ") and plan.units == ["dovecot.service"]
     assert "After=db\n" in plan.files["/etc/systemd/system/dovecot.service.d/one-server.conf"]
-    dissolve.end_replication_on_remaining_server(ready, found)
+    replication.end_on_remaining_server(ready, found)
     assert [words[1] for words in ready.ran[-2:]] == ["disconnect", "resume-io"] and undone == [{}]
     assert not file.exists()
 

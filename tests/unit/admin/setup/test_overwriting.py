@@ -14,7 +14,6 @@ from hamail.services.drbd import setup
 from hamail.services.drbd.setup import BackingDiskPlan
 from hamail.services.filesystem import claim_file
 from hamail.services.filesystem.setup import Storage
-from hamail.services.postfix import system_mail_relay
 from hamail.system.errors import SetupError
 from tests.unit.admin.setup.kit import DEVICE, layout
 from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, write
@@ -121,21 +120,6 @@ def test_mail_is_not_adopted_while_it_is_being_delivered_again(server):
     server.units.clear()
     adoption.finish()
     assert symlinks.is_linked(server, FOLDERS[0]) and (server.root / MAIL).read_text() == "old"
-
-
-def test_system_mail_is_not_taken_down_while_mail_waits_in_its_queue(tmp_path, monkeypatch):
-    for name in ("CONFIG", "QUEUE", "DATA", "UNIT", "SENDMAIL", "ORIGINAL_SENDMAIL"):
-        monkeypatch.setattr(system_mail_relay, name, tmp_path / name)
-    for name in ("_run", "_set_instance_allowed", "_is_sendmail_diverted"):
-        monkeypatch.setattr(system_mail_relay, name, lambda *_, **__: "")
-    write(system_mail_relay.CONFIG / "main.cf", "")
-    write(waiting := system_mail_relay.QUEUE / "deferred/A/A1", "from cron")
-    with pytest.raises(system_mail_relay.SystemMailError):
-        system_mail_relay.disable()
-    assert system_mail_relay.CONFIG.exists()
-    waiting.unlink()
-    system_mail_relay.disable()
-    assert not system_mail_relay.CONFIG.exists()
 
 
 @pytest.mark.parametrize("file", ["etc/hamail/cluster.toml", "etc/hamail/pki/node.pem", "var/lib/hamail/log/journal"])

@@ -52,5 +52,5 @@ def test_waiting_mail_is_not_abandoned(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(system_mail_relay, "QUEUE", tmp_path)
     monkeypatch.setattr(system_mail_relay, "_run", lambda *words: pytest.fail(f"ran {words}"))
     with pytest.raises(SystemMailError) as raised:
-        system_mail_relay.disable()
+        system_mail_relay.require_empty_queue()
     expect_message(raised.value)

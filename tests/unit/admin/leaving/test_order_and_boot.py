@@ -1,4 +1,4 @@
-"""Going back to one server: the order of the nodes, what replaces hamail, and interruptions."""
+"""Going back to one server: the order of the nodes, and what replaces hamail."""
 
 import fnmatch
 import ipaddress
@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.setup import dissolve
-from hamail.admin.setup.dissolve import LeavingOrder
+from hamail.admin.leaving import boot_plan, own_units
+from hamail.admin.leaving.leaving_order import LeavingOrder
+from hamail.admin.leaving.replication import ReplicatedData
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.state import Maintenance, TimedSetting
 from hamail.services.base.setup_host import Machine
-from hamail.services.filesystem import claim_file
 from hamail.system.errors import SetupError
 from hamail.system.programs import Result
 from tests import ROOT
@@ -84,12 +84,11 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     (tmp_path / "etc/fstab").write_text("/dev/root / ext4 defaults 0 1")
     (tmp_path / "proc/self/mountinfo").write_text("1 1 7:0 / /srv/a\\040b rw - ext4 /dev/lun rw\n")
     monkeypatch.setattr(Machine, "interfaces", {"ens3": (ipaddress.ip_interface("192.0.2.25/24"),)})
-    monkeypatch.setattr(claim_file, "checkpoint_journal", lambda _handle: None)  # it would freeze the disk of the tests
     return Machine(tmp_path)
 
 
 def test_services_wait_for_the_disk_and_the_address(machine: Machine) -> None:
-    plan = dissolve.plan_boot([GROUP], machine)
+    plan = boot_plan.plan_boot([GROUP], machine, ReplicatedData())
     assert plan.units == ["floating-address.service", "dovecot.service", "opendkim.service"]
     drop_in = plan.files["/etc/systemd/system/opendkim.service.d/one-server.conf"]
     assert drop_in.endswith('RequiresMountsFor="/srv/a b"\nAfter=dovecot.service\n')
@@ -100,43 +99,31 @@ def test_services_wait_for_the_disk_and_the_address(machine: Machine) -> None:
 def test_a_resource_that_nothing_would_start_is_named_at_the_first_step(machine: Machine, expect_message) -> None:
     group = replace(GROUP, resources=(ResourceSpec(name="lvm", agent="heartbeat:LVM-activate"),))
     with pytest.raises(SetupError) as raised:
-        dissolve.check_spare([group], machine)
+        boot_plan.check_spare([group], machine)
     expect_message(raised.value, "lvm")
 
 
 def test_a_spare_with_the_disk_in_its_fstab_cannot_leave(machine: Machine, expect_message) -> None:
     machine.path("/etc/fstab").write_text("/dev/lun /mnt ext4 defaults 0 2\n")
     with pytest.raises(SetupError) as raised:
-        dissolve.check_spare([GROUP], machine)
+        boot_plan.check_spare([GROUP], machine)
     expect_message(raised.value, "1")
-
-
-@pytest.mark.parametrize("failing", ["unmask", "disable", "stop", "daemon-reload", "start", "enable"])
-def test_an_interrupted_run_is_finished_by_the_next(machine: Machine, failing: str, expect_message) -> None:
-    record = dissolve.DissolveRecord(cluster="c", node="n1", keep="n1", boot=dissolve.plan_boot([GROUP], machine))
-    machine.run = lambda words: Result(words[0], int(words[1] == failing), b"", "no")
-    with pytest.raises(SetupError, match=failing):
-        dissolve.leave_cluster(machine, record)
-    assert dissolve.load_record(machine) == record
-    machine.run = lambda words: Result(words[0], 0)
-    dissolve.leave_cluster(machine, record)
-    assert dissolve.load_record(machine).finished
-    assert machine.path("/etc/fstab").read_text().splitlines() == [
-        "/dev/root / ext4 defaults 0 1",
-        "/dev/lun /srv/a\\040b ext4 noatime,nosuid,nodev,nofail,_netdev,errors=remount-ro 0 2",
-    ]
-    returned = claim_file.Claim(cluster="c", group="mail", epoch=10**6, node="n2")
-    expect_message(claim_file.conflict_reason(claim_file.load(str(machine.path("/srv/a b"))), returned))
 
 
 def test_a_socket_can_wait_for_services_and_the_address(machine: Machine) -> None:
     socket = ResourceSpec(name="spf", agent="hamail:systemd", parameters={"unit": "spf.socket"}, after=("imap", "vip"))
-    plan = dissolve.plan_boot([replace(GROUP, resources=(*RESOURCES, socket))], machine)
+    plan = boot_plan.plan_boot([replace(GROUP, resources=(*RESOURCES, socket))], machine, ReplicatedData())
     lines = plan.files["/etc/systemd/system/spf.socket.d/one-server.conf"].splitlines()
     assert {"After=dovecot.service", "After=floating-address.service", "DefaultDependencies=no"} <= set(lines)
 
 
-def systemctl_calls(machine: Machine, step: str = "leave_cluster", watchdog: str = "") -> list[list[str]]:
+def systemctl_calls(machine: Machine, step: str = "disable_all", watchdog: str = "") -> list[list[str]]:
+    calls = record_calls(machine)
+    getattr(own_units, step)(machine, watchdog)
+    return calls
+
+
+def record_calls(machine: Machine) -> list[list[str]]:
     """opendkim has no [Install] section here."""
     calls = []
 
@@ -144,12 +131,13 @@ def systemctl_calls(machine: Machine, step: str = "leave_cluster", watchdog: str
         calls.append(words[1:])
         return Result(words[0], 0, ("static\n" if "opendkim.service" in words else "").encode())
 
-    record = dissolve.DissolveRecord(
-        cluster="c", node="n1", keep="n1", boot=dissolve.plan_boot([GROUP], machine), watchdog=watchdog
-    )
     machine.run = run
-    getattr(dissolve, step)(machine, record)
     return calls
+
+
+def test_the_unit_that_needs_hamaild_is_stopped_before_it(machine: Machine) -> None:
+    stopped = [unit for call in systemctl_calls(machine) if call[0] == "stop" for unit in call[1:]]
+    assert stopped.index("hamail-leave.service") < stopped.index("hamaild.service")
 
 
 def test_every_unit_of_the_package_is_stopped_but_system_mail_is_not(machine: Machine) -> None:
@@ -160,10 +148,12 @@ def test_every_unit_of_the_package_is_stopped_but_system_mail_is_not(machine: Ma
 
 
 def test_a_unit_that_cannot_be_enabled_starts_at_boot_too(machine: Machine) -> None:
-    assert ["add-wants", "multi-user.target", "opendkim.service"] in systemctl_calls(machine)
+    calls = record_calls(machine)
+    boot_plan.enable_and_start_units(machine, boot_plan.plan_boot([GROUP], machine, ReplicatedData()))
+    assert ["add-wants", "multi-user.target", "opendkim.service"] in calls
 
 
-@pytest.mark.parametrize("step", ["disable_executor", "leave_cluster"])
+@pytest.mark.parametrize("step", ["disable_executor", "disable_all"])
 @pytest.mark.parametrize(
     ("folder", "nowayout", "fed"),
     [
@@ -175,11 +165,11 @@ def test_a_unit_that_cannot_be_enabled_starts_at_boot_too(machine: Machine) -> N
 def test_a_watchdog_that_cannot_be_stopped_is_fed(
     machine: Machine, step: str, folder: str, nowayout: str, fed: bool
 ) -> None:
-    machine.path(dissolve.NODE_CONFIG).write_text('node = "n1"\nwatchdog_device = "/dev/watchdog"\n')
+    machine.path(own_units.NODE_CONFIG).write_text('node = "n1"\nwatchdog_device = "/dev/watchdog"\n')
     machine.path("/dev/watchdog").touch()
     machine.path(f"/sys/{folder}").mkdir(parents=True)
     machine.path(f"/sys/{folder}/nowayout").write_text(f"{nowayout}\n")
-    calls = systemctl_calls(machine, step, dissolve.unstoppable_watchdog(machine))
+    calls = systemctl_calls(machine, step, own_units.unstoppable_watchdog(machine))
     before_stop = calls[: [call[0] for call in calls].index("stop")]
-    assert (["start", dissolve.WATCHDOG_FEEDER] in before_stop) is fed
-    assert machine.path(f"/run/systemd/system/{dissolve.WATCHDOG_FEEDER}").exists() is fed
+    assert (["start", own_units.WATCHDOG_FEEDER] in before_stop) is fed
+    assert machine.path(f"/run/systemd/system/{own_units.WATCHDOG_FEEDER}").exists() is fed

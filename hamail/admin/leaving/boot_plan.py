@@ -1,0 +1,204 @@
+"""Plans and writes the lines of /etc/fstab and the plain systemd units that start mail at boot without hamail."""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from hamail import registry
+from hamail.admin.leaving.replication import ReplicatedData
+from hamail.admin.setup.databases import database_from_resource
+from hamail.core.model import group_parts
+from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import FileSystem, GroupParts
+from hamail.core.resource_order import all_dependencies
+from hamail.ocf.codes import Failure
+from hamail.services.base.file_transaction import write_config
+from hamail.services.base.setup_host import Machine
+from hamail.services.filesystem.mount_validation import mount_options
+from hamail.services.filesystem.settings import fstab_text
+from hamail.services.filesystem.setup import add_to_fstab
+from hamail.services.postfix import units_and_chroot
+from hamail.services.vip.setup import boot_commands
+from hamail.system.errors import SetupError
+
+UNITS = "/etc/systemd/system"
+# The unit that adds the floating address at boot. Its name must not begin with "hamail", because purging the hamail
+# package disables all units with that prefix.
+ADDRESS_UNIT = "floating-address.service"
+HEADER = "# Written by hamailctl dissolve. It does not need hamail; change it as you like.\n"
+UNIT_SUFFIXES = (".service", ".socket", ".timer", ".target", ".path", ".mount")
+
+
+class BootDisk(Struct, frozen=True):
+    device: str
+    directory: str
+    fstab: str
+
+
+class BootPlan(Struct):
+    disks: list[BootDisk] = []
+    files: dict[str, str] = {}
+    units: list[str] = []
+    jobs: list[str] = []  # These jobs and backups no longer run without hamail.
+
+
+def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedData) -> BootPlan:
+    """Plan how the resources start at boot. Raises SetupError if one of them could not be started without hamail."""
+    boot = BootPlan()
+    address_commands: list[str] = []
+    for group in groups:
+        _plan_group(boot, group, machine, copies)
+        for address in GroupParts(group).address_resources:
+            address_commands += boot_commands(address.resource, machine)
+    if units_and_chroot.INSTANCE_UNIT in boot.units:
+        boot.units.append(units_and_chroot.UNIT)
+    if address_commands:
+        boot.files[f"{UNITS}/{ADDRESS_UNIT}"] = _address_unit_text(address_commands, boot.units)
+        boot.units.insert(0, ADDRESS_UNIT)
+    return boot
+
+
+def check_spare(groups: Iterable[GroupSpec], machine: Machine) -> None:
+    """Raise SetupError if this spare mounts a group's disk, now or at boot, or if no boot could be planned later."""
+    for group in groups:
+        for disk in GroupParts(group).file_systems:
+            _require_not_in_fstab(disk, machine)
+            point = machine.mount_point_of(disk.device)
+            if point:
+                raise SetupError(f"{disk.device} is mounted at {point} on this server", "Unmount it at once")
+        _units_by_resource(group)
+
+
+def write_boot_files(machine: Machine, boot: BootPlan) -> None:
+    add_to_fstab(machine, [disk.fstab for disk in boot.disks])
+    for path, text in boot.files.items():
+        write_config(machine.path(path), text)
+    machine.run_checked("systemctl", "daemon-reload")
+
+
+def enable_and_start_units(machine: Machine, boot: BootPlan) -> None:
+    # `systemctl enable` ignores static units, which have no [Install] section.
+    static = [unit for unit in boot.units if machine.run(["systemctl", "is-enabled", unit]).stdout.strip() == "static"]
+    if static:
+        machine.run_checked("systemctl", "add-wants", "multi-user.target", *static)
+    if boot.units:
+        machine.run_checked("systemctl", "enable", "--now", *boot.units)
+    machine.run(["sync", "--file-system", UNITS])
+
+
+def _plan_group(boot: BootPlan, group: GroupSpec, machine: Machine, copies: ReplicatedData) -> None:
+    parts = GroupParts(group)
+    units = _units_by_resource(group)
+    for resource in group.resources:
+        needed_names = all_dependencies(group.resources, resource.name)
+        needed = [other for other in group.resources if other.name in needed_names]
+        after = [units[other.name] for other in needed if other.name in units]
+        disk = group_parts.file_system_of(resource)
+        if disk:
+            boot.disks.append(_fstab_entry(disk, after, machine, copies))
+        elif resource in (*parts.jobs, *parts.backups, parts.far_copy):
+            boot.jobs.append(resource.name)
+        elif resource.name in units and resource not in parts.databases:
+            unit = units[resource.name]
+            boot.units.append(unit)
+            boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in_text(unit, needed, after)
+
+
+def _units_by_resource(group: GroupSpec) -> dict[str, str]:
+    """Return the systemd unit of each service. Raises SetupError if one has none, or has a third party's agent."""
+    parts = GroupParts(group)
+    without_unit = [disk.resource for disk in parts.file_systems]
+    without_unit += [address.resource for address in parts.address_resources]
+    without_unit += [*parts.mirrors, *parts.jobs, *parts.backups, *parts.drains, *parts.dns_names]
+    if parts.far_copy:
+        without_unit.append(parts.far_copy)
+    units = {}
+    for resource in group.resources:
+        if not group_parts.has_own_agent(resource):
+            raise _nothing_would_start(resource)
+        if resource not in without_unit:
+            units[resource.name] = _systemd_unit(resource)
+    return units
+
+
+def _systemd_unit(resource: ResourceSpec) -> str:
+    database = database_from_resource(resource)
+    if database:
+        return database.unit
+    unit = resource.parameters.get("unit") or "auto"
+    if unit == "auto":
+        unit = _stock_unit(resource)
+    if unit in ("", "none") or unit.startswith(units_and_chroot.TRANSIENT_UNIT_PREFIX):
+        raise _nothing_would_start(resource)
+    return unit if unit.endswith(UNIT_SUFFIXES) else f"{unit}.service"
+
+
+def _stock_unit(resource: ResourceSpec) -> str:
+    """Return the unit that the distribution has for a mail server with this configuration, or ""."""
+    server = group_parts.mail_server_of(resource)
+    if server is None:
+        return ""
+    if server.program == "postfix":
+        try:
+            return units_and_chroot.unit_for(server.config)
+        except Failure as failure:
+            raise SetupError(f"resource {resource.name}: {failure.reason}") from None
+    return registry.BY_NAME["dovecot"].units[0] if server.config == group_parts.DOVECOT_FILE else ""
+
+
+def _nothing_would_start(resource: ResourceSpec) -> SetupError:
+    return SetupError(
+        f"resource {resource.name} ({resource.agent}) has no systemd unit, so nothing would start it at boot",
+        "Run it through a unit (hamail:systemd, or the parameter `unit`), or remove it: hamailctl config edit",
+    )
+
+
+def _require_not_in_fstab(disk: FileSystem, machine: Machine) -> None:
+    line = machine.fstab_line(disk.device, disk.directory)
+    if line:
+        problem = f"/etc/fstab line {line} mounts {disk.device} or {disk.directory} at boot"
+        raise SetupError(problem, "Remove that line first")
+
+
+def _drop_in_text(unit: str, needed: list[ResourceSpec], after: list[str]) -> str:
+    lines = ["[Unit]"]
+    for disk in filter(None, map(group_parts.file_system_of, needed)):
+        escaped = disk.directory.replace("%", "%%")
+        lines.append(f'RequiresMountsFor="{escaped}"')
+    lines += [f"After={other}" for other in after]
+    if any(map(group_parts.addresses_of, needed)):
+        lines.append(f"After={ADDRESS_UNIT}")
+    # By default, systemd starts socket and path units before all services. Together with the After= lines above, that
+    # would be a dependency cycle.
+    if unit.endswith((".socket", ".path")):
+        lines += ["DefaultDependencies=no", "After=basic.target", "Conflicts=shutdown.target", "Before=shutdown.target"]
+    return HEADER + "".join(f"{line}\n" for line in lines)
+
+
+def _fstab_entry(disk: FileSystem, after: list[str], machine: Machine, copies: ReplicatedData) -> BootDisk:
+    """Return the fstab entry for a file system. The entry gets two extra options:
+
+    - nofail: if the disk is missing, the server still boots, so that you can log in. Mail does not start in that case.
+    - _netdev: the disk is unmounted before the network stops, as iSCSI requires. The option also allows the mount to
+      wait for an ordinary service.
+    """
+    if not machine.mount_point_of(disk.device):
+        raise SetupError(f"{disk.device} is not mounted on this server", "See hamailctl status")
+    _require_not_in_fstab(disk, machine)
+    parameters = disk.resource.parameters
+    fstype = parameters.get("fstype") or "ext4"
+    options = mount_options(parameters.get("options") or "noatime", fstype, "nofail", "_netdev")
+    options += [f"x-systemd.requires={unit}" for unit in after]
+    device = copies.backing_disk(machine, disk.device)
+    return BootDisk(device, disk.directory, fstab_text(device, disk.directory, fstype, options))
+
+
+def _address_unit_text(commands: list[str], services: list[str]) -> str:
+    before = " ".join(unit for unit in services if unit.startswith(tuple(registry.MAIL_SERVERS)))
+    starts = "".join(f"ExecStart={command}\n" for command in commands)
+    return (
+        f"{HEADER}[Unit]\nDescription=Address of the mail service\n"
+        f"Wants=network-online.target\nAfter=network-online.target\nBefore={before}\n\n"
+        f"[Service]\nType=oneshot\nRemainAfterExit=yes\nRestart=on-failure\nRestartSec=5\n{starts}\n"
+        "[Install]\nWantedBy=multi-user.target\n"
+    )

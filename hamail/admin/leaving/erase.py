@@ -1,0 +1,172 @@
+"""`hamailctl node erase` deletes hamail's configuration, keys and passwords from a machine that has left."""
+
+import json
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.admin.leaving import departure, own_units, replication
+from hamail.admin.leaving.boot_plan import ADDRESS_UNIT, BootPlan
+from hamail.admin.leaving.departure import DissolveRecord
+from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.api.client import ControlError
+from hamail.config.cluster import load_cluster
+from hamail.config.node_settings import load_node
+from hamail.config.problem import ConfigError
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.group_parts import GroupParts, has_own_agent
+from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
+from hamail.services.base.file_transaction import remove
+from hamail.services.drbd.setup import RETIRED_SUFFIX
+from hamail.services.filesystem.claim_file import CLAIM_FILE
+from hamail.system import work_records
+from hamail.system.dissolve_record import ERASE, NODE_CONFIG, RECORD_FILE
+from hamail.system.errors import SetupError
+
+ERASED_PATTERNS = (
+    "etc/hamail/secrets/*",
+    "etc/hamail/pki/*",
+    "var/lib/hamail-issuer/*",
+    "var/lib/hamail/*",
+    "var/lib/hamail-agents/*",
+    "run/hamail-executor/executor.held",
+    f"etc/hamail/{MAIL_FOLDERS_FILE}",
+    "etc/hamail/cluster.toml*",
+    "etc/hamail/node.toml.dissolved",
+)
+
+
+class ErasedNode(Struct, frozen=True, kw_only=True):
+    node: str  # It is empty if an earlier run has already deleted the name.
+    needs_reboot: bool = False  # True if the watchdog stays in use until the next boot.
+
+
+class EraseNode(Procedure[ErasedNode]):
+    name = ERASE
+    detached = True
+
+    def __init__(self, context: Context, *, force: bool = False, before_init: bool = False) -> None:
+        super().__init__(context)
+        self._force = force
+        self._before_init = before_init
+        self._record = DissolveRecord(cluster="", node="", keep="", boot=BootPlan())
+
+    @property
+    def command(self) -> str:
+        command = "hamailctl node erase"
+        if self._force:
+            command += " --force"
+        if self._before_init:
+            command += " --before-init"
+        return command
+
+    def check(self) -> Plan:
+        steps = []
+        if departure.is_node(self.machine):
+            self._record = self._make_record()
+            steps.append(Step("Checking again", self._make_record, changes=False))
+        elif work_records.find(self.name) and not self.machine.path(RECORD_FILE).exists():
+            return Plan(steps=())  # The earlier run was interrupted after its last step.
+        else:
+            self._record = departure.load_record(self.machine)
+        if not self._record.finished:
+            steps += departure.steps_to_leave(self.machine, self._record)
+        steps.append(Step("Deleting the configuration and the keys", self._delete_files, no_return=True))
+        if self._before_init:
+            steps.append(Step("Deleting the files for the boot", self._delete_boot_files))
+        steps.append(Step("Deleting the records", self._delete_records))
+        return Plan(
+            steps=steps,
+            actions=["Stop hamail here, and delete its configuration, history, keys and all of /etc/hamail/secrets."],
+            warnings=self._warnings(),
+            question=f"Erase {self._record.node} of the cluster {self._record.cluster}?",
+        )
+
+    def result(self) -> ErasedNode:
+        return ErasedNode(node=self._record.node, needs_reboot=bool(self._record.watchdog))
+
+    def _warnings(self) -> list[str]:
+        warnings = []
+        if self.machine.path("/var/lib/hamail-issuer/state.json").exists():
+            warnings.append("That includes the CA. If the cluster still needs it, copy it to another server first.")
+        if any(self.machine.path("/etc/hamail/secrets").glob("backup*")):
+            warnings.append("That includes the secret of the backups, which cannot be read without a copy of it.")
+        return warnings
+
+    def _make_record(self) -> DissolveRecord:
+        """Plan as `dissolve` does for a spare, except that no server is named to keep mail."""
+        try:
+            me = load_node(self.machine.path(NODE_CONFIG)).node
+            written, _ = load_cluster(self.machine.path("/etc/hamail/cluster.toml"))
+        except ConfigError as error:
+            raise SetupError(str(error)) from None
+        newest = self._require_removed(me, written)
+        # A database may have been added since cluster.toml was written, and its key must be erased too. Only the old
+        # file still lists this node as one of a group's nodes.
+        groups = [replace(newest.groups.get(name, group), nodes=group.nodes) for name, group in written.groups.items()]
+        for group in groups:
+            self._require_unmounted(group)
+        return DissolveRecord(
+            cluster=written.name,
+            node=me,
+            keep="",
+            boot=BootPlan(),
+            copies=replication.find_replicated_data(groups, me, self.machine),
+            watchdog=own_units.unstoppable_watchdog(self.machine),
+        )
+
+    def _require_removed(self, me: str, written: ClusterSpec) -> ClusterSpec:
+        """Refuse if this machine may still be a node. Return the newest configuration that it knows."""
+        try:
+            newest = self.cluster.state().spec
+            has_quorum = self.cluster.status().quorum
+        except ControlError:
+            newest = written
+            has_quorum = False
+        if has_quorum and me in newest.nodes:
+            raise SetupError(f"{me} is still a node of {written.name}", f"First: hamailctl node remove {me}")
+        is_removed_in_log = bool(newest.nodes) and me not in newest.nodes
+        if not (self._force or is_removed_in_log or self._is_removed_in_saved_list(me)):
+            raise SetupError(
+                f"{me} does not know that it was removed or replaced; it may have been off at the time",
+                "Check on a running server with hamailctl node list. If this machine is no longer needed, add --force",
+            )
+        return newest
+
+    def _is_removed_in_saved_list(self, me: str) -> bool:
+        try:
+            return me not in json.loads(self.machine.path("/var/lib/hamail/nodes.json").read_bytes())["nodes"]
+        except (OSError, ValueError, KeyError, TypeError):
+            return False
+
+    def _require_unmounted(self, group: GroupSpec) -> None:
+        for disk in GroupParts(group).file_systems:
+            point = self.machine.mount_point_of(disk.device)
+            # Pacemaker's agent also takes devices such as "-L mail", which only the mount point gives away.
+            if not point and not has_own_agent(disk.resource) and disk.directory in self.machine.mounts():
+                point = disk.directory
+            if point:
+                problem = f"{disk.device} is mounted at {point}, so mail may be running here"
+                raise SetupError(problem, "Nothing was changed")
+
+    def _delete_files(self) -> None:
+        for mirror in self._record.copies.mirrors:
+            remove(self.machine.path(f"{mirror.file}{RETIRED_SUFFIX}"))  # It contains DRBD's shared secret.
+        for pattern in ERASED_PATTERNS:
+            for path in list(self.machine.root.glob(pattern)):
+                remove(path)
+
+    def _delete_boot_files(self) -> None:
+        boot = self._record.boot
+        self.machine.run(["systemctl", "disable", ADDRESS_UNIT])
+        for file in boot.files:
+            remove(self.machine.path(file))
+        for disk in boot.disks:
+            remove(self.machine.path(f"{disk.directory}/{CLAIM_FILE}"))
+        self.machine.run(["systemctl", "daemon-reload"])
+
+    def _delete_records(self) -> None:
+        """The saved plan goes last. The server that keeps mail retains it, for a later --before-init."""
+        work_records.forget_all_except(self.name)
+        if self._before_init or self._record.keep != self._record.node:
+            remove(self.machine.path(RECORD_FILE))

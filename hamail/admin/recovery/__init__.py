@@ -1,0 +1,1 @@
+"""The ways out when the cluster cannot help itself: `hamailctl takeover`, its end, and `node reset`."""

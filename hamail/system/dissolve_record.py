@@ -1,0 +1,41 @@
+"""Finds a dissolve or an erase that hamail 0.3.0 left unfinished, without a record of unfinished work."""
+
+import msgspec
+from msgspec import Struct
+
+from hamail.core.model.manual_takeover import dissolve_command
+from hamail.core.model.unfinished_work import UnfinishedWork
+from hamail.system import work_records
+from hamail.system.host import Host
+
+NODE_CONFIG = "/etc/hamail/node.toml"
+RECORD_FILE = "/etc/hamail/dissolved.json"
+DISSOLVE = "dissolve"
+ERASE = "node erase"
+
+
+class RecordHead(Struct, frozen=True, kw_only=True):
+    """The fields of `DissolveRecord` that `status` needs. Reading only these keeps the set-up code unloaded."""
+
+    node: str
+    keep: str
+    finished: bool = False
+
+
+def unfinished_dissolve(machine: Host) -> UnfinishedWork | None:
+    """Return the work that /etc/hamail/dissolved.json shows as unfinished, unless the runner has its own record."""
+    file = machine.path(RECORD_FILE)
+    try:
+        if machine.path(NODE_CONFIG).exists():
+            return None
+        head = msgspec.json.decode(file.read_bytes(), type=RecordHead)
+        since_ms = int(file.stat().st_mtime * 1000)
+    except (OSError, msgspec.DecodeError):
+        return None
+    if any(work.procedure in (DISSOLVE, ERASE) for work in work_records.read_all()):
+        return None
+    if not head.keep:  # An erase keeps no server, and deletes its record when it has finished.
+        return UnfinishedWork(procedure=ERASE, command=f"hamailctl {ERASE}", node=head.node, since_ms=since_ms)
+    if head.finished:
+        return None
+    return UnfinishedWork(procedure=DISSOLVE, command=dissolve_command(head.keep), node=head.node, since_ms=since_ms)
