@@ -1,6 +1,7 @@
 """`hamailctl sync` between three servers and with two groups. See `sync/kit.py`."""
 
 import os
+import time
 from types import SimpleNamespace
 
 import msgspec
@@ -461,3 +462,77 @@ def test_only_a_sync_by_hand_goes_by_the_times_of_files_that_were_never_equal(cl
     os.utime(cluster.path("n2", "a/second"), (0, 0))
     cluster.sync()
     assert cluster.read("a/second") == ["younger"] * 3
+
+
+def test_a_file_from_a_clock_that_runs_ahead_does_not_make_postfix_wait(cluster):
+    cluster.write("n1", "a/table", "new")
+    os.utime(cluster.path("n1", "a/table"), (2**32, 2**32))
+    assert cluster.sync() == 0
+    assert cluster.path("n3", "a/table").stat().st_mtime < time.time()
+
+
+def test_a_change_after_the_clock_was_set_back_is_still_the_later_one(cluster, monkeypatch):
+    monkeypatch.setattr(time, "time_ns", lambda: 0)
+    cluster.write("n1", "a/table", "new")
+    assert cluster.sync("--timer") == 0
+    assert cluster.read("a/table") == ["new"] * 3
+
+
+def test_a_node_that_was_restored_from_a_backup_repeats_no_number(cluster):
+    record = cluster.path("n1", "state/versions.json")
+    backed_up = record.read_bytes()
+    for text in ("one", "two"):
+        cluster.write("n1", "a/table", text)
+        assert cluster.sync("--dry-run") == 0
+    last = msgspec.json.decode(record.read_bytes())[f"{cluster.live}/a/table"]["seen"]
+    record.write_bytes(backed_up)
+    assert cluster.sync("--dry-run") == 0
+    now = msgspec.json.decode(record.read_bytes())[f"{cluster.live}/a/table"]["seen"]
+    assert max(now.values()) > max(last.values())
+
+
+def test_a_filter_is_reloaded_for_its_own_files(cluster):
+    cluster.write("n1", "a/dkim.key", "new")
+    assert cluster.sync() == 0
+    assert ("n3", "opendkim") in cluster.reloaded
+
+
+def test_after_a_forced_copy_the_next_change_needs_no_force(cluster):
+    cluster.run_group("a", "n1", ("n1", "n3"))
+    cluster.write("n3", "a/table", "spare")
+    assert cluster.sync("--force") == 0
+    cluster.write("n1", "a/table", "later")
+    assert cluster.sync() == 0
+
+
+def test_a_new_spare_s_files_are_not_replaced_automatically(cluster):
+    cluster.install("n3")
+    cluster.write("n3", "a/table", "its own")
+    assert cluster.sync("--timer") == 1
+    assert cluster.read("a/table")[2] == "its own"
+
+
+def test_a_stopped_group_is_copied_from_its_last_active_node(cluster):
+    cluster.run_group("a", None, former="n2")
+    cluster.write("n2", "a/table", "new")
+    assert cluster.sync() == 0
+    assert cluster.read("a/table") == ["new"] * 3
+
+
+def test_a_node_does_not_send_its_files_to_a_group_that_it_does_not_belong_to(cluster):
+    cluster.run_group("a", "n1", ("n1", "n2"))
+    cluster.write("n3", "a/table", "foreign")
+    cluster.sync("--from-here", "--force", on="n3")
+    assert cluster.read("a/table")[:2] == ["default"] * 2
+
+
+def test_a_file_that_a_rule_has_left_unequal_is_not_a_change_of_the_spare(cluster):
+    """The spare keeps its own value for a setting that the source's new rule names."""
+    before = cluster.read("a/main.cf")[0]
+    cluster.run_group("a", "n1", ("n1", "n3"))
+    cluster.write("n3", "a/main.cf", f"{before}relayhost = three\n")
+    cluster.write("n1", "sync.conf", f"keep relayhost\nskip {cluster.live}/sync.conf")
+    cluster.sync("--force")
+    cluster.write("n1", "a/main.cf", f"{before}biff = no\n")
+    cluster.sync()
+    assert "biff" in cluster.read("a/main.cf")[2]

@@ -60,7 +60,7 @@ class Cluster:
         self.nodes = {name: SimpleNamespace(address=name, witness=False) for name in NODES}
         self.groups = {}
         self.states = {}
-        self.reloaded = []  # Pairs of a node and a group.
+        self.reloaded = []  # Pairs of a node and a group or filter.
         self.compiled = []
         self.broken = set()  # The pairs of a node and a group whose Postfix would not start.
         self.down = set()
@@ -146,7 +146,7 @@ class Cluster:
 
     def _reload(self, *words):
         kill_point()
-        self.reloaded.append((self.answering, words[2][-1]))
+        self.reloaded.append((self.answering, os.path.basename(words[2])))
         return Result(words[0], self.reload_code)
 
     def install(self, node):

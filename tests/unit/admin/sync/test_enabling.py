@@ -76,7 +76,7 @@ def test_a_witness_and_a_server_without_sshd_get_no_key(scene):
     ("code", "error", "expected"),
     [
         (255, "root@mx2: Permission denied (publickey).", ExitCode.REFUSED),
-        (3, "error: n3 is not a mail server", ExitCode.REFUSED),
+        (3, "error: refused", ExitCode.REFUSED),
         (255, "Connection reset by peer", ExitCode.FAILED),
         (1, "error: sync enable is unfinished", ExitCode.FAILED),
     ],

@@ -17,6 +17,7 @@ from hamail.system.errors import HamailError
 
 SECRET = b"the key of a tunnel"
 OTHER_VERSION = {"digest": "f" * 64, "seen": {"far 0": 1}}
+RECEIVED_VERSION = {"digest": "f" * 64, "seen": {"n1 0": 1}}
 ESCAPE = "\x1b[2J"
 
 
@@ -88,10 +89,18 @@ def test_a_file_is_no_longer_sent_when_the_settings_no_longer_name_it(here, tmp_
     before = MockedFar(here)
     before.sync()
     (tmp_path / "sync.conf").unlink()
-    after = MockedFar(here, describe={"versions": {path: OTHER_VERSION}})
+    after = MockedFar(here, describe={"versions": {path: RECEIVED_VERSION}})
     after.sync()
     assert path in before.received()
     assert path not in str(after.requests)
+
+
+def test_the_target_cannot_find_out_which_files_exist(here, tmp_path):
+    """It claims to have received these files from the source."""
+    paths = [f"{tmp_path}/private/{name}" for name in ("key", "missing")]
+    far = MockedFar(here, describe={"versions": dict.fromkeys(paths, RECEIVED_VERSION)})
+    far.sync()
+    assert "private" not in str(far.requests) + (tmp_path / "state/versions.json").read_text()
 
 
 def test_an_outdated_table_is_not_a_way_to_ask_for_a_file(here, tmp_path):
