@@ -40,14 +40,6 @@ _INTRODUCTION = re.compile(
     rf"{INTRODUCTION_PREFIX}(?P<node>{NAME_PATTERN}):(?P<hostname>[\w.-]+):(?P<key>{_KEY}):(?P<host_key>{_KEY})"
 )
 
-AUTHORIZED_KEYS = keys.AUTHORIZED_KEYS
-HOST_KEY = keys.HOST_KEY
-SSH_OPTIONS = commands.KEY_OPTIONS
-ask = ssh_peers.send
-is_trusted = ssh_peers.is_trusted
-replace_lines = keys.replace_lines
-require_mail_server = ssh_peers.require_mail_server
-
 
 class Introduction(NamedTuple):
     """Both keys are public Ed25519 keys, without the name of their type."""

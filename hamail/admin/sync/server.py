@@ -35,8 +35,6 @@ from hamail.system.host import is_below
 from hamail.system.programs import read_head
 from hamail.system.trusted_files import trusted_path
 
-__all__ = ["BACKUPS", "Answer", "Request", "Server", "Version", "digest", "services_of"]
-
 BACKUPS = Path("/var/backups/hamail")
 LOCK_WAIT_S = 100
 SETTLED_S = 3  # Postfix waits until main.cf has been unchanged for two seconds.

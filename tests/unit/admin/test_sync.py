@@ -14,8 +14,8 @@ from hamail.admin.sync import files, old_files, peers, server
 from hamail.admin.sync.conflicts import find_conflict
 from hamail.admin.sync.diffs import render_diff
 from hamail.admin.sync.files import Entry
-from hamail.admin.sync.messages import Account
-from hamail.admin.sync.server import Request, Server, Version
+from hamail.admin.sync.messages import Account, Request, Version
+from hamail.admin.sync.server import Server
 from hamail.admin.sync.system_users import fixing_commands
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.mail import shared_files

@@ -9,7 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from hamail.admin.sync import server, trial
-from hamail.admin.sync.server import Request, Server
+from hamail.admin.sync.messages import Request
+from hamail.admin.sync.server import Server
 from hamail.admin.sync.transfer import Pair, Transfer
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.mail import shared_files
