@@ -17,7 +17,7 @@ from hamail.admin.procedure.model import Context
 from hamail.admin.setup import ca_node
 from hamail.admin.setup.ca_node import CaNode, token_clock_ns
 from hamail.admin.setup.create_token import CreateToken
-from hamail.api.client import ControlClient, ControlError
+from hamail.api.client import ControlClient
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.cli.options import DurationMs
 from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
@@ -175,10 +175,6 @@ def require_ca_node(app: App, consequence: str) -> tuple[ClusterSpec, str]:
     return ca.load_spec(), ca.own_name()
 
 
-def require_node(app: App, spec: ClusterSpec, node: str) -> None:
-    ca_node.require_node(spec, node)
-
-
 def _require_root(app: App) -> None:
     if os.geteuid() != 0:
         app.abort(ExitCode.REFUSED, "only root can manage tokens", hint="Run it as root")
@@ -203,17 +199,6 @@ def _wait_until_token_used(app: App, text: str) -> None:
 
 def state_if_nodes_changed(app: App) -> ClusterState | None:
     return ca_node.state_if_nodes_changed(ControlClient(app.socket, ASK_TIMEOUT_MS))
-
-
-def lacks_majority(app: App) -> bool:
-    """True if hamaild runs but cannot reach a majority of the nodes.
-
-    In that case, the cluster may have replaced this machine without this machine's knowledge.
-    """
-    try:
-        return not ControlClient(app.socket, ASK_TIMEOUT_MS).status().quorum
-    except ControlError:
-        return False
 
 
 def sync_ca_with_node_list(app: App, cluster_file: Path, folder: Path) -> None:

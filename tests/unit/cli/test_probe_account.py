@@ -117,9 +117,11 @@ def test_the_password_is_stored_for_root_and_removed_by_a_cancel(
     file = layout.etc / "secrets/test-account"
     monkeypatch.setattr(probe_account, "PASSWORD_FILE", str(file))
     monkeypatch.setattr(MailPlanner, "plan", lambda _: MailPlan())
+    groups = {}  # Only root could really give a file to root's group.
+    monkeypatch.setattr("os.chown", lambda path, _user, group: groups.update({path: group}))
     account = probe_account.ProbeAccount(user=USER, address="", password=PASSWORD)
     plan = init.plan_init(kit.answers(tmp_path, fences=(), unsafe_reason="a test", probe=account), bench, layout)
     init.apply_plan(plan, layout, keep=keep)
-    assert (file.read_text(), file.stat().st_mode & 0o777) == (f"{PASSWORD}\n", 0o600)
+    assert (file.read_text(), file.stat().st_mode & 0o777, groups[file]) == (f"{PASSWORD}\n", 0o600, 0)
     init.undo_init(plan.spec, layout, keep=keep)
     assert not file.exists()
