@@ -1,12 +1,18 @@
-"""What `hamailctl copies suspend`, `seed` and `use` need to know before and after they send their command."""
+"""What `hamailctl copies` needs to know before and after it sends a command to the cluster."""
 
 from hamail.api.client import ControlClient
 from hamail.core.model.state import ClusterState, Event
 from hamail.core.model.status import CopyView, GroupView, Status
 from hamail.monitoring.alerts.missing_spares import why_owner_not_lost_yet
+from hamail.services.far.agent import FAR_PLAN
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.25
+
+
+def is_far_server() -> bool:
+    """A far server has no hamaild to ask."""
+    return FAR_PLAN.exists()
 
 
 def _view_of(status: Status, group: str) -> GroupView | None:

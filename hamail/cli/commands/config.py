@@ -15,9 +15,13 @@ import click
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from hamail.admin.configuration import CHANGING_EFFECTS, Configuration, waits_for_new_executor
-from hamail.admin.configuration import INTERRUPTING_EFFECTS as INTERRUPTING_EFFECTS  # noqa: PLC0414
-from hamail.admin.configuration import groups_affected_by as groups_affected_by  # noqa: PLC0414
+from hamail.admin.configuration import (
+    CHANGING_EFFECTS,
+    INTERRUPTING_EFFECTS,
+    Configuration,
+    groups_affected_by,
+    waits_for_new_executor,
+)
 from hamail.admin.orders import StillUnderWay
 from hamail.admin.output_files import save_under_random_name
 from hamail.admin.procedure.exit_codes import CommandFailed
@@ -154,17 +158,6 @@ def handle_pending_changes(
     return pending
 
 
-def activate_and_wait(
-    app: App, done: OrderResult, groups: Sequence[str], restart: Sequence[str], reason: str
-) -> list[str]:
-    """Wait until the active nodes have put the configuration changes into effect, and exit if a change fails.
-
-    The groups in `restart` may have their resources restarted for this. Return the changes that are still pending.
-    """
-    with _reporting_request(app, done):
-        return Configuration(app.client, Terminal(app)).activate_and_wait(done, groups, restart, reason)
-
-
 def _wait_for_changes(app: App, done: OrderResult, groups: Sequence[str], error: str) -> list[str]:
     with _reporting_request(app, done):
         return Configuration(app.client, Terminal(app)).wait_for_changes(done, groups, error)
@@ -277,7 +270,8 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
     )
     app.print(f"Applied as revision {done.revision}.", "bold green")
     changed = groups_affected_by(causes, *CHANGING_EFFECTS)
-    pending = activate_and_wait(app, done, changed, restart, options.reason) if changed else []
+    with _reporting_request(app, done):
+        pending = Configuration(client, Terminal(app)).activate_and_wait(done, changed, restart, options.reason)
     pending += handle_pending_changes(app, interrupt, options.reason, skip=changed)
     app.warn(pending)
     app.print_json(

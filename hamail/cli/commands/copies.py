@@ -21,7 +21,6 @@ from hamail.core.model.jobs import FarFacts
 from hamail.core.model.state import ClusterState
 from hamail.core.model.status import CopyView
 from hamail.monitoring.far_copies import far_details
-from hamail.services.far.agent import FAR_PLAN
 
 SEED_TIMEOUT_MS = 3_600_000
 
@@ -45,12 +44,10 @@ def copies(app: App) -> None:
     """Show the role, state and lag of every copy. Only a current copy has all acknowledged writes."""
     if click.get_current_context().invoked_subcommand is not None:
         return
-    if FAR_PLAN.exists():
+    if copy_commands.is_far_server():
         from hamail.cli.commands import far_copy  # Imported late, because it is slow to load.
-        from hamail.cli.root_command_helpers import running_as_root
 
-        with running_as_root(app, "copies"):
-            here = far_copy.show_here(app)
+        here = far_copy.show_here(app)
         known = {here.group: here.far or FarFacts()}
         app.print_json(CopiesDocument(groups={}, far=known, at_ms=int(time.time() * 1000)), "copies")
         return

@@ -1,5 +1,6 @@
 """The guards of the procedures behind `hamailctl pki`."""
 
+import os
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -11,8 +12,10 @@ from hamail.admin.certificates.revoke import RevokeNode
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.setup import certificate_renewal
+from hamail.pki.authority import issue, new_request
+from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.client import IssuerError
-from hamail.system.errors import HamailError
+from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.setup.migration_kit import write
 from tests.unit.api.fake import FakeBackend
 from tests.unit.procedures.kit import Killed, files_in
@@ -124,3 +127,19 @@ def test_a_new_ca_is_not_introduced_with_an_outdated_list_of_nodes(build, monkey
     without_node(scene, "n3")
     monkeypatch.setattr("hamail.admin.setup.ca_node.CaNode.follow_node_list", fail)
     assert exit_code(scene.run) is ExitCode.FAILED and scene.room.keep.state.made == 1
+
+
+@pytest.mark.parametrize("wrong", ["another node", "another key", "another CA"])
+def test_a_certificate_that_hamaild_could_not_use_is_not_installed(tmp_path, wrong):
+    for name in ("ours", "other"):
+        CaStore(tmp_path / name).create("mail")
+    issue(tmp_path / "ours/1", "mail", "n2" if wrong == "another node" else "n1", tmp_path / "new")
+    key = new_request("mail", "n1")[0] if wrong == "another key" else (tmp_path / "new/node.key").read_text()
+    trusted = CaStore(tmp_path / ("other" if wrong == "another CA" else "ours")).bundle()
+    own = certificate_renewal.Own(tmp_path / "pki", os.getgid())
+    own.folder.mkdir()
+    with pytest.raises(SetupError):
+        certificate_renewal._install_certificate(
+            own, key, (tmp_path / "new/node.pem").read_text(), trusted, "mail", "n1"
+        )
+    assert not files_in(own.folder)

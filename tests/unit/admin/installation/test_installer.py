@@ -330,3 +330,11 @@ def test_the_records_of_unfinished_work_are_removed_with_hamail(installed, monke
     installed.put("/var/lib/hamail-work/storage-adopt.json")
     installed.ctl("uninstall", "--yes")
     assert not installed.at("/var/lib/hamail-work").exists() and installed.at("/etc/hamail/cluster.toml").exists()
+
+
+def test_root_does_not_hand_over_to_a_program_that_another_user_can_change(installed, monkeypatch):
+    monkeypatch.setattr(sys, "prefix", install_record.HOME)
+    monkeypatch.setattr(environment, "non_root_write_problems", lambda _: ["anna can write to it"])
+    monkeypatch.setattr(environment, "reinstall_commands", str)
+    monkeypatch.setattr(os, "execv", lambda *_: pytest.fail("it was run"))
+    installed.ctl("install", code=REFUSED)
