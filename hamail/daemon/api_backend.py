@@ -270,11 +270,9 @@ class DaemonBackend:
         incarnation = self._engine.local.incarnation if is_local else (heartbeat.incarnation if heartbeat else None)
         restarted = incarnation is not None and n.incarnation is not None and incarnation != n.incarnation
         distrust_texts = {device: render_reason(why) for device, why in distrust.items()}
-        detail = (
-            heard.problem if n.left is None else describe_current(n.left, heard.alive, restarted, state.maintenance.on)
-        )
-        if heard.alive and is_rejoining(heard.cause):
-            detail = heard.problem
+        detail = heard.problem
+        if n.left is not None and not (heard.alive and is_rejoining(heard.cause)):
+            detail = describe_current(n.left, heard.alive, restarted, state.maintenance.on)
         never_joined = not (spec.nodes[name].witness or n.incarnation_index or n.incarnation)
         if (name in spec.joining or never_joined) and not heard.alive:
             detail = reason("unready.joining", node=name)

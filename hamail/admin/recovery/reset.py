@@ -6,6 +6,7 @@ for the last time.
 """
 
 import time
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -88,7 +89,7 @@ class ResetNode(Procedure[ResetResult]):
             question = f"Replace the state file of {self._config.node} with an empty one?"
         steps = [
             Step("Reserving the reset", self._reserve),
-            Step("Checking again", lambda: self._check_cluster(earlier), changes=False),
+            Step("Checking again", partial(self._check_again, earlier, is_checked), changes=False),
             Step("Saving the plan", self._save_progress),
             *self._steps_to_replace(),
             *self._steps_to_start(),
@@ -180,6 +181,11 @@ class ResetNode(Procedure[ResetResult]):
         else:
             _require_dispensable(status)
         return True
+
+    def _check_again(self, earlier: ResetProgress | None, was_checked: bool) -> None:
+        is_checked = self._check_cluster(earlier)
+        if was_checked and not is_checked:
+            raise DaemonDown("hamaild has stopped answering since the plan was shown; repeat this command")
 
     def _taken_groups(self) -> tuple[str, ...]:
         return tuple(self.cluster.get(manual_takeover.API_PATH, TakeoverProgress).groups)

@@ -59,7 +59,7 @@ def take_over(world: World) -> str:
     server = other(lost)
     world.lab.cut(WITNESS)
     world.lab.cut(lost)
-    world.until(lambda: f"no-majority {server}" in world.alerts(server), 60, "the majority is lost")
+    world.until(lambda: f"no-majority {server}" in world.alerts(server), 60, "it is alone")
     world.ctl(server, f"takeover --i-know-it-is-off {lost} --yes", timeout_s=120)
     mail_flows(world)
     world.lab.all_on()

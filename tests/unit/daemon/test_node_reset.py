@@ -71,8 +71,11 @@ def advice(world, node):
 
 
 async def until_stuck(world, survivor):
-    await world.until(lambda: all(advice(world, name) for name in world.daemons))
-    await world.until(lambda: all(advice(world, name).values["survivors"] == (survivor,) for name in world.daemons))
+    def sees_only_the_survivor(name):
+        step = advice(world, name)
+        return step is not None and step.values.get("survivors") == (survivor,) and not step.values["silent"]
+
+    await world.until(lambda: all(map(sees_only_the_survivor, world.daemons)))
     empty = [daemon for name, daemon in world.daemons.items() if name != survivor]
     await world.until(lambda: all(survivor in daemon.consensus.recovery.log_ends for daemon in empty))
 
@@ -109,6 +112,13 @@ async def test_after_a_takeover_the_empty_nodes_adopt_the_log_with_its_history(w
     with pytest.raises(RequestRefused):
         await take_over(world, "n1", "end")
 
+    await world.daemons.pop("n1").stop()
+    await world.until(lambda: "n1" in world.daemons["n2"].engine.missed_nodes())
+    await world.boot("n1")
+    await until_stuck(world, "n1")
+    witness = world.daemons["n3"].engine
+    await world.until(lambda: manual_takeover.groups_taken_over(witness.facts().node("n1").cause) == ("mail",))
+
     for node, survivor in (("n1", "n1"), ("n3", "n1"), ("n2", "n3")):
         assert await is_adoption_refused(world, node, survivor)
     await adopt(world, "n2", "n1")
@@ -127,6 +137,10 @@ async def test_no_log_is_adopted_while_an_empty_node_has_mail_or_a_node_is_silen
     await world.until(lambda: not world.daemons["n1"].engine.local.held)
     look = AdoptionRequest(action="look")
     assert (await post(world, "n1", node_reset.ADOPTION_PATH, look, AdoptionPlan)).wait_ms > 0
+    local = world.daemons["n1"].engine.local
+    local.connected = False
+    assert await is_adoption_refused(world, "n1", "n2"), "without its executor, it may have anything"
+    local.connected = True
     world.power_off("n2")
     await world.daemons.pop("n2").stop()
     await world.until(lambda: "n2" in world.daemons["n1"].engine.missed_nodes())

@@ -370,6 +370,12 @@ def test_a_reset_is_refused_if_another_node_has_lost_its_vote_during_the_questio
     assert (scene.folder / JOURNAL).read_text() == "old" and not scene.cluster.reservations
 
 
+def test_a_reset_does_not_go_ahead_unchecked_without_the_warning(build):
+    scene = build(scenes.SpareIsReset)
+    assert code_of(scene, Meanwhile(lambda: scene.machine.active.remove(DAEMON))) is ExitCode.NOT_DONE
+    assert (scene.folder / JOURNAL).read_text() == "old"
+
+
 def test_a_reset_stays_reserved_until_the_node_votes(build):
     scene = build(scenes.SpareIsReset)
 
