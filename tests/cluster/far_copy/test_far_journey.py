@@ -67,7 +67,7 @@ def assert_all_mail(sites: Sites, host: str) -> None:
 
 def assert_taken_over(sites: Sites) -> None:
     """The main site is still running, and must leave the name alone."""
-    until(lambda: sites.names.addresses() == {sites.far_address}, "the name leads to the far server")
+    until(lambda: sites.names.addresses() == {sites.far_address}, "the name has moved")
     until(lambda: not far_facts(sites)["takeover_unfinished"], "the takeover is finished")
     send_to_all(sites, sites.far_address)
     assert_all_mail(sites, sites.far_address)
@@ -76,7 +76,7 @@ def assert_taken_over(sites: Sites) -> None:
 
 
 def assert_merged(sites: Sites) -> None:
-    until(lambda: not far_facts(sites)["taken_over"], "the far server is a copy again")
+    until(lambda: not far_facts(sites)["taken_over"], "the merge has ended")
     assert sites.names.addresses() == {sites.lab.addresses.v4(sites.active.name)}
     assert not sites.is_open(25) and not sites.is_open(143)
     assert_all_mail(sites, sites.main_address)
@@ -120,9 +120,9 @@ def test_a_takeover_is_finished_after_a_power_cut(sites: Sites) -> None:
 def test_after_a_power_cut_in_a_merge_the_far_server_reopens_and_status_leads_home(sites: Sites) -> None:
     first = sites.active
     with paused_in(sites, first, "copies merge"):
-        until(lambda: sites.facts().merge_unfinished, "the cluster knows of the merge")
+        until(lambda: sites.facts().merge_unfinished, "the merge is reported")
         sites.lab.cut(first.name)
-    until((sites.far.root / FAR_STATE / "serving").exists, "the far server has noticed the silence")
+    until((sites.far.root / FAR_STATE / "serving").exists, "the silence is noticed")
     until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
     assert sites.names.addresses() == {sites.far_address}
     send_to_all(sites, sites.far_address)
