@@ -91,7 +91,7 @@ def test_the_mail_is_copied(sites: Sites) -> None:
     sites.until_copied()
     assert sites.on_far_disk({}) == sites.acknowledged.keys()
     drop_in = "/etc/systemd/system/dovecot.service.d/pause.conf"
-    sites.far.run(f"cat >{drop_in}; systemctl daemon-reload", input=PAUSING_UNIT)
+    sites.far.run(f"cat >{drop_in}; sync {drop_in} $(dirname {drop_in}); systemctl daemon-reload", input=PAUSING_UNIT)
 
 
 def test_a_takeover_goes_on_after_a_hang_up(sites: Sites) -> None:
