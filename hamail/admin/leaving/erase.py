@@ -155,6 +155,8 @@ class EraseNode(Procedure[ErasedNode]):
         for pattern in ERASED_PATTERNS:
             for path in list(self.machine.root.glob(pattern)):
                 remove(path)
+                if path.exists():  # `remove` ignores the errors within a folder.
+                    raise SetupError(f"{path} could not be deleted")
 
     def _delete_boot_files(self) -> None:
         boot = self._record.boot

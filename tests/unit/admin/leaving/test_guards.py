@@ -226,6 +226,15 @@ def test_a_machine_is_not_erased_if_it_has_got_mail_during_the_question(build):
     assert departure.is_node(scene.machine)
 
 
+def test_an_erase_that_leaves_a_folder_behind_is_unfinished(build, monkeypatch):
+    scene = build(scenes.RemovedNodeIsErased)
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", lambda *_, **__: None)
+        assert code_of(scene) is ExitCode.FAILED
+    scene.run()
+    scene.verify()
+
+
 def test_an_erase_deletes_the_records_of_other_work(build):
     scene = build(scenes.RemovedNodeIsErased)
     leave_record("takeover --end")
