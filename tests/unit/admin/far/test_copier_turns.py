@@ -217,3 +217,23 @@ def test_only_the_set_up_replaces_files_that_may_be_newer_on_the_far_server(site
     first_refresh(sites.cluster, sites.store, Mock())
     assert [call.kwargs["force"] for call in pair.copy.call_args_list] == [False, True]
     assert pair.require_all_compared.call_count == 2
+
+
+def test_a_changed_sieve_script_needs_a_full_sync(copying):
+    write(copying.sites.main.mount / "box/ann/filter.sieve", "keep;")
+    copying.turns()
+    assert copying.copied == [("ann", False)]
+
+
+def test_each_user_is_compared_again_after_a_day(copying):
+    copying.copier.copies.began_at = 0
+    copying.copier.copies.record.users["bob"].compared_at = time.time() - 2 * 86_400
+    copying.turns()
+    assert copying.copied == [("bob", False)]
+
+
+def test_the_accounts_are_refreshed_regularly(copying, monkeypatch):
+    refreshes = copying.refreshes
+    monkeypatch.setattr(account_refresh, "boottime_s", lambda: boottime_s() + 86_400)
+    copying.turns()
+    assert copying.refreshes == refreshes + 1

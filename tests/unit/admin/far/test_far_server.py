@@ -31,9 +31,10 @@ from hamail.admin.far.state import FarState, Mode
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.setup.databases import Database
 from hamail.admin.ssh.session import Refusal
+from hamail.admin.sync.messages import Answer
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.jobs import FarFacts
-from hamail.system import work_records
+from hamail.system import locks, work_records
 from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
 from tests.unit.admin.far.sites import DOVECOT, FAR_ADDRESS, HOME_ADDRESS, HOST_KEY, exit_code, user_at, write
@@ -398,3 +399,50 @@ def test_the_program_answers_on_its_standard_output():
     command = [sys.executable, "-I", "-m", protocol.MODULE]
     done = subprocess.run(command, input=b'["no such request",[]]\n', capture_output=True, check=True)
     assert done.stdout.startswith(b"\n" + protocol.PREFIX)
+
+
+def test_a_takeover_removes_the_locks_of_killed_syncs(sites, monkeypatch):
+    searches = []
+
+    def search(mounts):
+        return SimpleNamespace(run=lambda _: searches.append((mounts, DOVECOT in sites.far.running)))
+
+    monkeypatch.setattr("hamail.admin.far.modes.StaleLockSearch", search)
+    sites.as_copy().take_over()
+    assert searches == [([str(sites.far.mount)], False)]
+
+
+def test_no_mail_service_starts_there_without_the_store(sites):
+    sites.add()
+    for unit in ("postfix.service", "postfix@.service", "dovecot.socket", "dovecot.service"):
+        assert f'RequiresMountsFor="{sites.main.mount}"' in enrolment.drop_in_file(sites.state, unit).read_text()
+
+
+def test_the_recovery_starts_at_boot_and_leaves_a_running_takeover_and_a_copy_alone(sites):
+    sites.as_copy()
+    with locks.published(sites.state.takeover_file, b""):
+        assert not recovery.recover(sites.state)
+    sites.state.takeover_file.unlink()
+    assert recovery.recover(sites.state) and sites.far.serves_nobody()
+    recovery.start(sites.state)
+    unit = (sites.far.path(recovery.UNITS) / recovery.UNIT).read_text()
+    for part in (f"|{sites.state.takeover_file}\n", f"|{sites.state.merge_file}\n", f" -m {recovery.__name__}\n"):
+        assert part in unit
+
+
+def test_a_large_database_arrives_whole(sites, database, monkeypatch):
+    parts = [b"one ", b"two ", b"three"]
+    source = SimpleNamespace(server=lambda *_: SimpleNamespace(script=lambda: parts))
+    needed = SimpleNamespace(live_folders=lambda _: [], needed_databases=lambda *_: [(DATABASE, "replicated")])
+    monkeypatch.setattr(accounts, "sql_scripts", source)
+    monkeypatch.setattr(accounts, "databases", needed)
+    monkeypatch.setattr(protocol, "CHUNK_BYTES", 6)
+    accounts._send_databases(sites.store, sites.as_copy().connect())
+    assert database.content == b"one two three"
+
+
+def test_new_settings_do_not_open_dovecot_for_logins(sites, monkeypatch):
+    monkeypatch.setattr(far_files, "answer", lambda *_: Answer(installed=True))
+    sites.as_copy().far.running = {}
+    sites.connect().ask(protocol.SYNC, b"{}")
+    assert sites.far.running == {DOVECOT: False}
