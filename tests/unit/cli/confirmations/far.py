@@ -19,8 +19,8 @@ def run_commands_on(patch, sites, machine):
     patch.setattr("hamail.cli.procedures.context_of_this_machine", context)
     patch.setattr(far_copy, "context_of_this_machine", context)
     if machine is sites.far:
-        for module in ("far_copy", "takeover", "copies"):
-            patch.setattr(f"hamail.cli.commands.{module}.FAR_PLAN", sites.state.plan_file)
+        for module in ("cli.commands.far_copy", "cli.commands.takeover", "admin.replication.copy_commands"):
+            patch.setattr(f"hamail.{module}.FAR_PLAN", sites.state.plan_file)
 
 
 def without_a_far_copy(stage):
