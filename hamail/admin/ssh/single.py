@@ -65,7 +65,7 @@ class SingleRequest(Generic[Message, Answer]):
 
 
 def exchange(command: Sequence[str], request: bytes, limit_s: float | None = ANSWER_S) -> bytes:
-    """Run ssh with a request, and return the answer. Raises HamailError, also if it is too large or too late."""
+    """Run ssh with a request, and return the answer. Raises HamailError if it is missing, too large or too late."""
     done = programs.run(command, limit_s, stdin=request)
     if done.code:
         cause = harmless(done.stderr.strip().rpartition("\n")[2])

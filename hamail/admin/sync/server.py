@@ -1,7 +1,7 @@
 """One server's part of a sync: it describes its files, hands them out, and tests and installs new ones.
 
 hamaild only names the groups, and where they run. It is not trusted with the choice of files or with their content.
-Whoever asks, a file's content is handed out only if this server's own settings name that file.
+A file's content is handed out only if this server's own settings name that file.
 """
 
 import hashlib
