@@ -227,3 +227,29 @@ def test_the_mail_services_start_after_the_database_until_it_is_removed():
     }
     removed = without_database(added, parse_cluster(added, "the test").groups["mail"], "db")
     assert parse_cluster(removed, "the test") == SPEC
+
+
+@pytest.mark.parametrize("slow", [StopRequest, StartRequest])
+def test_it_waits_until_the_group_has_stopped_and_started(adding, monkeypatch, slow):
+    cluster = adding.cluster
+    send = cluster.send_order
+    events = cluster.events
+    outcomes = []
+
+    def begin_only(order):
+        done = send(order)
+        if isinstance(order, slow):
+            outcomes.append(cluster.state().groups)
+            cluster.change_group(phase=Phase.STOPPING if slow is StopRequest else Phase.STARTING)
+            cluster.change_group(owner="n1", move=done.index)
+        return done
+
+    def finish_during_the_wait(after):
+        if outcomes:
+            cluster.change(groups=outcomes.pop())
+        return events(after)
+
+    monkeypatch.setattr(cluster, "send_order", begin_only)
+    monkeypatch.setattr(cluster, "events", finish_during_the_wait)
+    adding.run()
+    adding.verify()

@@ -109,3 +109,17 @@ def test_the_wait_ends_when_the_alert_has_cleared(monkeypatch):
     monkeypatch.setattr(alerts, "POLL_S", 0)
     alerts.wait_until_cleared(SimpleNamespace(status=status), "mail", ("ours",))
     assert not causes
+
+
+def test_an_unnoticed_restore_is_recorded_before_dovecot_stops(build):
+    """After a kill, Dovecot's agent then raises the UIDs."""
+    scene = build(RunningStorageIsReclaimed)
+    claim_file.store(str(scene.mount), OURS)
+    recorded = []
+
+    def note(step):
+        if step.no_return:
+            recorded.append(restore_detection.needs_uid_raise(str(scene.mount)))
+
+    scene.run(before_step=note)
+    assert recorded == [True]
