@@ -24,6 +24,7 @@ from hamail.core.model.preflight import MaintenanceEndPreview, Preflight
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState
 from hamail.core.model.status import Status
+from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.system.errors import HamailError
 
 if TYPE_CHECKING:
@@ -323,10 +324,7 @@ def _mask_control_characters(answer: bytes) -> bytes:
 
 
 def _unreachable_message(path: Path, error: OSError) -> str:
-    from hamail.system import work_records  # Imported late, so that every command starts quickly.
-
-    if str(path) == messages.DEFAULT_SOCKET and (unfinished := work_records.read_all()):
-        work = unfinished[0]
+    if str(path) == messages.DEFAULT_SOCKET and (work := _unfinished_work()):
         if work.running:
             return f"hamaild is not running, because hamailctl {work.procedure} is at work on this machine"
         return f"hamailctl {work.procedure} is UNFINISHED, and hamaild is not running. To finish it: {work.command}"
@@ -343,6 +341,14 @@ def _unreachable_message(path: Path, error: OSError) -> str:
     if isinstance(error, TimeoutError) or error.errno == errno.EAGAIN:
         return f"hamaild does not accept connections on {path}: it hangs or is flooded. Try: systemctl status hamaild"
     return f"hamaild cannot be reached through {path}: {error.strerror or error}. Try: systemctl status hamaild"
+
+
+def _unfinished_work() -> UnfinishedWork | None:
+    # Imported late, so that every command starts quickly.
+    from hamail.system import dissolve_record, work_records
+    from hamail.system.host import Host
+
+    return next(iter(work_records.read_all()), None) or dissolve_record.unfinished_dissolve(Host())
 
 
 def _is_not_set_up() -> bool:

@@ -7,6 +7,7 @@ files are always written with `write_atomically`.
 import errno
 import fcntl
 import os
+import stat
 from pathlib import Path
 from typing import Protocol
 
@@ -61,6 +62,18 @@ def write_atomically(disk: Disk, path: Path, data: bytes, *, mode: int = 0o600, 
     disk.replace(new, path)
     if durable:
         disk.sync_directory(path.parent)
+
+
+def read_own_file(path: Path, bytes_max: int) -> bytes | None:
+    """Return None unless this is a plain file of our own. The top folder of a storage may belong to a mail user."""
+    try:
+        status = path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if status.st_uid != os.geteuid() or not stat.S_ISREG(status.st_mode):
+        return None
+    with path.open("rb") as file:
+        return file.read(bytes_max)
 
 
 class RealFile:

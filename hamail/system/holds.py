@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, work_on_group
 from hamail.system import locks
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import RealDisk, read_own_file, write_atomically
 
 FOLDER_NAME = "holds"  # An executor that can hold services creates this folder in its run folder.
 REQUEST_SUFFIX = ".request"
@@ -87,7 +87,7 @@ def read_mark(mounts: Iterable[Path], group: str) -> Hold | None:
     restore = Hold(work=work_on_group(RESTORE, group))
     for mount in mounts:
         try:
-            if (content := _read_own_file(mount / MARK, MARK_BYTES_MAX)) is not None:
+            if (content := read_own_file(mount / MARK, MARK_BYTES_MAX)) is not None:
                 return msgspec.json.decode(content, type=Hold)
             if _is_half_restored_without_mark(mount):
                 return restore
@@ -97,7 +97,7 @@ def read_mark(mounts: Iterable[Path], group: str) -> Hold | None:
 
 
 def _is_half_restored_without_mark(mount: Path) -> bool:
-    content = _read_own_file(mount / RESTORE_JOURNAL, -1)
+    content = read_own_file(mount / RESTORE_JOURNAL, -1)
     if content is None:
         return False
     progress = msgspec.json.decode(content, type=RestoreProgress)
@@ -106,15 +106,3 @@ def _is_half_restored_without_mark(mount: Path) -> bool:
     # A journal without `unpacked` is that of a restore which deletes first. Otherwise, the swap begins with the mark
     # for older data, and the next start of Dovecot removes that. So a store that has been in use since is left running.
     return not progress.unpacked or os.path.lexists(mount / OLDER_DATA_MARK)
-
-
-def _read_own_file(path: Path, bytes_max: int) -> bytes | None:
-    """Return None unless the file is there and ours. The top folder of a storage may belong to the mail's owner."""
-    try:
-        status = path.lstat()
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    if status.st_uid != os.geteuid():
-        return None
-    with path.open("rb") as file:
-        return file.read(bytes_max)

@@ -17,11 +17,16 @@ QUICK_LAB_FILES = ("test_failover.py", "test_fencing_proof.py", "test_reboot.py"
 # The longest come first, which lets both labs finish at about the same time.
 RELEASE_FILES = (
     "test_drbd.py",
+    "test_far_journey.py",
     "test_upgrade_from_releases.py",
+    "test_restore_journey.py",
     "test_mariadb.py",
     "test_postgresql.py",
     "test_migration.py",
+    "test_sync_journey.py",
     "test_package.py",
+    "test_dns_journey.py",
+    "test_drain_journey.py",
 )
 
 # These tests need no lab, but take too long for `make test`. CI runs them for every commit, too.

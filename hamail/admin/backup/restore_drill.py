@@ -11,8 +11,8 @@ from hamail.admin.backup import databases, scratch
 from hamail.admin.backup.choices import choose_group, choose_resource, command_line, open_repository
 from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.repository import Backup, RepositoryError
-from hamail.admin.backup.restore_all import OVERHEAD_BYTES, RoomGuard, describe_backup, sync
 from hamail.admin.backup.unpacked import Unpacked
+from hamail.admin.backup.whole_backup import OVERHEAD_BYTES, RoomGuard, describe_backup, sync
 from hamail.admin.drills.report import FAILED, PASSED
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.mail_store.users import User, mail_places

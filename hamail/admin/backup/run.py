@@ -9,15 +9,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from hamail.admin.backup import bare_machine, contents, databases, mailboxes, snapshot
+from hamail.admin.backup import contents, databases, mailboxes, snapshot
 from hamail.admin.backup.choices import choose_resource
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import CACHE, Backup, Repository
+from hamail.admin.mail_store.packages import PACKAGES, installed_packages
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
+from hamail.core.model.unfinished_work import RESTORE
 from hamail.services.backup.settings import make_private_folder
 from hamail.services.postfix.settings import read_main
-from hamail.system import programs
+from hamail.system import holds, programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
 
@@ -37,15 +39,25 @@ def _noting_failure(manifest: Manifest, what: str) -> Iterator[None]:
         manifest.problems.append(f"{what}: {error}")
 
 
+def _unfinished_command(store: Store) -> str:
+    if mark := holds.read_mark(store.mounts, store.group.name):
+        return mark.work.command
+    has_journal = (store.mounts[0] / holds.RESTORE_JOURNAL).exists()
+    return f"hamailctl {RESTORE}" if has_journal else ""
+
+
 def take_snapshot(store: Store, also: Sequence[str], progress: Progress) -> Manifest:
     """Bring the folders that a backup reads up to date. The caller must hold the store's lock."""
     for mount in store.mounts:
         make_private_folder(mount / FOLDER)
     manifest = Manifest.of(store)
+    if command := _unfinished_command(store):
+        manifest.problems.append(f"the mail may be half replaced, until this command has finished: {command}")
     manifest.files = [str(contents.ETC)]
     with _noting_failure(manifest, "the files of the mail services cannot be listed"):
         manifest.files += map(str, contents.named_files(store))
-        bare_machine.describe(store, manifest)
+        manifest.settings = [str(path) for path in contents.named_files(store, left_out=contents.LEFT_OUT)]
+        manifest.packages = sorted(filter(PACKAGES.fullmatch, installed_packages()))
     contents.add_paths(store, also, "`also`", manifest)
     with _noting_failure(manifest, "Postfix's queue cannot be found"):
         for folder in store.configs("postfix"):

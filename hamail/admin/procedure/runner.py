@@ -29,7 +29,7 @@ MakeProcedure = Callable[[Context], Procedure[Result]]
 
 def dry_run(procedure: Procedure[Any]) -> Plan:
     """Check, and show the plan. This takes no lock, so it never waits."""
-    with procedure.resources, _errors_as_refusals():
+    with procedure.resources, errors_as_refusals():
         plan = procedure.check()
     show_plan(plan, procedure.console)
     return plan
@@ -39,7 +39,7 @@ def run(make: MakeProcedure[Result], context: Context, *, yes: bool) -> Result:
     """Run a procedure to its end, or follow it if it is running already. Raises HamailError."""
     procedure = make(context)
     log = RUN / f"{procedure.lock_name}.log"
-    with _errors_as_refusals(), _process_settings():
+    with errors_as_refusals(), process_settings():
         if procedure.detached and worker.is_at_work(log, procedure):
             context.console.say(f"{procedure.command} is running already. Its progress follows.", "bold")
             return worker.follow(log, procedure)
@@ -59,7 +59,7 @@ def carry_out(
 ) -> Result:
     """Check, ask, and run the steps in this process. The caller has the lock."""
     with procedure.resources:
-        with _errors_as_refusals():
+        with errors_as_refusals():
             plan = procedure.check()
             show_plan(plan, procedure.console)
             if plan.steps:
@@ -119,16 +119,15 @@ def _run_steps(procedure: Procedure[Any], plan: Plan, before_step: Callable[[Ste
             except (HamailError, OSError, KeyboardInterrupt) as error:
                 procedure.console.progress("")
                 if has_changed and not _undo(procedure):
-                    raise _unfinished(procedure, step, error) from None
+                    raise _unfinished(procedure, step.name, error) from None
                 if not continues_work:
                     work_records.forget(procedure.name, procedure.group)
                 raise _refusal(error) from None
         procedure.console.progress("")
-        forget = Step("Removing the record of the work", lambda: work_records.forget(procedure.name, procedure.group))
         try:
-            forget.run()
+            work_records.forget(procedure.name, procedure.group)
         except OSError as error:
-            raise _unfinished(procedure, forget, error) from None
+            raise _unfinished(procedure, "Removing the record of the work", error) from None
 
 
 def _as_work(procedure: Procedure[Any]) -> UnfinishedWork:
@@ -144,9 +143,9 @@ def _undo(procedure: Procedure[Any]) -> bool:
         return False
 
 
-def _unfinished(procedure: Procedure[Any], step: Step, error: BaseException) -> CommandFailed:
+def _unfinished(procedure: Procedure[Any], step_name: str, error: BaseException) -> CommandFailed:
     cause = _as_hamail_error(error)
-    detail = ". ".join(filter(None, (f"{step.name}: {cause.reason}", cause.hint)))
+    detail = ". ".join(filter(None, (f"{step_name}: {cause.reason}", cause.hint)))
     return CommandFailed(
         ExitCode.FAILED,
         f"{procedure.name} is unfinished",
@@ -173,7 +172,7 @@ def _as_hamail_error(error: BaseException) -> HamailError:
 
 
 @contextmanager
-def _errors_as_refusals() -> Iterator[None]:
+def errors_as_refusals() -> Iterator[None]:
     try:
         yield
     except (OSError, ProgramError) as error:
@@ -181,7 +180,7 @@ def _errors_as_refusals() -> Iterator[None]:
 
 
 @contextmanager
-def _process_settings() -> Iterator[None]:
+def process_settings() -> Iterator[None]:
     """Set the usual umask, and treat a hang-up and SIGTERM like Ctrl-C, unless the caller ignores them."""
     signals = [number for number in (signal.SIGHUP, signal.SIGTERM) if signal.getsignal(number) != signal.SIG_IGN]
     old_handlers = {number: signal.signal(number, signal.default_int_handler) for number in signals}

@@ -8,11 +8,10 @@ import shutil
 import time
 from pathlib import Path
 
-from hamail.admin.backup import databases
-from hamail.admin.backup import restore_all as unpacking
+from hamail.admin.backup import databases, whole_backup
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
-from hamail.admin.backup.restore_all import RoomGuard, describe_backup
+from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
 from hamail.admin.mail_store import databases as live_databases
 from hamail.admin.mail_store.packages import installed_packages
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
@@ -69,7 +68,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
     @property
     def _root(self) -> Path:
         """The folder with the files of the old machine's own disk."""
-        return unpacking.FILES / self._journal.stamp
+        return whole_backup.FILES / self._journal.stamp
 
     def check(self) -> Plan:
         require_not_set_up(FileLayout(), self.machine)
@@ -116,13 +115,13 @@ class BareRestore(Procedure[RestoreAllDocument]):
             _require_empty_disk(self.machine, mount, mounts)
         size, files = self._repository.totals(backup)
         left_over = sum(storage.used_bytes(mount / WORK) for mount in mounts)
-        unpacking.require_room(mounts, size, files, left_over)
+        whole_backup.require_room(mounts, size, files, left_over)
 
     def _unpack_machine(self) -> None:
         own_files = self._journal.manifest.files
-        unpacking.unpack_files(self._repository, self._guard, self._journal.backup, own_files, self._root)
+        whole_backup.unpack_files(self._repository, self._guard, self._journal.backup, own_files, self._root)
         self._old = OldMachine(self._root, self._journal.manifest)
-        saved_dumps = unpacking.dumps_in(self._root, self._journal.manifest)
+        saved_dumps = whole_backup.dumps_in(self._root, self._journal.manifest)
         shutil.copy(saved_dumps.parent / CONFIGURATION, self._root / CONFIGURATION)
         for dump in self._dumps:
             databases.verify(dump, saved_dumps)
@@ -135,7 +134,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
         for path in self._old.install_settings(self.machine):
             self._warn(f"The backup lacks {path}.")
         for dump in self._dumps:
-            databases.load(dump, unpacking.dumps_in(self._root, self._journal.manifest), self.console.progress)
+            databases.load(dump, whole_backup.dumps_in(self._root, self._journal.manifest), self.console.progress)
 
     def _warn(self, warning: str) -> None:
         self._warnings.append(warning)

@@ -4,12 +4,11 @@ import time
 from pathlib import Path
 
 from hamail.admin import local_node
-from hamail.admin.backup import databases
-from hamail.admin.backup import restore_all as unpacking
+from hamail.admin.backup import databases, whole_backup
 from hamail.admin.backup.audit import audited
 from hamail.admin.backup.choices import open_repository
 from hamail.admin.backup.repository import ID_CHARACTERS, RepositoryError
-from hamail.admin.backup.restore_all import RoomGuard
+from hamail.admin.backup.whole_backup import RoomGuard
 from hamail.admin.mail_store.store import Store, describe_store, join_store, open_store
 from hamail.admin.procedure.hold import GroupHold
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
@@ -171,7 +170,7 @@ class PairRestore(RestoreOnPair):
         if not prepared.is_resumed:
             if not self._is_held:
                 self._keep_databases()
-            unpacking.unpack_files(prepared.repository, self._guard, journal.backup, ["/etc"], prepared.files)
+            whole_backup.unpack_files(prepared.repository, self._guard, journal.backup, ["/etc"], prepared.files)
         self._is_unpacked = journal.unpacked or (prepared.has_room and self._try_to_unpack())
         if not self._is_unpacked and not journal.discarded:
             prepared.require_room_by_overwriting("the backup does not fit beside the present data")
@@ -252,8 +251,8 @@ class PairRestore(RestoreOnPair):
         if self._is_announced or not self._is_prepared or self._prepared.continues_work:
             return False
         storage.remove_unpacked(self._store.mounts)
-        unpacking.remove(self._prepared.files)
-        unpacking.remove(self._prepared.swap.aside(self._store.mounts[0]))
+        whole_backup.remove(self._prepared.files)
+        whole_backup.remove(self._prepared.swap.aside(self._store.mounts[0]))
         return True
 
     def planned(self) -> RestoreAllDocument:
@@ -268,7 +267,7 @@ class PairRestore(RestoreOnPair):
         warnings = list(prepared.warnings)
         for dump in swap.journal.manifest.dumps:
             if dump.place == "node":
-                where = unpacking.dumps_in(prepared.files, swap.journal.manifest) / dump.file
+                where = whole_backup.dumps_in(prepared.files, swap.journal.manifest) / dump.file
                 warnings.append(f"Each server has its own {dump.resource}, so it was not changed. Its dump: {where}")
         if any(restore_detection.needs_uid_raise(str(mount)) for mount in swap.mounts):
             warnings.append("Not all IMAP UIDs were raised. Run: hamailctl storage reclaim")

@@ -3,11 +3,11 @@
 import time
 from pathlib import Path
 
-from hamail.admin.backup import restore_all as unpacking
+from hamail.admin.backup import whole_backup
 from hamail.admin.backup.choices import choose_resource, open_repository
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, RepositoryError
-from hamail.admin.backup.restore_all import RoomGuard, describe_backup
+from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
 from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store.store import Store
 from hamail.admin.restore import storage
@@ -36,7 +36,7 @@ class Preparation:
         self.is_resumed = journal is self._earlier
         self.swap = StorageSwap(journal)
         self.dumps = [dump for dump in journal.manifest.dumps if dump.place != "node"]
-        self.files = unpacking.FILES / journal.stamp
+        self.files = whole_backup.FILES / journal.stamp
         self.warnings = warnings_about(journal.backup, journal.manifest)
         self.has_room = self._check_room()
 
@@ -93,7 +93,7 @@ class Preparation:
         size, files = self.repository.totals(journal.backup)
         left_over = sum(storage.used_bytes(mount / WORK / UNPACKED) for mount in self.swap.mounts)
         try:
-            unpacking.require_room(self.swap.mounts, size, files, left_over)
+            whole_backup.require_room(self.swap.mounts, size, files, left_over)
         except RepositoryError as error:
             self.require_room_by_overwriting(f"{error.reason} beside the present data")
             return False
@@ -104,7 +104,7 @@ class Preparation:
         if not self.swap.journal.overwrite:
             raise SetupError(why_no_room, OVERWRITE_HINT) from None
         size, files = self.repository.totals(self.swap.journal.backup)
-        unpacking.require_room(self.swap.mounts, size, files, self.swap.present_bytes())
+        whole_backup.require_room(self.swap.mounts, size, files, self.swap.present_bytes())
 
     def heading(self) -> str:
         journal = self.swap.journal

@@ -15,7 +15,7 @@ import msgspec
 from hamail.admin.backup import databases
 from hamail.admin.backup.manifest import DUMPS, FOLDER, TREE, Dump
 from hamail.admin.backup.repository import Repository
-from hamail.admin.backup.restore_all import RoomGuard, remove, sync
+from hamail.admin.backup.whole_backup import RoomGuard, remove, sync
 from hamail.admin.mail_store import databases as live_databases
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.restore.journal import UNPACKED, WORK, Journal, read_journal

@@ -140,7 +140,7 @@ def test_now(app: App, group: str, resource: str, dry_run: bool) -> None:
 @json_command
 def list_backups(app: App, group: str, resource: str) -> None:
     """Show the backups in a repository, oldest first. Run it as root on a mail server."""
-    with running_as_root(app, "backup list"), progress_line(app) as progress:
+    with running_as_root("backup list"), progress_line(app) as progress:
         state = app.client.state()
         spec = state.spec.groups[choose_group(state, group)]
         repository = open_repository(resource, progress, spec)

@@ -21,11 +21,13 @@ from hamail.services.dovecot import uid_reuse_guard
 from hamail.services.drbd import state
 from hamail.services.filesystem import claim_file, double_mount_detection
 from hamail.services.filesystem.claim_file import Claim, ClaimError
+from hamail.system.disk import RealDisk, read_own_file, write_atomically
 from hamail.system.mounts import mounted_at
 from hamail.system.open_files import open_descriptor
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 OLDER_DATA_MARK = ".hamail-older-data"
+LAST_RAISE = ".hamail-uid"
 TOUCH_INTERVAL_S = 30
 CHECK_S = 5.0
 REWRITTEN = "rewritten"
@@ -216,14 +218,26 @@ def monitor_claim(call: Call, directory: str) -> None:
         )
 
 
+def _last_raise_on_storage(directory: str) -> int:
+    try:
+        return int(read_own_file(Path(directory, LAST_RAISE), 20) or 0)
+    except (OSError, ValueError):
+        return 0
+
+
 def raise_uids(directory: str, progress: Callable[[str], None]) -> tuple[int, list[str]]:
     """Raise the next IMAP UID of every mailbox, so that no UID is used twice after a restore.
 
     Return the number of mailboxes and a list of errors. If the list is not empty, the marker files that record the
     restore are kept. Raises OSError.
     """
-    lowest = uid_reuse_guard.minimum_next_uid(max(_read_saved_numbers(directory, "uid"), default=0))
+    # The last raise is recorded twice. The node's record survives a rollback of the storage, and the record on the
+    # storage reaches the other nodes.
+    previous = max(0, *_read_saved_numbers(directory, "uid"), _last_raise_on_storage(directory))
+    lowest = uid_reuse_guard.minimum_next_uid(previous)
     _write_note(directory, "uid", b"%d" % lowest)
+    with suppress(OSError):  # A full storage must not keep the UIDs from being raised.
+        write_atomically(RealDisk(), Path(directory, LAST_RAISE), b"%d" % lowest)
     count, errors = uid_reuse_guard.raise_next_uids(directory, progress, lowest)
     if not errors:
         (Path(directory) / OLDER_DATA_MARK).unlink(missing_ok=True)

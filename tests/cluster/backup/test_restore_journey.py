@@ -50,8 +50,9 @@ def test_a_full_restore_outlives_its_login_session(site: Site) -> None:
     node.run("systemctl kill --signal=HUP login; systemctl stop login; true")
     assert mail_processes(node) == []
     assert [work["running"] for work in site.lab.status(node.name)["unfinished"]] == [True]
-    repeated = node.run("(sleep 8; rm /run/gate) & hamailctl restore --all --json", timeout_s=300)
-    assert '"done"' in repeated.stdout
+    # The gate opens once the repeated command has printed its first line.
+    node.run("hamailctl restore --all | { read -r line; rm /run/gate; cat; }; exit 0", timeout_s=300)
+    assert site.lab.status(node.name)["unfinished"] == []
     check(site, site.saved, "", uid)
     assert ordinary.waiting(node, site.profile) == [(ordinary.DEFERRED, "deferred")]
     assert set_aside(site) == 1

@@ -3,8 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from hamail.api.client import ControlClient, RequestRefused
+from hamail.api.client import ControlClient, DaemonDown, RequestRefused
 from hamail.core.model.api_requests import BanRequest, ScopedMaintenanceRequest, UnbanRequest
+from hamail.core.model.jobs import FarFacts, JobView
 from hamail.core.model.manual_takeover import MAINTENANCE_REASON
 from hamail.core.model.reason import Reason
 from hamail.core.model.resource_reports import Trouble
@@ -146,3 +147,19 @@ def test_a_client_finds_the_work_in_the_state_that_it_is_sent(tmp_path):
     with serving(backend, tmp_path / "socket"):
         ban = ControlClient(str(tmp_path / "socket")).state().group("mail").bans["n2"]
     assert work_behind(ban, "mail").command == WORK.command
+
+
+def test_without_hamaild_every_command_names_the_work(monkeypatch, tmp_path):
+    monkeypatch.setattr("hamail.api.messages.DEFAULT_SOCKET", str(tmp_path / "none"))
+    with work_records.running(DATABASE):
+        pass
+    with pytest.raises(DaemonDown) as down:
+        ControlClient(str(tmp_path / "none")).status()
+    assert DATABASE.command in down.value.reason
+
+
+def test_a_merge_is_named_but_hides_no_other_advice():
+    job = JobView(group="mail", resource="far", far=FarFacts(server="oslo", merge_unfinished=True))
+    now = replace(status(), jobs=(job,))
+    (work,) = unfinished_work.find_all(now, first_state(), ())
+    assert (work.procedure, work.node, work.comes_first) == ("copies merge", "n1", False)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import msgspec
 
-from hamail.admin.backup import restore_all as unpacking
+from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
 from hamail.admin.mail_store import databases, sql_scripts
@@ -120,8 +120,8 @@ class RestoreScene(Scene):
         self.database = Database(self)
         self.free_bytes = 1 << 30
         patch.setattr(notes, "PERSISTENT_FOLDER", folder / "notes")
-        patch.setattr(unpacking, "FILES", folder / "files")
-        patch.setattr(unpacking, "spare_bytes", lambda _: self.free_bytes)
+        patch.setattr(whole_backup, "FILES", folder / "files")
+        patch.setattr(whole_backup, "spare_bytes", lambda _: self.free_bytes)
         patch.setattr(sql_scripts, "server", lambda *_: self.database)
         patch.setattr(databases, "live_folders", lambda _: [])
         for name in ("swap", "discard"):
@@ -242,7 +242,7 @@ class Overwriting(OnAPair):
     def __init__(self, folder, patch):
         super().__init__(folder, patch)
         self.repository.size = 5000
-        patch.setattr(unpacking, "spare_bytes", lambda _: 10_000 - 4096 * len(self.mail()))
+        patch.setattr(whole_backup, "spare_bytes", lambda _: 10_000 - 4096 * len(self.mail()))
 
     def verify_former_mail(self):
         pass

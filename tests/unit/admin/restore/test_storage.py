@@ -8,14 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail.admin.backup import databases, restore_all
+from hamail.admin.backup import databases, whole_backup
 from hamail.admin.backup.manifest import FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, RepositoryError
-from hamail.admin.backup.restore_all import RoomGuard
+from hamail.admin.backup.whole_backup import RoomGuard
 from hamail.admin.mail_store import sql_scripts
 from hamail.admin.restore import storage
 from hamail.admin.restore.journal import WORK, Journal, read_journal
 from hamail.admin.restore.storage import StorageSwap
+from hamail.services.dovecot import uid_reuse_guard
 from hamail.services.drbd import state
 from hamail.services.filesystem import restore_detection
 from hamail.system.errors import SetupError
@@ -103,7 +104,7 @@ def test_discarding_spares_the_queue_databases_and_folders(tmp_path: Path) -> No
 
 def test_unpacking_ends_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     guard = RoomGuard(lambda _: None)
-    monkeypatch.setattr(restore_all, "spare_bytes", lambda _: -1)
+    monkeypatch.setattr(whole_backup, "spare_bytes", lambda _: -1)
     with pytest.raises(RepositoryError) as raised:
         guard.unpack(SimpleNamespace(restore=lambda *_: guard("step")), None, [], tmp_path / "target")
     assert raised.value.kind == "full" and not (tmp_path / "target").exists()
@@ -134,3 +135,12 @@ def test_a_changed_dump_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     file.write_text("the")
     with pytest.raises(SetupError):
         databases.verify(dump, tmp_path)
+
+
+def test_uids_keep_growing_when_the_next_restore_is_on_the_other_node(tmp_path: Path, monkeypatch) -> None:
+    raised_to = []
+    monkeypatch.setattr(uid_reuse_guard, "raise_next_uids", lambda *given: raised_to.append(given[2]) or (1, []))
+    for node in ("n1", "n1", "n2"):
+        monkeypatch.setattr(state, "PERSISTENT_FOLDER", tmp_path / node)
+        restore_detection.raise_uids(str(tmp_path), lambda _: None)
+    assert raised_to[2] >= raised_to[1] + uid_reuse_guard.UID_GAP

@@ -1,20 +1,18 @@
 """Unpacks a whole backup without filling a disk. Full restores and restore drills share this."""
 
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
-from hamail.admin.mail_store.store import Progress, spare_bytes
+from hamail.admin.mail_store.store import Progress, has_spare_inodes, spare_bytes
 from hamail.core.wording.render import format_bytes
 from hamail.system import safe_walk
 from hamail.system.text.times import format_time
 
 FILES = Path("/var/backups/hamail-restore")  # The files from the old node's own disk are unpacked below this folder.
 OVERHEAD_BYTES = 3000  # What a file is taken to need beyond its contents, because its last block is partly empty.
-INODES_LEFT = 1000
 
 
 def describe_backup(backup: Backup, manifest: Manifest) -> str:
@@ -50,10 +48,8 @@ class RoomGuard:
         self._folder: Path | None = None
 
     def __call__(self, step: str) -> None:
-        if self._folder:
-            room = os.statvfs(self._folder)
-            if spare_bytes(self._folder) < 0 or room.f_favail < min(INODES_LEFT, room.f_files // 20):
-                raise RepositoryError("full", f"there is no room to unpack the backup in {self._folder}")
+        if self._folder and (spare_bytes(self._folder) < 0 or not has_spare_inodes(self._folder)):
+            raise RepositoryError("full", f"there is no room to unpack the backup in {self._folder}")
         self._progress(step)
 
     @contextmanager
