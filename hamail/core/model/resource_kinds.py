@@ -36,7 +36,7 @@ def resource_kind(spec: ResourceSpec) -> ResourceKind:
 
 
 def has_mail_server(group: GroupSpec) -> bool:
-    return any(r.agent in registry.MAIL_AGENTS for r in group.resources)
+    return any(resource.agent in registry.MAIL_AGENTS for resource in group.resources)
 
 
 def effective_kinds(resources: tuple[ResourceSpec, ...]) -> dict[ResourceName, ResourceKind]:
@@ -44,8 +44,8 @@ def effective_kinds(resources: tuple[ResourceSpec, ...]) -> dict[ResourceName, R
 
     A service on which storage depends, such as the unit that opens an encrypted volume, counts as storage.
     """
-    parts = {r.name: resource_kind(r) for r in resources}
-    needs = {r.name: r.after for r in resources}
+    parts = {resource.name: resource_kind(resource) for resource in resources}
+    needs = {resource.name: resource.after for resource in resources}
     storage = [name for name, kind in parts.items() if kind is ResourceKind.STORAGE]
     while storage:
         for under in needs[storage.pop()]:
@@ -57,8 +57,9 @@ def effective_kinds(resources: tuple[ResourceSpec, ...]) -> dict[ResourceName, R
 
 def essential_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
     """Return the names of the critical storage and address resources, without which the whole group is unusable."""
-    parts = effective_kinds(resources)
-    return {r.name for r in resources if r.critical and parts[r.name] in (ResourceKind.STORAGE, ResourceKind.ADDRESS)}
+    kinds = effective_kinds(resources)
+    essential = (ResourceKind.STORAGE, ResourceKind.ADDRESS)
+    return {resource.name for resource in resources if resource.critical and kinds[resource.name] in essential}
 
 
 def service_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
