@@ -11,7 +11,6 @@ from hamail.core.model import hosting_provider
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
 from hamail.core.model.group_parts import is_own_address
 
-VIP = "hamail:vip"
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 

@@ -219,10 +219,6 @@ class Findings(Struct, frozen=True, kw_only=True):
             else:
                 yield from judge(node, facts)
 
-    def resources(self, *agents: str) -> tuple[tuple[str, ResourceSpec], ...]:
-        """Return each resource that uses one of these agents, paired with the name of its group."""
-        return self.resources_where(lambda resource: resource.agent in agents)
-
     def resources_where(self, is_wanted: Callable[[ResourceSpec], object]) -> tuple[tuple[str, ResourceSpec], ...]:
         """Return each resource that passes a test from `group_parts`, paired with the name of its group."""
         groups = sorted(self.spec.groups.items())

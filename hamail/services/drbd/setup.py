@@ -293,7 +293,6 @@ def erase(machine: Machine, disk: BackingDiskPlan) -> None:
             machine.run_checked("wipefs", "--all", "--force", str(machine.path(device)))
 
 
-AGENT = "hamail:drbd"
 UNIT = "drbd.service"
 HELD_OPEN_S = 10.0
 POLL_S = 0.2

@@ -30,7 +30,6 @@ EXT_TYPES = ("ext2", "ext3", "ext4")
 MKFS_ENTRIES = {".", "..", "lost+found"}
 # The users that are tried as the mailboxes' owner if Dovecot's configuration names none.
 FALLBACK_MAIL_USERS = ("vmail", "mail")
-FILESYSTEM = "hamail:filesystem"
 
 
 class Storage(Struct, frozen=True, kw_only=True):
