@@ -27,7 +27,7 @@ from hamail.core.model.mailtest import MailTest
 from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.pki.enrolment import tokens
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
-from hamail.services.base.file_transaction import UNFINISHED_RECORD, FileTransaction
+from hamail.services.base.file_transaction import UNFINISHED_RECORD, FileTransaction, remove
 from hamail.services.mail.setup import MailPlan
 from hamail.system import work_records
 from hamail.system.errors import SetupError
@@ -174,7 +174,7 @@ class SetupProcedure(Procedure[Result]):
             removed = FileTransaction(self.layout.etc).recover()
         record = self.records.load()
         if record is not None and record.applying and not record.first:
-            (self.layout.etc / MAIL_FOLDERS_FILE).unlink(missing_ok=True)
+            remove(self.layout.etc / MAIL_FOLDERS_FILE)
         self.records.delete()
         return removed
 

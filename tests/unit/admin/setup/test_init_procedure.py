@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.setup.databases import Database, ReplicatedDatabase
-from hamail.admin.setup.migration import guard, service_control
+from hamail.admin.setup.migration import guard, joining_server, service_control
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
 from hamail.admin.setup.migration.steps import Migration
 from hamail.admin.setup.new_node import init_checks
@@ -326,3 +326,60 @@ def test_the_guard_gives_up_if_nothing_is_unfinished(scene):
     with scene.machine.records.locked():
         guard.bring_mail_back(scene.machine, scene.machine.records, scene.cluster, logged.append)
     assert len(logged) == 1
+
+
+def test_the_storage_is_not_left_mounted_after_a_no_or_a_failure(scene):
+    scene.run_until(SWITCH)
+    change_record(scene, was_mounted=False)
+    assert exit_code(scene, Console(agrees=False), yes=False) is ExitCode.NOT_DONE
+    assert not scene.machine.mount_point_of(DEVICE)
+
+    def fail(step):
+        if step.name == SWITCH:
+            raise SetupError("it does not work")
+
+    assert exit_code(scene, before_step=fail) is ExitCode.FAILED
+    assert not scene.machine.mount_point_of(DEVICE)
+
+
+def test_a_blank_disk_is_formatted_once_and_its_size_is_published(scene):
+    formatted = []
+    scene.patch.setattr("hamail.services.drbd.setup.make_file_system", lambda *_: formatted.append(DEVICE))
+    scene.patch.setattr(Migration, "_set_up_drbd_on_disk", lambda _: None)
+    scene.run_until("Preparing the disk")
+    change_record(scene, drbd=replace(DRBD, disk=replace(DRBD.disk, new_uuid="1234")))
+    scene.run_until(SWITCH)
+    scene.run()
+    scene.verify()
+    assert formatted == [DEVICE]
+    assert joining_server.load_mail_folders(scene.layout.etc).disk_bytes == DRBD.disk.size
+
+
+def test_a_user_who_is_added_during_the_copy_is_moved_too(scene):
+    mail = "home/carol/Maildir/cur/1700000002.M3.host"
+    folder = FolderMove(path="/home/carol/Maildir", target="/srv/mail/home/carol/Maildir", what="mail")
+
+    def add_user():
+        scene.meanwhile()
+        write(scene.root / mail, "welcome")
+        scene.mail_plan = replace(scene.mail_plan, folders=(*FOLDERS, folder))
+
+    scene.dialogue.during_copy = add_user
+    scene.run()
+    assert (scene.root / "disk" / mail).read_text() == "welcome"
+
+
+def test_without_consent_the_mail_settings_stay_as_they_are(scene):
+    scene.choices = SetupChoices(no_start=True)
+    scene.run()
+    assert (scene.root / "etc/main.cf").read_text() == "old" and (scene.root / MAIL).resolve() == scene.root / MAIL
+    assert scene.dialogue.alerts
+
+
+def test_a_cancellation_that_cannot_remove_the_ca_is_unfinished(build):
+    scene = build(CancelledInit)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("shutil.rmtree", lambda *_, **__: None)
+        assert exit_code(scene) is ExitCode.FAILED
+    scene.run()
+    scene.verify()
