@@ -2,6 +2,7 @@
 
 import shlex
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
@@ -200,3 +201,25 @@ def test_the_unpacked_mail_and_its_configuration_are_closed_to_other_users(pair)
 
     restore(pair, show=note_modes)
     assert modes == [0o710, 0o600]
+
+
+@pytest.mark.parametrize(
+    ("driver", "folder", "parts"),
+    [("maildir", "a.b|~c|../d", ["a_b", "_c", "___d"]), ("mbox", "Work", ["Work (mails)"])],
+)
+def test_a_restored_folder_gets_a_name_that_the_live_mailbox_can_store(driver, folder, parts):
+    mail = MissingMail.__new__(MissingMail)
+    mail.saved = Mock(user=Mock(namespaces=[{"separator": "|"}]))
+    mail.live = Mock(user=Mock(namespaces=[{"mail_driver": driver}]))
+    mail._separator = "/"
+    mail._folders = {"Work", "Work|Old"}
+    assert mail._new_name(folder) == parts
+
+
+def test_a_restore_that_would_not_fit_is_refused_before_the_question(pair):
+    lose(pair, "a1")
+    pair.dovecot.quota = "type=MESSAGE value=9 limit=9"
+    assert (
+        exit_code(lambda: pair.run(lambda context: RestoreUser(context, Request(user="ann"), id), yes=False)) == REFUSED
+    )
+    assert not pair.console.questions

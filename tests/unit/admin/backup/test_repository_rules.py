@@ -92,6 +92,7 @@ def test_expiry_removes_only_the_groups_own_backups_that_no_rule_keeps(pair):
     kept.add(plant(1.9, f"hamail,incomplete,instead-of={overruled}"))
     plant(200, "hamail,incomplete")
     plant(700)
+    pair.vault.snapshots[-1].paths = ["/a key that has gone since"]
     kept_by_tier = plant(100)
     repository = pair.repository
     repository.backups()

@@ -250,3 +250,10 @@ def test_the_bytes_on_the_wire_are_those_of_older_releases(new_pair):
     for answer, is_error in ((b'{"error":"","installed":false}', False), (b'{"error":"no"}', True), (b"", True)):
         new_pair.patch.setattr(peers, "send", lambda *_, answer=answer: answer)
         assert bool(handover.send(new_pair.cluster.state().spec, "n1", Handover(node="n2"))) == is_error
+
+
+def test_the_other_server_refuses_a_folder_that_is_on_its_mail_disk(new_pair):
+    secret = SECRET | {"RESTIC_REPOSITORY": str(new_pair.mount)}
+    vault = new_pair.restic.vaults.setdefault(str(new_pair.mount), Vault(SECRET["RESTIC_PASSWORD"]))
+    request = Handover(node="n2", name="backup", secret=secret, repository_id=vault.id)
+    assert handover.send(new_pair.cluster.state().spec, "n1", request)

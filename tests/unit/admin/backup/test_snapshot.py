@@ -277,6 +277,17 @@ def test_a_file_that_cannot_be_copied_is_a_problem(disk: Disk, monkeypatch: pyte
     assert len(disk.update().problems) == 1
 
 
+def test_marks_are_on_disk_only_once_the_tree_is(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk.maildir("ann")
+    disk.write("ann/index")
+    disk.update()
+    marks = disk.top / FOLDER / link_tree.MARKS
+    sizes_at_sync = []
+    monkeypatch.setattr(safe_walk, "sync_file_system", lambda _: sizes_at_sync.append(marks.stat().st_size))
+    disk.update()
+    assert sizes_at_sync == [0] and marks.stat().st_size
+
+
 def test_a_folder_that_others_can_enter_is_refused(disk: Disk) -> None:
     (disk.top / FOLDER).chmod(0o755)
     with pytest.raises(SetupError):
