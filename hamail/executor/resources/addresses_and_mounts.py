@@ -13,11 +13,6 @@ class MountPoint:
     directory: str
 
 
-def short_agent_name(agent: str) -> str:
-    """Return an agent's name as "provider:type", which is the only form that the configuration allows."""
-    return agent
-
-
 def is_hamail_agent(agent: str) -> bool:
     """True for hamail's own agents, whose results are trusted more than those of third-party agents."""
     return group_parts.is_own_agent_name(agent)

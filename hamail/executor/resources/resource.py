@@ -630,7 +630,13 @@ class Resource:
         if result.exit_code == DEGRADED:
             text = result.reason or "its agent gives no reason"
             self._problems[level] = Trouble(
-                text=text, cause=result.cause, shared=result.affects_all_nodes, since_ms=wall_ms(), outage=result.outage
+                text=text,
+                summary=result.summary,
+                findings=result.findings,
+                cause=result.cause,
+                shared=result.affects_all_nodes,
+                since_ms=wall_ms(),
+                outage=result.outage,
             )
         else:
             self._problems = {depth: t for depth, t in self._problems.items() if depth > level or depth == _RESTARTING}
@@ -641,8 +647,8 @@ class Resource:
         worst = self._problems.get(_RESTARTING) or (self._problems[ranked[-1]] if ranked else None)
         before = self.trouble
         self.trouble = worst
-        if (before and (before.cause, before.text, before.outage)) != (
-            worst and (worst.cause, worst.text, worst.outage)
+        if (before and (before.cause, before.text, before.outage, before.findings)) != (
+            worst and (worst.cause, worst.text, worst.outage, worst.findings)
         ):
             self._report(events.Degraded(worst))
 

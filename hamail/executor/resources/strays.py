@@ -15,12 +15,11 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.executor_messages import AnyNotice, StrayFound
+from hamail.core.model.group_parts import agent_type, has_own_agent
 from hamail.executor.resources import kernel_checks
 from hamail.executor.resources.addresses_and_mounts import (
     addresses_of_group,
-    is_hamail_agent,
     mount_of,
-    short_agent_name,
 )
 from hamail.executor.resources.group_driver import GroupDriver
 from hamail.executor.resources.resource import ResourceTools
@@ -286,4 +285,4 @@ class StrayServiceStopper:
 
 
 def _hamail_agent_names(resources: Iterable[ResourceSpec]) -> frozenset[str]:
-    return frozenset(short_agent_name(r.agent).partition(":")[2] for r in resources if is_hamail_agent(r.agent))
+    return frozenset(agent_type(resource) for resource in resources if has_own_agent(resource))

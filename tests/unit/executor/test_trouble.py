@@ -465,3 +465,11 @@ async def test_where_systemd_does_not_answer_it_is_a_failure(folder, systemd):
         await w.wait_for(ResourceFailed)
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
+
+
+async def test_the_summary_and_the_findings_reach_hamaild(folder):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        says(folder, "smtp", "monitor", 190, "hamail-summary: short\nhamail-findings: a b", "ocf-exit-reason:long")
+        trouble = (await w.wait_for(ResourceDegraded)).trouble
+        assert (trouble.text, trouble.summary, trouble.findings) == ("long", "short", ("a", "b"))
