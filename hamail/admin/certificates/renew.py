@@ -89,7 +89,7 @@ class RenewCertificate(Procedure[RenewalResult | None]):
             self._result = certificate_renewal.renew(self._own, self._spec, self._me, force=self._force)
 
     def undo(self) -> bool:
-        """A new file is valid without the others, and stays. Usually there is none, because the issuer was not reached."""
+        """A new file is valid alone, and stays. Usually there is none, because the issuer was not reached."""
         return self._files() == self._files_before and not self._node_list.has_changed_files
 
     def result(self) -> RenewalResult | None:
