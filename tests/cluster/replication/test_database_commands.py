@@ -62,7 +62,7 @@ def test_a_killed_add_is_finished_by_the_command_that_status_names(pair: World) 
     active.run(f"{command} --yes", timeout_s=PATIENCE_S)
     assert pair.active == "n1"
     pair.until(lambda: rows(pair, "n2") == "1", PATIENCE_S, "the spare has the data")
-    pair.until(lambda: all(copy["current"] for copy in pair.group()["copies"]), PATIENCE_S, "the copy is current")
+    pair.until(lambda: all(copy["current"] for copy in pair.group()["copies"]), PATIENCE_S, "current copies")
 
     for node in (active, spare):
         node.run("hamailctl database remove mariadb --yes", timeout_s=PATIENCE_S)

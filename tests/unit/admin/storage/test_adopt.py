@@ -78,12 +78,12 @@ def test_a_mail_that_arrives_in_an_empty_folder_during_the_question_is_not_hidde
     assert not is_linked(scene, "carl")
 
 
-@pytest.mark.parametrize("trouble", ["it is starting", "it is not mounted", "it is mounted on the spare"])
+@pytest.mark.parametrize("trouble", ["starting", "unmounted", "on the spare"])
 def test_it_is_refused_unless_the_group_runs_normally(scene, trouble):
     scene.FOLDERS = scene.FOLDERS[2:]
-    if trouble == "it is starting":
+    if trouble == "starting":
         scene.cluster.change(phase=Phase.STARTING)
-    elif trouble == "it is not mounted":
+    elif trouble == "unmounted":
         scene.machine.unmount()
     else:
         scene.cluster.me = "n2"
