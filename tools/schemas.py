@@ -70,7 +70,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "availability": (availability.AvailabilityDocument, "The availability and the outages in a period."),
     "backup-done": (order_progress.OrderDocument, "The result of recording a backup."),
     "backup-list": (backup.ListDocument, "The backups in a repository."),
-    "backup-plan": (backup.RunPlanDocument, "What `backup run` or `backup test` would do, with --dry-run."),
+    "backup-plan": (backup.RunPlanDocument, "The plan of `backup run`, `backup test` or `drill restore`."),
     "backup-run": (backup.RunDocument, "The backup that was made, and the repository's record."),
     "backup-snapshot": (backup.SnapshotDocument, "The folders of the snapshot."),
     "backup-test": (backup.RunDocument, "The backup that was tested, and the record with the result."),

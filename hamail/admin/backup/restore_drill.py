@@ -75,8 +75,10 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         age_ms = max(0, round(time.time() * 1000) - backup.at_ms)
         self._report = RestoreDrillDocument(backup=backup, age_ms=age_ms, size=totals.size)
         description = describe_backup(backup, self._manifest)
+        self.repository_address = self._repository.address
+        self.summary = f"This unpacks {description}, reads all its mail, and removes it again."
         return Plan(
-            heading=f"This unpacks {description}, reads all its mail, and removes it again.",
+            heading=self.summary,
             question=f"Unpack {format_bytes(totals.size)} into {place}? Live mail is not touched.",
             steps=[
                 Step("Fetching from the backup", self._unpack, changes=False),

@@ -25,7 +25,7 @@ from hamail.monitoring.probe.connection import NEEDS_LOGIN
 from hamail.monitoring.probe.delivery_check import ProbeAccount
 
 RESTORE = "restore"
-RESTORE_OPTIONS = ("into", "repository")
+RESTORE_OPTIONS = ("into", "repository", "dry_run")
 EVERY_MS = 20
 MAIL_EVERY_MS = 200
 DURATION_MS_MAX = 120_000
@@ -94,6 +94,7 @@ does not pass.
     help="Where restore unpacks the backup.  [default: this node's disk, or else the storage]",
 )
 @click.option("--repository", metavar="NAME", default="", help="The repository for restore, if there are several.")
+@click.option("--dry-run", is_flag=True, help="Show what restore would unpack, and change nothing.")
 @yes_option
 @json_command
 def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given: Any) -> None:
@@ -109,7 +110,9 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
     if name == RESTORE:
         from hamail.cli.commands import drill_restore  # Imported late, so that the other drills start faster.
 
-        drill_restore.run(app, group or "", given["repository"], given["into"], given["yes"])
+        drill_restore.run(
+            app, group or "", given["repository"], given["into"], yes=given["yes"], dry_run=given["dry_run"]
+        )
         return
     _check_intervals(app, given)
     probe = ProbeOptions(

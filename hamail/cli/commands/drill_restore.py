@@ -4,14 +4,19 @@ from pathlib import Path
 
 from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill, RestoreDrillDocument
 from hamail.cli.app import App, ExitCode
-from hamail.cli.procedures import run_procedure
+from hamail.cli.commands.backup import RunPlanDocument
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.core.wording.render import format_bytes, format_elapsed, format_two_units
 
 PROBLEMS_SHOWN = 10
 
 
-def run(app: App, group: str, resource: str, into: Path | None, yes: bool) -> None:
+def run(app: App, group: str, resource: str, into: Path | None, *, yes: bool, dry_run: bool) -> None:
     options = DrillOptions(group=group, resource=resource, into=into)
+    if dry_run:
+        drill = show_plan(app, lambda context: RestoreDrill(context, options))
+        app.print_json(RunPlanDocument(repository=drill.repository_address, actions=[drill.summary]), "backup-plan")
+        return
     _print_result(app, run_procedure(app, lambda context: RestoreDrill(context, options), yes=yes))
 
 

@@ -81,6 +81,7 @@ def test_the_drill_asks_first_and_ends_with_1_unless_it_passes(run, pair):
     assert run("drill", "restore", typed="")[0] == USAGE
     assert run("drill", "restore", "--yes")[0] == DONE
     pair.restic.errors["restore"] = [fake_restic.DAMAGED]
+    assert run("drill", "restore", "--dry-run")[0] == DONE
     assert run("drill", "restore", "--yes")[0] == FAILED
 
 
