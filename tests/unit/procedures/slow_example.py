@@ -1,5 +1,6 @@
 """A program for `test_worker.py`. Its steps wait for files in a folder, and leave files there."""
 
+import signal
 import sys
 from pathlib import Path
 
@@ -51,6 +52,9 @@ class SlowExample(Procedure[list[str]]):
         return (FOLDER / "steps").read_text().split()
 
 
+# The tests may run under nohup or in the background, but this command behaves as it does in a terminal.
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+signal.signal(signal.SIGINT, signal.default_int_handler)
 runner.RUN = FOLDER / "run"
 work_records.FOLDER = FOLDER / "records"
 units.leave_login_session = lambda: None
