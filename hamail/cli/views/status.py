@@ -9,6 +9,7 @@ from typing import NamedTuple
 from hamail.cli.views import layout
 from hamail.cli.views.layout import Block, Table, Text
 from hamail.cli.views.text_formatting import format_local_time, join_with_and, pluralize
+from hamail.core.model.node_reset import is_rejoining
 from hamail.core.model.reason import reason_code
 from hamail.core.model.state import Phase, TimedSetting
 from hamail.core.model.status import CopyView, GroupView, NodeView, PolicyView, Status
@@ -285,6 +286,8 @@ def _node_state(node: NodeView, now_ms: int) -> Text:
         return Text("unreachable" + (", declared lost by a majority" if node.suspected else ""), style=BAD_STYLE)
     if node.restarting:
         return Text("hamaild restarts", style=WARNING_STYLE)
+    if is_rejoining(node.cause):
+        return Text(f"cannot vote: {node.detail}", style=WARNING_STYLE)
     if node.witness:
         return Text("votes", style=GOOD_STYLE)
     if not node.joined:

@@ -36,7 +36,9 @@ NODE_UNAVAILABLE_ALERTS = (
 _ORDER = {name: number for number, name in enumerate(KINDS)}
 # Matches the hamailctl commands that a witness refuses to run. The pattern duplicates hamailctl's table of commands,
 # which is slow to import. A test checks that the two agree.
-NOT_ON_A_WITNESS = re.compile(r"hamailctl (fence (confirm|trust)|config (apply|edit|rollback)|copies [a-z]|node [ar])")
+NOT_ON_A_WITNESS = re.compile(
+    r"hamailctl (fence (confirm|trust)|config (apply|edit|rollback)|copies [a-z]|node (add|remove|renumber|replace))"
+)
 
 
 def pending_alerts(status: Status) -> tuple[Alert, ...]:

@@ -3,8 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from hamail.cli.views.status import WARNING_STYLE, _node_state
 from hamail.core.model.node_reset import adopters
 from hamail.monitoring.alerts.majority import quorum_alerts
+from hamail.monitoring.alerts.pending import adapt_advice_for_witness
 from tests.unit.api.fake import FakeBackend
 from tests.unit.procedures.leaving_world import REJOINING
 
@@ -38,3 +40,14 @@ def test_just_enough_nodes_adopt_that_every_survivor_has_to_vote(rejoining, expe
     voters = [replace(sample, name=name, witness=name == "a") for name in "abcde"]
     voters = [replace(node, **REJOINING) if node.name in rejoining.split() else node for node in voters]
     assert adopters(voters) == expected.split()
+
+
+def test_a_witness_without_its_state_file_is_not_shown_as_a_voter():
+    witness = status_with("n3").nodes[-1]
+    assert _node_state(witness, 0).style == WARNING_STYLE
+
+
+def test_the_witness_names_the_same_node_for_the_adoption():
+    status = status_with("n2 n3")
+    (alert,) = quorum_alerts(status)
+    assert adapt_advice_for_witness(alert, replace(status, node="n3")) == alert
