@@ -250,7 +250,7 @@ def test_copying_goes_on_after_a_failover_in_the_main_site(sites: Sites) -> None
     sites.until_copied()
     sites.far.run(f"grep -rq 'Subject: {subject}' {BOX}/new@example.test")
     sites.active.run("postconf message_size_limit=7777777")
-    command(sites.active, "sync --yes")
+    command(sites.active, "sync --force --yes")  # The far server has a change of n1, which n2 has never seen.
     assert sites.far.run("postconf -h message_size_limit").stdout.strip() == "7777777"
 
 

@@ -335,3 +335,15 @@ def test_a_refusal_is_still_a_refusal_with_a_far_server_of_0_3_0(apart, monkeypa
     for file in apart.main.mount.glob("box/*/cur/*"):
         file.unlink()
     assert exit_code(apart.merge) == ExitCode.REFUSED
+
+
+def test_a_postfix_that_was_left_without_its_listeners_is_restarted(apart):
+    session = apart.connect()
+    session.ask(protocol.SURVEY)
+    apart.far.failing.add("stop")
+    with pytest.raises(Refusal):
+        session.ask(protocol.CLOSE)
+    assert apart.far.running[POSTFIX] is False
+    apart.far.failing.clear()
+    session.close()
+    assert apart.far.serves()
