@@ -13,7 +13,7 @@ import pytest
 from hamail import __version__
 from hamail.core.model.base import EDITION
 from tests.cluster.conftest import BARE_NAME, SAY, missing
-from tests.cluster.installation.test_upgrade_from_releases import DPKG_S, ReleasedWorld
+from tests.cluster.installation.released_world import DPKG_S, ReleasedWorld
 from tests.cluster.reasons import says
 from tests.cluster.world import BUILD, HEALTHY_S, REFUSED
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
