@@ -51,10 +51,9 @@ def _state_in(text: str) -> FarState:
 def names_to_leave(state: FarState, seen: Mapping[str, Records], own_addresses: Collection[str]) -> list[str]:
     """Return the names that the main site must not change. `own_addresses` are those of all its nodes.
 
-    While the state is unknown, a name still moves between these nodes, so a dead far server holds up no failover.
+    A name that points at these nodes always moves between them. So neither a dead far server nor a merge that was
+    interrupted after it had moved the names home holds up a failover.
     """
-    if state is FarState.TAKEN_OVER:
-        return list(seen)
-    if state is FarState.UNKNOWN:
-        return [name for name, found in seen.items() if not found.addresses.issubset(own_addresses)]
-    return []
+    if state is FarState.NOT_SERVING:
+        return []
+    return [name for name, found in seen.items() if not found.addresses.issubset(own_addresses)]

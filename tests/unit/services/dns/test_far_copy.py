@@ -24,10 +24,17 @@ def test_the_name_stays_until_a_merge_moves_it_home(site):
     assert site.zone.addresses() == N1
 
 
-def test_no_name_is_written_while_the_far_copy_has_taken_over(site):
+def test_a_failover_does_not_take_the_name_from_a_far_copy_that_has_taken_over(site):
+    site.zone.point(FAR)
     site.copier_reports("n2", taken_over=True)
     assert site.start("n2", 2) == ELSEWHERE
-    assert site.primary.changes == 1
+    assert site.zone.addresses() == FAR
+
+
+def test_a_name_that_an_unfinished_merge_has_moved_home_follows_a_failover(site):
+    site.copier_reports("n2", taken_over=True)
+    assert site.start("n2", 2) == GOOD
+    assert site.zone.addresses() == N2
 
 
 @pytest.mark.parametrize(
