@@ -156,7 +156,8 @@ def begin_restore(node: Node) -> None:
 
 
 def mail_processes(node: Node) -> list[str]:
-    return node.run("pgrep -x 'master|dovecot'", check=False).stdout.split()
+    """The paths are needed, because Dovecot's agent is also called dovecot."""
+    return node.run("pgrep -af '^/usr/(sbin/dovecot|lib/postfix/sbin/master)'", check=False).stdout.splitlines()
 
 
 def first_advice(site: Site, node: Node) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.cluster.backup.restored_pair import mail_processes
 from tests.cluster.installation.released_world import DPKG_S, ReleasedWorld, released_world
 from tests.cluster.world import HEALTHY_S
 from tests.lab.instruments import SERVICES, other
@@ -36,10 +37,6 @@ def mails(world: ReleasedWorld, node: str) -> list[str]:
     return sorted(line.split()[0] for line in world.nodes[node].run(script).stdout.splitlines())
 
 
-def serves(world: ReleasedWorld, node: str) -> bool:
-    return world.nodes[node].run("pgrep -x 'master|dovecot'", check=False).returncode == 0
-
-
 def kill_a_restore(world: ReleasedWorld, node: str, python: str) -> None:
     words = [python, "-I", "-c", KILLED_HALFWAY, "restore", "--all", "--group", "mail", "--backup", "saved", "--yes"]
     done = world.nodes[node].run(words, check=False, timeout_s=RESTORE_S)
@@ -61,6 +58,7 @@ def assert_all_mail_is_served(world: ReleasedWorld, node: str) -> None:
     with world.probing("restore-in-an-upgrade") as probe:
         assert probe.wait_until_up(SERVICES, HEALTHY_S)
     assert mails(world, node) == world.saved
+    assert len(mail_processes(world.nodes[node])) >= 2
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +76,7 @@ def test_the_new_version_finishes_the_restore_that_the_old_one_has_begun(world: 
     node = world.active
     kill_a_restore(world, node, OLD_PYTHON)
     world.nodes[node].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
-    assert not serves(world, node)
+    assert mail_processes(world.nodes[node]) == []
     follow_the_first_advice(world, node)
     assert_all_mail_is_served(world, node)
     world.wait_healthy(HEALTHY_S)
@@ -90,7 +88,7 @@ def test_an_old_spare_does_not_serve_a_half_replaced_store(world: ReleasedWorld)
     kill_a_restore(world, node, NEW_PYTHON)
     world.lab.cut(node)
     world.until(lambda: not world.view(node, by=spare)["alive"], HEALTHY_S, "the loss is seen")
-    world.never(lambda: serves(world, spare), 15, "the spare serves mail")
+    world.never(lambda: mail_processes(world.nodes[spare]), 15, "the spare serves mail")
     if not world.nodes[node].powered:
         world.lab.on(node)
     follow_the_first_advice(world, node)

@@ -1,6 +1,7 @@
 """The executor keeps a group's services down for a hold, and never starts them on a marked storage."""
 
 import asyncio
+import errno
 import os
 import signal
 import subprocess
@@ -97,6 +98,18 @@ async def test_with_a_mark_the_services_stay_down_after_the_writer_has_ended(fol
         (storage / holds.MARK).unlink()
         await released(w)
         assert running(w) == {"db", "imap"}
+
+
+async def test_the_services_stay_down_while_the_mark_cannot_be_read(folder, storage, monkeypatch):
+    def failing_disk(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    mark(storage)
+    async with world(folder) as w:
+        await started(w)
+        monkeypatch.setattr(holds, "read_mark", failing_disk)
+        await asyncio.sleep(5)
+        assert "start" not in w.log("db") + w.log("imap")
 
 
 async def test_neither_a_start_nor_a_restart_passes_a_mark(folder, storage):
