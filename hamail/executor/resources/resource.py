@@ -348,6 +348,9 @@ class Resource:
         self.end_monitoring()
         async with self._busy:
             self._unwatch()
+            if self.state is ResourceState.STARTING:
+                # The cancelled start was killed, but a mount that it has begun could still succeed after the stop.
+                await kill_process_set(self._service)
             self.state = ResourceState.STOPPING
             self.trouble = None
             self.hold = None

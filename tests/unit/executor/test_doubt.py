@@ -33,6 +33,7 @@ from hamail.executor import message_encoding
 from hamail.executor.allowlist import ALLOW_ALL
 from hamail.executor.executor import CheckpointFile
 from hamail.executor.resources import kernel_checks
+from hamail.executor.resources import resource as resource_module
 from hamail.executor.resources.addresses_and_mounts import MountPoint
 from hamail.executor.resources.group_driver import GroupDriver
 from hamail.executor.resources.strays import StrayAddressesAndMounts
@@ -524,3 +525,25 @@ def test_a_mount_whose_source_is_not_utf8_can_be_named(tmp_path, monkeypatch):
         monkeypatch.setenv("HAMAIL_MOUNTS_OF", str(machine.pid))
         [found] = kernel_checks.visible_mounts(MountPoint(device="", directory=str(tmp_path)))
         assert b"is mounted on" in message_encoding.encode(found)
+
+
+async def test_a_stop_begins_only_when_the_processes_of_a_cancelled_start_are_gone(folder, monkeypatch):
+    """A killed process still finishes its mount call, which must not come after the stop has looked."""
+    kill_process_set = resource_module.kill_process_set
+    actions_before_the_end = []
+
+    async def note_actions(processes):
+        actions_before_the_end.append(w.log("disk")[-1])
+        return await kill_process_set(processes)
+
+    async with world(folder) as w:
+        group = w.group(w.resource("disk"))
+        await w.clean(group)
+        monkeypatch.setattr(resource_module, "kill_process_set", note_actions)
+        with w.gate("disk", "start"):
+            assert w.start(group) == ""
+            while "start" not in w.log("disk"):
+                await asyncio.sleep(0.01)
+            assert w.ask(StopGroup, group="mail", epoch=1, why="test", at_once=True) == ""
+            await w.wait_for(GroupDown)
+    assert actions_before_the_end[:1] == ["start"]
