@@ -24,6 +24,7 @@ from hamail.core.model.state import ClusterState
 from hamail.core.resource_order import ready_to_start
 from hamail.core.wording.render import format_two_units
 from hamail.services.backup.settings import secret_file
+from hamail.system import holds
 from hamail.system.text.markup import (
     Block,
     Code,
@@ -413,6 +414,11 @@ def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
         options = f"-o {shlex.quote(p['options'])} " if p.get("options") else ""
         yield ProcedureStep(
             f"{name}: mount", f"mount {fstype}{options}{device} {directory}", f"findmnt {directory} shows it"
+        )
+        yield ProcedureStep(
+            f"{name}: make sure that no restore is unfinished",
+            f"test ! -e {directory}/{holds.MARK} && echo whole",
+            'it prints "whole"; otherwise the mail may be half replaced, so do NOT go on',
         )
     elif is_own_address(resource):
         interface = p.get("interface") or "$CARD"

@@ -26,7 +26,7 @@ from hamail.core.executor.effects import Checkpoint
 from hamail.core.executor.group_holder import ExecutorStateMachine
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import Incarnation
-from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.resource_reports import LEASE_FILE_PREFIX, LeaseTerms
 from hamail.executor.allowlist import ALLOW_ALL, Policy
 from hamail.executor.clock import BootTimer, boottime_ns, wall_ms
@@ -175,7 +175,12 @@ class Executor:
         self._listener: Callable[[a.AnyNotice], None] = lambda _notice: None
         self._strays = StrayAddressesAndMounts(self._core.free_groups, self._remove_stray, self.send_notice)
         self._stray_services = StrayServiceStopper(
-            self._tools, self._context, self._core.free_groups, self._remove_stray, self.send_notice
+            self._tools,
+            self._context,
+            self._core.free_groups,
+            self._remove_stray,
+            self.send_notice,
+            self._held_resources,
         )
         self._tasks = Supervisor()
         self._loop = asyncio.get_running_loop()
@@ -220,6 +225,10 @@ class Executor:
                 self._review_holds()
             count += 1
             await asyncio.sleep(pause_s)
+
+    def _held_resources(self) -> list[ResourceSpec]:
+        resources = (resource for driver in self._drivers.values() for resource in driver.resources.values())
+        return [resource.spec for resource in resources if resource.hold]
 
     def _review_holds(self) -> None:
         for group in self._core.held.values():

@@ -210,9 +210,11 @@ class StrayServiceStopper:
         free_groups: Callable[[], list[GroupSpec]],
         remove_stray: Callable[[GroupSpec, frozenset[str]], Awaitable[list[str]]],
         tell: Callable[[AnyNotice], None],
+        held_resources: Callable[[], list[ResourceSpec]],
     ) -> None:
         self._tools = tools
         self._context = context
+        self._held_resources = held_resources
         self._free_groups = free_groups
         self._remove_stray = remove_stray
         self._send_notice = tell
@@ -231,7 +233,14 @@ class StrayServiceStopper:
         self._instances = frozenset(r.parameters.get("config_dir", "") for r in resources)
         self._managed_services = _hamail_agent_names(resources)
         self._maintenance_services = _hamail_agent_names(r for g in groups if g.name in hands_off for r in g.resources)
-        unit_inhibit.remove_obsolete_start_blocks(self._managed_services, self._instances, self._maintenance_services)
+        self._remove_obsolete_start_blocks()
+
+    def _remove_obsolete_start_blocks(self) -> None:
+        """A service that is held down for unfinished work stays blocked, even in maintenance."""
+        held = self._held_resources()
+        services = self._managed_services | _hamail_agent_names(held)
+        instances = self._instances | {resource.parameters.get("config_dir", "") for resource in held}
+        unit_inhibit.remove_obsolete_start_blocks(services, instances, self._maintenance_services)
 
     @property
     def is_due(self) -> bool:
@@ -244,7 +253,7 @@ class StrayServiceStopper:
         self._due_s = time.monotonic() + SERVICE_SCAN_S
         # Remove obsolete marker files that keep systemd from starting a service. Do so in every scan, because an
         # agent's probe may have created such a file since the last scan.
-        unit_inhibit.remove_obsolete_start_blocks(self._managed_services, self._instances, self._maintenance_services)
+        self._remove_obsolete_start_blocks()
         if package_manager.is_package_manager_running():
             self._last_running.clear()
             return

@@ -21,6 +21,7 @@ from hamail.core.model.executor_messages import (
 )
 from hamail.core.model.group_parts import FileSystem, GroupParts
 from hamail.core.model.unfinished_work import RESTORE, work_on_group
+from hamail.ocf import unit_inhibit
 from hamail.system import holds, locks
 from hamail.system.holds import Hold
 from hamail.system.processes import find
@@ -176,3 +177,13 @@ async def test_a_stop_does_not_wait_for_a_release_that_hangs(folder, storage):
             assert w.ask(StopGroup, group="mail", epoch=1, why="test", at_once=True) == ""
             await w.wait_for(GroupDown)
         assert running(w) == set()
+
+
+async def test_a_held_service_stays_blocked_in_maintenance(folder, storage, monkeypatch):
+    monkeypatch.setattr(unit_inhibit, "FOLDER", folder)
+    mark(storage)
+    async with world(folder) as w:
+        await started(w)
+        unit_inhibit.block_start("service")
+        w.executor._stray_services.configure((w.group(w.resource("imap")),), hands_off=("mail",))
+        assert (folder / unit_inhibit.MARK.format(service="service")).exists()
