@@ -70,6 +70,8 @@ class Procedure(ABC, Generic[Result]):
     # True if it runs in a process of its own, which outlives the terminal. Any procedure with a step of no return needs
     # that. Its result must then be a type that msgspec can encode, and no program that it starts can use the terminal.
     detached: ClassVar[bool] = False
+    # True if a second run would do harm. A command that comes too late to follow the work then reports its result.
+    reports_unseen_result: ClassVar[bool] = False
 
     # The group that the work belongs to, if any of the group's nodes could finish it. The procedure must then keep its
     # own progress with the group, and `monitoring.unfinished_work` must find it there.

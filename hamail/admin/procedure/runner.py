@@ -43,6 +43,10 @@ def run(make: MakeProcedure[Result], context: Context, *, yes: bool) -> Result:
         if procedure.detached and worker.is_at_work(log, procedure):
             context.console.say(f"{procedure.command} is running already. Its progress follows.", "bold")
             return worker.follow(log, procedure)
+        if procedure.reports_unseen_result and worker.has_unseen_result(log, procedure):
+            context.console.say(f"{procedure.command} has finished in the background. This was its output.", "bold")
+            context.console.say("Nothing new is begun now. For that, run the command once more.")
+            return worker.follow(log, procedure)
         with ExitStack() as lock:
             _take_lock(procedure, lock)
             if not procedure.detached:

@@ -26,12 +26,13 @@ from hamail.system.errors import HamailError
 
 POLL_S = 0.05
 PROGRESS_EVERY_S = 1.0  # The log is kept in memory, so the progress within one step is written only this often.
+UNSEEN_RESULT_S = 3600.0  # A command that comes later than this is taken to ask for new work.
 
 
 class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One line of the log. The first one names the work, and the last one is its result or its failure."""
+    """One line of the log. The first one names the work. After its result or its failure, only "seen" follows."""
 
-    kind: Literal["work", "say", "warn", "progress", "confirm", "ask", "step", "result", "failure"]
+    kind: Literal["work", "say", "warn", "progress", "confirm", "ask", "step", "result", "failure", "seen"]
     text: str = ""
     style: str = ""
     choices: str = ""
@@ -103,12 +104,22 @@ def run(log: Path, procedure: Procedure[Result], work: Callable[[WorkerConsole],
 
 def is_at_work(log: Path, procedure: Procedure[Any]) -> bool:
     """True if a worker has begun the steps of the work that this procedure asks for."""
-    if not locks.is_locked(log):
+    return locks.is_locked(log) and any(entry.kind == "step" for entry in _entries_of_same_work(log, procedure))
+
+
+def has_unseen_result(log: Path, procedure: Procedure[Any]) -> bool:
+    """True if that work has succeeded a short while ago, and no command was left to report it."""
+    if not log.exists() or time.time() - log.stat().st_mtime > UNSEEN_RESULT_S:
         return False
+    entries = _entries_of_same_work(log, procedure)
+    return bool(entries) and entries[-1].kind == "result"
+
+
+def _entries_of_same_work(log: Path, procedure: Procedure[Any]) -> list[Entry]:
     with log.open("rb") as stream:
         heading, *entries = _read_entries(stream)
     is_same_work = heading.text == procedure.command and procedure.choices in ("", heading.choices)
-    return is_same_work and any(entry.kind == "step" for entry in entries)
+    return entries if is_same_work else []
 
 
 def follow(log: Path, procedure: Procedure[Result]) -> Result:
@@ -179,6 +190,9 @@ class Follower(Generic[Result]):
                     self._pass_on_interrupt()
         if self._pid:
             os.waitpid(self._pid, 0)
+        # The log's name may belong to the next command by now.
+        with suppress(OSError), open(f"/proc/self/fd/{self._stream.fileno()}", "ab") as log:
+            log.write(_encode(Entry(kind="seen")))
         self._procedure.console.progress("")
         if last.kind == "failure":
             raise CommandFailed(last.code, last.text, last.hint, last.reasons, last.causes)

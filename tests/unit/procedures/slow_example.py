@@ -28,6 +28,7 @@ class Printing(Console):
 class SlowExample(Procedure[list[str]]):
     name = "example"
     detached = True
+    reports_unseen_result = True
 
     def check(self):
         steps = [

@@ -89,6 +89,15 @@ def test_a_repeated_command_follows_the_work_and_reports_its_result(start, stopp
     assert repeated.end() == (ExitCode.DONE, ["prepare stop"])
 
 
+def test_a_result_that_nobody_has_seen_is_reported_once_in_place_of_new_work(start, stopping, tmp_path):
+    stopping.signal_from_terminal(signal.SIGKILL)
+    stopping.end()
+    (tmp_path / "stop").touch()
+    assert wait_until(lambda: not locks.is_locked(tmp_path / "run/machine.lock"), LIMIT_S, 0.01)
+    assert start().end() == (ExitCode.DONE, ["prepare stop"])
+    start().read_until("question")
+
+
 def test_ctrl_c_before_the_step_of_no_return_undoes_the_work(start, tmp_path):
     command = start()
     command.agree()
