@@ -86,7 +86,9 @@ def _move_to_scope(parent_slice: str, slice_folders: Callable[[], list[Path]]) -
     argv = ["systemd-run", "--quiet", "--scope", "--collect", f"--unit={scope}", f"--slice={parent_slice}"]
     argv += ["--property=Delegate=yes", "sh", "-c", "echo ready; read -r _"]
     pipe = subprocess.PIPE
-    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT) as holder:
+    with subprocess.Popen(
+        argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT, cwd="/"
+    ) as holder:
         assert holder.stdout is not None
         answer = holder.stdout.readline().decode(errors="replace").strip()
         scopes = [folder / scope for folder in slice_folders() if (folder / scope).is_dir()]
