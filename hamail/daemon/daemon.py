@@ -152,7 +152,7 @@ class Daemon:
         )
         self.backend.readings = self.readings.current
         self.backend.jobs = self.readings.jobs
-        self.backend.work_records = self.readings.work.all
+        self.backend.work_records = lambda: (*self.readings.work.all(), *self.takeover.unfinished_work())
         self.control.add_routes(work_route(self.readings.refresh_work))
         ports = PortProber(self.engine, self.rpc, self.reports, node.state_dir)
         self.clients = ClientWatch(self.shell, self.rpc, self.reports, ports, self.readings.current)

@@ -35,6 +35,7 @@ from hamail.core.model.node_reset import is_rejoining
 from hamail.core.model.plan import NodeFacts
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.core.model.state import ClusterState, CopyRecord
+from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.core.state.replica_eligibility import replicated_resources
 from hamail.daemon.engine_shell import EngineShell, boottime_ns, wall_ms
 from hamail.daemon.executor_link import ExecutorFailed
@@ -72,6 +73,8 @@ class ManualTakeover:
         self._state_dir = state_dir
         self._numbers = itertools.count(FIRST_REQUEST_ID)
         self._held: dict[GroupName, Epoch] = {}
+        # The work for which the executor keeps a resource of a group down. The engine does not hear of it.
+        self._works: dict[tuple[GroupName, ResourceName], UnfinishedWork | None] = {}
         # The executor's messages, which are queued here only while a group is being started.
         self._notices: asyncio.Queue[a.AnyNotice | None] = asyncio.Queue()
         self._problems: list[str] = []
@@ -103,6 +106,11 @@ class ManualTakeover:
         if isinstance(notice, a.Welcome):
             self._held = {name: status.epoch for name, status in notice.groups.items()}
             self._diverted = bool(self._duty.groups)
+            self._works = {
+                (name, resource): trouble.work or None
+                for name, status in notice.groups.items()
+                for resource, trouble in status.troubles.items()
+            }
         if not self._diverted:
             self._shell.on_notice(notice)
             return
@@ -111,10 +119,17 @@ class ManualTakeover:
         self._shell.observe_notice(notice)
         if isinstance(notice, a.GroupDown) or (isinstance(notice, a.GroupStartFailed) and notice.clean):
             self._held.pop(notice.group, None)
+        elif isinstance(notice, a.ResourceDegraded):
+            self._works[notice.group, notice.resource] = (notice.trouble and notice.trouble.work) or None
         elif isinstance(notice, a.ResourceFailed):
             log.error("a resource has failed, and is not restarted during a takeover", why=notice.detail)
         if self._duty.starting:
             self._notices.put_nowait(notice)
+
+    def unfinished_work(self) -> tuple[UnfinishedWork, ...]:
+        """Return the work for which the services of the groups that were taken over stay down."""
+        works = {group: work for (group, _), work in self._works.items() if work and group in self._held}
+        return tuple(replace(work, node=self._engine.me) for work in works.values()) if self._diverted else ()
 
     def on_executor_lost(self) -> None:
         self._held = {}

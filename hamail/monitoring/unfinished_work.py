@@ -9,8 +9,9 @@ from hamail.core.model.alerts import Alert, make_alert, with_next_step
 from hamail.core.model.manual_takeover import groups_taken_over, taken_over_by
 from hamail.core.model.state import ClusterState, Phase, Severity
 from hamail.core.model.status import GroupView, Status
-from hamail.core.model.unfinished_work import UnfinishedWork, as_reason, work_in_log
+from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, as_reason, work_in_log
 from hamail.monitoring import far_copies
+from hamail.system.errors import SetupError
 
 ALERT = "work-unfinished"
 END_TAKEOVER = "takeover --end"
@@ -105,7 +106,33 @@ def next_step(work: UnfinishedWork, status: Status) -> str:
         servers = [node for group in status.groups if group.name == work.group for node in group.nodes]
         nodes = [node for node in servers if status.is_alive(node)] or servers or [status.node]
     step = work.command if status.node in nodes else f"on {' or '.join(nodes)}: {work.command}"
-    return f"wait, or follow it: {step}" if work.running else step
+    if work.running:
+        return f"wait, or follow it: {step}"
+    if not work.group or not work.comes_first:
+        return step
+    # Work on a group needs the cluster.
+    if not status.quorum:
+        return f"start or replace the lost nodes, because this needs a majority: {step}"
+    for node in status.nodes:
+        if node.alive and work.group in groups_taken_over(node.cause):
+            where = "" if node.name == status.node else f"on {node.name}: "
+            return f"{where}hamailctl {END_TAKEOVER}"
+    return step
+
+
+def blocking_work(status: Status, group: str) -> UnfinishedWork | None:
+    """Return the work that holds the group's services down, or that may have left its store half replaced."""
+    restores = (work for work in status.unfinished if work.group == group and work.procedure == RESTORE)
+    holds = (held_for(view) for view in status.groups if view.name == group)
+    return next(filter(None, (*restores, *holds)), None)
+
+
+def require_no_work_on(status: Status, groups: Iterable[str]) -> None:
+    """Raise SetupError, with the command that finishes the work, if one of the groups has such work."""
+    for group in groups:
+        if work := blocking_work(status, group):
+            problem = f"hamailctl {work.procedure} is unfinished, so the mail services of {group} may be held down"
+            raise SetupError(problem, f"Next: {next_step(work, status)}")
 
 
 def redirected(step: str, subject: str, status: Status) -> str:

@@ -17,7 +17,8 @@ OVERHEAD_BYTES = 3000  # What a file is taken to need beyond its contents, becau
 
 def describe_backup(backup: Backup, manifest: Manifest) -> str:
     when = format_time(backup.at_ms)
-    return f"backup {backup.id[:ID_CHARACTERS]} of {backup.group} from {when}, with {len(manifest.users)} users"
+    users = "1 user" if len(manifest.users) == 1 else f"{len(manifest.users)} users"
+    return f"backup {backup.id[:ID_CHARACTERS]} of {backup.group} from {when}, with {users}"
 
 
 def remove(path: Path) -> None:

@@ -16,6 +16,7 @@ from hamail.admin.leaving.leaving_order import LeavingOrder
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.core.model.api_requests import MaintenanceRequest, ScopedMaintenanceRequest, StandbyRequest
 from hamail.core.model.base import NodeName
+from hamail.monitoring.unfinished_work import require_no_work_on
 from hamail.system.dissolve_record import DISSOLVE, RECORD_FILE
 from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
@@ -103,6 +104,8 @@ class Dissolve(Procedure[DissolveDocument]):
 
     def _make_record(self) -> DissolveRecord:
         order = self._settled_order()
+        if not order.is_dissolved:  # Without hamail, nothing would keep the services from a half-replaced store.
+            require_no_work_on(order.status, order.state.spec.groups)
         order.require_turn_to_leave()
         if not self._gone:
             _require_no_far_takeover(order)

@@ -1,8 +1,7 @@
 """The one way in which a procedure keeps mail stopped: on this node, with the storage mounted (ADR 61).
 
-The executor stops and starts the services. The other nodes are banned meanwhile, so that nothing moves the group, and
-so that a node with an older hamail cannot start it. The bans carry the work as data, which is how `status` knows of it.
-Every method can be repeated, also by a new process or on another node.
+The executor stops and starts the services, and `work_bans` keeps the group from moving. Every method can be repeated,
+also by a new process or on another node.
 """
 
 import os
@@ -17,20 +16,20 @@ from msgspec.structs import replace
 from hamail.admin import local_node
 from hamail.admin.mail_store.store import describe_store
 from hamail.admin.procedure.model import Procedure
+from hamail.admin.procedure.work_bans import WorkBans
 from hamail.api.client import RequestRefused, SurelyNotDone
 from hamail.api.messages import DURATION_MS_MAX
 from hamail.config.node_settings import load_node
 from hamail.core.model.api_requests import (
     AnyOrder,
-    BanRequest,
     ClearRequest,
     ScopedMaintenanceRequest,
     StartRequest,
-    UnbanRequest,
+    StopRequest,
 )
 from hamail.core.model.manual_takeover import taken_over_by
-from hamail.core.model.state import ClusterState, GroupState, Phase
-from hamail.core.model.unfinished_work import UnfinishedWork, work_behind, work_in_log
+from hamail.core.model.state import GroupState, Phase
+from hamail.core.model.unfinished_work import UnfinishedWork, administrators_ban, work_behind, work_in_log
 from hamail.core.state import placement_vetoes
 from hamail.core.wording import render_reason
 from hamail.system import holds, locks
@@ -53,11 +52,12 @@ class GroupHold:
 
     def __init__(self, procedure: Procedure[Any], group: str, *, bans_ms: int = DURATION_MS_MAX) -> None:
         """Work that never marks the storage may give a `bans_ms`, so that a kill soon stops preventing failovers."""
-        self._bans_ms = bans_ms
         self._cluster = procedure.cluster
         self._machine = procedure.machine
+        self._console = procedure.console
         self._group = group
         self._me = local_node.own_name()
+        self._bans = WorkBans(self._cluster, group, self._me, bans_ms)
         self._work = UnfinishedWork(
             procedure=procedure.name,
             command=procedure.command,
@@ -68,6 +68,7 @@ class GroupHold:
         self._request = procedure.resources.enter_context(ExitStack())
         self._request_id = ""
         self._has_cleared = False
+        self.has_given_way = False  # True if another node was at work first, so that this one has taken its bans back.
 
     def is_mounted_here(self) -> bool:
         state = self._state()
@@ -75,23 +76,26 @@ class GroupHold:
 
     def was_begun(self) -> bool:
         """True if an earlier run of this procedure, on any node, has left the group held."""
-        work = self._earlier_work()
+        work = self.earlier_work()
         return work is not None and work.procedure == self._work.procedure
 
-    def _earlier_work(self) -> UnfinishedWork | None:
+    def earlier_work(self) -> UnfinishedWork | None:
         mark = holds.read_mark(self._mounts(), self._group) if self.is_mounted_here() else None
         return mark.work if mark else work_in_log(self._state(), self._group)
 
     def check(self) -> list[str]:
         """Refuse unless the group can be held here. Return what `begin` does besides stopping the services."""
-        work = self._earlier_work()
+        work = self.earlier_work()
         if work and work.procedure != self._work.procedure:
             raise SetupError(f"{work.procedure} is unfinished on {self._group}", f"Finish it first: {work.command}")
         if node := taken_over_by(self._state()):
             raise SetupError(f"{node} has taken over by hand", "First run there: hamailctl takeover --end")
         status = self._cluster.status()
         if not status.quorum:
-            raise SetupError(f"{self._me} cannot reach a majority of the cluster", "See: hamailctl status")
+            hint = "First start the other nodes, or replace them if they are lost"
+            raise SetupError(f"{self._me} cannot reach a majority of the cluster", hint)
+        if rival := self._bans.rival():
+            raise self._refusal_for(rival)
         if self.is_mounted_here() and self._can_executor_hold():
             return []
         state = self._state()
@@ -104,6 +108,8 @@ class GroupHold:
             actions.append("restart hamail-executor, which still runs an older version")
         if state.maintenance and not work_behind(state.maintenance, self._group):
             actions.append(f"end the maintenance of {self._group}")
+        if administrators_ban(state.bans.get(self._me), self._group):
+            actions.append(f"lift the ban that kept {self._group} from {self._me} before this work began")
         if owner and not status.is_alive(owner):
             actions.append(f"have the cluster make sure that {owner} is off")
         return [*actions, f"start {self._group} on {self._me} without its mail services"]
@@ -118,9 +124,27 @@ class GroupHold:
             if veto.code in DELIBERATE_VETOES and not (veto.code == "veto.banned" and is_our_ban):
                 raise SetupError(f"{self._group} cannot be started on {self._me}: {render_reason(veto)}")
 
+    def _refusal_for(self, rival: str) -> SetupError:
+        problem = f"{self._work.procedure} is running on {rival} already"
+        return SetupError(problem, f"To follow it, run there: {self._work.command}")
+
+    def remember(self, arguments: str) -> None:
+        """Keep the arguments with the work from the next `announce` or `mark_storage` on, for a repeated command."""
+        self._work = replace(self._work, arguments=arguments)
+
     def announce(self) -> None:
         """Let the cluster know of the work, and keep the group from moving. Mail keeps running."""
-        self._ban_other_nodes(self._cluster.state())
+        self._give_way_to_rival()
+        self._bans.ban_other_nodes(self._work)
+        self._give_way_to_rival()
+
+    def _give_way_to_rival(self) -> None:
+        if rival := self._bans.rival():
+            self._withdraw_request()
+            with suppress(RequestRefused):  # The rival may have lifted its own ban just now.
+                self._bans.lift_other_bans(self._work)
+            self.has_given_way = True
+            raise self._refusal_for(rival)
 
     def begin(self, keeps_running: tuple[str, ...] = ()) -> None:
         """Return when the storage is mounted here, and all services but `keeps_running` have verifiably stopped.
@@ -159,9 +183,18 @@ class GroupHold:
         state = self._state()
         if work_behind(state.maintenance, self._group):
             self._end_maintenance()
-        for node, ban in state.bans.items():
-            if work_behind(ban, self._group):
-                self._cluster.send_order(UnbanRequest(group=self._group, node=node, work=self._work))
+        self._bans.lift_own_ban(self._work)
+        self._bans.lift_other_bans(self._work)
+
+    def stop_again(self, reason: str) -> None:
+        """Take back a `begin` on a group that an administrator had stopped. The storage must be unchanged."""
+        if self.is_mounted_here():
+            holds.remove_mark(self._mounts()[0])
+        if not self._state().stopped:
+            self._cluster.send_order(StopRequest(group=self._group, force=True, reason=reason))
+        if not wait_until(lambda: self._state().phase is Phase.IDLE, WAIT_S, POLL_S):
+            raise SetupError(f"{self._group} has not stopped", f"See why: hamailctl why {self._group}")
+        self.end()
 
     def _state(self) -> GroupState:
         return self._cluster.state().group(self._group)
@@ -180,27 +213,15 @@ class GroupHold:
         self._ask(Hold(work=self._work))
         self._machine.run_checked("systemctl", "start", "hamail-executor.service")
 
-    def _ban_other_nodes(self, cluster: ClusterState) -> None:
-        state = cluster.group(self._group)
-        for node in cluster.spec.groups[self._group].nodes:
-            if node == self._me or node in state.bans:
-                continue
-            ban = BanRequest(group=self._group, node=node, for_ms=self._bans_ms, work=self._work)
-            if node == state.owner:
-                self._try(ban)  # This is refused in some phases of a move. `_bring_here` repeats it.
-            else:
-                self._cluster.send_order(ban)
-
     def _bring_here(self) -> bool:
         """Remove what keeps the group from starting on this node. Return True once the executor has answered."""
-        cluster = self._cluster.state()
-        state = cluster.group(self._group)
-        self._ban_other_nodes(cluster)
-        if work_behind(state.bans.get(self._me), self._group):
-            self._try(UnbanRequest(group=self._group, node=self._me, work=self._work))
+        self.announce()
+        self._bans.lift_own_ban(self._work)
+        state = self._state()
         if state.phase is Phase.ACTIVE and state.owner == self._me:
             answer = self._answer()
             return answer is not None and answer.epoch == state.epoch
+        self._console.progress(f"Waiting for the storage: {render_reason(state.sentence)}")
         if state.phase is Phase.BLOCKED:
             hint = f"Make sure that {state.owner} is off, then: hamailctl fence confirm {state.owner}"
             raise SetupError(f"nothing proves that {state.owner} has stopped {self._group}", hint)

@@ -12,6 +12,7 @@ from pathlib import Path
 from hamail.admin.leaving.own_units import EXECUTOR
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.procedure.work_bans import WorkBans
 from hamail.admin.recovery import login_session, other_servers
 from hamail.admin.recovery.takeover import HAND_BACK, TAKEOVER, TakeoverDocument
 from hamail.api.client import RequestRefused, SurelyNotDone
@@ -20,6 +21,7 @@ from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.manual_takeover import API_PATH, TakeoverProgress, TakeoverRequest, taken_over_by
 from hamail.core.model.state import Phase
+from hamail.core.model.unfinished_work import work_behind, work_in_log
 from hamail.core.state import placement_vetoes
 from hamail.core.state.manual_mount_cleanup import may_be_running
 from hamail.core.state.proof_of_stop import HELD_PHASES
@@ -133,7 +135,10 @@ class HandBack(Procedure[TakeoverDocument]):
         for group in self._group_specs():
             if group.name in names:
                 vetoes = placement_vetoes.vetoes(state, group.name, self._node)
-                obstacles += [render_reason(veto) for veto in vetoes if veto.code in ADMINISTRATORS_VETOES]
+                deliberate = set(ADMINISTRATORS_VETOES)
+                if work_behind(state.group(group.name).bans.get(self._node), group.name):
+                    deliberate.remove("veto.banned")  # `_bring_work_here` lifts it.
+                obstacles += [render_reason(veto) for veto in vetoes if veto.code in deliberate]
                 obstacles += _holders_of_storage(group)
         if obstacles:
             problem = f"{', '.join(sorted(names))} could not be restarted on {self._node}"
@@ -190,11 +195,20 @@ class HandBack(Procedure[TakeoverDocument]):
     def _wait_until_started(self) -> None:
         def has_started() -> bool:
             self._confirm_silent_servers_off()
+            self._bring_work_here()
             state = self.cluster.state()
             wanted = [group for name, group in state.groups.items() if name in self._names and group.stopped is None]
             return all(group.phase is Phase.ACTIVE and group.target is None for group in wanted)
 
         self._has_start_failed = not wait_until(has_started, WAIT_S, START_POLL_S)
+
+    def _bring_work_here(self) -> None:
+        """Work that another node has left unfinished can only be finished here, because this node has the storage."""
+        for name in self._names:
+            work = work_in_log(self.cluster.state().group(name), name)
+            bans = WorkBans(self.cluster, name, self._node)
+            if work and bans.ban_other_nodes(work):
+                bans.lift_own_ban(work)
 
     def _confirm_silent_servers_off(self) -> None:
         """Do as `hamailctl fence confirm` does, except for a server that the log still shows as running a group."""

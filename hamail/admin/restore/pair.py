@@ -22,6 +22,7 @@ from hamail.admin.setup.node_provisioning import ETC
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.resource_kinds import service_resources
 from hamail.core.model.unfinished_work import RESTORE, work_on_group
+from hamail.core.wording import render_reason
 from hamail.services.filesystem import restore_detection
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.holds import RESTORE_JOURNAL
@@ -32,6 +33,7 @@ class RestoreOnPair(Procedure[RestoreAllDocument]):
 
     name = RESTORE
     detached = True
+    reports_unseen_result = True
     _hold: GroupHold
     _store: Store
 
@@ -79,6 +81,8 @@ class PairRestore(RestoreOnPair):
         self._is_held = False
         self._is_unpacked = False
         self._is_announced = False
+        # The reason why an administrator had stopped the group, for as long as `undo` can stop it again.
+        self._stop_reason: str | None = None
         self._stopped_s: float | None = None
         self._outage_ms: int | None = None
 
@@ -93,7 +97,9 @@ class PairRestore(RestoreOnPair):
         if not describe_store(self.cluster.state(), self.group).mounts:
             raise SetupError(f"{self.group} has no storage")
         self._hold = GroupHold(self, self.group)
-        if actions := self._hold.check():
+        actions = self._hold.check()
+        self._keep_choice()
+        if actions:
             return self._plan_mounting_first(actions)
         self._store = self._open_store()
         self._prepare()
@@ -101,6 +107,13 @@ class PairRestore(RestoreOnPair):
         if self._hold.was_begun() and not self._prepared.swap.journal.loaded:
             steps.append(Step("Keeping the services stopped", self._stop_services, no_return=True))
         return self._plan_of_restore([*steps, *self._restoring_steps()])
+
+    def _keep_choice(self) -> None:
+        """Until its journal is saved, only the hold knows which backup the administrator has chosen."""
+        earlier = self._hold.earlier_work()
+        if earlier and earlier.arguments and not self.choices:
+            self._request = self._request.continuing(earlier.arguments)
+        self._hold.remember(self._request.as_arguments())
 
     def confirm(self, *, yes: bool) -> None:
         self._asks = not yes
@@ -115,7 +128,7 @@ class PairRestore(RestoreOnPair):
             heading=self._prepared.heading(),
             actions=self._prepared.actions(),
             warnings=self._prepared.warnings,
-            question=f"Replace all mail of {self.group}?",
+            question=f"Replace all mail of the group {self.group}?",
         )
 
     def _plan_mounting_first(self, actions: list[str]) -> Plan:
@@ -124,10 +137,13 @@ class PairRestore(RestoreOnPair):
             store = describe_store(self.cluster.state(), self.group)
             repository = open_repository(self._request.resource, self._guard, store.group)
             repository.choose(store.cluster, self.group, self._request.at_ms, self._request.name)
+        stopped = self.cluster.state().group(self.group).stopped
+        if stopped and not self._hold.was_begun():
+            self._stop_reason = render_reason(stopped.reason)
         steps = [
-            Step("Mounting the storage", self._stop_services, no_return=True),
-            Step("Waiting for backups", self._lock_store),
+            Step("Mounting the storage", self._mount_storage, no_return=True),
             Step("Reading the storage", self._plan_on_mounted_storage),
+            Step("Waiting for backups", self._lock_mounted_store),
             *self._restoring_steps(),
         ]
         return Plan(
@@ -136,6 +152,18 @@ class PairRestore(RestoreOnPair):
             actions=[*actions, "then show what the restore will do"],
             question=f"Mount the storage of {self.group} here, with its mail services down?",
         )
+
+    def _mount_storage(self) -> None:
+        try:
+            self._stop_services()
+        finally:
+            first_mount = describe_store(self.cluster.state(), self.group).mounts[0]
+            if not self._is_held or (first_mount / RESTORE_JOURNAL).exists():
+                self._stop_reason = None  # The storage may be half replaced, so its mark must stay.
+
+    def _lock_mounted_store(self) -> None:
+        self._stop_reason = None  # From now on, a stop of the group would kill this process.
+        self._lock_store()
 
     def _plan_on_mounted_storage(self) -> None:
         self._prepare()
@@ -205,6 +233,7 @@ class PairRestore(RestoreOnPair):
         self._is_announced = True
         self._hold.announce()
         self._prepared.swap.save(unpacked=self._is_unpacked)
+        self._hold.remember("")
         self._stop_services()
 
     def _replace_mail(self) -> None:
@@ -248,7 +277,13 @@ class PairRestore(RestoreOnPair):
 
     def undo(self) -> bool:
         """Until the services are stopped, only the restore's own folders have changed."""
+        if self._hold.has_given_way and not (self._is_prepared or self._is_held):
+            return True
+        if self._stop_reason is not None:
+            self._hold.stop_again(self._stop_reason)
+            return True
         if self._is_announced or not self._is_prepared or self._prepared.continues_work:
+            self.console.say(f"If you would rather give this restore up: {self.command} --cancel")
             return False
         storage.remove_unpacked(self._store.mounts)
         whole_backup.remove(self._prepared.files)

@@ -2,16 +2,19 @@
 
 from pathlib import Path
 
+import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import Backup
+from hamail.system.errors import SetupError
 
 CLIENTS_WARNING = "Mail programs drop mail that is newer than the backup. Users should first save it from there."
 MBOX_WARNING = "The UIDs of mbox folders cannot be raised. Their users should clear their mail programs' caches."
 
 
-class RestoreRequest(Struct, frozen=True, kw_only=True):
+class RestoreRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     group: str = ""
     resource: str = ""  # The name of the repository.
     at_ms: int | None = None
@@ -24,6 +27,18 @@ class RestoreRequest(Struct, frozen=True, kw_only=True):
     @property
     def names_a_backup(self) -> bool:
         return bool(self.name) or self.at_ms is not None
+
+    def as_arguments(self) -> str:
+        """Return the options as a text for `continuing`, or "" if none was given."""
+        return "" if self == RestoreRequest(group=self.group) else msgspec.json.encode(self).decode()
+
+    def continuing(self, arguments: str) -> "RestoreRequest":
+        """Return the request of an interrupted restore, with the options that this request adds."""
+        try:
+            earlier = msgspec.json.decode(arguments, type=RestoreRequest)
+        except msgspec.DecodeError:
+            raise SetupError("it is not known which backup was chosen", "Name it with --backup") from None
+        return replace(earlier, queue=self.queue or earlier.queue, overwrite=self.overwrite or earlier.overwrite)
 
 
 class RestoreAllDocument(Struct, frozen=True, kw_only=True):

@@ -192,9 +192,12 @@ class CommandBuilder:
         group = require_group(self._state, body.group)
         until_ms = expiry_time_ms(self._head["at_ms"], body.for_ms)
         ban = c.SetBan(**self._head, group=group, node=body.node, until_ms=until_ms)
+        earlier = self._state.group(group).bans.get(body.node)
         if body.work:  # A procedure takes the group's last spare away on purpose.
-            return replace(ban, reason=unfinished_work.as_reason(body.work))
-        self._refuse_if_set_for_work(body, self._state.group(group).bans.get(body.node))
+            replaced = unfinished_work.administrators_ban(earlier, group)
+            until_ms = max(until_ms, replaced.until_ms if replaced else 0)
+            return replace(ban, until_ms=until_ms, reason=unfinished_work.as_ban_reason(body.work, replaced))
+        self._refuse_if_set_for_work(body, earlier)
         found = self._preflight(body, group=group, to=body.node)
         enforce_preflight(found, body.force, reason("order.no_ban", group=group, node=body.node), self._head)
         return ban

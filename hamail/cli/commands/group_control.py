@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import click
 
 from hamail.cli.app import App, ExitCode, format_examples
+from hamail.cli.held_groups import fail_if_held
 from hamail.cli.options import (
     OrderOptions,
     group_argument,
@@ -73,6 +74,7 @@ def start(app: App, options: OrderOptions, group: str, to: str | None) -> None:
     """
     g = app.client.state().group(group)
     if g.phase == "active" and to in (None, g.owner) and not (options.request or options.dry_run):
+        fail_if_held(app, [group], ExitCode.REFUSED)
         print_order_json(app, placeholder_for_unsent_command(g.epoch))
         app.print(f"{group} is already running on {g.owner}.")
         return
@@ -95,6 +97,7 @@ def start(app: App, options: OrderOptions, group: str, to: str | None) -> None:
     if g.phase != "active":
         hint = f"Details: hamailctl why {group}"
         app.abort(ExitCode.FAILED, f"{group} has not started", [render_reason(g.sentence)], done.request, hint)
+    fail_if_held(app, [group])
     print_order_json(app, done)
     app.print(f"{group} is active on {g.owner}.", "bold green")
 
@@ -116,6 +119,7 @@ def restart(app: App, options: OrderOptions, group: str, resource: str) -> None:
     """
     if not resource:
         group, resource = resolve_group_or_resource(app, group)
+    fail_if_held(app, [group], ExitCode.REFUSED)
     what = f"{resource} of {group}" if resource else f"every resource of {group}"
     budget: Sequence[PhaseBudget] = ()
     if options.needs_preflight:

@@ -9,6 +9,7 @@ from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
+from hamail.monitoring.unfinished_work import blocking_work
 from hamail.services.filesystem.settings import file_systems
 from hamail.system.mounts import mounted_at
 
@@ -17,7 +18,7 @@ class IsActiveDocument(Struct, frozen=True, kw_only=True):
     group: str
     node: str
     active: bool
-    reason: str  # Why the answer is no: elsewhere, not-running, maintenance or not-mounted.
+    reason: str  # Why the answer is no: elsewhere, not-running, maintenance, not-mounted or unfinished-work.
 
 
 def _why_not(state: ClusterState, name: str, node: str, mounts: list[str]) -> str:
@@ -39,7 +40,7 @@ def _why_not(state: ClusterState, name: str, node: str, mounts: list[str]) -> st
 @click.argument("group", required=False)
 @json_command
 def is_active(app: App, group: str | None) -> None:
-    """Test whether GROUP is active on this node, with its storage mounted and not in maintenance.
+    """Test whether GROUP is active on this node, with its storage mounted, and not in maintenance or a restore.
 
     Put this before a cron job's command, or into a unit's ExecCondition=. It prints nothing, and exits with 0 for yes
     and 6 for no. If it cannot find out, it prints why and exits with 5. Users other than root must be in the group
@@ -57,6 +58,8 @@ def is_active(app: App, group: str | None) -> None:
     app.require_known("group", group, names)
     mounts = [directory for _, directory in file_systems((state.spec.groups[group],)).values()]
     reason = _why_not(state, group, status.node, mounts)
+    if not reason and blocking_work(status, group):
+        reason = "unfinished-work"
     if not (reason or mounts or status.quorum):  # Without a mount, nothing confirms what may be an outdated state.
         app.abort(ExitCode.UNKNOWN, f"{status.node} cannot reach a majority, so {group} may have moved")
     app.print_json(IsActiveDocument(group=group, node=status.node, active=not reason, reason=reason))

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from hamail.admin.recovery.hand_back import HandBack
 from hamail.admin.recovery.takeover import Takeover
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
+from hamail.cli.held_groups import fail_if_held
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.services.far.agent import FAR_PLAN
 
@@ -54,6 +55,7 @@ def _take_over(app: App, make: partial[Takeover], *, dry_run: bool, yes: bool) -
         app.print_json(replace(show_plan(app, make).result(), result="possible"))
         return
     done = run_procedure(app, make, yes=yes)
+    fail_if_held(app, done.groups)
     app.print(f"{done.node} runs {', '.join(done.groups)} alone. Nothing is restarted or moved automatically.", "bold")
     app.print("Start the witness first, if you can. Once there is a majority: hamailctl takeover --end")
     app.print_json(done)
@@ -65,5 +67,6 @@ def _hand_back(app: App, off: tuple[str, ...], *, dry_run: bool, yes: bool) -> N
         app.print_json(replace(show_plan(app, make).result(), result="possible"))
         return
     done = run_procedure(app, make, yes=yes)
+    fail_if_held(app, done.groups)
     app.print_json(done)
     app.print(f"The cluster is in control of {', '.join(done.groups)} again. See: hamailctl status", "bold green")

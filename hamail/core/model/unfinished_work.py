@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.reason import Reason, reason
@@ -24,6 +25,8 @@ class UnfinishedWork(Struct, frozen=True, kw_only=True):
     node: NodeName = ""  # Where to run the command; empty if any mail server of the group will do.
     group: GroupName = ""  # Empty if the work belongs to the node, and not to a group.
     since_ms: int = 0
+    # What the administrator has asked for, until the procedure has stored that itself. Only the procedure reads it.
+    arguments: str = ""
     running: bool = False  # True while a process is still working on it.
     # False if mail may be started although the work is unfinished. Otherwise no advice may lead past the work.
     comes_first: bool = True
@@ -39,6 +42,25 @@ def as_reason(work: UnfinishedWork) -> Reason:
     return reason("work.unfinished", procedure=work.procedure, command=work.command, node=work.node)
 
 
+def as_ban_reason(work: UnfinishedWork, replaced: TimedSetting | None) -> Reason:
+    """Also keep the work's arguments, and the administrator's ban that this one replaces until the work has ended."""
+    values = {**as_reason(work).values, "arguments": work.arguments}
+    if replaced is not None:
+        values["replaced_reason"] = replaced.reason
+        values["replaced_until_ms"] = replaced.until_ms
+    return replace(as_reason(work), values=values)
+
+
+def administrators_ban(ban: TimedSetting | None, group: GroupName) -> TimedSetting | None:
+    """Return the ban if an administrator has set it, and otherwise the administrator's ban that it has replaced."""
+    if ban is None or work_behind(ban, group) is None:
+        return ban
+    match ban.reason_cause or ban.reason:
+        case Reason(_, {"replaced_reason": str(why), "replaced_until_ms": int(until_ms)}):
+            return replace(ban, reason=why, reason_cause=None, until_ms=until_ms)
+    return None
+
+
 def work_behind(setting: TimedSetting | None, group: GroupName) -> UnfinishedWork | None:
     """Return the work for which a group's ban or maintenance was set, or None if an administrator has set it."""
     if setting is None:
@@ -46,9 +68,14 @@ def work_behind(setting: TimedSetting | None, group: GroupName) -> UnfinishedWor
     if setting.reason == RESTORE_REASON_OF_0_3_0:
         return work_on_group(RESTORE, group, setting.since_ms)
     match setting.reason_cause or setting.reason:  # In an answer of the API, the reason as data is in `reason_cause`.
-        case Reason("work.unfinished", {"procedure": str(procedure), "command": str(command), "node": str(node)}):
+        case Reason("work.unfinished", values):
             return UnfinishedWork(
-                procedure=procedure, command=command, node=node, group=group, since_ms=setting.since_ms
+                procedure=str(values.get("procedure", "")),
+                command=str(values.get("command", "")),
+                node=str(values.get("node", "")),
+                group=group,
+                since_ms=setting.since_ms,
+                arguments=str(values.get("arguments", "")),
             )
     return None
 

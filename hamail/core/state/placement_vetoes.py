@@ -11,6 +11,7 @@ from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, Placement
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.state import ClusterState, GroupState, Maintenance, NodeState
+from hamail.core.model.unfinished_work import work_behind
 from hamail.core.state import replica_eligibility
 from hamail.core.state.shutdown_reasons import describe_finished
 
@@ -115,7 +116,7 @@ def vetoes(view: StateView, group: GroupName, node: NodeName) -> Iterator[Reason
     if n.standby:
         yield reason("veto.standby", remedy=reason("remedy.unstandby", node=node))
     if (ban := g.bans.get(node)) is not None:
-        lift = reason("remedy.unban", group=group, node=node)
+        lift = None if work_behind(ban, group) else reason("remedy.unban", group=group, node=node)
         yield reason("veto.banned", actor=ban.actor, group=group, until_ms=ban.until_ms, why=ban.reason, remedy=lift)
     if n.maintenance is not None:
         yield reason("veto.maintenance", remedy=reason("remedy.end_node_maintenance", node=node))

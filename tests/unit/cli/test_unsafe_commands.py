@@ -109,8 +109,13 @@ def test_dissolve_is_refused_out_of_turn(stage, outcome):
 def test_dissolve_does_not_carry_out_a_plan_that_has_changed_during_the_question(stage, outcome):
     spare_server(stage)
     spec = stage.backend.st.spec
-    stage.patch.setattr(App, "confirm", lambda *_: stage.change_state(spec=replace(spec, name="other")))
-    assert outcome("dissolve --keep n1") == (FAILED, [])
+
+    def agree_after_a_change(*_):
+        stage.change_state(spec=replace(spec, name="other"))
+        return True
+
+    stage.patch.setattr(App, "ask_yes_or_no", agree_after_a_change)
+    assert outcome("dissolve --keep n1") == (REFUSED, [])
 
 
 def test_mail_is_not_adopted_for_a_user_whom_the_other_server_lacks(stage, outcome):

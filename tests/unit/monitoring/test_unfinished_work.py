@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from hamail.api.client import ControlClient, DaemonDown, RequestRefused
 from hamail.core.model.api_requests import BanRequest, ScopedMaintenanceRequest, UnbanRequest
 from hamail.core.model.jobs import FarFacts, JobView
-from hamail.core.model.manual_takeover import MAINTENANCE_REASON
+from hamail.core.model.manual_takeover import MAINTENANCE_REASON, UNREADY_CODE
 from hamail.core.model.reason import Reason
 from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.state import Phase, TimedSetting
@@ -15,6 +15,7 @@ from hamail.core.model.unfinished_work import (
     RESTORE,
     RESTORE_REASON_OF_0_3_0,
     UnfinishedWork,
+    administrators_ban,
     as_reason,
     work_behind,
     work_on_group,
@@ -139,6 +140,35 @@ def test_only_the_procedure_may_change_its_restrictions(order, tmp_path):
         assert backend.submitted == []
         client.send_order(replace(order, work=WORK))
         assert len(backend.submitted) == 1
+
+
+def test_the_ban_of_a_procedure_keeps_the_administrators_ban_that_it_replaces(tmp_path):
+    by_hand = TimedSetting(since=1, since_ms=T0, until_ms=T0 + 3_600_000, reason="repair")
+    backend = FakeBackend()
+    backend.st = state_with(bans={"n2": by_hand})
+    with serving(backend, tmp_path / "socket"):
+        client = ControlClient(str(tmp_path / "socket"))
+        for arguments in ("first", "second"):
+            client.send_order(BanRequest(group="mail", node="n2", for_ms=1000, work=replace(WORK, arguments=arguments)))
+            sent = backend.submitted[-1]
+            backend.st = state_with(bans={"n2": replace(by_hand, until_ms=sent.until_ms, reason=sent.reason)})
+        ban = client.state().group("mail").bans["n2"]
+    replaced = administrators_ban(ban, "mail")
+    assert work_behind(ban, "mail").arguments == "second"
+    assert (ban.until_ms, replaced.until_ms, replaced.reason) == (by_hand.until_ms, by_hand.until_ms, "repair")
+
+
+def test_a_takeover_must_be_ended_before_the_restore_can_be_finished():
+    taken_over = {"cause": Reason(UNREADY_CODE, {"groups": ("mail",)})}
+    now = seen(state_with(bans={"n2": BAN}), nodes={"n2": taken_over})
+    assert now.alerts[0].next_step == "on n2: hamailctl takeover --end"
+
+
+def test_only_a_restore_or_a_hold_makes_a_group_unusable():
+    merge = replace(work_on_group("copies merge", "mail"), node="n1", running=True)
+    assert unfinished_work.blocking_work(seen(records=[merge]), "mail") is None
+    assert unfinished_work.blocking_work(seen(state_with(bans={"n2": BAN})), "mail")
+    assert unfinished_work.blocking_work(seen(troubles={"postfix": replace(HELD["postfix"], work=merge)}), "mail")
 
 
 def test_a_client_finds_the_work_in_the_state_that_it_is_sent(tmp_path):

@@ -14,7 +14,7 @@ from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.resource_kinds import holdable_resources
 from hamail.core.model.state import GroupState, Phase, TimedSetting
-from hamail.core.model.unfinished_work import as_reason, work_in_log
+from hamail.core.model.unfinished_work import administrators_ban, as_ban_reason, work_in_log
 from hamail.system import holds
 from tests.unit.api.fake import first_state
 from tests.unit.procedures.kit import in_another_process, kill_point
@@ -40,6 +40,7 @@ class HeldCluster:
         self.alive = {"n1", "n2", "n3"}
         self.quorum = True
         self.orders = []
+        self.work_elsewhere = ()  # What the other nodes report to be working on.
         self.failing = set()  # These services do not stop or start.
         self.running = set(holdable_resources(group.resources))
         self.held = set()
@@ -100,7 +101,9 @@ class HeldCluster:
         return self.cluster_state
 
     def status(self):
-        return SimpleNamespace(quorum=self.quorum, node=self.me, is_alive=self.alive.__contains__, jobs=())
+        return SimpleNamespace(
+            quorum=self.quorum, node=self.me, is_alive=self.alive.__contains__, jobs=(), unfinished=self.work_elsewhere
+        )
 
     def post(self, _path, body, _answer):
         return body
@@ -113,13 +116,17 @@ class HeldCluster:
             case requests.BanRequest():
                 if order.node == self.group.owner and self.group.maintenance:
                     raise RequestRefused("in maintenance")
-                bans[order.node] = TimedSetting(since=1, since_ms=1, reason=as_reason(order.work))
+                replaced = administrators_ban(bans.get(order.node), "mail")
+                reason = as_ban_reason(order.work, replaced) if order.work else order.reason
+                bans[order.node] = TimedSetting(since=100 + len(self.orders), since_ms=1, reason=reason)
             case requests.UnbanRequest():
                 del bans[order.node]
             case requests.ScopedMaintenanceRequest(on=False):
                 self.change(maintenance=None)
             case requests.StartRequest():
                 self.change(stopped=None, failed_on=())
+            case requests.StopRequest():
+                self.stop_group(stopped=TimedSetting(since=1, since_ms=1, reason=order.reason))
             case requests.ClearRequest():
                 self.change(failed_on=())
             case _:

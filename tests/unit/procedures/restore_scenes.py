@@ -286,6 +286,11 @@ class OnAStoppedGroup(OnAPair):
         super().__init__(folder, patch)
         self.cluster.stop_group(stopped=TimedSetting(since=1, since_ms=1), failed_on=("n1", "n2"))
 
+    def snapshot(self):
+        """A refusal may have started and stopped the group, which changes its epoch and clears its failures."""
+        files, group, *rest = super().snapshot()
+        return files, group.stopped, group.bans, *rest
+
     def after_interruption(self):
         if self.cluster.group.stopped is None:
             super().after_interruption()

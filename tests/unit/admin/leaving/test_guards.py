@@ -16,11 +16,12 @@ from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.recovery import login_session
 from hamail.admin.recovery.hand_back import HandBack
 from hamail.admin.recovery.takeover import Takeover
+from hamail.core.model.api_requests import BanRequest, UnbanRequest
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.manual_takeover import UNREADY_CODE
 from hamail.core.model.reason import reason
-from hamail.core.model.state import Phase
-from hamail.core.model.unfinished_work import UnfinishedWork
+from hamail.core.model.state import Phase, TimedSetting
+from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, as_reason, work_on_group
 from hamail.services.drbd.setup import RetiringResource
 from hamail.services.postfix import system_mail_relay
 from hamail.system import work_records
@@ -108,6 +109,24 @@ def test_a_cluster_is_not_dissolved_while_the_far_copy_has_the_newest_mail(build
     jobs = (SimpleNamespace(far=SimpleNamespace(taken_over=True, server="oslo")),)
     scene.cluster.status = lambda: replace(status, jobs=jobs)
     assert_refused(scene)
+
+
+@pytest.mark.parametrize("kind", [scenes.SpareLeaves, scenes.KeeperLeaves])
+def test_a_cluster_is_not_dissolved_during_a_restore(build, kind):
+    scene = build(kind)
+    status = scene.cluster.status()
+    scene.cluster.status = lambda: replace(status, unfinished=(work_on_group(RESTORE, "mail"),))
+    assert_refused(scene)
+
+
+def test_a_takeover_is_ended_although_a_restore_has_banned_its_node(build):
+    scene = build(scenes.TakeoverEnds)
+    me = scene.cluster.view.node
+    ban = TimedSetting(since=1, since_ms=1, reason=as_reason(work_on_group(RESTORE, "mail")))
+    scene.cluster.change_group(bans={me: ban})
+    scene.run()
+    restrictions = [(type(order), order.node) for order in scene.cluster.orders if getattr(order, "work", None)]
+    assert restrictions[:2] == [(BanRequest, "n1"), (UnbanRequest, me)]
 
 
 def test_a_plan_is_not_carried_out_after_the_configuration_has_changed(build):

@@ -12,6 +12,7 @@ from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.restore import pair
 from hamail.admin.restore.journal import WORK
 from hamail.core.model.state import Maintenance, NodeState, Phase, TimedSetting
+from hamail.core.model.unfinished_work import as_reason
 from hamail.system import holds
 from hamail.system.errors import HamailError
 from tests.unit.procedures import restore_scenes as scenes
@@ -277,14 +278,65 @@ def test_a_stopped_group_is_not_started_without_a_backup(build):
     assert_refused(scene)
 
 
-def test_the_answer_no_after_mounting_neither_restores_nor_serves(build):
-    scene = build(scenes.OnAStoppedGroup)
+def declining_the_second_question():
     console = Console()
     console.confirm = lambda _question, answers=iter([True, False]): next(answers)
-    assert code_of(scene, console, yes=False) == ExitCode.FAILED
-    scene.cluster.react()
-    assert scene.mail() == PRESENT
-    assert scene.cluster.running == set()
+    return console
+
+
+def test_the_answer_no_after_mounting_stops_the_group_again(build):
+    scene = build(scenes.OnAStoppedGroup)
+    before = scene.snapshot()
+    assert code_of(scene, declining_the_second_question(), yes=False) == ExitCode.NOT_DONE
+    assert scene.snapshot() == before
+
+
+def test_the_answer_no_keeps_the_mark_of_a_restore_that_the_cluster_has_forgotten(scene):
+    kill_before(scene, "_replace_mail")
+    scene.cluster.stop_group(stopped=BY_HAND, bans={})
+    assert code_of(scene, declining_the_second_question(), yes=False) == ExitCode.FAILED
+    assert holds.read_mark([scene.mount], "mail")
+
+
+@pytest.mark.parametrize("step", ["_plan_on_mounted_storage", "_begin_exchange", "_replace_mail"])
+def test_the_plain_command_continues_with_the_backup_that_was_chosen(build, step):
+    scene = build(scenes.OnAStoppedGroup)
+    scene.repository.listed.append(backup("2"))
+    scene.repository.trees["2" * 64] = OTHER_MAIL
+    scene.request = replace(scene.request, name="1" * 8)
+    kill_before(scene, step)
+    scene.cluster.cut_power()
+    assert code_of(scene, name="") == ExitCode.DONE
+    assert scene.mail() == SAVED
+
+
+def rival_on_n2(scene, since):
+    work = holds.work_on_group(holds.RESTORE, "mail")
+    scene.cluster.work_elsewhere = (replace(work, node="n2", running=True),)
+    ban = TimedSetting(since=since, since_ms=1, reason=as_reason(work))
+    scene.cluster.change(bans={**scene.cluster.group.bans, "n1": ban})
+
+
+def test_a_restore_that_runs_on_the_other_node_is_left_alone(build):
+    scene = build(scenes.OnAStoppedGroup)
+    rival_on_n2(scene, since=1)
+    assert_refused(scene)
+
+
+@pytest.mark.parametrize(("since", "code"), [(1, ExitCode.REFUSED), (1000, ExitCode.DONE)])
+def test_of_two_restores_that_begin_together_the_first_in_the_log_goes_on(build, since, code):
+    scene = build(scenes.OnAStoppedGroup)
+    send_order = scene.cluster.send_order
+
+    def send_at_the_same_time(order):
+        send_order(order)
+        if len(scene.cluster.orders) == 1:
+            rival_on_n2(scene, since)
+
+    scene.cluster.send_order = send_at_the_same_time
+    assert code_of(scene) == code
+    assert set(scene.cluster.group.bans) == (set() if code == ExitCode.DONE else {"n1"})
+    assert scene.mail() == (SAVED if code == ExitCode.DONE else PRESENT)
 
 
 def test_a_group_that_has_failed_everywhere_is_restored(scene):
@@ -300,10 +352,18 @@ def test_a_lost_node_that_is_not_proven_off_is_never_passed(scene):
     assert scene.mail() == PRESENT
 
 
-def test_an_administrators_own_ban_and_maintenance_stay(scene):
-    scene.cluster.change(bans={"n2": BY_HAND}, maintenance=BY_HAND)
+def test_an_administrators_own_maintenance_stays(scene):
+    scene.cluster.change(maintenance=BY_HAND)
     scene.run()
-    assert (scene.cluster.group.bans, scene.cluster.group.maintenance) == ({"n2": BY_HAND}, BY_HAND)
+    assert scene.cluster.group.maintenance == BY_HAND
+
+
+def test_the_cluster_knows_of_the_restore_although_the_spare_was_banned_before(scene):
+    scene.cluster.change(bans={"n2": replace(BY_HAND, until_ms=1 << 62)})
+    kill_before(scene, "_replace_mail")
+    assert scene.cluster.unfinished
+    scene.run()
+    assert scene.cluster.group.bans["n2"].reason == BY_HAND.reason
 
 
 def test_other_unfinished_work_comes_first(scene):

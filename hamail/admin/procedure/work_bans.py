@@ -1,0 +1,79 @@
+"""The bans with which a procedure keeps a group on one node (ADR 61).
+
+They keep anything from moving the group, and a node with an older hamail from starting it. They also carry the work as
+data, which is how `status` knows of it. Their order in the log decides between two nodes that begin at the same time.
+"""
+
+import time
+from contextlib import suppress
+
+from hamail.api.client import ControlClient, RequestRefused, SurelyNotDone
+from hamail.api.messages import DURATION_MS_MAX
+from hamail.core.model.api_requests import BanRequest, UnbanRequest
+from hamail.core.model.base import NodeName
+from hamail.core.model.state import TimedSetting
+from hamail.core.model.unfinished_work import UnfinishedWork, administrators_ban, work_behind
+from hamail.core.wording import render_reason
+
+
+class WorkBans:
+    def __init__(self, cluster: ControlClient, group: str, node: NodeName, for_ms: int = DURATION_MS_MAX) -> None:
+        """`node` is the one on which the work is done."""
+        self._cluster = cluster
+        self._group = group
+        self._node = node
+        self._for_ms = for_ms
+
+    def _bans(self) -> dict[NodeName, TimedSetting]:
+        bans = self._cluster.state().group(self._group).bans
+        return {node: ban for node, ban in bans.items() if work_behind(ban, self._group)}
+
+    def rival(self) -> NodeName | None:
+        """Return another node that is at work on the group, and has banned this node before this one banned it."""
+        bans = self._bans()
+        own_ban = bans.get(self._node)
+        if own_ban is None:
+            return None
+        for work in self._cluster.status().unfinished:
+            if work.running and work.group == self._group and work.node != self._node:
+                its_ban = bans.get(work.node)
+                if its_ban is None or own_ban.since < its_ban.since:
+                    return work.node
+        return None
+
+    def ban_other_nodes(self, work: UnfinishedWork) -> bool:
+        """Return True if they are all banned. The active node cannot be banned in some phases of a move."""
+        cluster = self._cluster.state()
+        state = cluster.group(self._group)
+        are_all_banned = True
+        for node in cluster.spec.groups[self._group].nodes:
+            earlier = work_behind(state.bans.get(node), self._group)
+            if node == self._node or (earlier and earlier.arguments == work.arguments):
+                continue
+            try:
+                self._cluster.send_order(BanRequest(group=self._group, node=node, for_ms=self._for_ms, work=work))
+            except (RequestRefused, SurelyNotDone):
+                if node != state.owner:
+                    raise
+                are_all_banned = False
+        return are_all_banned
+
+    def lift_own_ban(self, work: UnfinishedWork) -> None:
+        """Another node has set it, when that one began the work. The caller repeats this if it has no effect."""
+        if self._node in self._bans():
+            with suppress(RequestRefused, SurelyNotDone):
+                self._cluster.send_order(UnbanRequest(group=self._group, node=self._node, work=work))
+
+    def lift_other_bans(self, work: UnfinishedWork) -> None:
+        """An administrator's ban that one of them has replaced is set again, for the rest of its time."""
+        for node, ban in self._bans().items():
+            if node == self._node:
+                continue
+            self._cluster.send_order(UnbanRequest(group=self._group, node=node, work=work))
+            replaced = administrators_ban(ban, self._group)
+            rest_ms = replaced.until_ms - int(time.time() * 1000) if replaced else 0
+            if replaced and rest_ms > 0:
+                why = render_reason(replaced.reason)
+                self._cluster.send_order(
+                    BanRequest(group=self._group, node=node, for_ms=rest_ms, force=True, reason=why)
+                )
