@@ -137,9 +137,6 @@ class PairRestore(RestoreOnPair):
             store = describe_store(self.cluster.state(), self.group)
             repository = open_repository(self._request.resource, self._guard, store.group)
             repository.choose(store.cluster, self.group, self._request.at_ms, self._request.name)
-        stopped = self.cluster.state().group(self.group).stopped
-        if stopped and not self._hold.was_begun():
-            self._stop_reason = render_reason(stopped.reason)
         steps = [
             Step("Mounting the storage", self._mount_storage, no_return=True),
             Step("Reading the storage", self._plan_on_mounted_storage),
@@ -154,12 +151,12 @@ class PairRestore(RestoreOnPair):
         )
 
     def _mount_storage(self) -> None:
-        try:
-            self._stop_services()
-        finally:
-            first_mount = describe_store(self.cluster.state(), self.group).mounts[0]
-            if not self._is_held or (first_mount / RESTORE_JOURNAL).exists():
-                self._stop_reason = None  # The storage may be half replaced, so its mark must stay.
+        stopped = self.cluster.state().group(self.group).stopped
+        is_new_work = not self._hold.was_begun()
+        self._stop_services()
+        # With a journal, the storage may be half replaced, so its mark must stay.
+        if stopped and is_new_work and not (self._store.mounts[0] / RESTORE_JOURNAL).exists():
+            self._stop_reason = render_reason(stopped.reason)
 
     def _lock_mounted_store(self) -> None:
         self._stop_reason = None  # From now on, a stop of the group would kill this process.
