@@ -26,6 +26,8 @@ pgrep:procps
 curl:curl
 restic:restic
 openssl:openssl
+ssh:openssh-client
+ssh-keygen:openssh-client
 /etc/services:netbase
 nft:nftables
 /usr/share/zoneinfo/Europe/Berlin:tzdata
