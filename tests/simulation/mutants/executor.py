@@ -258,7 +258,7 @@ MUTANTS = [
         unseen_is_gone,
         hunt_blinded,
         200,
-        quick=(18,),
+        quick=(24,),
     ),
     Mutant(
         "left_in_maintenance",
@@ -288,6 +288,6 @@ MUTANTS = [
         "A new executor stops what a dead one left.",
         new_life_leaves_what_ran,
         hunt,
-        quick=(8,),
+        quick=(7,),
     ),
 ]
