@@ -36,7 +36,8 @@ def test_every_order_has_words_that_are_a_command():
 
 
 def test_every_request_has_one_row_and_every_command_a_rule():
-    assert {order.request for order in ORDERS} == set(r.AnyOrder.__args__) == set(r.Request.__subclasses__())
+    requests = {*r.Request.__subclasses__(), *r.RestrictionRequest.__subclasses__()} - {r.RestrictionRequest}
+    assert {order.request for order in ORDERS} == set(r.AnyOrder.__args__) == requests
     for column in ("path", "request", "command"):
         assert len({getattr(order, column) for order in ORDERS}) == len(ORDERS)
     assert set(RULES) == set(c.AnyCommand.__args__)

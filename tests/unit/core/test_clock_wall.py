@@ -30,6 +30,8 @@ ALLOWED = {
     "hamail/admin/setup/": "stamps of backups and certificates",
     "hamail/admin/backup/": "stamps of backups and tests, names of folders, and ages of files",
     "hamail/admin/far/": "ages of files, the daily comparison, and stamps for the person who takes over",
+    "hamail/admin/certificates/": "validity of certificates",
+    "hamail/admin/procedure/": "stamps of unfinished work, the age of a result, and the end of an administrator's ban",
     "hamail/admin/drills/": "stamps of a drill's report",
     "hamail/admin/troubleshooting_archive.py": "stamp of an archive",
     "hamail/admin/runbook.py": "stamp of a document",

@@ -124,6 +124,7 @@ async def test_after_a_takeover_the_empty_nodes_adopt_the_log_with_its_history(w
     await adopt(world, "n2", "n1")
     await world.until(lambda: not any(daemon.engine.rejoining for daemon in world.daemons.values()))
     assert world.daemons["n3"].engine.state.events[: len(history)] == history
+    await world.until(lambda: world.daemons["n1"].backend.status().quorum)  # The next heartbeats tell n1 who votes.
     assert not (await take_over(world, "n1", "end")).groups
 
 
