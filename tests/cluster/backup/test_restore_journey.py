@@ -40,7 +40,7 @@ def test_a_user_gets_deleted_mail_back(site: Site) -> None:
     sent = len(site.folders()["Sent"].mails)
     site.active.run(["doveadm", "expunge", "-u", user, "mailbox", "Sent", "all"])
     assert site.ctl_json(f"restore {user} --yes")["restored"] == sent > 0
-    assert sum(len(folder.mails) for name, folder in site.folders().items() if name.endswith("Sent")) == sent
+    assert sum(len(folder.mails) for name, folder in site.folders().items() if "Sent" in name) == sent
 
 
 def test_a_full_restore_outlives_its_login_session(site: Site) -> None:
