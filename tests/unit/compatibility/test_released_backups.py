@@ -5,6 +5,7 @@ import imaplib
 import json
 import re
 import shutil
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 
@@ -14,8 +15,9 @@ import pytest
 from hamail.admin.backup import restore_user
 from hamail.admin.backup.repository import Repository
 from hamail.admin.mail_store.store import Store
+from hamail.admin.procedure import runner
 from tests.released.releases import WITH_BACKUPS
-from tests.unit.admin.backup.room import MOUNT, UID, USERS, WORK, Room, inside, quiet, weaken_key
+from tests.unit.admin.backup.room import MOUNT, UID, USERS, WORK, Room, context_for, inside, quiet, weaken_key
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.needs("restic", "dovecot")]
@@ -103,11 +105,13 @@ def restore_each_user(version):
     restored = 0
     for backup_id, mails in listed_mails().items():
         remove_all_mail(room)
-        backup = repository.choose("lab", "mail", name=backup_id)
         for user in room.users:
-            with restore_user.prepare(room.store, repository, backup, restore_user.Request(user=user), quiet) as work:
-                assert not work.damage
-                restored += work.add_missing()
+            with ExitStack() as stack:
+                context = context_for(room.store, repository, restore_user, stack)
+                request = restore_user.Request(user=user, backup_name=backup_id)
+                done = runner.carry_out(restore_user.RestoreUser(context, request, show=quiet), yes=True)
+            assert not done.damage
+            restored += done.restored
         assert comparable(served_mails(room), with_uids=False) == comparable(mails, with_uids=False)
     return restored
 
