@@ -9,7 +9,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -18,7 +17,6 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.admin.ssh.wire import harmless
 from hamail.services.dovecot.settings import CONFIG
-from hamail.services.dovecot.uid_reuse_guard import UID_GAP
 from hamail.system import programs
 from hamail.system.errors import HamailError
 from hamail.system.programs import ProgramError
@@ -29,7 +27,6 @@ STALL_S = "120"
 OPEN_S = 120.0
 LISTING_S = 3600.0
 COPY_TRIES = 3
-MERGE_TRIES = 8
 CHANGED_MEANWHILE = 2  # An exit code of dsync.
 ERROR_CHARACTERS = 250
 FOLDERS = ("guid", "*")
@@ -89,7 +86,7 @@ def connect(store: Store, server: str, purpose: str, parallel: int) -> "Dsync":
     return Dsync(store.configs("dovecot")[0], commands)
 
 
-def _run(words: Sequence[str], limit_s: float | None = LISTING_S) -> str:
+def run(words: Sequence[str], limit_s: float | None = LISTING_S) -> str:
     done = programs.run(words, limit_s, env=programs.CLEAN_ENVIRONMENT, cwd="/")
     if not done.code:
         return done.stdout
@@ -129,7 +126,7 @@ def parse_folders(table: str) -> dict[str, str]:
     return folders
 
 
-def _with_retries(tries: int, attempt: Callable[[], Outcome]) -> Outcome:
+def with_retries(tries: int, attempt: Callable[[], Outcome]) -> Outcome:
     """Users keep changing their mail, which can make any one attempt fail."""
     for _ in range(tries - 1):
         with suppress(HamailError):
@@ -141,61 +138,35 @@ class UserSync:
     """One user's mail on both sides. `far` is the SSH command that reaches the far server's gate."""
 
     def __init__(self, config: str, far: list[str], name: str, user: User) -> None:
-        self._doveadm = doveadm(config)
-        self._far = far
-        self._name = name
-        self._user = user
+        self.doveadm = doveadm(config)
+        self.far = far
+        self.name = name
+        self.user = user
 
-    def _sync(self, verb: str, *options: str) -> str:
-        words = [*self._doveadm, *ONLY_MAILBOXES, "sync", "-u", self._name, "-T", STALL_S]
-        for namespace in self._user.namespaces:  # Without -n, dsync would leave out one that has a place of its own.
+    def sync(self, verb: str, *options: str) -> str:
+        words = [*self.doveadm, *ONLY_MAILBOXES, "sync", "-u", self.name, "-T", STALL_S]
+        for namespace in self.user.namespaces:  # Without -n, dsync would leave out one that has a place of its own.
             words += ["-n", namespace.get("prefix", "")]
-        return _run([*words, *options, *self._far, verb, self._name], limit_s=None).strip()
+        return run([*words, *options, *self.far, verb, self.name], limit_s=None).strip()
 
-    def _our_mails(self) -> set[Mail]:
-        return parse_mails(_run([*self._doveadm, "-f", "tab", "fetch", "-u", self._name, *LISTING]), self._user)
+    def our_mails(self) -> set[Mail]:
+        return parse_mails(run([*self.doveadm, "-f", "tab", "fetch", "-u", self.name, *LISTING]), self.user)
 
-    def _their_mails(self) -> set[Mail]:
-        return parse_mails(_run([*self._far, "list", self._name]), self._user)
+    def their_mails(self) -> set[Mail]:
+        return parse_mails(run([*self.far, "list", self.name]), self.user)
 
     def copy_changes(self, state: str) -> str:
-        return self._sync("copy", "-1", "-s", state)
+        return self.sync("copy", "-1", "-s", state)
 
     def copy_all(self) -> str:
-        before = self._our_mails()
-        state = self._sync("copy", "-f", "-1", "-s", "")
-        theirs = self._their_mails()
-        lacking = _lacking(before, theirs)
-        if lacking:  # Mail may come and go meanwhile, so only what was here before and afterwards must be there too.
-            lacking &= _lacking(self._our_mails(), theirs)
-        _require_no_difference(len(lacking))
+        before = self.our_mails()
+        state = self.sync("copy", "-f", "-1", "-s", "")
+        theirs = self.their_mails()
+        absent = lacking(before, theirs)
+        if absent:  # Mail may come and go meanwhile, so only what was here before and afterwards must be there too.
+            absent &= lacking(self.our_mails(), theirs)
+        require_no_difference(len(absent))
         return state
-
-    def merge(self, forget_deleted_folders: Callable[[], None]) -> None:
-        before = self._our_mails()
-        self._prepare_folders(forget_deleted_folders)
-        self._sync("merge", "-f")
-        theirs = self._their_mails()
-        ours = self._our_mails()
-        # A twin goes only if both sides agree on both mails. Otherwise each side might drop another one.
-        for twin in _twins(theirs & ours):
-            _run([*self._doveadm, "expunge", "-u", self._name, "mailbox-guid", twin.folder, "uid", str(twin.uid)])
-        not_at_home = _without_flags(theirs) - _without_flags(ours)
-        not_copied = _lacking(before, theirs) & _lacking(ours, theirs)
-        _require_no_difference(len(not_at_home) + len(_twins(ours)) + len(not_copied))
-
-    def _prepare_folders(self, forget_deleted_folders: Callable[[], None]) -> None:
-        """Keep dsync from deleting a folder, and from failing on one that both sides have created."""
-        ours = parse_folders(_run([*self._doveadm, "-f", "tab", "mailbox", "status", "-u", self._name, *FOLDERS]))
-        theirs = parse_folders(_run([*self._far, "folders", self._name]))
-        our_guids = set(ours.values())
-        their_guids = set(theirs.values())
-        if our_guids != their_guids:
-            forget_deleted_folders()
-        for folder in ours.keys() & theirs.keys():
-            if ours[folder] not in their_guids and theirs[folder] not in our_guids:
-                update = ["mailbox", "update", "-u", self._name, "--mailbox-guid", theirs[folder], "--", folder]
-                _run([*self._doveadm, *update])
 
 
 class Dsync:
@@ -208,7 +179,7 @@ class Dsync:
             self._free.put(command)
 
     @contextmanager
-    def _user_sync(self, name: str, user: User) -> Iterator[UserSync]:
+    def user_sync(self, name: str, user: User) -> Iterator[UserSync]:
         command = self._free.get()
         try:
             yield UserSync(self._config, command, name, user)
@@ -217,45 +188,20 @@ class Dsync:
 
     def copy(self, name: str, user: User, state: str) -> str:
         """Copy what has changed since `state`, or everything, and return the new state. This side is only read."""
-        with self._user_sync(name, user) as sync:
+        with self.user_sync(name, user) as sync:
             if state:
                 with suppress(HamailError):  # A state can go stale.
                     return sync.copy_changes(state)
-            return _with_retries(COPY_TRIES, sync.copy_all)
-
-    def merge(self, name: str, user: User, forget_deleted_folders: Callable[[], None]) -> None:
-        """Give each side what only the other has. Every mail of the far side then has the same UID here.
-
-        `forget_deleted_folders` must run the function of that name in `changes` on both sides.
-        """
-        with self._user_sync(name, user) as sync:
-            _with_retries(MERGE_TRIES, lambda: sync.merge(forget_deleted_folders))
+            return with_retries(COPY_TRIES, sync.copy_all)
 
 
-def _without_flags(mails: set[Mail]) -> set[Mail]:
-    return {mail._replace(flags="") for mail in mails}
-
-
-def _lacking(ours: set[Mail], theirs: set[Mail]) -> Counter[tuple[str, str]]:
+def lacking(ours: set[Mail], theirs: set[Mail]) -> Counter[tuple[str, str]]:
     """Count the mails that a folder has more often here than there, whatever their UIDs are."""
     here = Counter((mail.folder, mail.guid) for mail in ours)
     there = Counter((mail.folder, mail.guid) for mail in theirs)
     return here - there
 
 
-def _twins(mails: set[Mail]) -> list[Mail]:
-    """Return the further instances of a mail in its folder that have the same flags, and a UID from after a takeover.
-
-    dsync makes them if a mail arrives while it gives new UIDs in that folder.
-    """
-    ordered = sorted(mails, key=lambda mail: (mail.folder, mail.guid, mail.flags, mail.uid))
-    twins = []
-    for previous, mail in pairwise(ordered):
-        if previous._replace(uid=mail.uid) == mail and mail.uid >= UID_GAP:
-            twins.append(mail)
-    return twins
-
-
-def _require_no_difference(differences: int) -> None:
+def require_no_difference(differences: int) -> None:
     if differences:
         raise SidesDiffer(f"the two sides differ in {differences} of the mails, although dsync has succeeded")

@@ -8,7 +8,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
 from typing import NamedTuple
 
-from hamail.admin.far import changes, dsync, protocol
+from hamail.admin.far import changes, dsync, protocol, two_way
 from hamail.admin.far.heartbeat import SharedSession
 from hamail.admin.far.protocol import FileDigests, SurveyedUser
 from hamail.admin.mail_store.store import Progress, Store
@@ -146,4 +146,4 @@ class MailboxMerge:
             changes.forget_deleted_folders(user.here)
             self._session.ask(protocol.FORGET_DELETED_FOLDERS, user.there.user)
 
-        syncer.merge(name, user.here, forget_deleted_folders)
+        two_way.merge(syncer, name, user.here, forget_deleted_folders)

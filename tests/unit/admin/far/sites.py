@@ -27,6 +27,7 @@ from hamail.admin.far import (
     recovery,
     remove,
     server,
+    two_way,
 )
 from hamail.admin.far.merge_session import MergeSession
 from hamail.admin.far.state import FarState, Mode
@@ -382,6 +383,7 @@ class Sites:
         patch.setattr(changes, "FRESH_NS", 10**12)
         patch.setattr(mailbox_merge, "Dovecot", lambda _: self._user_database())
         patch.setattr(dsync, "connect", lambda *_: self.dsync)
+        patch.setattr(two_way, "merge", lambda syncer, *arguments: syncer.merge(*arguments))
         patch.setattr(names, "zone", self.zone)
         patch.setattr(mail_services, "unit_for", lambda _: POSTFIX)
         patch.setattr(mail_services, "RELOAD_S", 0)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import changes, dsync
+from hamail.admin.far import changes, dsync, two_way
 from hamail.admin.far.copier import Copier
 from hamail.admin.far.protocol import StoreRecord
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
@@ -60,7 +60,7 @@ class Sides(Room):
         def forget() -> None:
             changes.forget_deleted_folders(replace(user, paths=[*user.paths, str(FAR / name)]))
 
-        self.dsync.merge(name, user, forget)
+        two_way.merge(self.dsync, name, user, forget)
 
     def tokens(self, user: str, far: bool = True) -> list[str]:
         return sorted(tokens_in(self.doveadm(*("-c", FAR_CONFIG) * far, "fetch", "-u", user, "body", "all")))

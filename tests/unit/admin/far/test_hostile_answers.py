@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import dsync, link, mailbox_merge, protocol, queue_files, queue_transfer
+from hamail.admin.far import dsync, link, mailbox_merge, protocol, queue_files, queue_transfer, two_way
 from hamail.admin.far.protocol import FileDigests, SurveyedUser
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.ssh.session import Session
@@ -206,7 +206,7 @@ class Programs:
         return programs.Result(words[0], 0, f"heading\n{''.join(rows)}".encode())
 
     def merge(self):
-        self.sync.merge(self._forget)
+        two_way.TwoWaySync(self.sync).merge(self._forget)
 
     def _forget(self):
         self.forgotten += 1
