@@ -3,16 +3,18 @@
 import json
 import os
 import re
+import time
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
-from urllib.parse import quote, unquote
 
 import msgspec
-from msgspec import Struct
 
-from hamail.admin.backup import restic
+from hamail.admin.backup import catalogue, expiry, restic
+from hamail.admin.backup.catalogue import ID_CHARACTERS as ID_CHARACTERS  # noqa: PLC0414 - Callers use it.
+from hamail.admin.backup.catalogue import Backup as Backup  # noqa: PLC0414 - Callers use it.
+from hamail.admin.backup.catalogue import Catalogue, Counts
+from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import EDITION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.restic_errors import Outcome, explain, without_password
 from hamail.admin.backup.restic_errors import RepositoryError as RepositoryError  # noqa: PLC0414 - Callers use it.
@@ -24,41 +26,18 @@ from hamail.system.text.times import format_time
 from hamail.system.waiting import wait_until
 
 CACHE = Path("/var/cache/hamail-backup")
-# The tags of a backup.
-TAG = "hamail"
-GOOD = "good"
-INCOMPLETE = "incomplete"
-NAMED = "named"
-NAME = "name="
-INSTEAD_OF = "instead-of="
 
 UNREADABLE_FILES = 3  # restic's exit code for a backup that lacks some files.
 # How long restic may do nothing, before and after the repository has answered for the first time.
 FIRST_ANSWER_S = 45.0
 STALLED_S = 600.0
 LOCK_WAIT_S = 20.0  # Another group that shares the repository locks it for a moment when its backups expire.
-KEEP_ALL = "24h"  # Otherwise a backup made just after a deletion would replace the one from before it.
-KEEP_INCOMPLETE_MS = 7 * 86_400_000
-ID_CHARACTERS = 8
 PATHS_AT_ONCE = 1000
 FEW_PACKS = 60  # A pack holds up to about 16 MB, so such a repository has at most 1 GB.
 CHECK_SHARES = 30
+_UNREADABLE_SNAPSHOT = re.compile(r'(?m)^(?:could not load snapshot |Ignoring ")([0-9a-f]{8})')
 
 Result = TypeVar("Result")
-
-
-class Backup(Struct, frozen=True, kw_only=True):
-    id: str
-    at_ms: int
-    cluster: str
-    group: str
-    good: bool
-    name: str = ""  # A backup with a name never expires.
-    paths: list[str]
-
-    @property
-    def short_id(self) -> str:
-        return self.id[:ID_CHARACTERS]
 
 
 class Totals(NamedTuple):
@@ -134,19 +113,18 @@ def _unread_files(outcome: Outcome) -> list[str]:
     return unread
 
 
-def _tag_values(snapshot: Mapping[str, Any], prefix: str) -> list[str]:
-    return [tag.removeprefix(prefix) for tag in snapshot["tags"] if tag.startswith(prefix)]
-
-
 class Repository:
     """Each method raises RepositoryError if restic fails. `address` can be shown, because it has no password."""
+
+    unreadable: Sequence[str] = ()  # The IDs of the snapshots that `backups` could not read, of whatever group.
+    has_met_damage = False  # True once something could be read only in spite of damage, or not at all.
 
     def __init__(self, secret: Mapping[str, str], progress: Progress = lambda _: None) -> None:
         self.address = without_password(secret[secret_format.ADDRESS])
         self._progress = progress
         self._environment = {**CLEAN_ENVIRONMENT, "RESTIC_CACHE_DIR": str(CACHE), "RESTIC_PROGRESS_FPS": "2", **secret}
         self._patience_s = FIRST_ANSWER_S
-        self._overruled: set[str] = set()  # The IDs of the backups that are tagged as good, but lack files.
+        self._catalogue = Catalogue([], 0)
         self.listed: list[Backup] = []  # The last result of `backups`, without those that have expired since.
 
     @property
@@ -191,42 +169,28 @@ class Repository:
 
     def backups(self, cluster: str = "", group: str = "") -> list[Backup]:
         """Return hamail's backups of a group, or of all groups, oldest first."""
-        snapshots = _last_json(self.restic("snapshots", "--no-lock", "--json", "--tag", TAG)) or []
-        self._overruled = set()
-        for snapshot in snapshots:
-            self._overruled.update(_tag_values(snapshot, INSTEAD_OF))
-        backups = []
-        for backup in map(self._as_backup, snapshots):
-            if backup.cluster and cluster in ("", backup.cluster) and group in ("", backup.group):
-                backups.append(backup)
-        self.listed = sorted(backups, key=lambda backup: backup.at_ms)
+        outcome = self.restic("snapshots", "--no-lock", "--json", "--tag", catalogue.TAG)
+        self.unreadable = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
+        self._catalogue = Catalogue(_last_json(outcome) or [], round(time.time() * 1000))
+        self.listed = []
+        for backup in self._catalogue.backups:
+            if cluster in ("", backup.cluster) and group in ("", backup.group):
+                self.listed.append(backup)
         return self.listed
 
-    def _as_backup(self, snapshot: Mapping[str, Any]) -> Backup:
-        cluster, _, group = snapshot.get("hostname", "").rpartition("/")
-        is_good = GOOD in snapshot["tags"] and snapshot["id"] not in self._overruled
-        names = _tag_values(snapshot, NAME)
-        return Backup(
-            id=snapshot["id"],
-            at_ms=round(datetime.fromisoformat(snapshot["time"]).timestamp() * 1000),
-            cluster=cluster,
-            group=group,
-            good=is_good,
-            name=unquote(names[0]) if is_good and names else "",
-            paths=snapshot["paths"],
-        )
-
     def choose(self, cluster: str, group: str, at_ms: int | None = None, name: str = "") -> Backup:
-        """Return the newest good backup, the newest one up to a time, or the one with this name or ID."""
+        """Return the newest usable backup, the newest one up to a time, or the one with this name or ID."""
         listed = self.backups(cluster, group)
         if name:
             wanted = f"backup with the name or ID {name!r}"
             fitting = [backup for backup in listed if backup.name == name]
             if not fitting and len(name) >= ID_CHARACTERS:
-                fitting = [backup for backup in listed if backup.id.startswith(name)]
+                fitting = [backup for backup in listed if backup.has_id(name)]
         else:
             wanted = "good backup"
-            fitting = [backup for backup in listed if backup.good]
+            fitting = [backup for backup in listed if backup.is_usable]
+            if not fitting and any(backup.is_in_future for backup in listed):
+                wanted += " that is not dated in the future, according to this machine's clock"
             if at_ms is not None:
                 wanted += f" from {format_time(at_ms)} or earlier"
                 # Times are shown and typed in whole seconds.
@@ -234,6 +198,16 @@ class Repository:
         if not fitting:
             raise SetupError(f"the repository {self.address} has no {wanted}", "See the backups: hamailctl backup list")
         return fitting[-1]
+
+    def passed_over(self, chosen: Backup, at_ms: int | None = None) -> list[Backup]:
+        """Return the incomplete backups after `chosen`, up to a time, and those in the future. Call `choose` first."""
+        passed = []
+        for backup in self.listed:
+            is_newer = backup.host == chosen.host and backup.at_ms > chosen.at_ms
+            is_in_time = at_ms is None or backup.at_ms // 1000 <= at_ms // 1000
+            if is_newer and is_in_time and not backup.is_usable:
+                passed.append(backup)
+        return passed
 
     def manifest(self, backup: Backup) -> Manifest:
         mounts = [path.parent for path in map(Path, backup.paths) if path.name == FOLDER]
@@ -251,31 +225,39 @@ class Repository:
             raise RepositoryError("other", f"{where} was written by a newer hamail", "Upgrade hamail on this machine")
         return manifest
 
-    def save(self, manifest: Manifest, paths: Sequence[Path], skip: Sequence[Path], name: str = "") -> Backup:
+    def save(
+        self,
+        manifest: Manifest,
+        paths: Sequence[Path],
+        skip: Sequence[Path],
+        name: str = "",
+        *,
+        counts: Counts | None = None,
+        protects: Sequence[str] = (),
+    ) -> Backup:
         """Make a backup. It is good, and gets its name, only if the manifest has no problems and restic reads it all.
 
-        Files that restic could not read are added to the manifest's problems.
+        Files that restic could not read are added to the manifest's problems. The backups whose IDs are in `protects`
+        do not expire until a later backup with `counts` leaves them out.
         """
-        words = [f"--host={manifest.cluster}/{manifest.group}", f"--tag={TAG}", *map(str, paths)]
+        facts = [catalogue.TAG, *catalogue.fact_tags(counts, protects)]
+        words = [f"--host={manifest.cluster}/{manifest.group}", f"--tag={','.join(facts)}", *map(str, paths)]
         words += [f"--exclude={_pattern(path)}" for path in skip]
-        if manifest.problems:
-            tags = [INCOMPLETE]
-        elif name:
-            tags = [GOOD, NAMED, NAME + quote(name, safe="")]
-        else:
-            tags = [GOOD]
+        tags = catalogue.verdict_tags(is_good=not manifest.problems, name=name)
         # restic would look for a parent with the same paths, and read all mail again after a new key file was added.
-        earlier = self.backups(manifest.cluster, manifest.group)
-        parent = [f"--parent={earlier[-1].id}"] if earlier else []
-        saved = self._back_up(manifest, [*words, *parent, f"--tag={','.join(tags)}"])
+        earlier = [backup for backup in self.backups(manifest.cluster, manifest.group) if not backup.is_in_future]
+        parent = f"--parent={earlier[-1].id}" if earlier else "--force"
+        saved = self._back_up(manifest, [*words, parent, f"--tag={','.join(tags)}"])
+        if saved.backup.is_damaged:
+            manifest.problems.append("it shares damaged data with earlier backups. Run: hamailctl backup repair")
         if not saved.unread:
             return saved.backup
         manifest.problems.append(f"restic could not read {first_and_more(saved.unread)}")
-        if not saved.backup.good:
+        if not saved.backup.was_complete:
             return saved.backup
         # An append-only repository does not let us change the tag, so a second backup overrules it.
-        overruling = [f"--parent={saved.backup.id}", f"--tag={INCOMPLETE},{INSTEAD_OF}{saved.backup.id}"]
-        return self._back_up(manifest, [*words, *overruling]).backup
+        overruling = f"--tag={catalogue.INCOMPLETE},{catalogue.INSTEAD_OF}{saved.backup.id}"
+        return self._back_up(manifest, [*words, f"--parent={saved.backup.id}", overruling]).backup
 
     def _back_up(self, manifest: Manifest, words: Sequence[str]) -> Saved:
         outcome = retry_while_locked(
@@ -290,8 +272,12 @@ class Repository:
                 return Saved(backup, _unread_files(outcome))
         raise RepositoryError("damaged", f"the repository {self.address} does not list the backup that was just saved")
 
-    def restore(self, backup: Backup, paths: Sequence[Path], target: Path) -> None:
-        """Unpack these paths of a backup, or all if there are none. /a/b becomes TARGET/a/b. A path may be missing."""
+    def restore(self, backup: Backup, paths: Sequence[Path], target: Path) -> list[Path]:
+        """Unpack these paths of a backup, or all if there are none. /a/b becomes TARGET/a/b. A path may be missing.
+
+        Return the paths in the backup that damage has cost: files, which are then absent, and folders, which may lack
+        anything. Each file that is left in `target` is intact.
+        """
         words = [f"--target={target.absolute()}", *(f"--include={_pattern(path)}" for path in paths)]
         try:
             self.restic("restore", "--no-lock", "--json", backup.id, *words, step="Fetching from the backup")
@@ -299,6 +285,7 @@ class Repository:
             if error.kind == "full":
                 raise RepositoryError("full", f"there is no room to unpack the backup in {target}") from None
             raise
+        return []
 
     def totals(self, backup: Backup) -> Totals:
         statistics = _last_json(self.restic("stats", "--no-lock", "--json", backup.id, step="Measuring the backup"))
@@ -330,44 +317,38 @@ class Repository:
         share = "--read-data" if turn is None else f"--read-data-subset={turn % CHECK_SHARES + 1}/{CHECK_SHARES}"
         self.restic("check", "--no-lock", share, step="Checking the repository")
 
+    def find_damage(self, turn: int | None) -> Damage:
+        """Like `check`, but return what is damaged instead of raising an error for it."""
+        try:
+            self.check(turn)
+        except RepositoryError as error:
+            if error.kind != "damaged":
+                raise
+            return Damage(text=error.reason)
+        return Damage()
+
+    def note_damage(self, damage: Damage) -> None:
+        """Note in the repository which backups are damaged, so that they and their successors are not good."""
+
     def expire(self, newest: Backup, tiers: Mapping[str, int]) -> None:
-        """Forget the backups of `newest`'s group that no tier keeps. Call this after `save`."""
-        overruled = set()
-        old_incomplete = set()
-        for backup in self.listed:
-            if backup.cluster != newest.cluster or backup.group != newest.group:
-                continue
-            if backup.id in self._overruled:
-                overruled.add(backup.id)
-            elif not backup.good and newest.at_ms - backup.at_ms > KEEP_INCOMPLETE_MS:
-                old_incomplete.add(backup.id)
-        # The overruled ones go first, so that they neither take a place in a tier nor outlive what overrules them.
-        if overruled:
-            self._forget(*overruled)
-        if old_incomplete:
-            self._forget(*old_incomplete)
-        gone = overruled | old_incomplete | self._forget_by_tiers(newest, tiers)
-        self.listed = [backup for backup in self.listed if backup.id not in gone]
+        """Forget the backups of `newest`'s group that no rule keeps. Call this after `save`."""
+        own = [backup for backup in self.listed if backup.host == newest.host]
+        overruled = [backup.id for backup in own if self._catalogue.is_overruled(backup)]
+        expired = [backup.id for backup in expiry.expired(own, tiers) if backup.id not in overruled]
+        # The overruled ones go first, so that they do not outlive what overrules them.
+        for ids in (overruled, [*expired, *self._catalogue.outdated_notes]):
+            if ids:
+                self._forget(*ids)
+                self.listed = [backup for backup in self.listed if backup.id not in ids]
+        self._catalogue.outdated_notes = []
 
-    def _forget_by_tiers(self, newest: Backup, tiers: Mapping[str, int]) -> set[str]:
-        """Return the IDs of the good backups that were forgotten."""
-        selection = [f"--host={newest.cluster}/{newest.group}", f"--tag={TAG},{GOOD}", "--group-by=host"]
-        rules = ["--keep-last=1", f"--keep-within={KEEP_ALL}", f"--keep-tag={NAMED}"]
-        rules += [f"--keep-{tier}={number}" for tier, number in tiers.items()]
-        gone: set[str] = set()
-        for line in re.findall(rb"(?m)^\[\{.*", self._forget(*selection, *rules)):
-            for decision in json.loads(line):
-                gone.update(snapshot["id"] for snapshot in decision["remove"] or ())
-        return gone
-
-    def _forget(self, *words: str) -> bytes:
-        outcome = self.restic("forget", "--json", *words, step="Removing old backups", codes=(0, 1, 3))
+    def _forget(self, *ids: str) -> None:
+        outcome = self.restic("forget", "--json", *ids, step="Removing old backups", codes=(0, 1, 3))
         if re.search(r"unable to remove|not removed", outcome.errors):  # restic 0.18 ends with 0 in this case.
             reason = f"the repository {self.address} does not let old backups be removed"
             raise RepositoryError("other", reason, "If it is append-only, set expire = false")
         if outcome.code:
             raise explain(self.address, outcome)
-        return outcome.output
 
     def prune(self) -> None:
         """Free the space of forgotten backups."""

@@ -1,0 +1,178 @@
+"""What the tags of restic's snapshots say about hamail's backups.
+
+An append-only repository does not let a tag be changed. So whatever is learnt about a backup later is written in the
+tags of a later snapshot: either another backup, or a note, which is a snapshot without files.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple, TypeAlias
+from urllib.parse import quote, unquote
+
+from msgspec import Struct
+
+TAG = "hamail"
+GOOD = "good"
+INCOMPLETE = "incomplete"
+NAMED = "named"
+NAME = "name="
+USERS = "users="
+MAILS = "mails="
+SIZE = "bytes="
+INSTEAD_OF = "instead-of="  # The backup with this ID is tagged as good, but lacks files.
+PROTECTS = "protects="
+LOST = "lost="  # A repair had to take this path out of the backup.
+FORMERLY = "formerly="  # The ID that the backup had before a repair.
+# The tags of a note. Only the note with the highest number counts.
+NOTE = "note="
+DAMAGED = "damaged="
+SPREADS_TO = "spreads-to="  # Later backups of this group reuse the damaged data.
+NOTE_HOST = "hamail"  # This has no slash, so no release takes a note for a backup.
+
+ID_CHARACTERS = 8
+CLOCK_TOLERANCE_MS = 300_000
+
+Snapshot: TypeAlias = Mapping[str, Any]
+
+
+class Counts(NamedTuple):
+    users: int
+    mails: int
+    size_bytes: int
+
+
+class Backup(Struct, frozen=True, kw_only=True):
+    id: str
+    at_ms: int
+    cluster: str
+    group: str
+    good: bool
+    name: str = ""  # A backup with a name never expires.
+    paths: list[str]
+    # These three are None if the backup has not recorded them.
+    users: int | None = None
+    mails: int | None = None
+    size_bytes: int | None = None
+    is_in_future: bool = False
+    is_protected: bool = False  # It is the backup before a sharp drop, and does not expire.
+    is_damaged: bool = False  # It was complete, but some of its data is known to be damaged. It is not good.
+    lost: list[str] = []  # The paths that a repair could not save. Some may be folders that have lost a part.
+    former_ids: list[str] = []  # A repair gives a backup a new ID if it has to take paths out.
+
+    @property
+    def short_id(self) -> str:
+        return self.id[:ID_CHARACTERS]
+
+    @property
+    def host(self) -> str:
+        return f"{self.cluster}/{self.group}"
+
+    @property
+    def was_complete(self) -> bool:
+        return self.good or self.is_damaged
+
+    @property
+    def is_usable(self) -> bool:
+        """True if a restore may take it unasked. Older backups mostly share a damaged one's flaw, and lack more."""
+        return self.was_complete and not self.is_in_future
+
+    def has_id(self, beginning: str) -> bool:
+        return any(known.startswith(beginning) for known in (self.id, *self.former_ids))
+
+
+def verdict_tags(*, is_good: bool, name: str) -> list[str]:
+    if not is_good:
+        return [INCOMPLETE]
+    if name:
+        return [GOOD, NAMED, NAME + quote(name, safe="")]
+    return [GOOD]
+
+
+def fact_tags(counts: Counts | None, protects: Iterable[str]) -> list[str]:
+    tags = [PROTECTS + backup_id for backup_id in protects]
+    if counts:
+        tags += [f"{USERS}{counts.users}", f"{MAILS}{counts.mails}", f"{SIZE}{counts.size_bytes}"]
+    return tags
+
+
+def tag_values(snapshot: Snapshot, prefix: str) -> list[str]:
+    return [tag.removeprefix(prefix) for tag in snapshot.get("tags") or () if tag.startswith(prefix)]
+
+
+def _number(snapshot: Snapshot, prefix: str) -> int | None:
+    return next((int(value) for value in tag_values(snapshot, prefix) if value.isdecimal()), None)
+
+
+def _time_ms(snapshot: Snapshot) -> int:
+    return round(datetime.fromisoformat(snapshot["time"]).timestamp() * 1000)
+
+
+class Catalogue:
+    """`backups` has those of all groups, oldest first."""
+
+    def __init__(self, snapshots: Sequence[Snapshot], now_ms: int) -> None:
+        self._latest_ms = now_ms + CLOCK_TOLERANCE_MS
+        ours = sorted((snapshot for snapshot in snapshots if TAG in (snapshot.get("tags") or ())), key=_time_ms)
+        notes = [snapshot for snapshot in ours if _number(snapshot, NOTE)]
+        notes.sort(key=lambda note: _number(note, NOTE) or 0)
+        self._note: Snapshot = notes[-1] if notes else {}
+        self.outdated_notes = [note["id"] for note in notes[:-1]]
+        saved = [snapshot for snapshot in ours if snapshot.get("hostname", "").rpartition("/")[0]]
+        self._overruled = {backup_id for snapshot in saved for backup_id in tag_values(snapshot, INSTEAD_OF)}
+        self._protected = self._protected_ids(saved)
+        self.backups = [self._as_backup(snapshot) for snapshot in saved]
+
+    def is_overruled(self, backup: Backup) -> bool:
+        return not self._overruled.isdisjoint([backup.id, *backup.former_ids])
+
+    def note_tags(self, damaged_ids: Iterable[str]) -> list[str]:
+        """Return the tags of a note that names exactly these backups as damaged, or none if that is noted already."""
+        damaged = set(damaged_ids)
+        newest = {backup.host: backup for backup in self.backups if not backup.is_in_future}
+        tags = [DAMAGED + backup_id for backup_id in sorted(damaged)]
+        tags += [SPREADS_TO + host for host, backup in newest.items() if backup.id in damaged]
+        noted = [tag for tag in self._note.get("tags", ()) if tag.startswith((DAMAGED, SPREADS_TO))]
+        if sorted(tags) == sorted(noted):
+            return []
+        return [TAG, f"{NOTE}{(_number(self._note, NOTE) or 0) + 1}", *tags]
+
+    def _protected_ids(self, saved: Sequence[Snapshot]) -> set[str]:
+        """The newest backup of each group decides, unless it has no counts and so cannot know of a drop."""
+        by_host: dict[str, list[str]] = {}
+        for snapshot in saved:
+            protects = tag_values(snapshot, PROTECTS)
+            if _time_ms(snapshot) <= self._latest_ms and (protects or tag_values(snapshot, MAILS)):
+                by_host[snapshot["hostname"]] = protects
+        return {backup_id for protects in by_host.values() for backup_id in protects}
+
+    def _shares_damage(self, snapshot: Snapshot) -> bool:
+        if snapshot["id"] in tag_values(self._note, DAMAGED):
+            return True
+        has_spread = snapshot["hostname"] in tag_values(self._note, SPREADS_TO)
+        return has_spread and _time_ms(snapshot) >= _time_ms(self._note)
+
+    def _as_backup(self, snapshot: Snapshot) -> Backup:
+        cluster, _, group = snapshot["hostname"].rpartition("/")
+        former_ids = tag_values(snapshot, FORMERLY)
+        ids = {snapshot["id"], *former_ids}
+        was_complete = GOOD in snapshot["tags"] and ids.isdisjoint(self._overruled)
+        lost = [unquote(path) for path in tag_values(snapshot, LOST)]
+        is_damaged = was_complete and (bool(lost) or self._shares_damage(snapshot))
+        names = tag_values(snapshot, NAME)
+        return Backup(
+            id=snapshot["id"],
+            at_ms=_time_ms(snapshot),
+            cluster=cluster,
+            group=group,
+            good=was_complete and not is_damaged,
+            name=unquote(names[0]) if was_complete and names else "",
+            paths=snapshot["paths"],
+            users=_number(snapshot, USERS),
+            mails=_number(snapshot, MAILS),
+            size_bytes=_number(snapshot, SIZE),
+            is_in_future=_time_ms(snapshot) > self._latest_ms,
+            is_protected=not ids.isdisjoint(self._protected),
+            is_damaged=is_damaged,
+            lost=lost,
+            former_ids=former_ids,
+        )
