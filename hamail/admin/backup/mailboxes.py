@@ -8,7 +8,7 @@ import msgspec
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import users_of
-from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places
+from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places, public_folders
 from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE
 from hamail.system import safe_walk
 from hamail.system.host import is_below
@@ -26,6 +26,7 @@ def describe_users(store: Store, manifest: Manifest) -> None:
             manifest.users |= users_of(Dovecot(file), earlier=earlier)
         except ProgramError as error:
             manifest.problems.append(f"Dovecot cannot list its users: {error}")
+    manifest.public = public_folders(manifest.users)
     lacking = {name: _mail_left_out(manifest, user) for name, user in manifest.users.items()}
     wholly_outside = []
     for name, user in manifest.users.items():

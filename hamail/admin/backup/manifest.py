@@ -10,8 +10,9 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.mail_store.users import User
+from hamail.admin.mail_store.users import PublicFolders, User
 from hamail.services.backup import snapshot_folder
+from hamail.services.mail.drops import Amount, Tally
 
 FOLDER = snapshot_folder.FOLDER
 TREE = snapshot_folder.TREE
@@ -41,6 +42,14 @@ class Manifest(Struct, kw_only=True):
     group: str
     mounts: list[str]
     users: dict[str, User] = {}
+    public: dict[str, PublicFolders] = {}
+    # What the snapshot holds, for each name in `users` and `public`, and for NOBODY. Backups of 0.3.0 have no counts.
+    amounts: dict[str, Amount] = {}
+    total: Tally | None = None  # A mailbox with several names counts once.
+    mbox_mails: dict[str, int] = {}  # This saves the next census from reading unchanged mbox files.
+    # The mail that Dovecot serves and the backup lacks, as sentences for each user, public namespace or NOBODY.
+    # All other mail can be restored, so the backup can still be good.
+    lacking: dict[str, list[str]] = {}
     dumps: list[Dump] = []
     queues: list[str] = []  # The real paths of Postfix's queues. Only their deferred and held mail is in the tree.
     files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
@@ -56,6 +65,18 @@ class Manifest(Struct, kw_only=True):
     def of(cls, store: Store) -> "Manifest":
         """Return a manifest that lists nothing yet."""
         return cls(cluster=store.cluster, group=store.group.name, mounts=[str(mount) for mount in store.mounts])
+
+    def mailboxes(self) -> dict[str, User]:
+        """Return the users, and the public namespaces as if they were users."""
+        return self.users | {name: folders.owner for name, folders in self.public.items()}
+
+    def note_lacking(self, name: str, sentence: str) -> None:
+        sentences = self.lacking.setdefault(name, [])
+        if sentence not in sentences:
+            sentences.append(sentence)
+
+    def all_lacking(self) -> list[str]:
+        return list(dict.fromkeys(sentence for sentences in self.lacking.values() for sentence in sentences))
 
     def in_tree(self, path: str | Path) -> Path | None:
         """Return the path in the backup of a real path on the storage, or None if it lies elsewhere."""

@@ -4,6 +4,7 @@ import grp
 import os
 import pwd
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
@@ -31,10 +32,12 @@ NAMING = {
 }
 ATTACHMENTS = "mail_ext_attachment_path"
 ATTRIBUTES = "attributes"
+NO_HOME = "/nonexistent"
 ESCAPE = "mailbox_list_storage_escape_char"
 # Up to this many paths with rare variables are expanded for many users at once. More mean that users have their own.
 SHARED_TEMPLATES_MAX = 20
 _RARE_VARIABLE = re.compile(r"%(?!L?[und]|\{(user|username|domain)\})")
+_OWNER_VARIABLE = re.compile(r"%%|%\{owner_|\$(user|domain)")  # Such a namespace shows other users' mail.
 _CRYPT_SECRET = re.compile(r"(mail_)?crypt_\w*(password|curve|private_key\d*)|crypt_global_private_key/.*")
 USUAL_FOLDERS = {"mdbox": "mdbox", "sdbox": "sdbox", "Maildir": "maildir", "mail": "mbox", "Mail": "mbox"}
 DRIVER_ALIASES = {"dbox": "sdbox", "": "maildir", "auto": "maildir"}
@@ -53,6 +56,8 @@ class User(Struct, frozen=True, kw_only=True):
     ignored: list[str] = []  # The prefixes of the folders that are not the user's own, such as virtual ones.
     keys: list[str] = []  # The real paths of the key files that decrypt the mail.
     settings: dict[str, str] = {}  # What applies to all namespaces, such as the path of the attachments.
+    # The namespaces whose folders belong to no user, described like `namespaces`. Their prefixes are in `ignored`.
+    public: list[dict[str, str]] = []
 
 
 def mail_places(user: User) -> list[Path]:
@@ -61,6 +66,51 @@ def mail_places(user: User) -> list[Path]:
     for space in user.namespaces:
         places += [Path(space[key]) for key in ("mail_path", "mail_inbox_path") if key in space]
     return places
+
+
+class PublicFolders(Struct, frozen=True, kw_only=True):
+    """A public namespace, or a shared one with a fixed path."""
+
+    owner: User  # It has this as its only namespace, so the folders can be read like a user's mail.
+    reader: str  # A user to whom the running Dovecot shows these folders, as far as their ACLs allow.
+
+    @property
+    def prefix(self) -> str:
+        return self.owner.namespaces[0].get("prefix", "")
+
+
+def public_folders(users: Mapping[str, User]) -> dict[str, PublicFolders]:
+    """Return the public namespaces that exist on disk, by a name such as "Public/".
+
+    If users see different folders under one prefix, such as one for each domain, the name is "Public/ in PATH".
+    """
+    by_path: dict[str, PublicFolders] = {}
+    own_paths = {space["mail_path"] for user in users.values() for space in user.namespaces}
+    for name, user in sorted(users.items()):
+        for space in user.public:
+            path = space["mail_path"]
+            if path not in by_path and path not in own_paths and os.path.lexists(path):
+                by_path[path] = PublicFolders(owner=_as_owner(user, space), reader=name)
+    uses = Counter(folders.prefix for folders in by_path.values())
+    named = {}
+    for path, folders in by_path.items():
+        is_plain = folders.prefix and uses[folders.prefix] == 1 and folders.prefix not in users
+        named[folders.prefix if is_plain else f"{folders.prefix} in {path}".strip()] = folders
+    return named
+
+
+def _as_owner(reader: User, space: dict[str, str]) -> User:
+    """The owner of the folder can read all that is in it. Only root's folder is read as one of its users."""
+    folder = os.lstat(space["mail_path"])
+    return User(
+        uid=folder.st_uid or reader.uid,
+        gid=folder.st_gid or reader.gid,
+        home=NO_HOME,
+        paths=_outermost({space[key] for key in space.keys() & PLACES.values()}),
+        namespaces=[space],
+        keys=reader.keys,
+        settings={key: value for key, value in reader.settings.items() if key != ATTRIBUTES},
+    )
 
 
 def printable(path: str) -> str:
@@ -98,6 +148,7 @@ def _group_id(name: str) -> int:
 class Namespaces(NamedTuple):
     own: list[dict[str, str]]  # Those that hold the user's own mail, the inbox's first.
     ignored: list[str]  # The prefixes of all other folders.
+    public: list[dict[str, str]]
 
 
 class Dovecot:
@@ -139,7 +190,7 @@ class Dovecot:
         settings = self._settings | own
         if "mail" in own:
             settings["mail_location"] = own["mail"]
-        home = own.get("home") or self._expand(settings.get("mail_home", ""), name, "") or "/nonexistent"
+        home = own.get("home") or self._expand(settings.get("mail_home", ""), name, "") or NO_HOME
 
         def real(path: str) -> str:
             return _real_path(self._expand(paths.make_template(path, "").path, name, home))
@@ -149,6 +200,8 @@ class Dovecot:
         for space in namespaces.own:
             _resolve_places(space, real)
             places |= {space[key] for key in space.keys() & PLACES.values()}
+        for space in namespaces.public:
+            _resolve_places(space, real)
         shared = {key: real(path) for key, path in self._shared_paths(settings).items() if path}
         if "mail_access_groups" in settings:
             shared["mail_access_groups"] = settings["mail_access_groups"]
@@ -161,6 +214,7 @@ class Dovecot:
             ignored=namespaces.ignored,
             keys=[real(path) for path in self._key_files(settings)],
             settings=shared,
+            public=namespaces.public,
         )
 
     def _shared_paths(self, settings: Fields) -> dict[str, str]:
@@ -197,14 +251,17 @@ class Dovecot:
         return blocks or [ConfigBlock("namespace", values={})]
 
     def _namespaces(self, settings: Fields, home: str) -> Namespaces:
-        found = Namespaces(own=[], ignored=[])
+        found = Namespaces(own=[], ignored=[], public=[])
         expunged = settings.get("lazy_expunge") or settings.get("lazy_expunge_mailbox", "")
         for block in self._namespace_blocks(settings):
             if block.get("disabled") == "yes":
                 continue
             space = _storage(settings, block, home)
             prefix = block.get("prefix")
-            is_own = block.get("type", "private") == "private" and space["mail_driver"] not in paths.WITHOUT_FILES
+            has_files = space["mail_driver"] not in paths.WITHOUT_FILES
+            is_own = has_files and block.get("type", "private") == "private"
+            if has_files and not is_own and not _OWNER_VARIABLE.search(f"{space['mail_path']} {prefix}"):
+                found.public.append(space)
             is_alias = any(space["mail_path"] == other["mail_path"] for other in found.own)
             holds_expunged = bool(expunged) and prefix == expunged
             if is_own and not is_alias and not holds_expunged:

@@ -1,6 +1,6 @@
 """`hamailctl storage` manages the mail storage of a running cluster.
 
-It moves mail folders onto the storage, grows the storage, and repairs the storage after a restore.
+It moves mail folders onto the storage, grows the storage, repairs it after a restore, and accepts a drop in mail.
 """
 
 import os
@@ -9,6 +9,7 @@ from functools import partial
 import click
 from msgspec import Struct
 
+from hamail.admin.storage.accept_drop import AcceptDrop
 from hamail.admin.storage.adopt import AdoptFolders
 from hamail.admin.storage.grow import GrownDisk, GrowStorage
 from hamail.admin.storage.reclaim import ReclaimStorage
@@ -29,6 +30,11 @@ class ReclaimDocument(Struct, frozen=True, kw_only=True):
 class GrowthDocument(Struct, frozen=True, kw_only=True):
     result: str  # It is "done", or "planned" with --dry-run.
     disks: tuple[GrownDisk, ...]
+
+
+class AcceptanceDocument(Struct, frozen=True, kw_only=True):
+    result: str  # It is "done", or "planned" with --dry-run.
+    drop: str  # What has been accepted. It is empty if no drop had been noticed yet.
 
 
 @click.group(epilog=format_examples("hamailctl storage adopt"))
@@ -100,3 +106,29 @@ def grow(app: App, group: str, dry_run: bool, yes: bool) -> None:
         app.print_json(GrowthDocument(result="planned", disks=()))
         return
     app.print_json(GrowthDocument(result="done", disks=run_procedure(app, make, yes=yes)))
+
+
+@storage.command(
+    "accept-drop",
+    short_help="Accept an intended loss of much mail.",
+    epilog=format_examples("hamailctl storage accept-drop"),
+)
+@click.argument("group", default="")
+@click.option("--always", is_flag=True, help="Also accept later drops in the same mailboxes, as POP3 causes them.")
+@dry_run_option
+@yes_option
+@json_command
+def accept_drop(app: App, group: str, always: bool, dry_run: bool, yes: bool) -> None:
+    """Confirm that the mail which has left the storage of GROUP was meant to go. Run it as root on the active node.
+
+    This ends the alert mail-dropped. The backup from before the drop expires as usual, and the far copy follows again.
+
+    After --always, the affected domain or store raises the alert only if its users vanish. That lasts until this
+    command is run without --always.
+    """
+    make = partial(AcceptDrop, group=group, always=always)
+    if dry_run:
+        app.print_json(AcceptanceDocument(result="planned", drop=show_plan(app, make).result()))
+        return
+    app.print_json(AcceptanceDocument(result="done", drop=run_procedure(app, make, yes=yes)))
+    app.print("From now on, the mail is compared with what the storage holds today.", "bold green")

@@ -108,6 +108,13 @@ class BackupRecord(Struct, kw_only=True):
     test_users: int = 0
     test_mails: int = 0
     restore_s: float = 0  # How long a full restore would take, estimated from the last test or drill.
+    # What the newest backup holds. These are None until a backup has counted its mail.
+    users: int | None = None
+    mails: int | None = None
+    size_bytes: int | None = None
+    lacking: list[str] = []  # The mail that Dovecot serves and the newest backup lacks.
+    damage: str = ""  # What is damaged in the repository. A repair or a test that reads all data clears it.
+    test_warnings: list[str] = []  # The mails that the last test could read neither in the backup nor in the store.
 
 
 def _record_file(mount: Path, resource: str) -> Path:
