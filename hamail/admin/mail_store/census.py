@@ -161,7 +161,7 @@ class _Walk:
                 raise
 
     def _count_folder(self, folder: int, name: str, path: str) -> None:
-        names = os.listdir(folder)  # noqa: PTH208 - A path would follow links.
+        names = os.listdir(folder)
         if self._driver in ("maildir", ANY_FORMAT) and name in safe_walk.MAILDIR_FOLDERS:
             names = self._count_maildir_files(folder, names)
         if self._driver.endswith("dbox"):

@@ -2,14 +2,15 @@
 
 import os
 import shlex
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
 from hamail.ocf.parameters import PREFIX, Kind, Parameter, absolute_path, parse
+from hamail.system import locks
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.text.durations import BadDuration, parse_duration
@@ -18,6 +19,7 @@ AGENT_NAME = "hamail:backup"
 FIRST = "backup"  # The name of the resource for the first repository.
 SECRETS = Path("/etc/hamail/secrets")
 RECORDS = ".hamail-jobs"  # The folder on the mail disk in which jobs and backups record their runs.
+RECORD_LOCK_WAIT_S = 30.0
 TIERS = {"hourly": 48, "daily": 30, "monthly": 12, "yearly": 0}
 
 
@@ -140,3 +142,13 @@ def make_private_folder(folder: Path) -> None:
 def save_record(mount: Path, resource: str, record: BackupRecord) -> None:
     make_private_folder(mount / RECORDS)
     write_atomically(RealDisk(), _record_file(mount, resource), msgspec.json.encode(record))
+
+
+@contextmanager
+def changing_record(mount: Path, resource: str) -> Iterator[BackupRecord]:
+    """Yield the stored record, and save it after the block. The lock is short, so this never waits for an upload."""
+    make_private_folder(mount / RECORDS)
+    with locks.locked(mount / RECORDS, wait_s=RECORD_LOCK_WAIT_S):
+        record = load_record(mount, resource)
+        yield record
+        save_record(mount, resource, record)

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.core.wording.render import format_bytes
-from hamail.services.backup.settings import RECORDS, make_private_folder
+from hamail.services.backup.settings import RECORD_LOCK_WAIT_S, RECORDS, make_private_folder
 from hamail.system import locks
 from hamail.system.disk import RealDisk, write_atomically
 
@@ -26,7 +26,6 @@ NOBODY = ""  # The name under which mail is counted that belongs to no user.
 WHOLE_STORE = ""  # Any other part of the store is a domain.
 DAY_S = 86_400
 WINDOW_DAYS = 7
-LOCK_WAIT_S = 30.0
 # These allowances keep a small store's everyday deletions from counting as a drop.
 FEW_MAILS = 5
 SOME_MAILS = 10
@@ -251,7 +250,7 @@ def _load(mount: Path) -> Marker:
 def _changing(mount: Path, *, may_fail: bool = False) -> Iterator[Marker]:
     """With `may_fail`, a full disk only keeps the change from being stored. The next count then repeats it."""
     make_private_folder(mount / RECORDS)
-    with locks.locked(mount / RECORDS, wait_s=LOCK_WAIT_S):
+    with locks.locked(mount / RECORDS, wait_s=RECORD_LOCK_WAIT_S):
         marker = _load(mount)
         stored = msgspec.json.encode(marker)
         yield marker

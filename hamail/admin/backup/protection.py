@@ -1,0 +1,54 @@
+"""Finds the backups that hold mail which later ones lack. They must not expire, and a restore points to them."""
+
+from collections.abc import Sequence
+
+from hamail.admin.backup.catalogue import Backup
+from hamail.services.mail import drops
+from hamail.services.mail.drops import Drop, Tally
+from hamail.system.text.times import format_time
+
+WINDOW_MS = drops.WINDOW_DAYS * drops.DAY_S * 1000
+
+
+def last_before_drop(backups: Sequence[Backup], chosen: Backup) -> Backup | None:
+    """Return the earlier backup that holds much mail which `chosen` lacks. `backups` are the group's, oldest first.
+
+    It is protected if that mail is still missing. Otherwise the drop has been accepted, or the mail is back.
+    """
+    earlier = [backup for backup in backups if backup.is_usable and backup.at_ms < chosen.at_ms]
+    protected = [backup for backup in earlier if backup.is_protected]
+    if protected:
+        return protected[0]
+    if chosen.mails is None:
+        return None
+    for backup in reversed(earlier):
+        if chosen.at_ms - backup.at_ms <= WINDOW_MS and drops.is_sharp(_tally_of(backup), _tally_of(chosen)):
+            return backup
+    return None
+
+
+def describe_pointer(before: Backup, chosen: Backup) -> str:
+    """Return the sentences with which a restore names the result of `last_before_drop`."""
+    text = f"Backup {before.short_id} from {format_time(before.at_ms)} holds mail that backup {chosen.short_id} lacks."
+    if before.mails is not None and chosen.mails is not None:
+        text += f" It has {_tally_of(before).describe()}, instead of {_tally_of(chosen).describe()}."
+    return f"{text} To use it, add: --backup {before.short_id}"
+
+
+def backups_to_protect(backups: Sequence[Backup], drop: Drop | None, lacking_since: float) -> list[str]:
+    """Return the IDs of the last backups before a drop began, before it was noticed, and before mail was left out."""
+    moments = {lacking_since} if lacking_since else set()
+    for fall in drop.falls if drop else ():
+        moments.update((fall.began_at, fall.noticed_at))
+    ids = set()
+    for moment in moments:
+        earlier = [backup for backup in backups if backup.is_usable and backup.at_ms < moment * 1000]
+        if earlier:
+            ids.add(earlier[-1].id)
+    if drop:  # The marker may be younger than the drop, if the disk has been wiped since.
+        ids.update(backup.id for backup in backups if backup.is_protected)
+    return sorted(ids)
+
+
+def _tally_of(backup: Backup) -> Tally:
+    return Tally(users=backup.users or 0, mails=backup.mails or 0, size_bytes=backup.size_bytes or 0)
