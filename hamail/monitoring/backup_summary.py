@@ -16,12 +16,14 @@ class ObjectiveResult(NamedTuple):
 
 
 def backup_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
-    """Yield two rows of a label and a text for each repository, and one for the objectives."""
+    """Yield rows of a label and a text for each repository, and one for the objectives."""
     for job in status.jobs:
         if job.group != group or job.backup is None:
             continue
         label = job.resource if job.resource.startswith("backup") else f"backup {job.resource}"
         yield label, _describe_newest(job.backup, status, is_current=job.current)
+        if job.backup.running and job.current:
+            yield "", f"running now: {job.backup.running}"
         if job.backup.good_ms or job.backup.tested_ms:
             yield "", _describe_test(job.backup, status.at_ms)
     results = [f"{result.description}: {result.verdict}" for result in compare_objectives(group, status)]
@@ -34,6 +36,8 @@ def _describe_newest(backup: BackupFacts, status: Status, *, is_current: bool) -
         return "none yet" if is_current else "none is known"
     age_ms = max(1000, abs(status.at_ms - backup.good_ms))
     text = f"{format_rough_duration(age_ms)} old"
+    if backup.users:
+        text += f", with {_count(backup.mails, 'mail')} of {_count(backup.users, 'user')}"
     if backup.oldest_ms:
         oldest_day = format_time(backup.oldest_ms)[:10]
         text += f"; {backup.kept:,} kept, back to {oldest_day}"

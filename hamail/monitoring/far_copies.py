@@ -6,9 +6,10 @@ from hamail.core.model.alerts import Alert, make_alert
 from hamail.core.model.jobs import FarFacts
 from hamail.core.model.status import Status
 from hamail.core.model.unfinished_work import UnfinishedWork
-from hamail.core.wording.render import format_two_units
+from hamail.core.wording.render import format_rough_duration, format_two_units
 
 RPO_MS = 300_000  # The limit for the lag, unless `rpo` in [objectives] is a duration.
+UNTESTED_MS = 600_000
 MERGE = "copies merge"
 
 
@@ -52,11 +53,21 @@ def describe(far: FarFacts, at_ms: int) -> str:
     return f"{far.server} has no complete copy"
 
 
+def describe_test(far: FarFacts, at_ms: int) -> str:
+    if far.unfit:
+        return f"it would NOT serve: {far.unfit}"
+    if not far.tested_ms:
+        return "it has not been tested whether it would serve"
+    return f"it passed its test {format_rough_duration(max(1000, at_ms - far.tested_ms))} ago"
+
+
 def not_copied(far: FarFacts) -> Iterator[str]:
+    if far.lacking:
+        yield f"not copied: {far.lacking}"
     if far.queued:
         mails = "mail" if far.queued == 1 else "mails"
         yield f"not copied: {far.queued:,} deferred or held {mails} in Postfix's queue"
-    if far.ownerless:
+    if far.ownerless and far.ownerless not in far.lacking:
         yield f"not copied, because it belongs to no user: {far.ownerless}"
 
 
@@ -70,6 +81,8 @@ def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
             yield "", text
         if job.far.error:
             yield "", job.far.error
+        if not job.far.taken_over:
+            yield "", describe_test(job.far, status.at_ms)
 
 
 def far_alerts(subject: str, far: FarFacts, status: Status, **words: str) -> Iterator[Alert]:
@@ -79,8 +92,21 @@ def far_alerts(subject: str, far: FarFacts, status: Status, **words: str) -> Ite
         if far.closed:
             text += "; it is closed, and serves nobody"
         yield make_alert("far-copy-active", subject, text, **words)
-    elif lag_ms(far, status.at_ms) > limit_ms:
+        return
+    is_behind = lag_ms(far, status.at_ms) > limit_ms
+    if is_behind:
         text = f"the far copy {describe(far, status.at_ms)} (limit {format_two_units(limit_ms)})"
         if far.error:
             text += f": {far.error}"
         yield make_alert("far-copy-behind", subject, text, **words)
+    if far.lacking:
+        yield make_alert(
+            "far-copy-lacks-mail", subject, f"the far copy {far.server} lacks mail: {far.lacking}", **words
+        )
+    untested_ms = abs(status.at_ms - (far.tested_ms or far.expected_ms))
+    if far.unfit:
+        text = f"the far server {far.server} would not serve after a takeover: {far.unfit}"
+        yield make_alert("far-copy-unfit", subject, text, **words)
+    elif untested_ms > UNTESTED_MS and not is_behind:  # A far server that cannot be reached needs only one alert.
+        text = f"the far server {far.server} has not been tested for {format_rough_duration(untested_ms)}"
+        yield make_alert("far-copy-unfit", subject, text, **words)

@@ -195,6 +195,8 @@ def _job_metrics(status: Status) -> Iterator[MetricFamily]:
     queued: list[Sample] = [(labels, far.queued) for labels, far in fars]
     yield "hamail_far_copy_queued_mails", "Deferred and held mails, which the far copy lacks.", queued
     backups = [(labels, job.backup) for labels, job in jobs if job.backup]
+    mails: list[Sample] = [(labels, backup.mails) for labels, backup in backups if backup.users]
+    yield "hamail_backup_mails", "The number of mails in the newest good backup.", mails
     tested = [(labels, backup.tested_ms / 1000) for labels, backup in backups]
     yield "hamail_last_restore_test_seconds", "When a restore was last tested, Unix time; 0: never.", tested
     passed = [(labels, float(not backup.test_error)) for labels, backup in backups if backup.tested_ms]

@@ -174,6 +174,17 @@ KINDS: dict[str, AlertKind] = {
         "mail could not be read back from the newest backup, so a restore may fail too",
         "on {node}: fix the problem shown, then: hamailctl backup test --group {group} --repository {resource}",
     ),
+    "mail-dropped": _critical_kind(
+        "group",
+        "much of its mail has vanished; the backup from before is protected, and a far copy does not follow",
+        "on {node}: hamailctl restore --all --group {subject}; "
+        "if the drop was intended: hamailctl storage accept-drop --group {subject}",
+    ),
+    "backup-damaged": _critical_kind(
+        "repository",
+        "some of its data cannot be read, so a restore would lack that mail",
+        "on {node}: hamailctl backup repair --group {group} --repository {resource}",
+    ),
     "no-standby": _warning_kind(
         "group",
         "if the active node fails as well, mail stops",
@@ -350,6 +361,21 @@ KINDS: dict[str, AlertKind] = {
         "your own tool has reported its last backup from a node that did not have the mail",
         "make the backup on the active node; if it fetches the mail from there, report it with: "
         "hamailctl backup done --from-spare",
+    ),
+    "backup-lacks-mail": _warning_kind(
+        "repository",
+        "Dovecot serves mail that the newest backup lacks",
+        "on {node}: fix the problem shown, then: hamailctl backup run --group {group} --repository {resource}",
+    ),
+    "far-copy-unfit": _warning_kind(
+        "far copy",
+        "the far server would not serve the users after a takeover, or that has not been tested for 10 minutes",
+        "fix the problem shown; for details, on {node}: {command}",
+    ),
+    "far-copy-lacks-mail": _warning_kind(
+        "far copy",
+        "Dovecot serves mail that cannot be copied",
+        "fix the problem shown; for the whole list, on {node}: {command}",
     ),
     "far-copy-behind": _warning_kind(
         "far copy",

@@ -25,6 +25,16 @@ class BackupFacts(Struct, frozen=True, kw_only=True):
     test_users: int = 0
     test_mails: int = 0
     restore_ms: int = 0  # How long a full restore is expected to take; 0 if that is unknown.
+    # What the newest good backup holds; 0 if it has not recorded that.
+    users: int = 0
+    mails: int = 0
+    size_bytes: int = 0
+    # Each of these texts is empty if there is nothing to report.
+    lacking: str = ""  # Mail that Dovecot serves, but that the newest backup lacks.
+    damage: str = ""  # What is damaged in the repository.
+    drop: str = ""  # A sharp drop in the amount of mail, which nobody has accepted.
+    running: str = ""  # The present step of a backup, with its progress.
+    held_bytes: int = 0  # The space on the storage that only the snapshot and set-aside mail take.
 
 
 INCOMPLETE = -1
@@ -44,6 +54,11 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     queued: int = 0  # The deferred and held mails in Postfix's queue, which is not copied.
     ownerless: str = ""  # A folder with mail that belongs to no user, and is therefore not copied.
     error: str = ""
+    # Each of these texts is empty if there is nothing to report.
+    lacking: str = ""  # Mail that Dovecot serves, but that cannot be copied.
+    drop: str = ""  # A sharp drop in the amount of mail, which the copy does not follow.
+    unfit: str = ""  # Why the far server would not serve after a takeover.
+    tested_ms: int = 0  # When that was last tested.
     taken_over: bool | None = None  # None until the far server has answered.
     closed: bool | None = None  # True if it serves nobody, within a takeover or at the end of a merge.
     takeover_unfinished: bool = False
@@ -64,8 +79,10 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     def after(self, old: "FarFacts") -> "FarFacts":
         """Return this report of the copier, with what it does not know taken from the previous one."""
         new = replace(self, expected_ms=old.expected_ms, good_ms=max(0, self.good_ms or old.good_ms))
+        if not self.tested_ms:  # A copier that has just started has no result of its own yet.
+            new = replace(new, unfit=self.unfit or old.unfit, tested_ms=old.tested_ms)
         if self.taken_over is None:  # Without an answer, it is not known that a merge still runs.
-            return replace(new.with_mode_of(old), merge_running=False)
+            return replace(new.with_mode_of(old), merge_running=False, lacking=self.lacking or old.lacking)
         return new
 
 

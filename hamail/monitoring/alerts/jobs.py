@@ -21,6 +21,7 @@ TEST_OVERDUE_MS = 8 * DAY_MS
 # An alert on the left is left out, without being resolved, while the same resource has an alert on the right.
 COVERED_BY = {
     "job-failed": ("backup-overdue", "far-copy-behind", "far-copy-active"),
+    "restore-test-failed": ("backup-damaged",),
     "restore-test-overdue": ("backup-overdue", "restore-test-failed", "job-failed"),
 }
 
@@ -90,12 +91,23 @@ def job_alerts(status: Status) -> Iterator[Alert]:
     for group in status.groups:
         step = _step_to_resume(group, status)
         jobs = [job for job in status.jobs if job.group == group.name]
+        yield from _drop_alerts(group, jobs)
         for job in jobs:
             found = {alert.name: alert for alert in _alerts_of(job, group, status)}
             for name, alert in found.items():
                 is_covered = any(other in found for other in COVERED_BY.get(name, ()))
                 if not is_covered:
                     yield with_next_step(alert, step or alert.next_step)
+
+
+def _drop_alerts(group: GroupView, jobs: Sequence[JobView]) -> Iterator[Alert]:
+    """The repositories and the far copy of a group all see the same drop, so it raises one alert."""
+    drops = [job.backup.drop for job in jobs if job.backup]
+    drops += [job.far.drop for job in jobs if job.far]
+    drop = next(filter(None, drops), "")
+    if drop:
+        text = f"much mail of {group.name} has vanished: {drop}"
+        yield make_alert("mail-dropped", group.name, text, node=group.owner or "the active node")
 
 
 def _step_to_resume(group: GroupView, status: Status) -> str:
@@ -157,6 +169,11 @@ def _backup_alerts(job: JobView, backup: BackupFacts, at_ms: int, words: dict[st
         alert = make_alert("backup-overdue", subject, text)
         next_step = f"on {words['node'] or 'the active node'}: {_backup_command(job)}"
         yield replace(alert, severity=Severity(age.level), next_step=next_step)
+    if backup.damage:
+        yield make_alert("backup-damaged", subject, f"the repository of {subject} is damaged: {backup.damage}", **words)
+    if backup.lacking:
+        text = f"the newest backup in {subject} lacks mail: {backup.lacking}"
+        yield make_alert("backup-lacks-mail", subject, text, **words)
     if backup.test_error:
         text = f"the restore test of {subject} failed at {format_time(backup.tested_ms)}: {backup.test_error}"
         yield make_alert("restore-test-failed", subject, text, **words)

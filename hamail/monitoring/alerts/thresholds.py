@@ -165,7 +165,7 @@ def merge_reading_alerts(others: list[Alert], status: Status) -> list[Alert]:
     }
     return [
         *(a for a in others if not _repeats_disk_alert(a, full, groups)),
-        *(_reading_alert(name, subject, readings) for (name, subject), readings in causes.items()),
+        *(_reading_alert(name, subject, readings, status) for (name, subject), readings in causes.items()),
         *_gateway_alerts([r for r in beyond if r.measure == GATEWAY], status),
     ]
 
@@ -223,7 +223,7 @@ def _repeats_disk_alert(other: Alert, full: set[str], groups: dict[str, GroupVie
     return group is not None and group.owner in full and all(t.cause == "disk-full" for t in group.troubles.values())
 
 
-def _reading_alert(name: str, subject: str, readings: list[Reading]) -> Alert:
+def _reading_alert(name: str, subject: str, readings: list[Reading], status: Status) -> Alert:
     """Build one alert from `readings`, which must be sorted with the worst first."""
     worst = readings[0]
     text = (
@@ -231,10 +231,20 @@ def _reading_alert(name: str, subject: str, readings: list[Reading]) -> Alert:
         if worst.measure == "certificate_left"
         else "; ".join(map(_describe_with_limit, readings))
     )
+    if name == "storage-low":
+        text += _describe_held_space(worst.group, status)
     nodes = " and ".join(sorted({r.node for r in readings}))
     command = PRESSURE.get(worst.measure, ("", ""))[1]
     found = make_alert(name, subject, text, node=nodes, where=worst.where, command=command)
     return replace(found, severity=Severity(worst.level))
+
+
+def _describe_held_space(group: str, status: Status) -> str:
+    """All repositories of a group share one snapshot, so their figures are not added up."""
+    held = [job.backup.held_bytes for job in status.jobs if job.group == group and job.backup]
+    if not any(held):
+        return ""
+    return f"; the backups' snapshot and set-aside mail hold {format_bytes(max(held))} of it"
 
 
 def _describe_with_limit(reading: Reading) -> str:

@@ -6,6 +6,7 @@ from hamail.core.model.thresholds import Reading
 from tests.unit.api.fake import T0
 
 GIB = 1 << 30
+NOW = T0 + 3_600_000
 
 
 def reading(measure: str, value: float, resource: str = "", **more) -> Reading:
@@ -59,6 +60,11 @@ JOBS = [
     (repository(tested_ms=T0, test_error="anna lacks 3 mails"), "restore-test-failed", "mail/backup", ("anna",)),
     (repository(tested_ms=T0 - 9 * 86_400_000), "restore-test-overdue", "mail/backup", ("9 d",)),
     (far_copy(good_ms=T0 - 600_000, error="anna: no space"), "far-copy-behind", "mail/far", ("oslo", "anna")),
+    (repository(tested_ms=T0, lacking="anna's Archive"), "backup-lacks-mail", "mail/backup", ("anna",)),
+    (repository(tested_ms=T0, damage="2 packs"), "backup-damaged", "mail/backup", ("2 packs",)),
+    (repository(tested_ms=T0, drop="from 124 to 11 mails"), "mail-dropped", "mail", ("124",)),
+    (far_copy(good_ms=NOW, tested_ms=NOW, lacking="a mail of anna"), "far-copy-lacks-mail", "mail/far", ("oslo", "anna")),
+    (far_copy(good_ms=NOW, unfit="454 Relay access denied"), "far-copy-unfit", "mail/far", ("oslo", "454")),
     (far_copy(taken_over=True), "far-copy-active", "mail/far", ("oslo",)),
     ({"readings": (Reading(measure="backup_age", value=60, where="doubtful"),)}, "backup-doubtful", "mail-pair", ()),
 ]  # fmt: skip

@@ -107,3 +107,28 @@ def test_every_node_knows_of_an_unfinished_merge_even_after_a_failover(cluster):
     assert work() == [(command, owner, False)]
     cluster.report(taken_over=False)
     assert work() == []
+
+
+def test_a_far_server_that_would_not_serve_is_named_until_it_passes_a_test(cluster):
+    cluster.report(taken_over=False, unfit="454", tested_ms=cluster.now_ms)
+    assert names(cluster) == {"far-copy-unfit"}
+    cluster.owner, cluster.epoch = "n2", 2
+    cluster.report(taken_over=False)
+    assert names(cluster) == {"far-copy-unfit"}
+    cluster.report(taken_over=False, tested_ms=cluster.now_ms)
+    assert not names(cluster)
+
+
+def test_an_old_test_of_the_far_server_is_not_green(cluster):
+    tested_ms = cluster.now_ms
+    cluster.wait(11 * MINUTE_MS)
+    cluster.report(taken_over=False, tested_ms=tested_ms)
+    assert names(cluster) == {"far-copy-unfit"}
+
+
+def test_lacking_mail_stays_an_alert_while_the_far_server_does_not_answer(cluster):
+    cluster.report(taken_over=False, lacking="anna")
+    cluster.report(error="no route")
+    assert names(cluster) == {"far-copy-lacks-mail"}
+    cluster.report(taken_over=False)
+    assert not names(cluster)
