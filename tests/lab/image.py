@@ -107,6 +107,11 @@ class Images:
         key = [_build_of(below[0]), content, script, (FILES / "fence_lab").read_text()]
         return [self._cached(kind, key, lambda to: self._build_hamail(to, below, package, script)), *below]
 
+    def software(self, packages: Sequence[str]) -> list[Path]:
+        """The layers of a Debian with the mail services and these packages, but without hamail."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        return self._software(self._cached("base", self._base_key(), self._build_base), packages)
+
     def _server(self, profile: Profile, base: Path) -> list[Path]:
         """The layers of a profile's mail server, without hamail."""
         below = self._software(base, profile.packages)

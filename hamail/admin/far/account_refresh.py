@@ -23,6 +23,15 @@ class Run(NamedTuple):
     next_run_s: float
 
 
+def run_accounts(group: str) -> str:
+    """Return the error. It is a program of its own, because it forks, which a process with threads must not."""
+    try:
+        done = programs.run([sys.executable, "-Im", f"{__package__}.accounts", group], None)
+    except programs.ProgramError as failure:
+        return str(failure)
+    return done.last_line if done.code else ""
+
+
 class AccountRefresh:
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -61,15 +70,8 @@ class AccountRefresh:
         return changes.digest(paths)
 
     def _run(self, users: set[str]) -> Run:
-        """It is a program of its own, because it forks for its tests, which a process with threads must not."""
         began_s = boottime_s()
-        error = ""
-        try:
-            done = programs.run([sys.executable, "-Im", f"{__package__}.accounts", self._store.group.name], None)
-            if done.code:
-                error = done.last_line
-        except programs.ProgramError as failure:
-            error = str(failure)
+        error = run_accounts(self._store.group.name)
         if error:
             error = f"accounts and settings cannot be copied: {error[:ERROR_CHARACTERS]}"
         pause_s = max(RETRY_S if error else EVERY_S, PAUSE_FACTOR * (boottime_s() - began_s))

@@ -91,8 +91,7 @@ def first_refresh(cluster: ControlClient, store: Store, plan: FarPlan) -> list[s
     return warnings
 
 
-def _refresh_for_copier(group: str) -> str:
-    """Return the error, if there is one."""
+def _refresh_group(group: str) -> str:
     cluster = ControlClient()
     store = open_store(cluster.state(), group, local_node.own_name())
     resource = GroupParts(store.group).far_copy
@@ -103,13 +102,13 @@ def _refresh_for_copier(group: str) -> str:
     return refresh(cluster, store, plan, settings=not is_sync_manual).error
 
 
-def main(group: str) -> None:
+def refresh_for_copier(group: str) -> str:
+    """Return the error, if there is one."""
     try:
-        error = _refresh_for_copier(group)
+        return _refresh_group(group)
     except (HamailError, OSError) as failure:
-        error = str(failure)
-    sys.exit(error or 0)
+        return str(failure)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    sys.exit(refresh_for_copier(sys.argv[1]) or 0)

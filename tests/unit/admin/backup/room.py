@@ -12,6 +12,8 @@ where /etc, /run, /mnt, /var/cache, /var/lib and /var/log are private, and its r
 
     def test_story() -> None:
         assert inside(story, "mdbox") == []
+
+With HAMAIL_LAB_SUITE=trixie, a room has the programs of Debian 13, such as Dovecot 2.4 and restic 0.18.
 """
 
 import base64
@@ -59,7 +61,7 @@ ENTER = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mo
 SETUP = """
 mount --make-rprivate /
 ip link set lo up
-for folder in /run /mnt /var/cache /var/lib /var/log; do mount -t tmpfs -o mode=755 none $folder; done
+for folder in /run /mnt /var/cache /var/lib /var/log /var/backups; do mount -t tmpfs -o mode=755 none $folder; done
 mkdir -p /mnt/mail /mnt/work $ROOM/work $ROOM/etc/hamail/secrets $ROOM/etc/dovecot $ROOM/etc/postfix
 for name in passwd group nsswitch.conf hosts ld.so.cache localtime services protocols os-release debian_version; do
     if [ -e /etc/$name ]; then cp -L /etc/$name $ROOM/etc; fi
@@ -68,6 +70,13 @@ truncate -s $DISK_MB"M" $ROOM/mail.img
 mkfs.ext4 -q -F -b 4096 -i 4096 -I 256 -E lazy_journal_init=1 $ROOM/mail.img
 mount -o loop,noinit_itable,nobarrier $ROOM/mail.img /mnt/mail
 mount --bind $ROOM/work /mnt/work
+if [ -n "$LAYERS" ]; then
+    mkdir -p /run/suite /run/own/bin
+    mount -t overlay suite -o lowerdir=$LAYERS /run/suite
+    cp -a /usr/bin/python3 /run/own/bin
+    mount -t overlay suite -o lowerdir=/run/own:$LAYERS:/usr /usr
+    mount --bind /run/suite/lib/dovecot /usr/lib/dovecot
+fi
 mount --bind $ROOM/etc /etc
 exec "$@"
 """
@@ -144,13 +153,25 @@ userdb passwd-file {{
 """
 
 
+@cache
+def suite_layers() -> str:
+    """Return the folders that are laid over /usr, or "" if this machine's own programs are used."""
+    if "HAMAIL_LAB_SUITE" not in os.environ:
+        return ""
+    from tests.lab.image import Images
+    from tests.lab.lab import top_folder
+
+    layers = Images(top_folder() / "images", print).software(["restic", "dovecot-sieve"])
+    return ":".join(str(layer / "usr") for layer in layers)
+
+
 def inside(story: Callable[..., Any], *arguments: object, disk_mb: int = 256, timeout_s: float = 600) -> Any:
     """Call a module's function in a new room, and return its result. Whatever it leaves running ends with it."""
     require_privileges()
     module = sys.modules[story.__module__].__spec__.name
     with open_folder() as folder:
         environ = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
-        environ |= {"ROOM": str(folder), "DISK_MB": str(disk_mb)}
+        environ |= {"ROOM": str(folder), "DISK_MB": str(disk_mb), "LAYERS": suite_layers()}
         words = [sys.executable, "-m", __name__, module, story.__name__, json.dumps(arguments)]
         # The shell stays as process 1, which collects the processes that Dovecot leaves behind.
         command = [*ENTER, SETUP, "room", "sh", "-c", '"$@"; exit', "room", *words]
