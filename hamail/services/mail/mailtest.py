@@ -26,7 +26,7 @@ from hamail.core.model.mailtest import (
     MailTestOrder,
 )
 from hamail.services.dovecot.mailtest import Doveadm, StoredMail
-from hamail.services.postfix.mailtest import PostfixTools, QueuedMail, submit
+from hamail.services.postfix.mailtest import Entry, PostfixTools, QueuedMail, submit
 from hamail.system.errors import HamailError
 from hamail.system.programs import SYSTEM_PATH, ProgramError, Result, run
 from hamail.system.trusted_files import Untrusted, trusted_path
@@ -168,6 +168,7 @@ MISSES_MAX = 8
 # Postfix, each amavis process defers one mail.
 RETRIES_MAX = 10
 WHY_CHARS_MAX = 1000
+MESSAGE_ID_PREFIX = "hamail-test."
 # The test mail has an empty envelope sender, so it causes neither a bounce nor a vacation reply.
 MESSAGE = """\
 From: hamail <postmaster@{domain}>
@@ -187,8 +188,9 @@ This message is normally removed at once. You can delete it.
 
 
 class MailTestRun:
-    def __init__(self, order: MailTestOrder) -> None:
+    def __init__(self, order: MailTestOrder, entry: Entry | None = None) -> None:
         self._to = order.to
+        self._entry = entry
         self._instances = [PostfixTools(folder, run_checked) for folder in order.postfix]
         self._dovecot = Doveadm(order.dovecot, run_checked)
         self._token = secrets.token_hex(12)
@@ -221,12 +223,12 @@ class MailTestRun:
         address = recipient.address
         user = recipient.user
         domain = address.partition("@")[2].encode("idna").decode()
-        self._message_id = f"<hamail-test.{self._token}@{domain}>"
+        self._message_id = f"<{MESSAGE_ID_PREFIX}{self._token}@{domain}>"
         text = MESSAGE.format(
             domain=domain, address=address, date=formatdate(), message_id=self._message_id, token=self._token
         )
         before = self._dovecot.next_uids(user)
-        self._steps.append(submit(self._instances, address, text))
+        self._steps.append(submit(self._instances, address, text, self._entry))
         copies = self._wait_for_delivery(user, before)
         self._steps.append(f"delivered to {copies[0].folder} of {user}")
         try:

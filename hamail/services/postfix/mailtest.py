@@ -134,18 +134,25 @@ def _read_file_tail(name: str) -> str:
 SMTP_PORT = 25
 SUBMISSION_PORT = 587
 LOGIN_REQUIRED = 530
+Entry = tuple[PostfixTools, Listener]
 
 
-def submit(instances: Sequence[PostfixTools], address: str, text: str) -> str:
-    """Submit the test mail by SMTP, or with sendmail if SMTP needs a login. Raises HamailError.
-
-    Return a description of the method that was used.
-    """
+def outside_listener(instances: Sequence[PostfixTools]) -> Entry | None:
+    """Return the listener at which mail from other servers comes in, with its instance."""
     offered = [
         (postfix, one) for postfix in instances for one in postfix.instance.listeners() if _accepts_outside_mail(one)
     ]
+    return min(offered, key=lambda pair: split_endpoint(pair[1].endpoint)[1] != SMTP_PORT, default=None)
+
+
+def submit(instances: Sequence[PostfixTools], address: str, text: str, offered: Entry | None = None) -> str:
+    """Submit the test mail by SMTP, or with sendmail if SMTP needs a login. Raises HamailError.
+
+    Return a description of the method that was used. `offered` replaces the listener for mail from other servers.
+    """
+    offered = offered or outside_listener(instances)
     if offered:
-        postfix, listener = min(offered, key=lambda pair: split_endpoint(pair[1].endpoint)[1] != SMTP_PORT)
+        postfix, listener = offered
         where = "port {1} of {0}".format(*split_endpoint(listener.endpoint))
         try:
             _send(_SmtpClient(listener, postfix.instance.value("myhostname")), address, text)

@@ -1,0 +1,1 @@
+"""Tests whether a far server would serve the main site's users. Start reading at `regular`, and then `examination`."""
