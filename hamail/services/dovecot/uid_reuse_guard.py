@@ -5,8 +5,8 @@ give the same UIDs to new mail. Raising the next UID by a large amount prevents 
 UIDVALIDITY and POP3 UIDL, so clients download nothing twice.
 
 doveadm is not used, because it would need a list of all users, a running Dovecot and a process for each mailbox.
-Instead, this module appends one record to the file from which Dovecot takes a mailbox's next UID. The file formats are
-the same in Dovecot 2.3 and 2.4. Dovecot must not be running meanwhile.
+Instead, this module changes the file from which Dovecot takes a mailbox's next UID, and the counter from which a new
+folder gets its UIDVALIDITY. The file formats are the same in Dovecot 2.3 and 2.4. Dovecot must be stopped meanwhile.
 """
 
 import ctypes
@@ -14,16 +14,20 @@ import errno
 import fcntl
 import os
 import re
+import shutil
 import stat
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
 
 UIDLIST = "dovecot-uidlist"
+DRAFT = "dovecot-uidlist.hamail"
+DRAFTS_MAX = 200  # This many new lists are synced together, because a sync for each would take too long.
 INDEX = "dovecot.index"
 LOG = "dovecot.index.log"
 # 2026-01-01 as Unix time. A raised UID is at least the number of seconds since then, which fits in 31 bits until 2094.
@@ -31,9 +35,12 @@ ORIGIN_S = 1_767_225_600
 # The minimum amount by which a mailbox's next UID is raised. No mailbox is assumed to have lost this many mails.
 UID_GAP = 1_000_000
 UID_MAX = 2**32 - UID_GAP
+VALIDITY_COUNTER = re.compile(r"dovecot-uidvalidity\.([0-9a-f]{8})")
+VALIDITY_GAP = 10_000  # No user is assumed to have lost this many folders.
 PROGRESS_S = 1.0
 DEPTH_MAX = 200
 BYTES_MAX = 64 << 20  # The size limit for reading an index log. Dovecot rotates these logs at 1 MiB.
+LIST_BYTES_MAX = 1 << 30
 LINE_BYTES = 64 << 10
 NEXT_UID_OFFSET = 28  # The byte offset of the next UID in the header of an index file.
 APPEND = 0x2
@@ -43,6 +50,13 @@ EXTERNAL = 0x10000000
 # The size field of a 16-byte record in Dovecot's index log. Dovecot divides the size by four, and stores the result as
 # four bytes with seven bits each.
 SIXTEEN_BYTES = b"\x80\x80\x80\x84"
+
+
+class Draft(NamedTuple):
+    """A new dovecot-uidlist that waits for a sync."""
+
+    folder: int  # An open descriptor.
+    path: str
 
 
 def minimum_next_uid(previous: int = 0) -> int:
@@ -63,6 +77,7 @@ def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0)
     reported_s = time.monotonic()
     count = 0
     errors = list[str]()
+    drafts: list[Draft] = []
     top = os.path.realpath(root)
     for path, folders, files, folder in os.fwalk(top, onerror=lambda e: errors.append(str(e))):
         if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
@@ -72,21 +87,103 @@ def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0)
             folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
         if MESSAGE_FOLDERS.issubset(folders):
             folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]
-        if name := next((name for name in (UIDLIST, LOG) if name in files), ""):
-            try:
-                count += _raise_next_uid(folder, name, lowest)
-            except OSError as error:
-                errors.append(f"{path}/{name}: {error.strerror}")
+        try:
+            _raise_uid_validity(folder, files, lowest)
+            if UIDLIST in files and _draft_uidlist(folder, lowest):
+                drafts.append(Draft(os.dup(folder), path))
+                count += 1
+            elif name := next((name for name in (UIDLIST, LOG) if name in files), ""):
+                count += _append_record(folder, name, lowest)
+        except OSError as error:
+            errors.append(f"{path}: {error.strerror}")
+        if len(drafts) >= DRAFTS_MAX:
+            errors.extend(_put_in_place(root, drafts))
         if time.monotonic() - reported_s >= PROGRESS_S:
             reported_s = time.monotonic()
             progress(f"raising the next IMAP UIDs: {count} mailboxes so far")
+    if drafts:
+        errors.extend(_put_in_place(root, drafts))
+    _sync(root)
+    return count, errors
+
+
+def _sync(root: str) -> None:
     handle = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(handle):
             raise OSError(ctypes.get_errno(), f"{root} cannot be synced")
     finally:
         os.close(handle)
-    return count, errors
+
+
+def _raise_uid_validity(folder: int, files: Iterable[str], lowest: int) -> None:
+    """Keep a folder that is created again from getting the UIDVALIDITY of a lost one, whose UIDs it would reuse.
+
+    The counter is in the name of a file. If that name is not the one that Dovecot expects, it takes the highest.
+    """
+    counters = sorted(name for name in files if VALIDITY_COUNTER.fullmatch(name))
+    if not counters:
+        return
+    stem, _, digits = counters[-1].partition(".")
+    raised = max(int(digits, 16), ORIGIN_S + lowest) + VALIDITY_GAP
+    if raised <= UID_MAX:
+        for name in counters:
+            os.rename(name, f"{stem}.{raised:08x}", src_dir_fd=folder, dst_dir_fd=folder)
+
+
+def _raised(next_uid: int, lowest: int) -> int:
+    uid = max(lowest, next_uid + UID_GAP)
+    if uid > UID_MAX:
+        raise OSError(errno.EOVERFLOW, "no UIDs are left")
+    return uid
+
+
+def _draft_uidlist(folder: int, lowest: int) -> bool:
+    """Write DRAFT, a copy of dovecot-uidlist with a higher next UID in its header. Return False if that fails."""
+    try:
+        with suppress(FileNotFoundError):
+            os.unlink(DRAFT, dir_fd=folder)
+        with os.fdopen(_open_regular_file(folder, UIDLIST, os.O_RDONLY), "rb") as source:
+            status = os.fstat(source.fileno())
+            found = _read_uidlist(source.fileno())
+            if found is None or status.st_size > LIST_BYTES_MAX:
+                return False
+            end, next_uid = found
+            old_header = source.readline(LINE_BYTES)
+            header = re.sub(rb" N\d+", b" N%d" % _raised(next_uid, lowest), old_header, count=1)
+            handle = os.open(DRAFT, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
+            with os.fdopen(handle, "wb") as draft:
+                draft.write(header)
+                shutil.copyfileobj(source, draft)
+                draft.truncate(_end_without_gaps(source.fileno(), end) + len(header) - len(old_header))
+                os.fchown(handle, status.st_uid, status.st_gid)
+                os.fchmod(handle, status.st_mode & 0o666)
+    except OSError:
+        with suppress(OSError):
+            os.unlink(DRAFT, dir_fd=folder)
+        return False
+    return True
+
+
+def _end_without_gaps(handle: int, end: int) -> int:
+    """Return where a list ends without the entries that `_append_record` has added."""
+    start = max(0, end - LINE_BYTES)
+    gaps = re.search(rb"(?<=\n)(?:\d+ :hamail-gap-\d+\n)+\Z", os.pread(handle, end - start, start))
+    return start + gaps.start() if gaps else end
+
+
+def _put_in_place(root: str, drafts: list[Draft]) -> list[str]:
+    """Replace the lists by their drafts, empty `drafts`, and return error messages."""
+    errors = []
+    _sync(root)
+    while drafts:
+        draft = drafts.pop()
+        try:
+            os.rename(DRAFT, UIDLIST, src_dir_fd=draft.folder, dst_dir_fd=draft.folder)
+        except OSError as error:
+            errors.append(f"{draft.path}: {error.strerror}")
+        os.close(draft.folder)
+    return errors
 
 
 def _open_regular_file(folder: int, name: str, mode: int) -> int:
@@ -96,7 +193,7 @@ def _open_regular_file(folder: int, name: str, mode: int) -> int:
     return os.open(name, mode | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
 
 
-def _raise_next_uid(folder: int, name: str, lowest: int) -> bool:
+def _append_record(folder: int, name: str, lowest: int) -> bool:
     """Append a record that raises the mailbox's next UID to the file `name`.
 
     A half-written record at the end of the file is overwritten. Return False if the file's format is unknown.
@@ -111,10 +208,9 @@ def _raise_next_uid(folder: int, name: str, lowest: int) -> bool:
         found = _read_uidlist(handle) if name == UIDLIST else _read_log(handle, _next_uid_in_index(folder))
         if found is None:
             return False
-        if (uid := max(lowest, found[1] + UID_GAP)) > UID_MAX:
-            raise OSError(errno.EOVERFLOW, "no UIDs are left")
-        # In dovecot-uidlist, add an entry with a high UID and no message file. Dovecot treats the entry as a deleted
-        # mail, and continues with the following UID.
+        uid = _raised(found[1], lowest)
+        # If there is no room to copy dovecot-uidlist, it gets an entry with a high UID and no message file. Clients
+        # may briefly see that entry as an empty mail, which is better than a UID that is used twice.
         if name == UIDLIST:
             record = f"{uid - 1} :hamail-gap-{uid}\n".encode()
         else:

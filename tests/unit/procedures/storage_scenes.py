@@ -1,5 +1,6 @@
 """`storage adopt`, `storage grow` and `storage reclaim`."""
 
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -185,7 +186,7 @@ class ReclaimScene(StorageScene):
 
     @property
     def are_uids_raised(self):
-        return "hamail-gap" in self.uid_list.read_text()
+        return bool(re.search(r" N\d{7}", self.uid_list.read_text()))
 
 
 class RunningStorageIsReclaimed(ReclaimScene):

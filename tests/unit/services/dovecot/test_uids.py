@@ -1,6 +1,8 @@
 """Raising the next UIDs in files that a crash or a user has left in an odd state."""
 
+import errno
 import os
+import shutil
 import struct
 
 import pytest
@@ -39,7 +41,31 @@ def test_a_mailbox_with_high_uids_gets_a_gap_too(tmp_path, high):
 
 def test_an_unfinished_line_is_replaced(tmp_path):
     lines = raised(tmp_path, UIDLIST, b"3 V1 N2 Gab\n%d :mail\n99" % LOWEST).splitlines()
-    assert [line.split()[0] for line in lines] == [b"3", b"%d" % LOWEST, b"%d" % (LOWEST + UID_GAP)]
+    assert lines == [b"3 V1 N%d Gab" % (LOWEST + 1 + UID_GAP), b"%d :mail" % LOWEST]
+
+
+def test_the_entries_of_earlier_raises_are_removed(tmp_path):
+    assert raised(tmp_path, UIDLIST, b"3 V1 N2\n1 :mail\n8 :hamail-gap-9\n") == b"3 V1 N%d\n1 :mail\n" % LOWEST
+
+
+def test_without_room_for_a_copy_the_list_gets_an_entry(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(shutil, "copyfileobj", fail)
+    assert raised(tmp_path, UIDLIST, b"3 V1 N2\n1 :mail\n").splitlines()[-1].startswith(b"%d " % (LOWEST - 1))
+    assert os.listdir(tmp_path) == [UIDLIST]
+
+
+def test_new_folders_get_a_higher_uid_validity_after_each_raise(tmp_path):
+    values = [0x60000000]
+    for lowest in (LOWEST, LOWEST + UID_GAP):
+        (tmp_path / f"dovecot-uidvalidity.{values[0]:08x}").touch()
+        uid_reuse_guard.raise_next_uids(str(tmp_path), print, lowest)
+        (counter,) = tmp_path.iterdir()
+        assert int(counter.suffix[1:], 16) >= values[-1] + uid_reuse_guard.VALIDITY_GAP
+        values.append(int(counter.suffix[1:], 16))
+        counter.unlink()
 
 
 @pytest.mark.parametrize("name", [LOG, UIDLIST])
