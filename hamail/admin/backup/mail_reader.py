@@ -4,7 +4,8 @@ import hashlib
 import os
 import re
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import IO, NamedTuple
@@ -15,18 +16,23 @@ from hamail.system import programs
 from hamail.system.errors import SetupError
 
 READ_BYTES = 1 << 20
+UIDS_AT_ONCE = 2000  # This keeps a command line short enough.
+# A User with this setting stands for the public namespace with that prefix, as seen through a real user's account.
+PUBLIC = "public_prefix"
 TRIES = 5  # A listing fails if a client renames a folder or deletes a mail at the wrong moment.
 # mbox keeps flags and UIDs in these headers, so they can differ between two copies of the same mail.
 _BOOKKEEPING = re.compile(
     rb"(?im)^(?:status|x-status|x-keywords|x-uid|x-imap|x-imapbase|content-length):.*\n(?:[ \t].*\n)*"
 )
+_IGNORE_SIZES = "maildir_broken_filename_sizes=yes"
 _FIELDS = "mailbox-guid mailbox mailbox-guid uid {} mailbox-guid"
 # The labels are ignored, because they shift after a field that doveadm could not read.
 _RECORD_HEAD = re.compile(
-    rb"=(?P<folder_id>[0-9a-f]{32})\s[a-z-]+=(?P<folder>[^\n]+?)\s[a-z-]+=(?P=folder_id)"
-    rb"\s[a-z-]+=(?P<uid>\d+)\s[a-z-]+="
+    rb"=(?P<folder_id>[0-9a-f]{32})\s[a-z0-9.-]+=(?P<folder>[^\n]+?)\s[a-z0-9.-]+=(?P=folder_id)"
+    rb"\s[a-z0-9.-]+=(?P<uid>\d+)\s[a-z0-9.-]+="
 )
 _FAILED = re.compile(r"failed for box=(.*?) uid=(\d+)")
+_STATUS = re.compile(r"(?m)^(?P<name>.+) uidnext=(?P<next_uid>\d+) guid=(?P<id>[0-9a-f]{32})$")
 
 
 class Mail(NamedTuple):
@@ -38,6 +44,12 @@ class Mail(NamedTuple):
 class Content(NamedTuple):
     digest: bytes  # This is the same for all copies of a mail, whatever their formats.
     size: int
+    ends_with_line_break: bool = True  # A file that was cut off rarely does.
+
+
+class Folder(NamedTuple):
+    id: str
+    next_uid: int
 
 
 @cache
@@ -61,10 +73,18 @@ class Mailbox:
     environment: Mapping[str, str] = field(default_factory=dict)
     contents: dict[Mail, Content] = field(default_factory=dict)  # The mails that have been read without an error.
     error: str = ""  # Dovecot's first error in the latest listing or reading.
+    has_crashed: bool = False  # True if a signal has ended the latest listing or reading.
+    options: Sequence[str] = ()  # Settings that override the configuration, as KEY=VALUE.
 
     @classmethod
     def live(cls, known: KnownUser, progress: Progress) -> "Mailbox":
         return cls(known.name, known.user, known.dovecot.file, progress)
+
+    @property
+    def _all_folders(self) -> str:
+        """The pattern for the folders of this mailbox."""
+        prefix = self.user.settings.get(PUBLIC, "")
+        return prefix.removesuffix(self.user.namespaces[0]["separator"]) + "*"
 
     def run(self, command: str, *arguments: str) -> programs.Result:
         return programs.run(self._words(command, *arguments), None, env=self._environment(), cwd="/")
@@ -82,10 +102,68 @@ class Mailbox:
                 break
         return found
 
+    def all_guids(self) -> dict[Mail, bytes]:
+        """Like `guids`, but keep the damaged mails that Dovecot drops from its index as soon as it notices them."""
+        self.ignore_sizes_in_names()
+        found = dict(self._fetch("guid"))
+        if self.error:
+            found |= self.guids()
+        return found
+
+    def subjects(self, mails: Iterable[Mail]) -> dict[Mail, str]:
+        """Dovecot's cache may still have the subject of a mail that cannot be read."""
+        found = {}
+        for query in queries_for(mails):
+            for mail, subject in self._fetch("hdr.subject.utf8", *query):
+                found[mail] = " ".join(subject.decode(errors="replace").split())
+        return found
+
+    def folders(self) -> dict[str, Folder]:
+        """Return the folders that can be opened, including the empty ones."""
+        folders = {}
+        for line in _STATUS.finditer(self.run("mailbox status", "uidnext guid", self._all_folders).stdout):
+            if self._has_folder(line["name"]):
+                folders[line["name"]] = Folder(line["id"], int(line["next_uid"]))
+        return folders
+
+    def subscriptions(self) -> set[str]:
+        return set(self.run("mailbox list -s", self._all_folders).stdout.splitlines())
+
+    def read_each(self, guids: Mapping[Mail, bytes], *, are_most: bool = False) -> None:
+        """Read these mails, and go on after one at which Dovecot gives up. With `are_most`, begin by reading all.
+
+        Mails that are empty or cut off stay out of `contents`.
+        """
+        self.ignore_sizes_in_names()
+        if are_most:
+            self.read()
+        else:
+            for query in queries_for(guids):
+                self.read(*query)
+        # Dovecot corrects a wrong size in its cache when it fails to read that mail, so a second attempt may succeed.
+        self._read_in_halves(sorted(guids.keys() - self.contents.keys()))
+        for mail, guid in guids.items():
+            if mail in self.contents and _is_cut_off(self.contents[mail], guid):
+                del self.contents[mail]
+
+    def ignore_sizes_in_names(self) -> None:
+        """After a migration, the name of a Maildir file may have a wrong size. Dovecot would not read such a mail."""
+        if _IGNORE_SIZES not in self.options:
+            self.options = (*self.options, _IGNORE_SIZES)
+
+    def _read_in_halves(self, mails: Sequence[Mail]) -> None:
+        """doveadm names each mail that it cannot read and goes on, unless it crashes."""
+        for query in queries_for(mails):
+            self.read(*query)
+            unread = [mail for mail in mails if mail.folder_id == query[3] and mail not in self.contents]
+            if self.has_crashed and len(unread) > 1:
+                self._read_in_halves(unread[: len(unread) // 2])
+                self._read_in_halves(unread[len(unread) // 2 :])
+
     def read(self, *query: str) -> None:
         """Read the mails that match a search to their ends, and add them to `contents`."""
         for mail, text in self._fetch("text", *query):
-            self.contents[mail] = Content(digest=digest_of(text), size=len(text))
+            self.contents[mail] = Content(digest_of(text), len(text), text.endswith(b"\n"))
             if len(self.contents) % 1000 == 0:
                 self.progress(f"Reading the mail of {self.name}: {len(self.contents):,}")
 
@@ -96,27 +174,34 @@ class Mailbox:
             who = []
         else:
             who = ["--no-userdb-lookup"]
-        return ["doveadm", "-c", self.config, "-f", "flow", *command.split(), *who, "--", *arguments]
+        options = [word for option in self.options for word in ("-o", option)]
+        return ["doveadm", "-c", self.config, *options, "-f", "flow", *command.split(), *who, "--", *arguments]
 
     def _environment(self) -> dict[str, str]:
         return {**programs.CLEAN_ENVIRONMENT, **self.environment}
 
     def _fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
         words = self._words("fetch", _FIELDS.format(what), "all", *self._without_foreign_folders(query), *query)
-        separator = self.user.namespaces[0]["separator"]
         with os.fdopen(os.memfd_create("errors"), "w+", errors="replace") as log:
             with subprocess.Popen(
                 words, env=self._environment(), cwd="/", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
             ) as child:
                 assert child.stdout is not None
                 for mail, value in _records(child.stdout):
-                    if not (mail.folder + separator).startswith(tuple(self.user.ignored)):
+                    if self._has_folder(mail.folder):
                         yield mail, value
             log.seek(0)
             errors = log.read()
         self.error = first_error(errors, child.returncode) if child.returncode else ""
+        self.has_crashed = child.returncode < 0
         if what == "text":
             self._forget_damaged(errors)
+
+    def _has_folder(self, name: str) -> bool:
+        path = name + self.user.namespaces[0]["separator"]
+        if PUBLIC in self.user.settings:
+            return path.startswith(self.user.settings[PUBLIC])
+        return not path.startswith(tuple(self.user.ignored))
 
     def _without_foreign_folders(self, query: Sequence[str]) -> list[str]:
         """A mail in a virtual folder is reported under its real folder's name, so only the query can leave it out.
@@ -125,6 +210,8 @@ class Mailbox:
         """
         if query and query[0] == "mailbox":
             return []
+        if PUBLIC in self.user.settings:
+            return ["mailbox", self._all_folders]
         words = []
         for prefix in self.user.ignored:
             words += ["not", "mailbox", f"{prefix}*"]
@@ -137,6 +224,23 @@ class Mailbox:
             for mail in list(self.contents):
                 if (mail.folder, mail.uid) in damaged:
                     del self.contents[mail]
+
+
+def _is_cut_off(content: Content, guid: bytes) -> bool:
+    """A Maildir file's GUID is its name, which usually has the size with which the mail has arrived."""
+    size = re.search(rb",S=(\d+)", guid)
+    is_shorter = size is not None and content.size < int(size[1])
+    return not content.size or (is_shorter and not content.ends_with_line_break)
+
+
+def queries_for(mails: Iterable[Mail]) -> Iterator[list[str]]:
+    """Yield searches for exactly these mails. A folder's name is taken as a pattern, so its GUID is given too."""
+    uids_by_folder = defaultdict(list)
+    for mail in sorted(mails):
+        uids_by_folder[mail.folder, mail.folder_id].append(str(mail.uid))
+    for (folder, folder_id), uids in uids_by_folder.items():
+        for first in range(0, len(uids), UIDS_AT_ONCE):
+            yield ["mailbox", folder, "mailbox-guid", folder_id, "uid", ",".join(uids[first : first + UIDS_AT_ONCE])]
 
 
 def digest_of(text: bytes) -> bytes:

@@ -6,7 +6,7 @@ No path in it leads to the live mail, and it has no quota, dictionary, search in
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from hamail.admin.backup.mail_reader import is_2_3, version
+from hamail.admin.backup.mail_reader import PUBLIC, is_2_3, version
 from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, ESCAPE, NAMING, PLACES, User
 from hamail.system.errors import SetupError
 
@@ -118,11 +118,16 @@ class ReaderConfig:
 
     def _namespaces(self) -> list[str]:
         lines = []
+        is_public = PUBLIC in self._user.settings
+        if is_public:  # Dovecot needs an inbox, which stays empty.
+            separator = self._user.namespaces[0]["separator"]
+            inbox = {"inbox": "yes", "separator": separator, "mail_driver": "mdbox", "mail_path": f"{self._home}/inbox"}
+            lines += _namespace("inbox", inbox)
         for number, space in enumerate(self._user.namespaces):
             settings = dict(space)
             for key in space.keys() & PLACES.values():
                 settings[key] = str(self._find(space[key]) or self._home / f"{number}-{key}")
-            settings["inbox"] = "yes" if number == 0 else "no"
+            settings["inbox"] = "yes" if number == 0 and not is_public else "no"
             lines += _namespace(f"own{number}", settings)
         outbox = {
             "prefix": OUTBOX,

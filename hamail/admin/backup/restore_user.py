@@ -8,18 +8,32 @@ from msgspec import Struct
 
 from hamail.admin.backup.audit import audited
 from hamail.admin.backup.choices import choose_group, command_line, open_repository
+from hamail.admin.backup.folder_names import restored_parent
+from hamail.admin.backup.mail_import import BATCH_BYTES, quota_shortage
 from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.missing_mail import BATCH_BYTES, OLDER, FolderPlan, MissingMail
+from hamail.admin.backup.missing_mail import RESTORE_LESS, MissingMail
 from hamail.admin.backup.repository import Backup, Repository
 from hamail.admin.backup.scratch import scratch_folder, space_for
+from hamail.admin.backup.selection import Selection
 from hamail.admin.backup.unpacked import Unpacked, paths_to_fetch
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.mail_store.users import KnownUser, User, find_user, mail_places
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
-from hamail.system.errors import SetupError
+from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.names import did_you_mean
+
+OLDER = "See the other backups with hamailctl backup list, and choose one with --at TIME"
+
+
+class FolderPlan(Struct, kw_only=True):
+    folder: str
+    mails: int = 0  # The mails in the backup that were asked for.
+    missing: int = 0
+    missing_bytes: int = 0
+    moved: dict[str, int] = {}  # The mails that are now in other folders, by folder.
+    unreadable: int = 0  # The mails that are damaged in the backup.
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -92,13 +106,14 @@ class RestoreUser(Procedure[RestoreDocument]):
         )
         self._backup_id = self._backup.short_id
         self._mail = self._compare(repository)
-        self._folders = self._mail.by_folder()
+        self._folders = self._by_folder()
+        self._damage = "; ".join(map(str, self._mail.lost()))
         self.console.progress("")
         self._show(self.result())
         missing = self._missing_count()
         if not missing:
             return Plan(steps=[])
-        self._mail.check_room()
+        self._check_room()
         mails = "1 mail" if missing == 1 else f"{missing} mails"
         return Plan(
             question=f'Add {mails} to "{self._mail.parent}" in the mailbox of {self._mail.live.name}?',
@@ -110,14 +125,14 @@ class RestoreUser(Procedure[RestoreDocument]):
 
     def result(self) -> RestoreDocument:
         return RestoreDocument(
-            user=self._mail.saved.name,
+            user=self._mail.comparisons[0].saved.name,
             to=self._mail.live.name,
             backup=self._backup,
             folders=self._folders,
             missing=self._missing_count(),
             restored=self._restored,
             into=self._mail.parent,
-            damage=self._mail.damage,
+            damage=self._damage,
         )
 
     def _missing_count(self) -> int:
@@ -133,7 +148,34 @@ class RestoreUser(Procedure[RestoreDocument]):
         receiver = find_user(configs, self._request.to) if self._request.to else owner
         live = self._live_mailbox(manifest, receiver)
         saved = self._unpack(repository, manifest, saved_user)
-        return MissingMail(saved, live, folder=self._request.folder, search=self._request.search)
+        mail = MissingMail(live, parent=restored_parent(live.user), obey_limits=True)
+        listed = saved.all_guids()
+        selection = Selection(folder=self._request.folder, search=self._request.search)
+        if not any(selection.has_folder(saved.user, one.folder) for one in listed):
+            raise SetupError(f"this backup has no such mail of {saved.name}", OLDER)
+        mail.compare(saved, selection.wanted(saved, listed), guids=listed)
+        return mail
+
+    def _by_folder(self) -> list[FolderPlan]:
+        (found,) = self._mail.comparisons
+        plans = {name: FolderPlan(folder=name) for name in sorted({mail.folder for mail in found.wanted})}
+        for mail in sorted(found.wanted):
+            plan = plans[mail.folder]
+            plan.mails += 1
+            if mail not in found.saved.contents:
+                plan.unreadable += 1
+            elif mail in found.missing:
+                plan.missing += 1
+                plan.missing_bytes += found.saved.contents[mail].size
+            elif mail in found.moved:
+                plan.moved[found.moved[mail]] = plan.moved.get(found.moved[mail], 0) + 1
+        return list(plans.values())
+
+    def _check_room(self) -> None:
+        shortage = quota_shortage(self._mail.live, self._mail.sizes)
+        if shortage:
+            raise SetupError(shortage, f"Raise the quota, {RESTORE_LESS}")
+        self._mail.check_room()
 
     def _saved_user(self, manifest: Manifest, owner: KnownUser | None) -> SavedUser:
         name = owner.name if owner else self._request.user
@@ -171,6 +213,7 @@ class RestoreUser(Procedure[RestoreDocument]):
     def _lock_and_compare(self) -> None:
         self.resources.enter_context(self._store.locked(self.console.progress))
         self._mail.compare_again()
+        self._check_room()
 
     def _add(self) -> None:
         with audited(
@@ -178,10 +221,12 @@ class RestoreUser(Procedure[RestoreDocument]):
             self.console,
             backup=self._backup.short_id,
             group=self._store.group.name,
-            user=self._mail.saved.name,
+            user=self._mail.comparisons[0].saved.name,
             to=self._request.to,
             folder=self._request.folder,
             search=shlex.join(self._request.search),
             mails=self._missing_count(),
         ):
             self._restored = self._mail.add()
+            if self._mail.sizes:
+                raise HamailError("; ".join(map(str, self._mail.lost())))

@@ -6,8 +6,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from hamail.admin.backup.missing_mail import OLDER, FolderPlan
-from hamail.admin.backup.restore_user import Request, RestoreDocument, RestoreUser
+from hamail.admin.backup.restore_user import OLDER, FolderPlan, Request, RestoreDocument, RestoreUser
 from hamail.admin.procedure.model import Context
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_and_repository_options

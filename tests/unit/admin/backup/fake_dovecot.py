@@ -1,5 +1,6 @@
 """A Dovecot for quick tests, which reads and writes real Maildirs. The tests in room.py's rooms use the real one."""
 
+import hashlib
 import os
 import re
 from pathlib import Path
@@ -21,12 +22,24 @@ def folder_path(root: Path, folder: str) -> Path:
     return root if folder == "INBOX" else root / f".{folder.replace('/', '.')}"
 
 
+def folder_id(folder: str) -> str:
+    return hashlib.md5(folder.encode()).hexdigest()
+
+
+def _matches(mail: Mail, query) -> bool:
+    if query[:1] != ("mailbox",):
+        return True
+    uids = query[-1]
+    is_listed = mail.uid >= int(uids.removesuffix(":*")) if uids.endswith(":*") else str(mail.uid) in uids.split(",")
+    return mail.folder == query[1] and is_listed
+
+
 def mails_in(root: Path) -> dict[Mail, Path]:
     found = {}
     for file in sorted([*root.glob("cur/*"), *root.glob(".*/cur/*")]):
         box = file.parent.parent
         folder = "INBOX" if box == root else box.name[1:].replace(".", "/")
-        found[Mail(folder, f"id of {folder}", int(file.name.split(".")[1]))] = file
+        found[Mail(folder, folder_id(folder), int(file.name.split(".")[1]))] = file
     return found
 
 
@@ -93,12 +106,14 @@ class FakeDovecot:
             return
         for mail, file in mails_in(self._root(mailbox)).items():
             text = file.read_bytes()
-            if query[:1] == ("mailbox",) and (mail.folder != query[1] or mail.uid < int(query[3].removesuffix(":*"))):
+            if not _matches(mail, query):
                 continue
             if query[:2] == ("(", "body") and query[2].encode() not in text:
                 continue
             if what == "guid":
                 yield mail, file.name.encode()
+            elif what.startswith("hdr."):
+                yield mail, b""
             elif UNREADABLE in text:
                 mailbox.error = "a mail is broken"
             else:
@@ -106,12 +121,23 @@ class FakeDovecot:
 
     def _run(self, mailbox, command, *arguments):
         """No command that removes mail is known here."""
-        assert command in ("quota get", "force-resync", "mailbox create", "copy", "import -s")
+        harmless = ("quota get", "force-resync", "mailbox create", "flags remove", "mailbox list -s")
+        assert command in (*harmless, "copy", "import", "import -s", "mailbox status")
+        if command == "mailbox status":
+            return Result("doveadm", 0, self._status(self._root(mailbox)).encode())
+        if command == "mailbox list -s":
+            return Result("doveadm", 0)
         if command == "copy":
             self._copy(mailbox, target=arguments[0], folder=arguments[2], uids=arguments[-1].split(","))
-        elif command == "import -s":
+        elif command.startswith("import"):
             return self._import(mailbox, Path(arguments[0].removeprefix("mdbox:")), parent=arguments[1])
         return Result("doveadm", 0, self.quota.encode())
+
+    def _status(self, root):
+        next_uid = 1 + max((mail.uid for mail in mails_in(root)), default=0)
+        names = ["INBOX"] if (root / "cur").is_dir() else []
+        names += [box.parent.name[1:].replace(".", "/") for box in root.glob(".*/cur")]
+        return "".join(f"{name} uidnext={next_uid} guid={folder_id(name)}\n" for name in names)
 
     def _copy(self, mailbox, target, folder, uids):
         assert mailbox.environment and target.startswith(OUTBOX)
@@ -127,5 +153,5 @@ class FakeDovecot:
         for file in sorted(source.glob("*/*")):
             if file.parent.name in self.refused_folders:
                 return Result("doveadm", 75, b"", "Error: the name is too long")
-            deliver(self._root(mailbox), f"{parent}/{file.parent.name}", file.read_bytes())
+            deliver(self._root(mailbox), f"{parent}/{file.parent.name}".lstrip("/"), file.read_bytes())
         return Result("doveadm", 0)

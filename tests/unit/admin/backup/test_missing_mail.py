@@ -6,7 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import missing_mail, scratch
+from hamail.admin.backup import mail_import, missing_mail, scratch
+from hamail.admin.backup.folder_names import FolderNames
 from hamail.admin.backup.missing_mail import MissingMail
 from hamail.admin.backup.restore_user import Request, RestoreUser
 from hamail.admin.mail_store import store
@@ -172,7 +173,7 @@ def test_mail_that_does_not_arrive_is_a_failure_and_holds_up_no_other_folder(pai
 
 
 def test_large_folders_are_imported_in_batches(pair, monkeypatch):
-    monkeypatch.setattr(missing_mail, "BATCH_MAILS", 1)
+    monkeypatch.setattr(mail_import, "BATCH_MAILS", 1)
     lose(pair, *ALL)
     assert restore(pair).restored == 3
     assert pair.mails("ann") == ALL
@@ -208,12 +209,9 @@ def test_the_unpacked_mail_and_its_configuration_are_closed_to_other_users(pair)
     [("maildir", "a.b|~c|../d", ["a_b", "_c", "___d"]), ("mbox", "Work", ["Work (mails)"])],
 )
 def test_a_restored_folder_gets_a_name_that_the_live_mailbox_can_store(driver, folder, parts):
-    mail = MissingMail.__new__(MissingMail)
-    mail.saved = Mock(user=Mock(namespaces=[{"separator": "|"}]))
-    mail.live = Mock(user=Mock(namespaces=[{"mail_driver": driver}]))
-    mail._separator = "/"
-    mail._folders = {"Work", "Work|Old"}
-    assert mail._new_name(folder) == parts
+    saved = Mock(namespaces=[{"separator": "|"}])
+    live = Mock(namespaces=[{"mail_driver": driver, "separator": "/"}])
+    assert FolderNames(saved, live, {"Work", "Work|Old"}).target(folder, "Parent") == ["Parent", *parts]
 
 
 def test_a_restore_that_would_not_fit_is_refused_before_the_question(pair):
