@@ -23,17 +23,20 @@ class LockBusy(SetupError):
 
 
 @contextmanager
-def locked(path: Path, *, wait_s: float, waiting: Callable[[str], None] | None = None) -> Iterator[int]:
+def locked(
+    path: Path, *, wait_s: float, waiting: Callable[[str], None] | None = None, shared: bool = False
+) -> Iterator[int]:
     """Hold the lock on a file or folder during the block, and yield its descriptor. A missing file is created.
 
     `waiting` receives a description of the holder when the wait begins. Raises LockBusy after `wait_s`.
     A process that is forked during the block shares the lock, until it has closed the descriptor or ended.
+    Several holders may have a `shared` lock at once.
     """
     flags = os.O_RDONLY if path.is_dir() else os.O_RDWR | os.O_CREAT
     with open_descriptor(path, flags, 0o600) as descriptor:
         end_s = time.monotonic() + wait_s
         is_first_try = True
-        while not _try_lock(descriptor, fcntl.LOCK_EX):
+        while not _try_lock(descriptor, fcntl.LOCK_SH if shared else fcntl.LOCK_EX):
             if time.monotonic() >= end_s:
                 reason = f"{describe_holder(path)} has the lock {path}"
                 raise LockBusy(reason, "Wait until it has ended, and repeat this command")
@@ -45,10 +48,19 @@ def locked(path: Path, *, wait_s: float, waiting: Callable[[str], None] | None =
 
 
 def is_locked(path: Path) -> bool:
-    """True if a process holds the lock. The test itself takes the lock for a moment."""
+    """True if a process holds the lock for itself alone. The test itself takes the lock for a moment."""
     try:
         with open_descriptor(path, os.O_RDONLY) as descriptor:
             return is_descriptor_locked(descriptor)
+    except FileNotFoundError:
+        return False
+
+
+def is_in_use(path: Path) -> bool:
+    """True if a process holds or shares the lock. The test itself takes the lock for a moment."""
+    try:
+        with open_descriptor(path, os.O_RDONLY) as descriptor:
+            return not _try_lock(descriptor, fcntl.LOCK_EX)
     except FileNotFoundError:
         return False
 
@@ -81,12 +93,17 @@ def published(path: Path, content: bytes, *, mode: int = 0o600) -> Iterator[int]
         yield descriptor
 
 
-def describe_holder(path: Path) -> str:
-    """Return a phrase such as "hamailctl backup run (process 812)"."""
+def holders(path: Path) -> Iterator[processes.Process]:
     for pid in processes.all_pids():
         with suppress(OSError):
             if _holds_lock(pid, path) and (process := processes.find(pid)):
-                return f"{_program_of(process)} (process {pid})"
+                yield process
+
+
+def describe_holder(path: Path) -> str:
+    """Return a phrase such as "hamailctl backup run (process 812)"."""
+    for process in holders(path):
+        return f"{_program_of(process)} (process {process.pid})"
     return "another process"
 
 

@@ -28,6 +28,7 @@ MAILDIR_MAIL = re.compile(r"\d{9,}\..+")
 SDBOX_MAIL = re.compile(r"u\.\d+")
 LINKS_MAX = 40
 BACKUP_FOLDER = ".hamail-backup"
+BACKUP_FOLDERS = re.compile(r"\.hamail-backup(-\d+)?")
 
 
 def resolve(path: Path, links_left: int = LINKS_MAX) -> Path:
@@ -65,8 +66,8 @@ def stat_entry(folder: int, name: str) -> os.stat_result | None:
 
 
 def is_backup_folder(folder: int, name: str) -> bool:
-    """True for the folder with the snapshot for backups. A Maildir folder of that name does not belong to root."""
-    found = stat_entry(folder, name) if name == BACKUP_FOLDER else None
+    """True for a folder with a snapshot for backups. A Maildir folder of that name does not belong to root."""
+    found = stat_entry(folder, name) if BACKUP_FOLDERS.fullmatch(name) else None
     return found is not None and found.st_uid == 0
 
 

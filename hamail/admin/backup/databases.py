@@ -28,7 +28,7 @@ def dump_all(store: Store, manifest: Manifest, progress: Progress) -> list[Path]
         file = folder / f"{database.name}.sql"
         try:
             known_folders.append(sql_scripts.server(database.kind, database.parameters).folder)
-            sha256 = dump(database.kind, database.parameters, file, progress)
+            sha256 = dump(database.kind, database.parameters, file, progress, may_borrow=True)
         except (HamailError, OSError) as error:
             manifest.problems.append(f"{database.title} could not be dumped: {error}")
             continue

@@ -3,7 +3,8 @@
 A link is current if it has its original's inode. A copy is current if it has a mark, which is a hash of the inodes,
 sizes and change times of both files. Any other copy is compared with its original. The marks are on disk only between
 runs, so nothing that an interrupted run has left is trusted. What is already current is not touched, because restic
-would read it again.
+would read it again. restic tells that by the inode, the size and the modification time, because each new or removed
+link alters the change time of a mail.
 
 Users own these folders, so each entry is opened relative to its parent's descriptor, and no link is followed.
 """
@@ -22,9 +23,10 @@ from typing import NamedTuple
 
 from hamail.admin.backup import mail_files
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.mail_store.store import Progress, has_spare_inodes, spare_bytes
+from hamail.admin.mail_store.room import Allowance
+from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import printable
-from hamail.services.backup.snapshot_folder import MARKS, TREE, open_own_folder
+from hamail.services.backup.snapshot_folder import FOLDER, MARKS, TREE, open_own_folder
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 
@@ -39,6 +41,8 @@ MARK_BYTES = 8
 STAT_BLOCK_BYTES = 512
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 SAVED_QUEUES = ("deferred", "hold")
+NAMED_MAX = 100  # A failing disk could otherwise fill the manifest.
+SECOND_NS = 10**9
 
 
 class Listing(NamedTuple):
@@ -62,15 +66,47 @@ def _mark(original_stamp: int, copy: os.stat_result) -> int:
     return hash((original_stamp, copy.st_ino, copy.st_size, copy.st_ctime_ns))
 
 
+def _time_of_copy_ns(found: os.stat_result, stamp: int | None) -> int:
+    """Return the modification time for a copy. It must differ whenever the content does."""
+    if stamp is None:  # The original may still change within the same tick.
+        return found.st_mtime_ns + 1
+    if found.st_mtime_ns % SECOND_NS == 0:  # A program has set the time, as Dovecot does after it has changed an mbox.
+        return found.st_mtime_ns + found.st_ctime_ns % SECOND_NS
+    return found.st_mtime_ns
+
+
+@contextmanager
+def _opened_copy(tree: int, name: str) -> Iterator[int]:
+    """A copy that fails is removed, because a part of a file must not pass for the whole."""
+    try:
+        with open_descriptor(name, safe_walk.FILE | os.O_RDWR | os.O_CREAT, 0o600, dir_fd=tree) as target:
+            yield target
+    except OSError:
+        safe_walk.remove(tree, name)
+        raise
+
+
+class Target(NamedTuple):
+    """Where a tree is kept, and what it does if the reserve of the disk is in its way."""
+
+    folder: str = FOLDER  # The name of the snapshot's folder in the mount point.
+    borrows: bool = False  # Take half of what is free, and leave out what does not fit, instead of raising OSError.
+
+
 class LinkTree:
-    """The tree of one mount point. Its methods raise OSError if the disk is too full.
+    """The tree of one mount point. What it cannot mirror is named in the manifest.
 
     In the private methods, `source` and `tree` are descriptors of a live folder and of its mirror, and `path` is the
     real path of the live entry `name`.
     """
 
-    def __init__(self, mount: str, manifest: Manifest, skip: Collection[str], progress: Progress) -> None:
+    def __init__(
+        self, mount: str, manifest: Manifest, skip: Collection[str], progress: Progress, target: Target
+    ) -> None:
         self._mount = Path(mount)
+        self._target = target
+        self._allowance = Allowance(self._mount, borrow=target.borrows)
+        self._failures: set[str] = set()
         self._manifest = manifest
         self._skip = skip
         self._progress = progress
@@ -88,7 +124,7 @@ class LinkTree:
     @contextmanager
     def opened(self) -> Iterator["LinkTree"]:
         with (
-            open_own_folder(self._mount) as self._folder,
+            open_own_folder(self._mount, self._target.folder) as self._folder,
             open(os.open(MARKS, os.O_RDWR | os.O_CREAT, 0o600, dir_fd=self._folder), "r+b", buffering=0) as file,
         ):
             data = file.read()
@@ -141,20 +177,26 @@ class LinkTree:
         try:
             yield
         except OSError as error:
-            if error.errno in NO_ROOM:
+            if error.errno in NO_ROOM and not self._target.borrows:
                 raise
             if error.errno in (*safe_walk.GONE, errno.ENXIO):
                 self._has_changed = True
                 return
-            problem = f"{printable(path)} cannot be copied: {error.strerror}"
-            if problem not in self._manifest.problems:
-                self._manifest.problems.append(problem)
+            self._note_failure(path, error)
+
+    def _note_failure(self, path: str, error: OSError) -> None:
+        self._failures.add(path)
+        if len(self._failures) <= NAMED_MAX:
+            self._manifest.note_lacking("", f"{printable(path)} cannot be copied: {error.strerror}")
+        else:
+            self._manifest.note_lacking("", f"more than {NAMED_MAX} files in {self._mount} cannot be copied")
+        problem = f"{self._mount} has no room for the whole snapshot, so free some space or make the storage larger"
+        if error.errno in NO_ROOM and problem not in self._manifest.problems:
+            self._manifest.problems.append(problem)
 
     def _need_room(self, size: int = 0) -> None:
-        if size > spare_bytes(self._mount):
-            raise OSError(errno.ENOSPC, "too little space would be left for new mail")
-        if not has_spare_inodes(self._mount):
-            raise OSError(errno.ENOSPC, "too few inodes would be left for new mail")
+        if not self._allowance.covers(size):
+            raise OSError(errno.ENOSPC, "too little room would be left for new mail")
 
     def _is_left_out(self, path: str, found: os.stat_result) -> bool:
         parent, _, name = path.rpartition("/")
@@ -177,6 +219,8 @@ class LinkTree:
             self._manifest.omitted.append(printable(path))
 
     def _sync_entry(self, source: int, tree: int, name: str, path: str) -> None:
+        if path in self._failures:
+            return  # Each further attempt would count as a change, and the user's mail would never come to rest.
         found = safe_walk.stat_entry(source, name)
         if found is None:
             if safe_walk.stat_entry(tree, name) is not None:
@@ -212,7 +256,7 @@ class LinkTree:
             if listing is None or stamp is None or stamp != listing.stamp:
                 is_listed_again = True
                 self._has_changed = True
-                listing = Listing(stamp, self._sync_links(source, tree, mail_files.never_rewritten_in(name)))
+                listing = Listing(stamp, self._sync_links(source, tree, path, mail_files.never_rewritten_in(name)))
             self._listings[path] = listing
             for entry in listing.unlinked:
                 with self._noting_errors(f"{path}/{entry}"):
@@ -220,7 +264,7 @@ class LinkTree:
             if is_listed_again and not safe_walk.same_attributes(source, tree):
                 safe_walk.copy_attributes(source, tree)
 
-    def _sync_links(self, source: int, tree: int, linkable: re.Pattern[str]) -> list[str]:
+    def _sync_links(self, source: int, tree: int, path: str, linkable: re.Pattern[str]) -> list[str]:
         """Link a folder's new mail files, remove what has gone, and return the names of the other entries."""
         self._progress(STEP)
         with os.scandir(tree) as entries:
@@ -238,7 +282,8 @@ class LinkTree:
                         unlinked.append(entry.name)
         if not self._is_only_adding:
             for gone in inodes_in_tree:
-                safe_walk.remove(tree, gone)
+                with self._noting_errors(f"{path}/{gone}"):
+                    safe_walk.remove(tree, gone)
         return unlinked
 
     def _link(self, source: int, tree: int, name: str) -> None:
@@ -273,7 +318,8 @@ class LinkTree:
             self._has_changed = True
             if copy and (not stat.S_ISREG(copy.st_mode) or copy.st_nlink > 1):
                 safe_walk.remove(tree, name)  # Writing to a link would change the mail itself.
-            with open_descriptor(name, safe_walk.FILE | os.O_RDWR | os.O_CREAT, 0o600, dir_fd=tree) as target:
+            self._need_room()
+            with _opened_copy(tree, name) as target:
                 stamp = self._copy(file, target)
                 if is_mbox and mail_files.has_held_dotlock(source, name):
                     stamp = None
@@ -318,6 +364,8 @@ class LinkTree:
                 self._need_room(len(data))
                 if os.pwrite(target, data, offset) != len(data):
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        if os.fstat(target).st_mtime_ns != found.st_mtime_ns or not safe_walk.same_attributes(file, target):
+        time_ns = _time_of_copy_ns(found, stamp)
+        if os.fstat(target).st_mtime_ns != time_ns or not safe_walk.same_attributes(file, target):
             safe_walk.copy_attributes(file, target)
+            os.utime(target, ns=(found.st_atime_ns, time_ns))
         return stamp

@@ -16,6 +16,7 @@ NEVER_REWRITTEN = {
     "storage": re.compile(r"m\.\d+$"),
     "dbox-Mails": re.compile(r"u\.\d+$"),
 }
+HASH = re.compile(r"[0-9a-f]{32,}")
 ATTACHMENT = re.compile(r"[0-9a-f]{32,}(-[0-9a-f]{32}|$)")
 # One of these is in the top folder of a user's mail or indexes.
 MAIL_ROOT_SIGNS = (".imap", ".subscriptions", "dovecot-uidvalidity", "dovecot.list.index.log", "dovecot.mailbox.log")

@@ -1,33 +1,26 @@
 """Gathers all that a backup holds in the snapshot's folders, and saves them to a repository."""
 
 import os
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
-from hamail.admin.backup import contents, databases, mailboxes, snapshot
-from hamail.admin.backup.choices import choose_resource
+from hamail.admin.backup import contents, counted_links, databases, mailboxes, snapshot
+from hamail.admin.backup.catalogue import Counts
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import CACHE, Backup, Repository
 from hamail.admin.mail_store.packages import PACKAGES, installed_packages
 from hamail.admin.mail_store.store import Progress, Store
-from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
+from hamail.admin.mail_store.users import Dovecot, printable
 from hamail.core.model.unfinished_work import RESTORE
 from hamail.services.backup.settings import make_private_folder
+from hamail.services.backup.snapshot_folder import LENT
 from hamail.services.postfix.settings import read_main
 from hamail.system import holds, programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
-
-
-class LentSnapshot(NamedTuple):
-    folders: list[str]  # What the other tool has to save.
-    warnings: list[str]
-    exit_code: int  # That of the tool's command, as a shell would report it.
 
 
 @contextmanager
@@ -36,7 +29,7 @@ def _noting_failure(manifest: Manifest, what: str) -> Iterator[None]:
     try:
         yield
     except (HamailError, OSError) as error:
-        manifest.problems.append(f"{what}: {error}")
+        manifest.problems.append(printable(f"{what}: {error}"))
 
 
 def _unfinished_command(store: Store) -> str:
@@ -46,10 +39,16 @@ def _unfinished_command(store: Store) -> str:
     return f"hamailctl {RESTORE}" if has_journal else ""
 
 
-def take_snapshot(store: Store, also: Sequence[str], progress: Progress) -> Manifest:
-    """Bring the folders that a backup reads up to date. The caller must hold the store's lock."""
+def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder: str = FOLDER) -> Manifest:
+    """Bring the folders that a backup reads up to date.
+
+    The caller has the lock of `folder`, and shows that in the place of FOLDER if it is a further one.
+    """
     for mount in store.mounts:
         make_private_folder(mount / FOLDER)
+        (mount / folder / LENT).unlink(missing_ok=True)
+        with suppress(OSError):
+            counted_links.let_go(mount, folder)
     manifest = Manifest.of(store)
     if command := _unfinished_command(store):
         manifest.problems.append(f"the mail may be half replaced, until this command has finished: {command}")
@@ -60,47 +59,45 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress) -> Mani
         manifest.packages = sorted(filter(PACKAGES.fullmatch, installed_packages()))
     contents.add_paths(store, also, "`also`", manifest)
     with _noting_failure(manifest, "Postfix's queue cannot be found"):
-        for folder in store.configs("postfix"):
-            queue = read_main(programs.output, folder, "queue_directory")["queue_directory"]
+        for config in store.configs("postfix"):
+            queue = read_main(programs.output, config, "queue_directory")["queue_directory"]
             manifest.queues.append(os.path.realpath(queue))
     with _noting_failure(manifest, "Dovecot's users cannot be listed"):
         mailboxes.describe_users(store, manifest)
     keys = {key for user in manifest.users.values() for key in user.keys}
     contents.add_paths(store, sorted(keys), "Dovecot", manifest)
     database_folders = databases.dump_all(store, manifest, progress)
-    snapshot.update(manifest, database_folders, progress)
+    _note_counted_links(store, manifest, folder)
+    snapshot.update(manifest, database_folders, progress, folder)
     first_folder = store.mounts[0] / FOLDER
     write_atomically(RealDisk(), first_folder / CONFIGURATION, store.source.encode(), durable=False)
     write_atomically(RealDisk(), first_folder / MANIFEST, msgspec.json.encode(manifest), durable=False)
     return manifest
 
 
-def save_snapshot(repository: Repository, manifest: Manifest, name: str = "") -> Backup:
-    """Make a backup of the snapshot that has just been taken. The caller must still hold the store's lock."""
+def _note_counted_links(store: Store, manifest: Manifest, folder: str) -> None:
+    counted = counted_links.Counted()
+    counted.add_users(manifest)
+    with suppress(HamailError, OSError):  # The manifest has this failure already.
+        for config in store.configs("dovecot"):
+            counted.add_settings(Dovecot(config), manifest)
+    for mount in store.mounts:
+        counted_links.note(mount, folder, counted)
+
+
+def save_snapshot(repository: Repository, manifest: Manifest, name: str = "", protects: Sequence[str] = ()) -> Backup:
+    """Make a backup of the snapshot that has just been taken. The caller must still hold it."""
     paths = [Path(mount, FOLDER) for mount in manifest.mounts]
     paths += map(Path, manifest.files)
     skip = [*contents.LEFT_OUT, CACHE]
     if repository.folder:
         skip.append(repository.folder)
-    return repository.save(manifest, paths, skip, name)
+    total = manifest.total
+    counts = Counts(total.users, total.mails, total.size_bytes) if total else None
+    return repository.save(manifest, paths, skip, name, counts=counts, protects=protects)
 
 
-def lend_snapshot(
-    store: Store, command: Sequence[str], progress: Progress, warn: Callable[[str], None]
-) -> LentSnapshot:
-    """Take a snapshot for another backup tool, and run its command, if there is one, while nothing changes it."""
-    _, policy = choose_resource(store.group, "")  # Mail may lie in the policy's further paths, outside the storage.
-    exit_code = 0
-    with store.locked(progress):
-        manifest = take_snapshot(store, policy.also, progress)
-        progress("")
-        if manifest.problems:
-            raise CommandFailed(ExitCode.FAILED, "the snapshot is incomplete", reasons=tuple(manifest.problems))
-        for warning in manifest.warnings():
-            warn(warning)
-        if command:
-            exit_code = subprocess.call(command)
-    if exit_code < 0:  # A signal has ended the command.
-        exit_code = 128 - exit_code
-    folders = [str(mount / FOLDER) for mount in store.mounts]
-    return LentSnapshot(folders=[*folders, *policy.also], warnings=manifest.warnings(), exit_code=exit_code)
+def lend_snapshot(*arguments, **options):  # type: ignore[no-untyped-def]
+    from hamail.admin.backup import held_snapshot
+
+    return held_snapshot.lend_snapshot(*arguments, **options)

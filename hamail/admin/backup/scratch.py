@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hamail.admin.mail_store.store import has_spare_inodes, spare_bytes
+from hamail.admin.mail_store.room import has_spare_inodes, spare_bytes
 from hamail.admin.mail_store.users import User
 from hamail.core.wording.render import format_bytes
 from hamail.system import locks, programs

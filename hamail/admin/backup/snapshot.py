@@ -12,11 +12,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamail.admin.backup.link_tree import NO_ROOM, TICK_S, LinkTree
+from hamail.admin.backup.link_tree import NO_ROOM, TICK_S, LinkTree, Target
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import ATTACHMENTS, printable
-from hamail.services.backup.snapshot_folder import discard
+from hamail.services.backup.snapshot_folder import FOLDER, discard_tree
 from hamail.system.errors import SetupError
 
 # A user counts as busy only after this time and this many passes.
@@ -33,26 +33,41 @@ class MailboxPaths(NamedTuple):
     paths: list[str]
 
 
-def update(manifest: Manifest, skip: Sequence[Path], progress: Progress) -> None:
-    """Bring the tree of each mount point up to date, and note busy users in the manifest. Raises SetupError.
+class NoRoom(SetupError):
+    """The storage is too full for a snapshot."""
 
-    `skip` names the real paths that stay out of the tree, such as the folders of running databases.
+
+def update(manifest: Manifest, skip: Sequence[Path], progress: Progress, folder: str = FOLDER) -> None:
+    """Bring the tree of each mount point up to date, and note in the manifest what it lacks. Raises SetupError.
+
+    `skip` names the real paths that stay out of the tree, such as the folders of running databases. If the reserve of
+    a disk is in the way, the usual `folder` starts afresh and borrows from it.
     """
+    try:
+        _update(manifest, skip, progress, Target(folder))
+    except NoRoom:
+        if folder != FOLDER:
+            raise
+        manifest.busy_users = []
+        _update(manifest, skip, progress, Target(folder, borrows=True))
+
+
+def _update(manifest: Manifest, skip: Sequence[Path], progress: Progress, target: Target) -> None:
     skipped = {str(path) for path in skip}
     try:
         with ExitStack() as stack:
             trees = []
             # The innermost mount point comes first, so that it is chosen for the paths that it holds.
             for mount in sorted(manifest.mounts, reverse=True):
-                trees.append(stack.enter_context(LinkTree(mount, manifest, skipped, progress).opened()))
+                trees.append(stack.enter_context(LinkTree(mount, manifest, skipped, progress, target).opened()))
             _mirror(trees, manifest)
     except OSError as error:
-        hint = ""
-        if error.errno in NO_ROOM:
-            hint = "Its space is free again. Make the storage larger: a snapshot copies all indexes and mbox files"
-            for mount in manifest.mounts:
-                discard(Path(mount))
-        raise SetupError(f"the snapshot of {', '.join(manifest.mounts)} failed: {error.strerror}", hint) from error
+        reason = f"the snapshot of {', '.join(manifest.mounts)} failed: {error.strerror}"
+        if error.errno not in NO_ROOM:
+            raise SetupError(reason) from error
+        for mount in manifest.mounts:
+            discard_tree(Path(mount), target.folder)
+        raise NoRoom(reason, "Free some space, or make the storage larger") from error
 
 
 def _mirror(trees: Sequence[LinkTree], manifest: Manifest) -> None:

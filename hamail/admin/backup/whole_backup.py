@@ -6,7 +6,8 @@ from pathlib import Path
 
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
-from hamail.admin.mail_store.store import Progress, has_spare_inodes, spare_bytes
+from hamail.admin.mail_store.room import has_spare_inodes, spare_bytes
+from hamail.admin.mail_store.store import Progress
 from hamail.core.wording.render import format_bytes
 from hamail.system import safe_walk
 from hamail.system.text.times import format_time

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.admin.mail_store import sql_scripts
-from hamail.admin.mail_store.store import Progress, Store, spare_bytes
+from hamail.admin.mail_store.room import Allowance
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.setup.databases import Database, all_running_databases, database_from_resource
 from hamail.services.mail.shared_files import FILE_FINDERS
 from hamail.system import processes
@@ -65,15 +66,19 @@ def needed_databases(store: Store, live: list[Path]) -> list[NeededDatabase]:
     return needed
 
 
-def dump(kind: str, parameters: dict[str, str], file: Path, progress: Progress) -> str:
-    """Write a dump durably, and return its SHA-256. A dump that fails leaves no file."""
+def dump(kind: str, parameters: dict[str, str], file: Path, progress: Progress, *, may_borrow: bool = False) -> str:
+    """Write a dump durably, and return its SHA-256. A dump that fails leaves no file.
+
+    The dump of a snapshot `may_borrow` from the disk's reserve.
+    """
     draft = file.with_suffix(".part")
     digest = hashlib.sha256()
     file.parent.mkdir(0o700, exist_ok=True)
+    allowances = [Allowance(file.parent, borrow=borrow) for borrow in (False, may_borrow)]
     try:
         with open(draft, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as output:
             for part in sql_scripts.server(kind, parameters).script():
-                if len(part) > spare_bytes(file.parent):
+                if not any(allowance.covers(len(part)) for allowance in allowances):
                     raise SetupError(f"the disk of {file.parent} has too little free space")
                 progress(f"Dumping the database {file.stem}")
                 output.write(part)

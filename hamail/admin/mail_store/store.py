@@ -1,33 +1,32 @@
 """The mail store of a group that is active on this node."""
 
 import os
-import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
 from hamail.admin import local_node
+from hamail.admin.mail_store.room import has_spare_inodes as has_spare_inodes  # noqa: PLC0414
+from hamail.admin.mail_store.room import spare_bytes as spare_bytes  # noqa: PLC0414
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState
+from hamail.services.backup import activity
 from hamail.services.filesystem import claim_file
 from hamail.services.job.units import join_group
-from hamail.system import locks
+from hamail.system import locks, processes
 from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
 from hamail.system.mounts import device_number, mounted_at
 from hamail.system.text.names import did_you_mean
 from hamail.system.trusted_files import trusted_path
 
-RUN = Path("/run/hamail-backup")
+RUN = activity.RUN
 LOCK_WAIT_S = 3600.0  # A backup that has the lock may be in the middle of a long upload.
-RESERVE_SHARE = 20
-RESERVE_BYTES_MAX = 1 << 30
-RESERVE_INODES_MAX = 500_000
 
 Progress: TypeAlias = Callable[[str], None]  # It receives a short description of the current step, and is called often.
 
@@ -62,28 +61,46 @@ class Store:
             trusted_path(Path(config, "main.cf") if service == "postfix" else Path(config))
         return found
 
+    @property
+    def common_lock(self) -> Path:
+        """Backups and restores share this lock. A full restore has it alone, as has each command of hamail 0.3.0."""
+        return run_file(f"{self.group.name}.lock")
+
+    @property
+    def change_lock(self) -> Path:
+        return run_file(f"{self.group.name}:change.lock")
+
     @contextmanager
     def locked(self, progress: Progress) -> Iterator[None]:
-        """Wait until no other backup or restore of this group runs, and keep others out during the block."""
-
-        def waiting(holder: str) -> None:
-            progress(f"Waiting for {holder}")
-
-        RUN.mkdir(0o700, exist_ok=True)
-        with locks.locked(RUN / f"{self.group.name}.lock", wait_s=LOCK_WAIT_S, waiting=waiting):
+        """Wait until no other restore changes the group's mail, and keep those out. Backups go on meanwhile."""
+        with wait_for_lock(self.change_lock, progress), ExitStack() as stack:
+            is_old_backup_running = locks.is_locked(self.common_lock) and backups_holding(self.common_lock)
+            if not is_old_backup_running:
+                stack.enter_context(wait_for_lock(self.common_lock, progress, shared=True))
             yield
 
 
-def spare_bytes(folder: Path) -> int:
-    """Return how much may be written to a disk. A twentieth of it, or at most 1 GiB, is left for arriving mail."""
-    usage = shutil.disk_usage(folder)
-    return usage.free - min(usage.total // RESERVE_SHARE, RESERVE_BYTES_MAX)
+def run_file(name: str) -> Path:
+    RUN.mkdir(0o700, exist_ok=True)
+    return RUN / name
 
 
-def has_spare_inodes(folder: Path) -> bool:
-    """True if a file may be added to a disk. A twentieth of its inodes, up to a limit, is left for arriving mail."""
-    disk = os.statvfs(folder)
-    return disk.f_favail >= min(disk.f_files // RESERVE_SHARE, RESERVE_INODES_MAX)
+def wait_for_lock(file: Path, progress: Progress, *, shared: bool = False) -> AbstractContextManager[int]:
+    def waiting(holder: str) -> None:
+        progress(f"Waiting for {holder}")
+
+    return locks.locked(file, wait_s=LOCK_WAIT_S, waiting=waiting, shared=shared)
+
+
+def backups_holding(lock: Path) -> list[processes.Process]:
+    """Return the commands `hamailctl backup` that have a lock."""
+    found = []
+    for process in locks.holders(lock):
+        words = processes.command_line(process)
+        commands = [word for word in words if word in ("backup", "restore")]
+        if commands[:1] == ["backup"] and process.pid != os.getpid():
+            found.append(process)
+    return found
 
 
 def _mount_points(group: GroupSpec) -> dict[Path, str]:

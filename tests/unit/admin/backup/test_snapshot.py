@@ -8,7 +8,6 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -108,6 +107,7 @@ def test_owners_modes_times_and_attributes_are_kept(disk: Disk) -> None:
         path.chmod(0o2750)
         os.setxattr(path, "user.note", b"kept")
         os.utime(path, ns=(1, 1_500_000_000_123_456_789))
+        time.sleep(2 * link_tree.TICK_S)
         disk.update()
         copy = disk.tree / path.relative_to(disk.top)
         for field in ("st_uid", "st_gid", "st_mode", "st_mtime_ns"):
@@ -260,21 +260,57 @@ def test_a_fresh_lock_of_dovecot_counts_as_a_change(disk: Disk, monkeypatch: pyt
     assert disk.update(ann=["ann"]).busy_users == ["ann"]
 
 
-@pytest.mark.parametrize(("name", "answer"), [("spare_bytes", -1), ("has_spare_inodes", False)])
-def test_a_full_disk_gets_the_space_of_the_tree_back(disk: Disk, monkeypatch, name: str, answer: object) -> None:
+def test_a_full_disk_gets_the_space_of_the_tree_back(disk: Disk, monkeypatch) -> None:
     disk.maildir("ann")
     disk.update()
     disk.write("ann/index")
-    monkeypatch.setattr(link_tree, name, lambda _: answer)
-    with pytest.raises(SetupError):
+    monkeypatch.setattr(link_tree.Allowance, "covers", lambda *_: False)
+    with pytest.raises(snapshot.NoRoom):
         disk.update()
     assert not disk.tree.exists() and (disk.top / "ann/cur" / MAIL).exists()
 
 
-def test_a_file_that_cannot_be_copied_is_a_problem(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    disk.write("index")
-    monkeypatch.setattr(link_tree.LinkTree, "_copy", Mock(side_effect=OSError(errno.EIO, "broken")))
-    assert len(disk.update().problems) == 1
+def test_a_file_that_does_not_fit_is_named_and_the_rest_is_there(disk: Disk, monkeypatch) -> None:
+    disk.maildir("ann")
+    large = disk.write("ann/box", MBOX + "x" * 100_000)
+    disk.write("ann/index")
+    monkeypatch.setattr(link_tree.Allowance, "covers", lambda _, size: size < 50_000)
+    manifest = disk.update()
+    assert disk.files() == {f"ann/cur/{MAIL}", "ann/index"}
+    assert manifest.problems and [str(large) in sentence for sentence in manifest.all_lacking()] == [True]
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize(
+    ("call", "broken"), [("pread", "ann/index"), ("scandir", "ann/.Other/cur"), ("scandir", "ann")]
+)
+def test_what_cannot_be_read_is_named_and_costs_nothing_else(disk: Disk, monkeypatch, call: str, broken: str) -> None:
+    files = [disk.maildir("ann"), disk.maildir("ann/.Other"), disk.write("ann/index"), disk.maildir("bob")]
+    real = getattr(os, call)
+
+    def failing(descriptor: int, *arguments: int) -> object:
+        is_start_of_file = arguments == (len(mail_files.MBOX_START), 0)
+        if Path(f"/proc/self/fd/{descriptor}").readlink() == disk.top / broken and not is_start_of_file:
+            raise OSError(errno.EIO, "broken")
+        return real(descriptor, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, failing)
+        manifest = disk.update(ann=["ann"], bob=["bob"])
+    intact = [file for file in files if not file.is_relative_to(disk.top / broken)]
+    assert disk.files() == {str(file.relative_to(disk.top)) for file in intact}
+    assert [str(disk.top / broken) in sentence for sentence in manifest.all_lacking()] == [True]
+    assert not manifest.problems + manifest.busy_users
+
+
+def test_the_time_of_a_copy_shows_restic_a_change_that_keeps_size_and_time(disk: Disk) -> None:
+    times = set()
+    for text in ("old", "new"):
+        os.utime(disk.write("var/mail/ann", MBOX + text), (5, 5))
+        time.sleep(2 * link_tree.TICK_S)
+        disk.update()
+        times.add((disk.tree / "var/mail/ann").stat().st_mtime_ns)
+    assert [time_ns // link_tree.SECOND_NS for time_ns in times] == [5, 5]
 
 
 def test_marks_are_on_disk_only_once_the_tree_is(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:

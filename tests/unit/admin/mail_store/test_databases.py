@@ -52,7 +52,7 @@ def test_a_failed_dump_is_a_problem_and_leaves_no_older_or_partial_file(pair, se
     if cause == "server":
         server.script = broken_script
     else:
-        monkeypatch.setattr(databases, "spare_bytes", lambda _: 0)
+        monkeypatch.setattr(databases, "Allowance", lambda *_, **__: SimpleNamespace(covers=lambda _: False))
     manifest = run.take_snapshot(pair.store, [], quiet)
     assert manifest.problems and not manifest.dumps and not list(manifest.dumps_folder().iterdir())
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.mail_store import store, users
+from hamail.admin.mail_store import room, store, users
 from hamail.admin.mail_store.user_list import users_of
 from hamail.admin.mail_store.users import Dovecot
 from hamail.services.dovecot.settings import ConfigBlock
@@ -75,14 +75,14 @@ def test_settings_that_others_could_have_written_are_not_read(pair, monkeypatch)
 
 @pytest.mark.parametrize(("total", "reserve"), [(2000, 100), (100 * GIB, GIB)])
 def test_space_is_left_for_arriving_mail(monkeypatch, total, reserve):
-    monkeypatch.setattr(store.shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=reserve + 7))
-    assert store.spare_bytes(Path("/")) == 7
+    monkeypatch.setattr(room.shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=reserve + 7))
+    assert room.spare_bytes(Path("/")) == 7
 
 
 @pytest.mark.parametrize(("total", "free", "spare"), [(2000, 99, False), (2000, 100, True), (0, 0, True)])
 def test_inodes_are_left_for_arriving_mail(monkeypatch, total, free, spare):
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_files=total, f_favail=free))
-    assert store.has_spare_inodes(Path("/")) == spare
+    assert room.has_spare_inodes(Path("/")) == spare
 
 
 def test_a_strict_list_of_users_is_never_an_old_one(pair):

@@ -1,0 +1,53 @@
+"""Shows a further snapshot folder in the place of the usual one, to this process and its children only.
+
+restic saves files under their paths. In this way, every backup has the same layout, whichever folder it came from.
+"""
+
+import ctypes
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from hamail.services.backup.snapshot_folder import open_own_folder
+from hamail.system.open_files import open_descriptor
+
+CLONE_FS = 0x200
+CLONE_NEWNS = 0x20000
+MS_BIND = 0x1000
+MS_REC = 0x4000
+MS_SLAVE = 0x80000
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _check(result: int) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), "a mount namespace for the snapshot")
+
+
+@contextmanager
+def shown_as_usual_folder(mounts: Sequence[Path], name: str) -> Iterator[None]:
+    """Raises OSError if this process may not have a mount namespace of its own."""
+    with (
+        open_descriptor("/proc/thread-self/ns/mnt", os.O_RDONLY) as namespace,
+        open_descriptor(".", os.O_PATH) as working_folder,
+    ):
+        _check(_libc.unshare(CLONE_NEWNS))
+        try:
+            # The node's unmounts still arrive here, but these mounts do not get out.
+            _check(_libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None))
+            for mount in mounts:
+                _bind(mount, name)
+            yield
+        finally:
+            _check(_libc.unshare(CLONE_FS))  # Otherwise, a thread that has started meanwhile would prevent the return.
+            _check(_libc.setns(namespace, CLONE_NEWNS))
+            os.fchdir(working_folder)
+
+
+def _bind(mount: Path, name: str) -> None:
+    with open_own_folder(mount, name) as further, open_own_folder(mount) as usual:
+        source = f"/proc/self/fd/{further}".encode()
+        target = f"/proc/self/fd/{usual}".encode()
+        _check(_libc.mount(source, target, None, ctypes.c_ulong(MS_BIND), None))

@@ -1,0 +1,50 @@
+"""What the backups of a group are doing on this node, and how much space they hold. Reading it never blocks."""
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.system import locks
+
+RUN = Path("/run/hamail-backup")
+
+
+class Tidied(Struct, frozen=True, kw_only=True):
+    """The result of the last round of `hamail.admin.backup.tidy`."""
+
+    held_bytes: int = 0
+    took_s: float = 0
+
+
+def turn_name(group: str, resource: str) -> str:
+    """Return the name of the file in RUN that the backup to a repository keeps locked."""
+    return f"{group}:repository:{resource}.lock"
+
+
+def step_name(group: str, resource: str) -> str:
+    return f"{group}:repository:{resource}.step"
+
+
+def tidied_file(group: str) -> Path:
+    return RUN / f"{group}:tidied.json"
+
+
+def running(group: str, resource: str) -> str:
+    """Return the present step of the backup to a repository, such as "Saving the backup: 40%", or "" if none runs."""
+    with suppress(OSError):
+        if locks.is_locked(RUN / turn_name(group, resource)):
+            return (RUN / step_name(group, resource)).read_text(errors="replace")
+    return ""
+
+
+def last_tidied(group: str) -> Tidied:
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode(tidied_file(group).read_bytes(), type=Tidied)
+    return Tidied()
+
+
+def held_bytes(group: str) -> int:
+    """Return the size of the deleted mail that only snapshots and set-aside folders keep on the group's storage."""
+    return last_tidied(group).held_bytes
