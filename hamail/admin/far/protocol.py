@@ -4,6 +4,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
+from hamail.admin.far.readiness.messages import Expectation, Readiness
 from hamail.admin.mail_store.users import User
 from hamail.admin.setup.databases import Database
 from hamail.admin.ssh.session import Request
@@ -79,6 +80,9 @@ WRITE_DUMP = Request[[int, bytes, Database | None], None]("write_dump", limit_s=
 SYNC = Request[[bytes], bytes]("sync")
 STAND_BY = Request[[], None]("stand_by", answer_bytes_max=SHORT_BYTES)
 LEAVE = Request[[], None]("leave", answer_bytes_max=SHORT_BYTES)
+
+# This tests whether the far server would serve. It is unknown to 0.3.0.
+TEST = Request[[Expectation], Readiness]("test", answer_bytes_max=16 * SHORT_BYTES)
 
 # A merge sends these in this order. ABANDON_MERGE ends one that has merged nothing yet, and is unknown to 0.3.0.
 SURVEY = Request[[], dict[str, SurveyedUser]]("survey", limit_s=LONG_S)

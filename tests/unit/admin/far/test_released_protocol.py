@@ -33,7 +33,8 @@ def answering(request):
     return request.answered_by(answer)
 serve([answering(handler.request) for handler in server.handlers(Mock(), Mock(), {})], prefix=protocol.PREFIX)
 """
-NEW_FACTS = ("closed", "takeover_unfinished", "merge_unfinished", "merge_running")
+RELEASED_FACTS = {"server", "expected_ms", "good_ms", "users", "waiting", "syncs", "queued", "ownerless", "error"}
+NEW_FACTS = set(FarFacts.__struct_fields__) - {*RELEASED_FACTS, "taken_over"}
 
 
 @pytest.fixture(scope="module")
@@ -89,17 +90,18 @@ def as_0_3_0_knows(file, part):
     return {name: sample[part] for name, sample in json.loads(file.read_text(), object_hook=without_new_facts).items()}
 
 
-def test_each_request_has_a_sample(samples):
+def test_a_far_server_of_0_3_0_knows_no_request_without_a_sample(released, samples, samples_file):
     requests = {value for value in vars(protocol).values() if isinstance(value, Request)}
-    assert requests == {*samples, protocol.ABANDON_MERGE}
+    with Session("oslo", [*released, "server", str(samples_file)], prefix=b"hamail-far:") as session:
+        for request in requests - samples.keys():
+            with pytest.raises(UnknownRequest):
+                session.ask(request)
 
 
 def test_a_far_server_of_0_3_0_understands_today_s_main_site(released, samples, samples_file):
     with Session("oslo", [*released, "server", str(samples_file)], prefix=b"hamail-far:") as session:
         for request, (arguments, result) in samples.items():
             assert session.ask(request, *arguments) == result
-        with pytest.raises(UnknownRequest):
-            session.ask(protocol.ABANDON_MERGE)
     understood = json.loads(Path(f"{samples_file}.understood").read_text())
     assert understood == as_0_3_0_knows(samples_file, "arguments")
 
