@@ -1,74 +1,94 @@
-"""Describes a store's users for the manifest, and notes the mail that a backup would lack."""
+"""Describes a store's users and public folders for the manifest, and notes the places that a backup would lack."""
 
+import glob
+import os
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
+from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest, describe_place
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import users_of
-from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places, public_folders
+from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places, printable, public_folders
 from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE
+from hamail.services.mail.drops import NOBODY
 from hamail.system import safe_walk
 from hamail.system.host import is_below
 from hamail.system.programs import ProgramError
 
 
 def describe_users(store: Store, manifest: Manifest) -> None:
-    """Add the users who have a mailbox to the manifest. Mail that the backup would lack is noted there.
+    """Add the users who have a mailbox, and the public folders, to the manifest.
 
-    A mailbox that is wholly outside the storage, such as an administrator's, is only a warning if others are saved.
+    A mailbox that is wholly outside the backup is left out of it. If that is true of all, the backup is not good.
     """
-    earlier = _users_of_last_snapshot(store)
+    _list_users(store, manifest)
+    manifest.public = public_folders(manifest.users)
+    shared_patterns = {pattern for user in manifest.users.values() for pattern in user.shared}
+    left_out = {name: _mail_left_out(manifest, user) for name, user in manifest.mailboxes().items()}
+    for name, user in manifest.mailboxes().items():
+        for path in left_out[name]:
+            note_place(store, manifest, name, path)
+        if left_out[name] and not any(is_in_backup(manifest, str(place)) for place in mail_places(user)):
+            manifest.public.pop(name, None)
+            if manifest.users.pop(name, None) and name in manifest.lacking:
+                manifest.outside[name] = left_out[name][0]
+    if manifest.outside and not manifest.users:
+        manifest.problems.append("no mailbox is on the storage")
+    known = {path for paths in left_out.values() for path in paths}
+    for pattern in sorted(shared_patterns):
+        for path in map(os.path.realpath, glob.glob(pattern)):  # noqa: PTH207 - The pattern is absolute.
+            if path not in known and _has_mail_outside(manifest, path):
+                note_place(store, manifest, NOBODY, path)
+
+
+def _list_users(store: Store, manifest: Manifest) -> None:
+    def note_doubt(problem: str) -> None:
+        sentence = f"Dovecot cannot list its users, so the backup may lack the mail of some: {problem.rstrip('.')}."
+        manifest.note_lacking(NOBODY, sentence)
+
+    earlier = last_manifest(store).users
     for file in store.configs("dovecot"):
         try:
-            manifest.users |= users_of(Dovecot(file), earlier=earlier)
+            manifest.users |= users_of(Dovecot(file), earlier=earlier, on_doubt=note_doubt)
         except ProgramError as error:
             manifest.problems.append(f"Dovecot cannot list its users: {error}")
-    manifest.public = public_folders(manifest.users)
-    lacking = {name: _mail_left_out(manifest, user) for name, user in manifest.users.items()}
-    wholly_outside = []
-    for name, user in manifest.users.items():
-        if lacking[name] and not has_mail_on_storage(manifest, user):
-            wholly_outside.append(name)
-    if len(wholly_outside) < len(manifest.users):
-        for name in wholly_outside:
-            del manifest.users[name]
-            manifest.outside[name] = lacking.pop(name)[0]
-    places = sorted({path for paths in lacking.values() for path in paths})
-    if places:
-        more = f" and {len(places) - 1} more places" if len(places) > 1 else ""
-        manifest.problems.append(
-            f"the mail in {places[0]}{more} is neither on the storage nor in the backup; "
-            "move it with hamailctl storage adopt, or add it to the backup's parameter also"
-        )
+
+
+def note_place(store: Store, manifest: Manifest, name: str, path: str) -> None:
+    """Note that the mail in a real path is not backed up, unless that is the business of another group's backups."""
+    if not any(is_below(path, str(mount)) for mount in store.other_mounts):
+        manifest.note_lacking(name, describe_place(name, printable(path)))
+
+
+def is_in_backup(manifest: Manifest, path: str) -> bool:
+    return any(is_below(path, folder) for folder in (*manifest.mounts, *manifest.files))
 
 
 def has_mail_on_storage(manifest: Manifest, user: User) -> bool:
     return any(manifest.in_tree(place) for place in mail_places(user))
 
 
-def _users_of_last_snapshot(store: Store) -> dict[str, User]:
+def last_manifest(store: Store) -> Manifest:
+    """Return the manifest of the last snapshot, or an empty one."""
     try:
-        return msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest).users
+        return msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest)
     except (FileNotFoundError, ValueError, msgspec.DecodeError):
-        return {}
+        return Manifest.of(store)
+
+
+def _has_mail_outside(manifest: Manifest, path: str) -> bool:
+    with suppress(OSError):
+        return not is_in_backup(manifest, path) and bool(safe_walk.survey(Path(path), queue=False).personal)
+    return False
 
 
 def _mail_left_out(manifest: Manifest, user: User) -> list[str]:
     """Return the places outside the backup that have some of the user's mail."""
-
-    def is_left_out(path: str) -> bool:
-        return not any(is_below(path, folder) for folder in (*manifest.mounts, *manifest.files))
-
-    left_out = []
-    for place in mail_places(user):
-        with suppress(OSError):
-            if is_left_out(str(place)) and safe_walk.survey(place, queue=False).personal:
-                left_out.append(str(place))
+    left_out = [str(place) for place in mail_places(user) if _has_mail_outside(manifest, str(place))]
     for path in _other_parts_of_dbox(user):
-        if is_left_out(path) and safe_walk.has_content(Path(path)):
+        if not is_in_backup(manifest, path) and safe_walk.has_content(Path(path)):
             left_out.append(path)
     return left_out
 

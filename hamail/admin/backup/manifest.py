@@ -22,6 +22,14 @@ DUMPS = "databases"
 EDITION = 1  # This grows when an older hamail could no longer restore a backup.
 
 
+def describe_place(name: str, path: str) -> str:
+    whose = f" of {name}" if name else ""
+    return (
+        f"The mail{whose} in {path} is not backed up, because it is not on the storage. "
+        "Move it with hamailctl storage adopt, or add it to the backup's parameter also."
+    )
+
+
 class Dump(Struct, frozen=True, kw_only=True):
     resource: str
     agent: str
@@ -76,7 +84,9 @@ class Manifest(Struct, kw_only=True):
             sentences.append(sentence)
 
     def all_lacking(self) -> list[str]:
-        return list(dict.fromkeys(sentence for sentences in self.lacking.values() for sentence in sentences))
+        found = [sentence for sentences in self.lacking.values() for sentence in sentences]
+        found += [describe_place(name, path) for name, path in self.outside.items()]  # 0.3.0 has noted only these.
+        return list(dict.fromkeys(found))
 
     def in_tree(self, path: str | Path) -> Path | None:
         """Return the path in the backup of a real path on the storage, or None if it lies elsewhere."""
@@ -99,11 +109,7 @@ class Manifest(Struct, kw_only=True):
         warnings = []
         for user in self.busy_users:
             warnings.append(f"The mail of {user} changed without a pause, so its copy may lack a mail.")
-        for user, path in self.outside.items():
-            warnings.append(
-                f"The mail of {user} in {path} is not backed up, because it is not on the storage. "
-                "Move it with hamailctl storage adopt, or add it to the backup's parameter also."
-            )
+        warnings += self.all_lacking()
         for path in self.omitted:
             warnings.append(f"{path!r} was left out, because it is nested too deeply or is another file system.")
         return warnings

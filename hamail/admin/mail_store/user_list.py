@@ -1,6 +1,6 @@
 """Lists the users who have a mailbox, even if Dovecot's user database cannot list them."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hamail.admin.mail_store.users import Dovecot, User, mail_places
@@ -10,11 +10,17 @@ from hamail.services.dovecot.user_probe import MAILBOX_MARKS
 from hamail.system.programs import ProgramError, read_head
 
 
-def users_of(dovecot: Dovecot, *, strict: bool = False, earlier: Mapping[str, User] | None = None) -> dict[str, User]:
+def users_of(
+    dovecot: Dovecot,
+    *,
+    strict: bool = False,
+    earlier: Mapping[str, User] | None = None,
+    on_doubt: Callable[[str], None] = lambda _: None,
+) -> dict[str, User]:
     """Return the users who have a mailbox. Raises ProgramError if nothing shows who they are.
 
-    If the user database fails, the `earlier` users and those who can still be found are returned instead. With
-    `strict`, that is an error too.
+    If the user database fails, the `earlier` users and those who can still be found are returned instead, and
+    `on_doubt` receives its error. With `strict`, that is an error too.
     """
     listing = list_users(dovecot.host, dovecot.file)
     is_static = any(block.get("driver", block.name) == "static" for block in dovecot.config.walk("userdb"))
@@ -27,6 +33,8 @@ def users_of(dovecot: Dovecot, *, strict: bool = False, earlier: Mapping[str, Us
         has_substitute = not strict and bool(listing.fields or users)
         if not is_static and not has_substitute:
             raise ProgramError(listing.problem)
+        if not is_static:
+            on_doubt(listing.problem)
     daemons = {account.name for account in dovecot.host.accounts if not account.is_person}
     people = {}
     for name, fields in listing.fields.items():

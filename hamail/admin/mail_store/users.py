@@ -1,5 +1,6 @@
 """Works out from Dovecot's settings and user database where each user's mail is, and how it is stored."""
 
+import glob
 import grp
 import os
 import pwd
@@ -38,6 +39,7 @@ ESCAPE = "mailbox_list_storage_escape_char"
 SHARED_TEMPLATES_MAX = 20
 _RARE_VARIABLE = re.compile(r"%(?!L?[und]|\{(user|username|domain)\})")
 _OWNER_VARIABLE = re.compile(r"%%|%\{owner_|\$(user|domain)")  # Such a namespace shows other users' mail.
+_ANY_VARIABLE = re.compile(r"%+[-.\dA-Z]*(\{[^}]*\}|[a-z])")
 _CRYPT_SECRET = re.compile(r"(mail_)?crypt_\w*(password|curve|private_key\d*)|crypt_global_private_key/.*")
 USUAL_FOLDERS = {"mdbox": "mdbox", "sdbox": "sdbox", "Maildir": "maildir", "mail": "mbox", "Mail": "mbox"}
 DRIVER_ALIASES = {"dbox": "sdbox", "": "maildir", "auto": "maildir"}
@@ -58,6 +60,7 @@ class User(Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}  # What applies to all namespaces, such as the path of the attachments.
     # The namespaces whose folders belong to no user, described like `namespaces`. Their prefixes are in `ignored`.
     public: list[dict[str, str]] = []
+    shared: list[str] = []  # Glob patterns for the paths in which shared namespaces look for other users' mail.
 
 
 def mail_places(user: User) -> list[Path]:
@@ -149,6 +152,7 @@ class Namespaces(NamedTuple):
     own: list[dict[str, str]]  # Those that hold the user's own mail, the inbox's first.
     ignored: list[str]  # The prefixes of all other folders.
     public: list[dict[str, str]]
+    shared: list[str]
 
 
 class Dovecot:
@@ -168,6 +172,20 @@ class Dovecot:
             return None
         known = paths.look_up_users(self.host, self.file, [name])
         return next(iter(known.values()), None)
+
+    def own_users(self, users: Mapping[str, User]) -> dict[str, User]:
+        """Return those of a group's users to whom this Dovecot serves the described mailbox."""
+        described = self.describe(paths.list_users(self.host, self.file, more=users).fields)
+        return {name: user for name, user in users.items() if described.get(name) == user}
+
+    def foreign_namespaces(self) -> list[str]:
+        """Return the names of the namespaces that are public, shared or without files."""
+        names = []
+        for block in self.config.child_blocks("namespace"):
+            driver = _storage(self._settings, block, NO_HOME)["mail_driver"]
+            if block.get("type", "private") != "private" or driver in paths.WITHOUT_FILES:
+                names.append(block.name)
+        return names
 
     def describe(self, users: Mapping[str, Fields]) -> dict[str, User]:
         self._names = list(users)
@@ -215,6 +233,7 @@ class Dovecot:
             keys=[real(path) for path in self._key_files(settings)],
             settings=shared,
             public=namespaces.public,
+            shared=namespaces.shared,
         )
 
     def _shared_paths(self, settings: Fields) -> dict[str, str]:
@@ -251,7 +270,7 @@ class Dovecot:
         return blocks or [ConfigBlock("namespace", values={})]
 
     def _namespaces(self, settings: Fields, home: str) -> Namespaces:
-        found = Namespaces(own=[], ignored=[], public=[])
+        found = Namespaces(own=[], ignored=[], public=[], shared=[])
         expunged = settings.get("lazy_expunge") or settings.get("lazy_expunge_mailbox", "")
         for block in self._namespace_blocks(settings):
             if block.get("disabled") == "yes":
@@ -262,6 +281,8 @@ class Dovecot:
             is_own = has_files and block.get("type", "private") == "private"
             if has_files and not is_own and not _OWNER_VARIABLE.search(f"{space['mail_path']} {prefix}"):
                 found.public.append(space)
+            elif has_files and not is_own and space["mail_path"].startswith("/"):
+                found.shared.append(_ANY_VARIABLE.sub("*", glob.escape(space["mail_path"])))
             is_alias = any(space["mail_path"] == other["mail_path"] for other in found.own)
             holds_expunged = bool(expunged) and prefix == expunged
             if is_own and not is_alias and not holds_expunged:
