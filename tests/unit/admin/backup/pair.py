@@ -13,7 +13,7 @@ from hamail.admin.backup import choices, contents, handover, link_tree, scratch,
 from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions
 from hamail.admin.backup.repository import Repository
-from hamail.admin.mail_store import databases, store
+from hamail.admin.mail_store import databases, served, store
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.admin.procedure.model import Context
@@ -145,10 +145,21 @@ class Pair:
         patch.setattr("os.fsync", lambda _: None)
         for module in (link_tree, snapshot):  # Nothing changes the mail during a snapshot here.
             patch.setattr(module, "TICK_S", 0)
+        patch.setattr(served, "_ask_status", self._folder_status)
         patch.setattr(peers, "is_trusted", lambda _: True)
         patch.setattr(peers, "send", self._send_to_n2)
         for name in ("RESTIC_PASSWORD", "RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"):
             patch.delenv(name, raising=False)
+
+    def _folder_status(self, _dovecot, names):
+        rows = []
+        for name in self.dovecot.homes.keys() & names:
+            mails = mails_in(self.maildir(name))
+            next_uid = 1 + max((mail.uid for mail in mails), default=0)
+            rows.append(
+                {"username": name, "mailbox": "INBOX", "guid": "0", "messages": len(mails), "uidnext": next_uid}
+            )
+        return rows
 
     @contextmanager
     def on_n2(self):
