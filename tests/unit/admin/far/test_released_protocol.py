@@ -34,7 +34,7 @@ def answering(request):
 serve([answering(handler.request) for handler in server.handlers(Mock(), Mock(), {})], prefix=protocol.PREFIX)
 """
 RELEASED_FACTS = {"server", "expected_ms", "good_ms", "users", "waiting", "syncs", "queued", "ownerless", "error"}
-NEW_FACTS = set(FarFacts.__struct_fields__) - {*RELEASED_FACTS, "taken_over"}
+NEW_FIELDS = {*FarFacts.__struct_fields__, "public"} - {*RELEASED_FACTS, "taken_over"}
 
 
 @pytest.fixture(scope="module")
@@ -84,10 +84,10 @@ def samples_file(samples, tmp_path):
 
 
 def as_0_3_0_knows(file, part):
-    def without_new_facts(fields):
-        return {name: value for name, value in fields.items() if name not in NEW_FACTS}
+    def without_new_fields(fields):
+        return {name: value for name, value in fields.items() if name not in NEW_FIELDS}
 
-    return {name: sample[part] for name, sample in json.loads(file.read_text(), object_hook=without_new_facts).items()}
+    return {name: sample[part] for name, sample in json.loads(file.read_text(), object_hook=without_new_fields).items()}
 
 
 def test_a_far_server_of_0_3_0_knows_no_request_without_a_sample(released, samples, samples_file):
