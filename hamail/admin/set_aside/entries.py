@@ -1,0 +1,162 @@
+"""Creates, lists and removes the entries of set-aside mail.
+
+Each mount point has a folder FOLDER, which only root can enter. An entry is a subfolder of it, with a description and
+a tree that mirrors the mount point. Backups leave FOLDER out, and a full restore leaves it alone.
+"""
+
+import os
+import secrets
+import stat
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.admin.mail_store.users import User
+from hamail.services.backup.settings import make_private_folder
+from hamail.system import safe_walk
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.holds import RESTORE_JOURNAL
+
+FOLDER = ".hamail-set-aside"
+DESCRIPTION = "entry.json"
+TREE = "tree"
+KEPT_DAYS = 30
+KEPT_MS = KEPT_DAYS * 86_400_000
+# hamail 0.3.0 has set the storage aside here, without a description.
+RELEASED_FOLDER = Path(RESTORE_JOURNAL).parent.name
+RELEASED_TREE = "storage"
+
+
+class Entry(Struct, frozen=True, kw_only=True):
+    name: str
+    time_ms: int
+    reason: str
+    users: dict[str, User] = {}  # Their paths are those that the tree mirrors.
+    mails: int | None = None  # The mails of a whole tree are not counted.
+    expires_ms: int | None = None  # What 0.3.0 has set aside stays until the administrator removes it.
+
+    @property
+    def is_tree(self) -> bool:
+        return self.mails is None
+
+    def folder(self, mount: Path) -> Path:
+        return mount / (RELEASED_FOLDER if self.expires_ms is None else FOLDER) / self.name
+
+    def tree(self, mount: Path) -> Path:
+        return self.folder(mount) / (RELEASED_TREE if self.expires_ms is None else TREE)
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+def new_name() -> str:
+    return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(3)}"
+
+
+def new_entry(reason: str, users: Mapping[str, User], *, mails: int | None = None, name: str = "") -> Entry:
+    """Return the description of an entry that is not stored yet."""
+    now_ms = _now_ms()
+    return Entry(
+        name=name or new_name(),
+        time_ms=now_ms,
+        reason=reason,
+        users=dict(users),
+        mails=mails,
+        expires_ms=now_ms + KEPT_MS,
+    )
+
+
+def begin_tree(mounts: Sequence[Path], reason: str, users: Mapping[str, User], name: str = "") -> Entry:
+    """Create an entry into whose trees the caller renames files. If it exists already, it is returned as it is."""
+    entry = _read(mounts[0] / FOLDER / name) if name else None
+    entry = entry or new_entry(reason, users, name=name)
+    for mount in mounts:
+        for folder in (mount / FOLDER, entry.folder(mount), entry.tree(mount)):
+            make_private_folder(folder)
+            RealDisk().sync_directory(folder.parent)
+        write_atomically(RealDisk(), entry.folder(mount) / DESCRIPTION, msgspec.json.encode(entry))
+    return entry
+
+
+def publish(mount: Path, entry: Entry, draft: Path) -> None:
+    """Make an entry of a folder on the same file system that holds its tree. It appears whole and durably."""
+    (draft / DESCRIPTION).write_bytes(msgspec.json.encode(entry))
+    draft.chmod(0o700)
+    make_private_folder(mount / FOLDER)
+    with safe_walk.open_folder(draft) as descriptor:
+        safe_walk.sync_file_system(descriptor)
+    draft.rename(entry.folder(mount))
+    RealDisk().sync_directory(mount / FOLDER)
+
+
+def _subfolders(top: Path) -> Iterator[Path]:
+    """A user may own the mount point, and may have put a link or a folder of their own in the place of `top`."""
+    try:
+        status = top.lstat()
+    except FileNotFoundError:
+        return
+    if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():
+        yield from (folder for folder in top.iterdir() if folder.is_dir())
+
+
+def _read(folder: Path) -> Entry | None:
+    try:
+        entry = msgspec.json.decode((folder / DESCRIPTION).read_bytes(), type=Entry)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
+    return msgspec.structs.replace(entry, name=folder.name)
+
+
+def _describe(folder: Path) -> Entry:
+    """An entry whose description is lost may still hold mail."""
+    entry = _read(folder)
+    if entry is not None:
+        return entry
+    time_ms = folder.stat().st_mtime_ns // 1_000_000
+    return Entry(name=folder.name, time_ms=time_ms, reason="an unknown command", expires_ms=time_ms + KEPT_MS)
+
+
+def list_entries(mounts: Sequence[Path]) -> list[Entry]:
+    """Return the entries, the newest first."""
+    found = {}
+    for mount in reversed(mounts):
+        for folder in _subfolders(mount / RELEASED_FOLDER):
+            if (folder / RELEASED_TREE).is_dir():
+                time_ms = (folder / RELEASED_TREE).stat().st_mtime_ns // 1_000_000
+                found[folder.name] = Entry(name=folder.name, time_ms=time_ms, reason="restore --all")
+        for folder in _subfolders(mount / FOLDER):
+            found[folder.name] = _describe(folder)
+    return sorted(found.values(), key=lambda entry: (entry.time_ms, entry.name), reverse=True)
+
+
+def remove_entry(mounts: Sequence[Path], entry: Entry) -> None:
+    """The description goes last, so that an interrupted removal does not make the entry younger."""
+    for mount in reversed(mounts):
+        folder = entry.folder(mount)
+        if folder not in _subfolders(folder.parent):
+            continue
+        with safe_walk.open_folder(folder) as descriptor:
+            for path in sorted(folder.iterdir(), key=lambda path: path.name == DESCRIPTION):
+                safe_walk.remove(descriptor, path.name)
+        folder.rmdir()
+
+
+def expire(mounts: Sequence[Path]) -> list[Entry]:
+    """Remove the entries whose time is over, and return them. An unfinished restore may still need its entry."""
+    if (mounts[0] / RESTORE_JOURNAL).exists():
+        return []
+    now_ms = _now_ms()
+    expired = [entry for entry in list_entries(mounts) if entry.expires_ms is not None and entry.expires_ms <= now_ms]
+    for entry in expired:
+        remove_entry(mounts, entry)
+    return expired
+
+
+def held_bytes(mounts: Sequence[Path]) -> int:
+    """Return the disk space of all entries. This walks through them."""
+    folders = [entry.folder(mount) for entry in list_entries(mounts) for mount in mounts]
+    return sum(safe_walk.survey(folder, queue=False).space for folder in folders)

@@ -1,0 +1,47 @@
+"""Writes mails of any mailbox into a plain Maildir. So the mailbox's own settings are only used to read it."""
+
+import os
+import string
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.admin.backup.mail_reader import Mail, Mailbox
+
+BATCH_MAILS = 2000  # This limits the length of a command line.
+FLAG_LETTERS = {"\\Draft": "D", "\\Flagged": "F", "\\Answered": "R", "\\Seen": "S", "\\Deleted": "T"}
+
+
+def batches(mails: Collection[Mail]) -> Iterator[tuple[str, ...]]:
+    """Yield the searches that together find exactly these mails."""
+    uids = defaultdict(list)
+    for mail in sorted(mails):
+        uids[mail.folder_id].append(str(mail.uid))
+    for folder_id, numbers in uids.items():
+        for start in range(0, len(numbers), BATCH_MAILS):
+            yield "mailbox-guid", folder_id, "uid", ",".join(numbers[start : start + BATCH_MAILS])
+
+
+def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> None:
+    """Write mails into a new Maildir folder, with their flags and the times of their arrival."""
+    for name in ("cur", "new", "tmp"):
+        (maildir / name).mkdir(parents=True)
+    flags: dict[Mail, list[str]] = {}
+    times: dict[Mail, bytes] = {}
+    for query in batches(mails):
+        flags.update((mail, value.decode(errors="replace").split()) for mail, value in source._fetch("flags", *query))
+        times.update(source._fetch("date.received.unixtime", *query))
+    keywords = sorted({flag for names in flags.values() for flag in names if not flag.startswith("\\")})
+    keyword_letters = dict(zip(keywords, string.ascii_lowercase, strict=False))  # Maildir has no more than these.
+    lines = [f"{number} {keyword}\n" for number, keyword in enumerate(keyword_letters)]
+    (maildir / "dovecot-keywords").write_text("".join(lines))
+    letters = FLAG_LETTERS | keyword_letters
+    for query in batches(mails):
+        for mail, text in source._fetch("text", *query):
+            suffix = "".join(sorted(letters.get(flag, "") for flag in flags.get(mail, ())))
+            file = maildir / "cur" / f"{mail.uid}.{mail.folder_id}.hamail:2,{suffix}"
+            file.write_bytes(text)
+            with suppress(KeyError, ValueError):
+                arrival_s = int(times[mail])
+                os.utime(file, (arrival_s, arrival_s))

@@ -1,0 +1,130 @@
+"""Sets chosen mails of one user aside, in an mdbox of their own. The functions raise HamailError or OSError."""
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamail.admin.backup.mail_reader import Mail, Mailbox
+from hamail.admin.backup.mailboxes import live_secrets
+from hamail.admin.backup.reader_config import ReaderConfig
+from hamail.admin.backup.scratch import handed_over, room_in, scratch_folder, space_for
+from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.users import ESCAPE, User
+from hamail.admin.set_aside import encryption, entries
+from hamail.admin.set_aside.export import batches, export_folder
+from hamail.admin.set_aside.work_folder import work_folder
+from hamail.core.wording.render import format_bytes
+from hamail.system import safe_walk
+from hamail.system.errors import SetupError
+
+MAIL = "hamail-set-aside"  # The folder in the tree that holds the mdboxes.
+ARRIVING = "hamail-arriving"
+
+
+def _stored_user(user: User, mount: Path) -> User:
+    """Return the user as the entry has it. Each namespace keeps its prefix, so that folders keep their names."""
+    namespaces = []
+    for number, space in enumerate(user.namespaces):
+        naming = {key: space[key] for key in ("prefix", "separator", ESCAPE) if key in space}
+        namespaces.append({**naming, "mail_driver": "mdbox", "mail_path": str(mount / MAIL / str(number))})
+    folder = str(mount / MAIL)
+    groups = {key: value for key, value in user.settings.items() if key == "mail_access_groups"}
+    return User(uid=user.uid, gid=user.gid, home=folder, paths=[folder], namespaces=namespaces, settings=groups)
+
+
+def _writable_mailbox(store: Store, name: str, user: User, tree: Path, progress: Progress) -> Mailbox:
+    """Create an empty mailbox in the tree. Its configuration and its home lie in the work folder above."""
+    mount = store.mounts[0]
+    work = tree.parent.parent
+    stored = _stored_user(user, mount)
+    for folder in (work / "home", tree / MAIL):
+        safe_walk.make_folder(folder, user.uid, user.gid, 0o700)
+    secrets = live_secrets(store, name)
+    key = encryption.load_global_key(Path(user.keys[0]), secrets) if user.keys else None
+    if key is not None:
+        stored = replace(stored, keys=user.keys[:1])
+    elif user.keys or secrets:
+        key = encryption.make_own_key(tree / encryption.OWN_KEY, secrets)
+        stored = replace(stored, keys=[str(mount / encryption.OWN_KEY)])
+        secrets = encryption.secrets_for_own_key(secrets)
+
+    def find(path: str) -> Path:
+        return Path(path) if path in user.keys else tree / Path(path).relative_to(mount)
+
+    text = ReaderConfig(stored, work / "home", secrets, find).text()
+    if key is not None:
+        text += encryption.encrypting_settings(key, work / "public.key")
+    config = work / "dovecot.conf"
+    config.touch(0o600)
+    config.write_text(text)
+    return Mailbox(name, stored, str(config), progress, {"USER": name, "HOME": str(work / "home")})
+
+
+@contextmanager
+def receiving(store: Store, name: str, user: User, reason: str, progress: Progress) -> Iterator[Mailbox]:
+    """Provide an empty mailbox. What it holds when the block ends without an error becomes an entry."""
+    with work_folder(store.mounts[0]) as work:
+        draft = work / "entry"
+        for folder in (draft, draft / entries.TREE):
+            safe_walk.make_folder(folder, mode=0o711)
+        mailbox = _writable_mailbox(store, name, user, draft / entries.TREE, progress)
+        os.chown(work, -1, user.gid)
+        work.chmod(0o710)
+        yield mailbox
+        mailbox.change("purge")
+        mails = len(mailbox.guids())
+        if mailbox.error:
+            raise SetupError(f"the mail of {name} cannot be set aside: {mailbox.error}")
+        if mails:
+            entries.publish(store.mounts[0], entries.new_entry(reason, {name: mailbox.user}, mails=mails), draft)
+
+
+def keep_mails(store: Store, source: Mailbox, mails: Collection[Mail], reason: str) -> list[Mail]:
+    """Copy mails into a new entry, with their folders, flags and dates. Return those that could not be read."""
+    if not mails:
+        return []
+    for query in batches(mails):
+        source.read(*query)
+    by_folder = defaultdict(list)
+    for mail in sorted(mails):  # A folder comes before its subfolders.
+        if mail in source.contents:
+            by_folder[mail.folder].append(mail)
+    needed = space_for(source.contents[mail].size for mail in mails if mail in source.contents)
+    if needed > room_in(store.mounts[0]):
+        raise SetupError(f"{store.mounts[0]} cannot spare {format_bytes(needed)} to set mail of {source.name} aside")
+    with receiving(store, source.name, source.user, reason, source.progress) as kept:
+        for number, chosen in enumerate(by_folder.values()):
+            _copy_folder(store, source, chosen, kept, f"{ARRIVING}-{number}")
+        kept.read()
+    return _not_arrived(source, mails, kept)
+
+
+def _copy_folder(store: Store, source: Mailbox, mails: list[Mail], kept: Mailbox, draft_name: str) -> None:
+    """The mails arrive in a folder `draft_name`, which is then renamed. They stay there if mdbox rejects the name."""
+    folder = mails[0].folder
+    if folder == "INBOX":
+        subfolder = ""
+    else:
+        subfolder = f".{draft_name}"
+    with scratch_folder(store.mounts, space_for(source.contents[mail].size for mail in mails)) as scratch:
+        export_folder(source, mails, scratch / "maildir" / subfolder)
+        with handed_over(scratch / "maildir", source.user) as maildir:
+            kept.run("import", f"maildir:{maildir}", "", "all")  # The comparison finds what has not arrived.
+    if subfolder:
+        kept.run("mailbox rename", kept.user.namespaces[0].get("prefix", "") + draft_name, folder)
+
+
+def _not_arrived(source: Mailbox, mails: Collection[Mail], kept: Mailbox) -> list[Mail]:
+    arrived = Counter(content.digest for content in kept.contents.values())
+    absent = []
+    for mail in sorted(mails):
+        content = source.contents.get(mail)
+        if content is not None and arrived[content.digest]:
+            arrived[content.digest] -= 1
+        else:
+            absent.append(mail)
+    return absent

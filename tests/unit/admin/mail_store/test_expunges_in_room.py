@@ -1,0 +1,65 @@
+"""Dovecot's own logs tell a client's deletion from a loss."""
+
+import pytest
+
+from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.mail_store.expunges import mark_logs, read_deletions
+from hamail.admin.mail_store.users import find_user
+from tests.unit.admin.backup.room import CONFIG, MOUNT, Room, inside, quiet, tokens_in
+
+ROTATING = "mail_index_log_rotate_min_size = 1\nmail_index_log_rotate_min_age = 0"
+
+
+def live(name):
+    return Mailbox.live(find_user([str(CONFIG)], name), quiet)
+
+
+def listed(mailbox):
+    """Return what `covers` needs for each token."""
+    guids = mailbox.guids()
+    texts = mailbox._fetch("text")
+    return {tokens_in(text.decode())[0]: (mail.folder_id, mail.uid, guids[mail].decode()) for mail, text in texts}
+
+
+def deleted(mailbox, mails, since=None):
+    deletions = read_deletions(mailbox, since)
+    return sorted(token for token, mail in mails.items() if deletions.covers(*mail))
+
+
+def story(form, apart):
+    room = Room(form, ["ann"], apart=apart)
+    early, by_imap, moved, lost = room.fill(20)["ann"][::5]
+    mailbox = live("ann")
+    mails = listed(mailbox)
+    in_projects = room.tokens("ann", "mailbox", "Projects")
+    in_sent = room.tokens("ann", "mailbox", "Sent")
+    room.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", "uid", str(mails[early][1]))
+    room.doveadm("mailbox", "delete", "-u", "ann", "Sent")
+    marks = mark_logs([MOUNT])
+    client = room.imap("ann")
+    client.select("INBOX")
+    client.uid("STORE", str(mails[by_imap][1]), "+FLAGS", "\\Deleted")
+    client.expunge()
+    client.uid("MOVE", str(mails[moved][1]), "Trash")
+    client.delete("Projects")
+    client.logout()
+    if form != "mdbox":
+        (file,) = [path for path in room.home("ann").rglob("*") if path.is_file() and is_mail(path, lost)]
+        file.unlink()
+    room.doveadm("force-resync", "-u", "ann", "INBOX", check=False) if form == "sdbox" and apart else None
+    room.doveadm("fetch", "-u", "ann", "text", "all", check=False)
+    assert lost not in deleted(mailbox, mails)
+    if form != "sdbox":  # It rebuilds the index when a file is lost, which starts a new log.
+        assert deleted(mailbox, mails) == sorted([early, by_imap, moved, *in_projects, *in_sent])
+        assert deleted(mailbox, mails, marks) == sorted([by_imap, moved, *in_projects])
+    else:
+        print("SDBOX", deleted(mailbox, mails), [early, by_imap, moved])
+
+
+def is_mail(path, token):
+    return f"TOKEN-{token}\n".encode() in path.read_bytes()
+
+
+@pytest.mark.parametrize(("form", "apart"), [("maildir", False), ("maildir", True), ("mdbox", False), ("sdbox", False)])
+def test_only_deletions_by_clients_are_known(form, apart):
+    inside(story, form, apart)
