@@ -1,15 +1,16 @@
 """Writes mails of any mailbox into a plain Maildir. So the mailbox's own settings are only used to read it."""
 
 import os
+import re
 import string
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin.backup.mail_reader import Mail, Mailbox
 
 BATCH_MAILS = 2000  # This limits the length of a command line.
+DETAILS = re.compile(r"(?m)^uid=(\d+) date\.received\.unixtime=(\d+) flags=(.*)$")
 FLAG_LETTERS = {"\\Draft": "D", "\\Flagged": "F", "\\Answered": "R", "\\Seen": "S", "\\Deleted": "T"}
 
 
@@ -24,14 +25,16 @@ def batches(mails: Collection[Mail]) -> Iterator[tuple[str, ...]]:
 
 
 def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> None:
-    """Write mails into a new Maildir folder, with their flags and the times of their arrival."""
+    """Write mails of one folder into a new Maildir folder, with their flags and the times of their arrival."""
     for name in ("cur", "new", "tmp"):
         (maildir / name).mkdir(parents=True)
-    flags: dict[Mail, list[str]] = {}
-    times: dict[Mail, bytes] = {}
+    flags: dict[int, list[str]] = {}
+    arrivals_s: dict[int, int] = {}
     for query in batches(mails):
-        flags.update((mail, value.decode(errors="replace").split()) for mail, value in source._fetch("flags", *query))
-        times.update(source._fetch("date.received.unixtime", *query))
+        listing = source.run("fetch", "uid date.received.unixtime flags", *query).stdout
+        for uid, arrival_s, names in DETAILS.findall(listing):
+            flags[int(uid)] = names.split()
+            arrivals_s[int(uid)] = int(arrival_s)
     keywords = sorted({flag for names in flags.values() for flag in names if not flag.startswith("\\")})
     keyword_letters = dict(zip(keywords, string.ascii_lowercase, strict=False))  # Maildir has no more than these.
     lines = [f"{number} {keyword}\n" for number, keyword in enumerate(keyword_letters)]
@@ -39,9 +42,8 @@ def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> No
     letters = FLAG_LETTERS | keyword_letters
     for query in batches(mails):
         for mail, text in source._fetch("text", *query):
-            suffix = "".join(sorted(letters.get(flag, "") for flag in flags.get(mail, ())))
+            suffix = "".join(sorted(letters.get(flag, "") for flag in flags.get(mail.uid, ())))
             file = maildir / "cur" / f"{mail.uid}.{mail.folder_id}.hamail:2,{suffix}"
             file.write_bytes(text)
-            with suppress(KeyError, ValueError):
-                arrival_s = int(times[mail])
-                os.utime(file, (arrival_s, arrival_s))
+            if mail.uid in arrivals_s:
+                os.utime(file, (arrivals_s[mail.uid], arrivals_s[mail.uid]))

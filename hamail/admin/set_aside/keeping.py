@@ -106,10 +106,7 @@ def keep_mails(store: Store, source: Mailbox, mails: Collection[Mail], reason: s
 def _copy_folder(store: Store, source: Mailbox, mails: list[Mail], kept: Mailbox, draft_name: str) -> None:
     """The mails arrive in a folder `draft_name`, which is then renamed. They stay there if mdbox rejects the name."""
     folder = mails[0].folder
-    if folder == "INBOX":
-        subfolder = ""
-    else:
-        subfolder = f".{draft_name}"
+    subfolder = "" if folder == "INBOX" else f".{draft_name}"
     with scratch_folder(store.mounts, space_for(source.contents[mail].size for mail in mails)) as scratch:
         export_folder(source, mails, scratch / "maildir" / subfolder)
         with handed_over(scratch / "maildir", source.user) as maildir:

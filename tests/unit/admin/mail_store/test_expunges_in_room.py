@@ -7,8 +7,6 @@ from hamail.admin.mail_store.expunges import mark_logs, read_deletions
 from hamail.admin.mail_store.users import find_user
 from tests.unit.admin.backup.room import CONFIG, MOUNT, Room, inside, quiet, tokens_in
 
-ROTATING = "mail_index_log_rotate_min_size = 1\nmail_index_log_rotate_min_age = 0"
-
 
 def live(name):
     return Mailbox.live(find_user([str(CONFIG)], name), quiet)
@@ -43,17 +41,21 @@ def story(form, apart):
     client.uid("MOVE", str(mails[moved][1]), "Trash")
     client.delete("Projects")
     client.logout()
-    if form != "mdbox":
-        (file,) = [path for path in room.home("ann").rglob("*") if path.is_file() and is_mail(path, lost)]
-        file.unlink()
-    room.doveadm("force-resync", "-u", "ann", "INBOX", check=False) if form == "sdbox" and apart else None
-    room.doveadm("fetch", "-u", "ann", "text", "all", check=False)
-    assert lost not in deleted(mailbox, mails)
-    if form != "sdbox":  # It rebuilds the index when a file is lost, which starts a new log.
-        assert deleted(mailbox, mails) == sorted([early, by_imap, moved, *in_projects, *in_sent])
-        assert deleted(mailbox, mails, marks) == sorted([by_imap, moved, *in_projects])
-    else:
-        print("SDBOX", deleted(mailbox, mails), [early, by_imap, moved])
+    if form == "maildir":
+        lose(room, lost)
+    assert deleted(mailbox, mails) == sorted([early, by_imap, moved, *in_projects, *in_sent])
+    assert deleted(mailbox, mails, marks) == sorted([by_imap, moved, *in_projects])
+    if form != "maildir":
+        lose(room, lost)
+        assert set(deleted(mailbox, mails)) <= {early, by_imap, moved, *in_projects, *in_sent}
+
+
+def lose(room, token):
+    (file,) = [path for path in room.home("ann").rglob("*") if path.is_file() and is_mail(path, token)]
+    file.unlink()
+    for _ in range(2):  # Dovecot notices the loss, and then repairs its index.
+        room.doveadm("fetch", "-u", "ann", "text", "all", check=False)
+    assert token not in room.tokens("ann")
 
 
 def is_mail(path, token):

@@ -1,6 +1,7 @@
 """Mail is set aside and opened again with a real Dovecot."""
 
 import os
+import re
 import subprocess
 
 import pytest
@@ -41,7 +42,8 @@ crypt_user_key_password = hidden"""
 
 
 def described(mailbox, *query):
-    return sorted(mailbox.run("fetch", "mailbox flags date.received hdr.subject", *query).stdout.split("\n\n"))
+    listing = mailbox.run("fetch", "mailbox flags date.received hdr.subject", *query).stdout
+    return sorted(re.sub(r" ?\\Recent", "", listing).splitlines())
 
 
 def files_in(folder):
@@ -60,9 +62,7 @@ def chosen(form):
     assert (entry.mails, list(entry.users)) == (5, ["ann"])
     stored = files_in(MOUNT / entries.FOLDER)
     with open_mailbox(room.store, entry, "ann", quiet) as mailbox:
-        assert [text.replace("\\Recent ", "").replace(" \\Recent", "") for text in described(mailbox, "all")] == [
-            text.replace("\\Recent ", "").replace(" \\Recent", "") for text in before
-        ]
+        assert described(mailbox, "all") == before, (described(mailbox, "all"), before)
     assert files_in(MOUNT / entries.FOLDER) == stored
     assert subprocess.run(["ls", entry.folder(MOUNT)], user=UID, capture_output=True, check=False).returncode
     assert not os.listdir(MOUNT / ".hamail-scratch")
