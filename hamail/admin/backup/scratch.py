@@ -1,10 +1,12 @@
-"""Private folders in which a backup is unpacked, and the room for them. A later run removes what a killed one left."""
+"""Private folders in which a backup is unpacked, and the room for them.
 
-import os
+They may hold decrypted mail. So each has a process that removes it if the command is killed. What is left even so is
+removed by the storage's monitor, at the next boot, or by the next command that needs such a folder.
+"""
+
 import shutil
-import stat
+import subprocess
 import tempfile
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -12,14 +14,17 @@ from pathlib import Path
 from hamail.admin.mail_store.room import has_spare_inodes, spare_bytes
 from hamail.admin.mail_store.users import User
 from hamail.core.wording.render import format_bytes
+from hamail.services.backup import scratch_places as places
+from hamail.services.job import units
 from hamail.system import locks, programs
 from hamail.system.errors import SetupError
 from hamail.system.safe_walk import BLOCK
 
-SCRATCH = Path("/var/cache/hamail-restore")
-ON_STORAGE = ".hamail-scratch"
-PREFIX = "run-"
-UNUSED_S = 60  # A folder is locked just after its creation. So only an empty one of this age is surely a leftover.
+SCRATCH = places.SCRATCH
+ON_STORAGE = places.ON_STORAGE
+PREFIX = places.PREFIX
+# The input of this script ends when the command ends, however that happens.
+_REMOVE_AFTERWARDS = 'echo ready; read -r _; exec rm -rf --one-file-system -- "$1"'
 
 
 def room_in(folder: Path) -> int:
@@ -37,28 +42,16 @@ def space_for(sizes: Iterable[int]) -> int:
 
 def scratch_places(mounts: Sequence[Path]) -> list[Path]:
     """Return the folders in which a backup may be unpacked, after removing what killed runs have left in them."""
-    places = [SCRATCH.resolve(), *(mount / ON_STORAGE for mount in mounts)]
-    # A user may own a mount point, and may have put a link or a folder of their own there.
-    places = [place for place in places if not os.path.lexists(place) or _is_own_folder(place)]
-    for place in places:
+    own_places = places.own_places(mounts, SCRATCH)
+    for place in own_places:
         remove_leftovers(place, PREFIX)
-    return places
-
-
-def _is_own_folder(path: Path) -> bool:
-    found = path.lstat()
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
+    return own_places
 
 
 def remove_leftovers(place: Path, prefix: str) -> None:
-    for folder in place.glob(f"{prefix}*"):
+    for folder in places.leftovers_in(place, prefix):
         with suppress(FileNotFoundError):
-            if _is_own_folder(folder) and not _may_be_new(folder) and not locks.is_locked(folder):
-                shutil.rmtree(folder)
-
-
-def _may_be_new(folder: Path) -> bool:
-    return not any(folder.iterdir()) and abs(time.time() - folder.stat().st_mtime) < UNUSED_S
+            shutil.rmtree(folder)
 
 
 def choose_place(mounts: Sequence[Path], size: int) -> Path:
@@ -86,11 +79,35 @@ def scratch_folder(mounts: Sequence[Path], size: int) -> Iterator[Path]:
 def private_folder(place: Path, prefix: str) -> Iterator[Path]:
     """The lock shows that the folder is in use. It ends with the process, even if that is killed."""
     folder = Path(tempfile.mkdtemp(prefix=prefix, dir=place))
-    with locks.locked(folder, wait_s=0):
+    with locks.locked(folder, wait_s=0), _removed_after_kill(folder):
         try:
             yield folder
         finally:
             shutil.rmtree(folder)
+
+
+@contextmanager
+def _removed_after_kill(folder: Path) -> Iterator[None]:
+    """On the storage, the remover ends with the group, so that it never delays a move. The next node takes over."""
+    argv = ["sh", "-c", _REMOVE_AFTERWARDS, "sh", str(folder.absolute())]
+    if folder.parent.name != ON_STORAGE:
+        argv = units.outside_of_jobs(argv)
+    remover = subprocess.Popen(
+        argv,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        env=programs.CLEAN_ENVIRONMENT,
+        cwd="/",
+        start_new_session=True,
+    )
+    with remover:
+        assert remover.stdout is not None
+        remover.stdout.readline()
+        try:
+            yield
+        finally:
+            remover.kill()  # A process that was forked meanwhile may keep its input open.
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from hamail.admin.backup import counted_links
 from hamail.admin.backup.held_space import is_needed_for_mail
-from hamail.admin.mail_store.room import is_short
 from hamail.admin.mail_store.store import run_file
 from hamail.ocf.disk_space import free_space
 from hamail.services.backup.snapshot_folder import FOLDER, LENT, discard_one, names_in
@@ -49,7 +48,7 @@ def tidy_folder(mount: Path, name: str) -> None:
             return
         discard_one(mount, name)
     is_unused = name != FOLDER and not _is_younger(folder, FURTHER_UNUSED_S)
-    if is_unused or is_short(mount) or free_space(str(mount)).nearly_full:
+    if is_unused or free_space(str(mount)).nearly_full:
         discard_one(mount, name)
     counted_links.let_go(mount, name)
 

@@ -63,8 +63,7 @@ class Store:
 
     @property
     def common_lock(self) -> Path:
-        """Backups and restores share this lock. A full restore has it alone, as has each command of hamail 0.3.0."""
-        return run_file(f"{self.group.name}.lock")
+        return common_lock_of(self.group.name)
 
     @property
     def change_lock(self) -> Path:
@@ -83,6 +82,11 @@ class Store:
 def run_file(name: str) -> Path:
     RUN.mkdir(0o700, exist_ok=True)
     return RUN / name
+
+
+def common_lock_of(group: str) -> Path:
+    """Backups and restores share this lock. A full restore has it alone, as has each command of hamail 0.3.0."""
+    return run_file(f"{group}.lock")
 
 
 def wait_for_lock(file: Path, progress: Progress, *, shared: bool = False) -> AbstractContextManager[int]:

@@ -29,6 +29,7 @@ from hamail.services.filesystem import (
     mountpoint,
     restore_detection,
     storage_check,
+    tidying,
 )
 from hamail.services.filesystem.claim_file import Claim
 from hamail.services.filesystem.ext4 import mmp_in_use, read_superblock
@@ -423,6 +424,7 @@ def monitor(call: Call) -> Code | None:
         raise Failure(Code.GENERIC, f"{directory} has become read-only after storage errors: see the kernel log")
     measurements.write_readings(call, "space", measurements.space_readings("storage", result.space, directory))
     restore_detection.monitor_claim(call, directory)
+    tidying.launch_if_due(call, directory, result.space)
     raise_storage_alerts(call, mount, result)
     # Warn about low space only if another cluster manager runs this agent, because hamaild checks the space itself.
     if result.space.nearly_full and not call.meta("hamail_group"):

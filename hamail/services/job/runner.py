@@ -27,7 +27,7 @@ def run_unit(job: Job) -> None:
     if not require_unit(job.unit).down:
         raise Failure(Code.GENERIC, f"{job.unit} is already running, but hamail has not started it")
     job_slice = units.slice_name(job.group, job.name)
-    lines = ["[Unit]", FORGET_FAILURE, "[Service]", f"Slice={job_slice}", *ONE_RUN, *scheduler.LOW_PRIORITY]
+    lines = ["[Unit]", FORGET_FAILURE, "[Service]", f"Slice={job_slice}", *ONE_RUN, *units.LOW_PRIORITY]
     drop_in(job.unit).parent.mkdir(exist_ok=True)
     drop_in(job.unit).write_text("\n".join(lines) + "\n")
     # systemd reads the files of an idle unit when it is next used, so a reload is rarely needed.

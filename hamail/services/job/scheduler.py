@@ -34,7 +34,6 @@ ATTEMPTS_MAX = 3  # A job that is interrupted this often in a row has failed. It
 READ_S = 2.0
 KILL_S = 0.3
 KILL_POLL_S = 0.005
-LOW_PRIORITY = ("Nice=10", "IOSchedulingClass=best-effort", "IOSchedulingPriority=7", "OOMScoreAdjust=500")
 T = TypeVar("T")
 
 
@@ -186,7 +185,7 @@ def launch(job: Job, module: str = f"{__package__}.runner") -> None:
     saved_state.write_note(note(job, "launched"))
     argv = ["systemd-run", "--quiet", "--collect", f"--unit=hamail-job-{job.group}:{job.name}.service"]
     argv += [f"--slice={units.slice_name(job.group, job.name)}", f"--description=hamail job {job.name} of {job.group}"]
-    argv += [f"--property={setting}" for setting in (*LOW_PRIORITY, "KillSignal=SIGKILL")]
+    argv += [f"--property={setting}" for setting in (*units.LOW_PRIORITY, "KillSignal=SIGKILL")]
     done = commands.run([*argv, sys.executable, "-Im", module, str(note_file(job, "settings"))], 5)
     if done.code:
         raise Failure(Code.GENERIC, f"systemd cannot start it: {done.last_line}")

@@ -16,6 +16,7 @@ from hamail.system.processes import Process, send_signal
 from hamail.system.programs import CLEAN_ENVIRONMENT
 
 ALL_JOBS = "hamailjobs"
+LOW_PRIORITY = ("Nice=10", "IOSchedulingClass=best-effort", "IOSchedulingPriority=7", "OOMScoreAdjust=500")
 # This script runs outside the slice. Its input ends when the command ends, and the file $1 shows that it was killed.
 _EXPLAIN = 'cd /; read -r _; [ ! -e "$1" ] || echo "$2" >&2'
 
@@ -78,6 +79,13 @@ def leave_login_session() -> None:
     if not systemd_units.systemd_runs() or ALL_JOBS in Path("/proc/self/cgroup").read_text():
         return
     _move_to_scope("system.slice", lambda: [root / "system.slice" for root in systemd_units.CGROUP_ROOTS])
+
+
+def outside_of_jobs(argv: list[str]) -> list[str]:
+    """Return the command line for a child process that must outlive a stop of the group."""
+    if not systemd_units.systemd_runs() or ALL_JOBS not in Path("/proc/self/cgroup").read_text():
+        return argv
+    return ["systemd-run", "--quiet", "--scope", "--collect", "--slice=system.slice", *argv]
 
 
 def _move_to_scope(parent_slice: str, slice_folders: Callable[[], list[Path]]) -> None:

@@ -1,0 +1,78 @@
+"""Lets the storage's monitor launch `hamail.admin.backup.tidy` when that has something to do.
+
+The storage does this, not the backup's resource, because snapshots and set-aside mail also exist without one.
+"""
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.ocf import commands, saved_state, systemd_units
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Failure
+from hamail.ocf.disk_space import FreeSpace
+from hamail.services.backup import activity, scratch_places, snapshot_folder
+from hamail.services.job import units
+from hamail.system.processes import boottime_s
+from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
+
+PROGRAM = "hamail.admin.backup.tidy"
+SET_ASIDE = ".hamail-set-aside"
+URGENT_S = 15.0
+USUAL_S = 900.0
+PAUSE_FACTOR = 20  # On a large store, tidying takes at most a twentieth of the time.
+LIMIT_S = 2.0
+
+
+def launch_if_due(call: Call, directory: str, space: FreeSpace) -> None:
+    """Nothing here makes the monitor fail, and it touches the storage only through a child process."""
+    group = call.meta("hamail_group")
+    mounts = sorted(map(os.path.normpath, call.meta("hamail_mounts").splitlines()))
+    if call.probe or not group or not mounts or call.remaining_s() < 4 * LIMIT_S:
+        return
+    with suppress(Failure, OSError, ProbeFailed, ProbeHung):
+        if not _is_due(f"tidy-look:{directory}", URGENT_S):
+            return
+        interval = run_with_deadline(lambda: _interval(mounts, Path(directory), space), LIMIT_S)
+        if not interval:
+            activity.tidied_file(group).unlink(missing_ok=True)
+        elif _is_due(f"tidy:{group}", max(float(interval), PAUSE_FACTOR * activity.last_tidied(group).took_s)):
+            _launch(group, mounts)
+
+
+def _is_due(note: str, interval_s: float) -> bool:
+    """Return True once in each interval."""
+    last_s = saved_state.read_note_time_s(note)
+    if last_s is not None and boottime_s() - last_s < interval_s:
+        return False
+    saved_state.write_note(note)
+    return True
+
+
+def _interval(mounts: Sequence[str], own: Path, space: FreeSpace) -> str:
+    """Return the seconds between two rounds as text, or "" if there is nothing to tidy."""
+    folders = list(map(Path, mounts))
+    if any(scratch_places.leftovers_in(place) for place in scratch_places.own_places(folders)):
+        return str(URGENT_S)
+    if space.nearly_full and _has_snapshot(own):
+        return str(URGENT_S)
+    if any(_has_snapshot(mount) or os.path.lexists(mount / SET_ASIDE) for mount in folders):
+        return str(USUAL_S)
+    return ""
+
+
+def _has_snapshot(mount: Path) -> bool:
+    parts = (snapshot_folder.TREE, snapshot_folder.DISCARDED, snapshot_folder.DUMPS)
+    return any(os.path.lexists(mount / name / part) for name in snapshot_folder.names_in(mount) for part in parts)
+
+
+def _launch(group: str, mounts: Sequence[str]) -> None:
+    """It runs in the slice of the group's jobs, so a stop kills it. systemd refuses a second one."""
+    if not systemd_units.systemd_runs():
+        return
+    argv = ["systemd-run", "--quiet", "--collect", "--no-block", f"--unit=hamail-tidy-{group}.service"]
+    argv += [f"--slice={units.slice_name(group)}", f"--description=hamail tidying of the storage of {group}"]
+    argv += [f"--property={setting}" for setting in (*units.LOW_PRIORITY, "KillSignal=SIGKILL", "LogLevelMax=notice")]
+    commands.run([*argv, "--property=SyslogLevel=notice", sys.executable, "-Im", PROGRAM, group, *mounts], LIMIT_S)
