@@ -1,6 +1,7 @@
 """Takes a snapshot and keeps it unchanged while it is being read, for a repository or for another backup tool."""
 
 import itertools
+import shutil
 import signal
 import subprocess
 import time
@@ -12,7 +13,7 @@ from hamail.admin.backup import run
 from hamail.admin.backup.choices import choose_resource
 from hamail.admin.backup.folder_view import shown_as_usual_folder
 from hamail.admin.backup.held_space import is_needed_for_mail
-from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.manifest import MANIFEST, Manifest
 from hamail.admin.backup.snapshot import NoRoom
 from hamail.admin.backup.snapshot_locks import lock_file, locked_if_free, tidy_folder, tidy_idle_folders
 from hamail.admin.backup.turns import CHECK_S, Turn
@@ -25,6 +26,7 @@ from hamail.services.backup.snapshot_folder import FOLDER, LENT, further_name
 from hamail.system import processes
 
 PAUSE_FACTOR = 10  # Measuring the snapshot on a short disk takes at most a tenth of the time.
+TIDYING_S = 1.0  # Tidying has the folder's lock for a moment, which is no reason for a further folder.
 END_S = 3  # How long another tool's command gets to end.
 
 
@@ -40,7 +42,7 @@ def held_snapshot(turn: Turn, also: Sequence[str], *, may_use_further: bool = Tr
     store = turn.store
     with ExitStack() as stack:
         manifest = None
-        if not stack.enter_context(locked_if_free(store.group.name, FOLDER)):
+        if not stack.enter_context(locked_if_free(store.group.name, FOLDER, TIDYING_S)):
             if may_use_further:
                 manifest = _take_in_further_folder(turn, also, stack)
             if manifest is None:
@@ -64,6 +66,8 @@ def _take_in_further_folder(turn: Turn, also: Sequence[str], stack: ExitStack) -
             make_private_folder(mount / FOLDER)
             make_private_folder(mount / name)
         attempt.callback(_tidy, store, name)
+        with suppress(OSError):  # A snapshot builds on what the last one knew about the users.
+            shutil.copy(store.mounts[0] / FOLDER / MANIFEST, store.mounts[0] / name)
         try:
             attempt.enter_context(shown_as_usual_folder(store.mounts, name))
         except OSError:

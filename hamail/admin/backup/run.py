@@ -9,6 +9,7 @@ import msgspec
 
 from hamail.admin.backup import contents, counted_links, databases, mailboxes, snapshot
 from hamail.admin.backup.catalogue import Counts
+from hamail.admin.backup.coverage import Coverage
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import CACHE, Backup, Repository
 from hamail.admin.mail_store.packages import PACKAGES, installed_packages
@@ -68,7 +69,9 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     contents.add_paths(store, sorted(keys), "Dovecot", manifest)
     database_folders = databases.dump_all(store, manifest, progress)
     _note_counted_links(store, manifest, folder)
+    coverage = Coverage(store, manifest, progress)
     snapshot.update(manifest, database_folders, progress, folder)
+    coverage.compare()
     first_folder = store.mounts[0] / FOLDER
     write_atomically(RealDisk(), first_folder / CONFIGURATION, store.source.encode(), durable=False)
     write_atomically(RealDisk(), first_folder / MANIFEST, msgspec.json.encode(manifest), durable=False)

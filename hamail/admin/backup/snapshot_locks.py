@@ -21,12 +21,12 @@ def lock_file(group: str, name: str) -> Path:
 
 
 @contextmanager
-def locked_if_free(group: str, name: str) -> Iterator[bool]:
-    """Take a folder's lock without waiting, and yield whether that has worked."""
+def locked_if_free(group: str, name: str, wait_s: float = 0) -> Iterator[bool]:
+    """Take a folder's lock if it is free, and yield whether that has worked."""
     with ExitStack() as stack:
         is_ours = False
         with suppress(locks.LockBusy):
-            stack.enter_context(locks.locked(lock_file(group, name), wait_s=0))
+            stack.enter_context(locks.locked(lock_file(group, name), wait_s=wait_s))
             is_ours = True
         yield is_ours
 

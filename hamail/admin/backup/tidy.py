@@ -27,7 +27,7 @@ def _going_on_after_failure() -> Iterator[None]:
     try:
         yield
     except (HamailError, OSError) as error:
-        print(f"The storage cannot be tidied: {error}", file=sys.stderr)
+        sys.stderr.write(f"The storage cannot be tidied: {error}\n")
 
 
 def tidy(group: str, mounts: Sequence[Path]) -> None:
@@ -35,11 +35,15 @@ def tidy(group: str, mounts: Sequence[Path]) -> None:
         return
     with _going_on_after_failure():
         scratch.scratch_places(mounts)
-    with _going_on_after_failure(), suppress(locks.LockBusy):
-        with locks.locked(common_lock_of(group), wait_s=0, shared=True):
-            tidy_idle_folders(group, mounts)
+    with _going_on_after_failure():
+        _tidy_snapshots(group, mounts)
     with _going_on_after_failure():
         _measure(group, mounts)
+
+
+def _tidy_snapshots(group: str, mounts: Sequence[Path]) -> None:
+    with suppress(locks.LockBusy), locks.locked(common_lock_of(group), wait_s=0, shared=True):
+        tidy_idle_folders(group, mounts)
 
 
 def _measure(group: str, mounts: Sequence[Path]) -> None:
