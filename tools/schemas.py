@@ -28,6 +28,7 @@ from hamail.cli.commands import (
     copies_verify,
     doctor,
     drill,
+    drill_far,
     drill_restore,
     far_copy,
     history,
@@ -45,6 +46,7 @@ from hamail.cli.commands import (
     restrictions,
     storage,
     sync,
+    takeover_far,
     timing_version_help,
 )
 from hamail.cli.page import command as page
@@ -101,6 +103,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "doctor": (doctor.DoctorDocument, "The findings of all checks."),
     "drill": (DrillDocument, "The report of a drill, with its measurements and verdict."),
     "drill-abort": (drill.DrillAbortDocument, "The result of aborting a drill."),
+    "drill-far-takeover": (drill_far.FarDrillDocument, "The result of rehearsing a takeover on the far server."),
     "drill-restore": (drill_restore.RestoreDrillDocument, "The result of practising a restore."),
     "error": (app.ErrorDocument, "From any command that fails: the message, its reasons and the exit code."),
     "events": (Event, "One event of the cluster's history on each line."),
@@ -177,7 +180,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "system-mail-disable": (SystemMailDocument, "The result of disabling system mail from the spare."),
     "system-mail-enable": (SystemMailDocument, "The result of enabling system mail from the spare."),
     "takeover": (TakeoverDocument, "The result of a takeover by hand, or of its end."),
-    "takeover-far": (far_copy.FarDocument, "The result of a takeover on a far server."),
+    "takeover-far": (takeover_far.FarTakeoverDocument, "The result of a takeover on a far server."),
     "test-mail": (MailTest, "The result of the test mail."),
     "timing": (timing_version_help.TimingDocument, "The durations that follow from `detection`."),
     "token-close": (join_tokens.TokensClosedDocument, "The join tokens that were closed."),

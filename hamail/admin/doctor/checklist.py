@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 
 from hamail import registry, services
 from hamail.admin.doctor import (
+    far_copies,
     fencing_checks,
     network,
     node_differences,
@@ -181,6 +182,11 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "copies-state", drbd_checks.check_state_folder,
         "hamail's own log is not on DRBD",
         "when the other node is lost, DRBD and hamail wait for each other",
+    ),
+    _define_check(
+        "copies-far", far_copies.check_far_servers,
+        "whether each far server has recently passed its test, and whether its copy lacks mail",
+        "after the loss of the main site, the far server refuses mail or logins, or cannot move the names",
     ),
     *(one for name in registry.MAIL_SERVERS for one in services.part(name, "checks").CHECKS),
     drain_checks.check_drain,

@@ -34,8 +34,7 @@ class MailServices:
 
     def configure_dovecot(self, *, with_protocols: bool) -> None:
         """Decide whether Dovecot accepts logins and mail from its next start on."""
-        for folder in self._store.configs("postfix"):
-            self._make_queue(folder)
+        self.make_queues()
         config = self._store.configs("dovecot")[0]
         version = dovecot.read_settings(self._machine.ask, config, "-n").get("dovecot_config_version")
         lines = []
@@ -46,12 +45,13 @@ class MailServices:
             lines.append("protocols =\n")
         write_file(self._state.dovecot_file, "".join(lines).encode(), 0o644)
 
-    def _make_queue(self, folder: str) -> None:
+    def make_queues(self) -> None:
         """Dovecot has sockets in the queue, and cannot start without their folder."""
-        queue = Path(postfix.read_main(self._machine.ask, folder, "queue_directory")["queue_directory"])
-        if not (queue / "private").exists():
-            safe_walk.make_folder(queue)
-            self._machine.run(["postfix", "-c", folder, "check"])
+        for folder in self._store.configs("postfix"):
+            queue = Path(postfix.read_main(self._machine.ask, folder, "queue_directory")["queue_directory"])
+            if not (queue / "private").exists():
+                safe_walk.make_folder(queue)
+                self._machine.run(["postfix", "-c", folder, "check"])
 
     def is_dovecot_running(self) -> bool:
         return self._machine.is_unit_active(DOVECOT_UNIT)
@@ -108,6 +108,8 @@ class MailServices:
 
     def _wait_for_quiet_queues(self) -> None:
         folders = [f"{queue}/{name}" for queue in self.queue_folders() for name in changes.MOVING]
+        if not folders:
+            return
         quiet_at_s = time.monotonic() + RELOAD_S
 
         def is_quiet() -> bool:

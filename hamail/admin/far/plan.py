@@ -14,6 +14,7 @@ from hamail.admin.mail_store.users import User
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.admin.sync import files
+from hamail.core.model.group_parts import GroupParts
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.system import programs
 from hamail.system.errors import SetupError
@@ -64,6 +65,8 @@ def _files_beyond_sync(store: Store) -> files.Entries:
     wanted = list(MORE_SETTINGS)
     for settings in names.settings_of(store.group):
         wanted += filter(None, (settings.credentials_file, settings.command))
+    for server in GroupParts(store.group).mail_servers:
+        wanted += filter(None, [server.resource.parameters.get("probe_password_file")])
     entries = {path: files.read(path) for path in map(os.path.realpath, wanted)}
     return {path: entry for path, entry in entries.items() if entry.mode}
 

@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import suppress
 
-from hamail.admin.far import modes, names
+from hamail.admin.far import modes, names, takeover_test
 from hamail.admin.far.state import FarState, remove_file, write_file
 from hamail.admin.setup.migration.service_control import machine_with_long_timeouts
 from hamail.system import locks, programs, work_records
@@ -76,6 +76,7 @@ def recover(state: FarState) -> bool:
         if state.takeover_file.exists():
             for warning in modes.serve(state):
                 sys.stderr.write(f"{warning}\n")
+            takeover_test.require_passed(state)
             names.point_at_far_server(state.plan)
             forget_takeover(state)
         else:

@@ -3,11 +3,13 @@
 import os
 import signal
 from collections.abc import Mapping
+from functools import partial
 from typing import NoReturn
 
 from hamail.admin.far import leave, protocol
 from hamail.admin.far.enrolment import Enrolment
 from hamail.admin.far.merge_session import MergeSession
+from hamail.admin.far.readiness import examination
 from hamail.admin.far.receiver import Receiver
 from hamail.admin.far.state import FarState
 from hamail.admin.setup.migration.service_control import machine_with_long_timeouts
@@ -32,6 +34,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
     """Return all that this session may ask. No session can start a takeover."""
     enrolment = Enrolment(state)
     receiver = Receiver(state)
+    main_site = environment.get("SSH_CONNECTION", "").partition(" ")[0]
     if has_cluster_key(environment):
         set_up = [protocol.CHECK.answered_by(_needs_own_login), protocol.ENROL.answered_by(_needs_own_login)]
     else:
@@ -44,6 +47,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.WRITE_DUMP.answered_by(receiver.write_dump),
         protocol.SYNC.answered_by(receiver.sync),
         protocol.STAND_BY.answered_by(receiver.stand_by),
+        protocol.TEST.answered_by(partial(examination.examine, state, main_site)),
         protocol.LEAVE.answered_by(lambda: leave.leave(state)),
         protocol.IS_SERVING.answered_by(merge.is_serving),
         protocol.SURVEY.answered_by(merge.survey),

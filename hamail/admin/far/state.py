@@ -60,6 +60,9 @@ class FarState:
         self.closed_file = self.folder / "closed"
         self.merge_file = self.folder / "merge.json"
         self.takeover_file = self.folder / "takeover"  # It is there until mail runs and the names point here.
+        self.names_allowed_file = self.folder / "names-allowed"  # This takeover has passed its test, or was forced.
+        self.test_mail_file = self.folder / "test-mail.json"  # It names the users who may still have a test mail.
+        self.expectation_file = self.folder / "expectation.json"  # What the main site has last expected in a test.
         self.sessions_file = self.folder / "sessions"
         self.accounts_file = self.folder / "accounts"  # Its time is that of the accounts and settings.
 

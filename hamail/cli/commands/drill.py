@@ -25,7 +25,10 @@ from hamail.monitoring.probe.connection import NEEDS_LOGIN
 from hamail.monitoring.probe.delivery_check import ProbeAccount
 
 RESTORE = "restore"
-RESTORE_OPTIONS = ("into", "repository", "dry_run")
+FAR_TAKEOVER = "far-takeover"
+ALL_NAMES = (*DRILL_NAMES, RESTORE, FAR_TAKEOVER)
+# The drills that cause no fault have only these options.
+OWN_OPTIONS = {RESTORE: {"into", "repository", "dry_run"}, FAR_TAKEOVER: {"dry_run"}}
 EVERY_MS = 20
 MAIL_EVERY_MS = 200
 DURATION_MS_MAX = 120_000
@@ -37,6 +40,7 @@ DRILLS_HELP = """\b
   storage-loss  the active node loses its file system (ext4, xfs)
   site-loss     the site of the active node is cut off, and no fence device is used
   restore       a whole backup is unpacked and read, beside the live mail
+  far-takeover  the far server delivers and opens mail in private, and stays a copy
 """
 
 
@@ -50,10 +54,10 @@ class DrillAbortDocument(Struct, frozen=True, kw_only=True):
     help=f"""Cause a failure on purpose, watch it from outside, and write a report.
 
 {DRILLS_HELP}
-Asks before it does anything. Ctrl-C or a lost session undoes what can be undone. All but switchover and restore need
+Asks before it does anything. Ctrl-C or a lost session undoes what can be undone. All that break something need
 `drills = true` under [allow] in node.toml of the node that carries it out. Run it on the witness: a probe on a mail
-server does not see what clients see. Only restore is run on the active node, as root. The exit code is 1 if the drill
-does not pass.
+server does not see what clients see. Only restore and far-takeover are run on the active node, as root. The exit code
+is 1 if the drill does not pass.
 """,
     epilog=format_examples(
         "hamailctl drill switchover mail",
@@ -62,10 +66,11 @@ does not pass.
         "hamailctl drill node-loss --prober 'ssh monitor hamailctl probe mail.example.org \\",
         "    --detail --for 0ms --until-eof --json -'",
         "hamailctl drill restore",
+        "hamailctl drill far-takeover",
         "hamailctl drill --abort",
     ),
 )
-@click.argument("name", required=False, type=click.Choice((*DRILL_NAMES, RESTORE)), metavar="[NAME]")
+@click.argument("name", required=False, type=click.Choice(ALL_NAMES), metavar="[NAME]")
 @click.argument("group", required=False)
 @click.option("--abort", is_flag=True, help="End the running drill, from any terminal.")
 @click.option(
@@ -94,7 +99,7 @@ does not pass.
     help="Where restore unpacks the backup.  [default: this node's disk, or else the storage]",
 )
 @click.option("--repository", metavar="NAME", default="", help="The repository for restore, if there are several.")
-@click.option("--dry-run", is_flag=True, help="Show what restore would unpack, and change nothing.")
+@click.option("--dry-run", is_flag=True, help="Show the plan of restore or far-takeover, and change nothing.")
 @yes_option
 @json_command
 def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given: Any) -> None:
@@ -104,7 +109,7 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
         app.print_json(DrillAbortDocument(result="done", fault=ended.fault, node=ended.target), "drill-abort")
         return
     if name is None:
-        names = ", ".join((*DRILL_NAMES, RESTORE))
+        names = ", ".join(ALL_NAMES)
         app.abort(ExitCode.USAGE, f"which drill? {names}", hint="Example: hamailctl drill switchover")
     _refuse_options_of_other_drills(name, set(given))
     if name == RESTORE:
@@ -114,6 +119,15 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
             app, group or "", given["repository"], given["into"], yes=given["yes"], dry_run=given["dry_run"]
         )
         return
+    if name == FAR_TAKEOVER:
+        from hamail.cli.commands import drill_far
+
+        drill_far.run(app, group or "", yes=given["yes"], dry_run=given["dry_run"])
+        return
+    _run_fault_drill(app, name, group, given)
+
+
+def _run_fault_drill(app: App, name: str, group: str | None, given: dict[str, Any]) -> None:
     _check_intervals(app, given)
     probe = ProbeOptions(
         command=given["prober"] or "",
@@ -142,7 +156,7 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
 
 def _refuse_options_of_other_drills(name: str, options: set[str]) -> None:
     context = click.get_current_context()
-    foreign = options - {*RESTORE_OPTIONS, "yes"} if name == RESTORE else set(RESTORE_OPTIONS)
+    foreign = options - {*OWN_OPTIONS[name], "yes"} if name in OWN_OPTIONS else set().union(*OWN_OPTIONS.values())
     for parameter in context.command.params:
         if parameter.name in foreign and context.get_parameter_source(parameter.name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"{parameter.opts[0]} is not an option of drill {name}")

@@ -1,11 +1,10 @@
-"""`hamailctl copies add`, `merge` and `remove`, and what `copies` and `takeover` do on a far server."""
+"""`hamailctl copies add`, `merge` and `remove`, and what `copies` does on a far server."""
 
 import time
 from functools import partial
 
 import click
 
-from hamail.admin.far import names
 from hamail.admin.far.add import AddFarCopy
 from hamail.admin.far.document import FarDocument
 from hamail.admin.far.leave import LeaveFarCopy
@@ -13,7 +12,6 @@ from hamail.admin.far.merge import MergeFarCopy
 from hamail.admin.far.protocol import FarPlan
 from hamail.admin.far.remove import RemoveFarCopy
 from hamail.admin.far.state import FarState
-from hamail.admin.far.takeover import FarTakeover
 from hamail.admin.mail_store.store import choose_group
 from hamail.admin.procedure.context import context_of_this_machine, require_root
 from hamail.admin.procedure.model import Context
@@ -27,7 +25,7 @@ from hamail.core.wording.render import format_time
 from hamail.monitoring import far_copies
 from hamail.services.far.agent import FAR_PLAN, server_problem
 
-__all__ = ["FarDocument", "add", "merge", "remove", "show_here", "take_over"]
+__all__ = ["FarDocument", "add", "merge", "remove", "show_here"]
 
 
 def _chosen_group(app: App, command: str, group: str) -> str:
@@ -121,7 +119,7 @@ def remove(app: App, group: str, dry_run: bool, yes: bool) -> None:
     app.print(f"{document.server or 'That server'} is no longer a far copy. Its mailboxes and keys are still there.")
 
 
-def _far_state(app: App) -> FarState:
+def far_state(app: App) -> FarState:
     return FarState(context_of_this_machine(app.client, Terminal(app)).machine)
 
 
@@ -150,7 +148,7 @@ def _print_mode(app: App, plan: FarPlan, far: FarFacts) -> None:
 
 def show_here(app: App) -> FarDocument:
     """On a far server, print what it has and what it may lack. All times are from its own clock."""
-    state = _far_state(app)
+    state = far_state(app)
     with app.abort_on(ExitCode.REFUSED, OSError):
         plan = state.plan
         record = state.store_record()
@@ -166,25 +164,7 @@ def show_here(app: App) -> FarDocument:
         refreshed_ms = int(state.accounts_file.stat().st_mtime * 1000)
         app.print(f"Accounts and settings are from {_time_and_age(refreshed_ms)}.")
     app.warn(text[0].upper() + text[1:] for text in far_copies.not_copied(far))
-    if far.error:
-        app.warn([far.error])
+    app.warn(filter(None, [far.drop, far.error]))
+    if not far.taken_over:
+        app.print(f"As far as the main site has reported, {far_copies.describe_test(far, int(time.time() * 1000))}.")
     return FarDocument(group=plan.group.name, server=plan.server, far=far)
-
-
-def take_over(app: App, groups: tuple[str, ...], *, dry_run: bool, yes: bool) -> FarDocument:
-    plan = _far_state(app).plan
-    for name in groups:
-        app.require_known("group", name, [plan.group.name])
-    shown = show_here(app)
-    if dry_run:
-        show_plan(app, FarTakeover)
-        return shown
-    document = run_procedure(app, FarTakeover, yes=yes)
-    where = join_with_and(plan.addresses) or "this server"
-    if document.names:
-        for settings in names.settings_of(plan.group):
-            app.print(f"{join_with_and(settings.names)}: now {where}. Clients follow within {settings.ttl_s} s.")
-    else:
-        app.print(f"Now change the DNS: the names in your MX records and mail programs must lead to {where}.", "bold")
-    app.print("When the main site is back, run there: hamailctl copies merge")
-    return document

@@ -19,7 +19,11 @@ from hamail.services.far.agent import FAR_PLAN
 @click.option(
     "--i-know-it-is-off", "off", metavar="NODE", multiple=True, help="Confirm that this mail server is switched off."
 )
-@click.option("--force", is_flag=True, help="Promote copies even if they report that they lack writes.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Promote copies even if they report that they lack writes. On a far server, go on even if its test fails.",
+)
 @click.option("--dry-run", is_flag=True, help="Show the plan and the state of this server's data, and change nothing.")
 @yes_option
 @json_command
@@ -35,19 +39,21 @@ def takeover(
     if end and (groups or force):
         raise click.UsageError("--end hands back all groups, and cannot be combined with GROUP or --force")
     if FAR_PLAN.exists():
-        _take_over_on_far_server(app, groups, end=end, dry_run=dry_run, yes=yes)
+        _take_over_on_far_server(app, groups, end=end, force=force, dry_run=dry_run, yes=yes)
     elif end:
         _hand_back(app, off, dry_run=dry_run, yes=yes)
     else:
         _take_over(app, partial(Takeover, groups=groups, off=off, force=force), dry_run=dry_run, yes=yes)
 
 
-def _take_over_on_far_server(app: App, groups: tuple[str, ...], *, end: bool, dry_run: bool, yes: bool) -> None:
-    from hamail.cli.commands import far_copy  # Imported late, because it is slow to load.
+def _take_over_on_far_server(
+    app: App, groups: tuple[str, ...], *, end: bool, force: bool, dry_run: bool, yes: bool
+) -> None:
+    from hamail.cli.commands import takeover_far  # Imported late, because it is slow to load.
 
     if end:
         app.abort(ExitCode.REFUSED, "this is a far server", hint="Run on the main site: hamailctl copies merge")
-    app.print_json(far_copy.take_over(app, groups, dry_run=dry_run, yes=yes), "takeover-far")
+    takeover_far.run(app, groups, force=force, dry_run=dry_run, yes=yes)
 
 
 def _take_over(app: App, make: partial[Takeover], *, dry_run: bool, yes: bool) -> None:

@@ -16,7 +16,7 @@ class Expectation(Struct, frozen=True, kw_only=True):
     mailboxes: list[str] = []  # The addresses to which a test mail may go, the best one first.
     mydomains: dict[str, str] = {}  # Postfix's `mydomain`, for each configuration folder.
     is_confirmed: bool = True  # False if a far server has guessed all this, because the main site has never sent it.
-    is_drill: bool = False  # True if each of the mailboxes must get its mail, and not just one of them.
+    is_drill: bool = False  # True if a mail goes to each of the mailboxes, and their next UIDs are raised first.
 
 
 class Readiness(Struct, kw_only=True):

@@ -5,6 +5,7 @@ real encoding, but the far server answers in the test's process.
 """
 
 import os
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -27,9 +28,12 @@ from hamail.admin.far import (
     recovery,
     remove,
     server,
+    takeover_test,
     two_way,
 )
 from hamail.admin.far.merge_session import MergeSession
+from hamail.admin.far.readiness.messages import Readiness
+from hamail.admin.far.readiness.regular import RegularTest
 from hamail.admin.far.state import FarState, Mode
 from hamail.admin.far.takeover import FarTakeover
 from hamail.admin.mail_store.store import describe_store
@@ -43,6 +47,8 @@ from hamail.config.cluster import parse_cluster
 from hamail.core.model.state import ClusterState, ConfigRevision, GroupState, Phase
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
+from hamail.services.dns.servers import Answer
+from hamail.services.dns.settings import Records
 from hamail.services.dovecot import uid_reuse_guard
 from hamail.system.errors import HamailError
 from hamail.system.programs import Result
@@ -161,7 +167,7 @@ class MailMachine(Machine):
         return [file.read_bytes() for path in folders for file in path.iterdir()]
 
     def has_raised_uids(self):
-        return all("hamail-gap" in file.read_text() for file in self.mount.glob("box/*/dovecot-uidlist"))
+        return all(re.search(r" N\d{7}", file.read_text()) for file in self.mount.glob("box/*/dovecot-uidlist"))
 
     def serves(self):
         return self.running.get(POSTFIX, False) and self.running.get(DOVECOT, False)
@@ -269,6 +275,7 @@ class Zone:
         self.addresses = [HOME_ADDRESS]
         self.guard = None
         self.is_reachable = True
+        self.secondary = None  # The addresses of a name server that does not follow the primary.
 
     def provider(self, _settings):
         return self
@@ -276,6 +283,16 @@ class Zone:
     def check(self):
         if not self.is_reachable:
             raise HamailError("the primary does not answer")
+
+    def read(self, settings):
+        self.check()
+        return dict.fromkeys(settings.names, Records(frozenset(self.addresses), frozenset([60]), ()))
+
+    def find(self, _settings):
+        return {}
+
+    def survey(self, settings, _servers):
+        return [Answer("ns2", dict.fromkeys(settings.names, frozenset(self.secondary or self.addresses)))]
 
     def claim(self, _settings, guard, addresses, force=False):
         """Clients may be sent only to a side that has all the mail which they have seen."""
@@ -360,6 +377,8 @@ class Sites:
         self.dsync = Dsync(self)
         self.broken_at = set()  # The requests at which the connection breaks.
         self.forged = {}  # Functions that answer requests in the far server's place.
+        self.rehearsal_failures = []
+        self.live_failures = []
         self.accounts_here = {}  # The users who have an account on the main site, but no mailbox yet.
         write(self.far.path("/etc/ssh/ssh_host_ed25519_key.pub"), f"{HOST_KEY} root@oslo\n")
         write(self.far.path("/root/.ssh/authorized_keys"), "ssh-ed25519 AAAA administrator\n")
@@ -385,6 +404,11 @@ class Sites:
         patch.setattr(dsync, "connect", lambda *_: self.dsync)
         patch.setattr(two_way, "merge", lambda syncer, *arguments: syncer.merge(*arguments))
         patch.setattr(names, "zone", self.zone)
+        patch.setattr(names, "servers", self.zone)
+        patch.setattr(names, "AGREEMENT_S", 0)
+        patch.setattr(RegularTest, "advance", lambda *_: None)
+        patch.setattr(takeover_test, "rehearse", lambda _: Readiness(failures=self.rehearsal_failures))
+        patch.setattr(takeover_test, "test_live", self._test_live)
         patch.setattr(mail_services, "unit_for", lambda _: POSTFIX)
         patch.setattr(mail_services, "RELOAD_S", 0)
         patch.setattr(protocol, "HEARTBEAT_S", 3600)
@@ -394,6 +418,9 @@ class Sites:
         patch.setattr(os, "fdatasync", lambda _: None)
         library = SimpleNamespace(syncfs=lambda _: 0)
         patch.setattr(uid_reuse_guard, "ctypes", SimpleNamespace(CDLL=lambda *_, **__: library))
+
+    def _test_live(self, _state):
+        return Readiness(failures=self.live_failures if self.far.serves() else ["mail does not run"])
 
     def _user_database(self):
         return SimpleNamespace(
@@ -432,8 +459,8 @@ class Sites:
         for mail in self.main.mails():
             self.far.deliver(*mail.split("/"))
 
-    def take_over(self, console=None):
-        return self.run(FarTakeover, self.far, console)
+    def take_over(self, console=None, *, force=False):
+        return self.run(lambda context: FarTakeover(context, force=force), self.far, console)
 
     def merge(self, *, force=False):
         return self.run(lambda context: merge.MergeFarCopy(context, "mail", force=force), self.main)

@@ -22,7 +22,9 @@ from concurrent.futures import wait
 from contextlib import contextmanager
 from pathlib import Path
 
-from hamail.admin.far import account_refresh, changes, copier, link
+from hamail.admin.far import account_refresh, changes, copier, link, takeover_test
+from hamail.admin.far.readiness.messages import Readiness
+from hamail.admin.far.readiness.regular import RegularTest
 from hamail.core.model.jobs import FarFacts
 from hamail.ocf.codes import Failure
 from hamail.system.errors import HamailError
@@ -181,6 +183,7 @@ def _run_copier(store, orders) -> None:
     """Copy whenever the test asks for it, and answer with the facts. Between those times, the copier stands still."""
     changes.FRESH_NS = 0  # The test does not change a mailbox while it is being copied.
     account_refresh.run_accounts = lambda _: ""  # `copies add` has sent the accounts, and `hamailctl sync` can.
+    RegularTest.advance = lambda *_: None
     mirror = copier.Copier(store, SERVER, 2)
     session = None
     while orders.recv():
@@ -206,6 +209,7 @@ class TwoRooms(RoomNode):
         super().__init__(self.main, FAR_RESOURCE)
         self.spared_machine = str(Path(f"/proc/{self.far.pid}/ns/net").readlink())
         self._copier_pid = 0
+        takeover_test.rehearse = takeover_test.test_live = lambda _: Readiness()  # There is no Postfix to test.
         self.hamailctl("copies", "add", SERVER, "--yes").check()
 
     def far_hamailctl(self, *words: str, kill_at: Kill | None = None) -> Done:

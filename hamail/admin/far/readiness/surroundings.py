@@ -1,0 +1,69 @@
+"""Finds what is wrong with a far server because it is another machine, in another network."""
+
+import ipaddress
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+from hamail.admin.far import names
+from hamail.admin.far.state import FarState
+from hamail.admin.mail_store.store import has_spare_inodes, spare_bytes
+from hamail.services.mail import shared_files
+from hamail.services.postfix import settings as postfix
+from hamail.system.errors import HamailError
+
+# These name the machine itself.
+OWN_NAMES = ("mydomain", "myhostname", "mydestination", "smtp_helo_name", "smtpd_banner")
+
+
+def store_problems(state: FarState) -> Iterator[str]:
+    """A rehearsal writes to memory, so it cannot notice these."""
+    for mount in state.store.mounts:
+        if os.statvfs(mount).f_flag & os.ST_RDONLY:
+            yield f"{mount} is read-only"
+        elif spare_bytes(mount) <= 0 or not has_spare_inodes(mount):
+            yield f"{mount} is almost full"
+
+
+def name_problems(state: FarState) -> Iterator[str]:
+    plan = state.plan
+    try:
+        names.check_access(plan.group)
+        names.require_usable_addresses(plan)
+    except HamailError as error:
+        yield f"it could not change the DNS: {'. '.join(filter(None, (error.reason, error.hint)))}"
+
+
+def derived_settings(state: FarState, mydomains: Mapping[str, str]) -> Iterator[str]:
+    """Name the settings that would have another value with the main site's `mydomain`."""
+    ask = state.machine.ask
+    for folder in state.store.configs("postfix"):
+        if folder not in mydomains:
+            continue
+        wanted = f"mydomain={mydomains[folder]}"
+        here = postfix.read_main(ask, folder, "-n")
+        there = postfix.read_main(ask, folder, "-n", "-o", wanted)
+        differing = [name for name, value in here.items() if name not in OWN_NAMES and there.get(name) != value]
+        if differing:
+            listed = " and ".join(f"{name} = {here[name]}" for name in differing)
+            yield f"its host name gives it {listed}; run on the main site: postconf {wanted}"
+
+
+def trusted_strangers(state: FarState, main_site: str) -> Iterator[str]:
+    """Name a network that `mynetworks` trusts, and that holds this server's neighbours instead of the main site."""
+    if "mynetworks" in shared_files.read_rules().keep:  # The administrator has set it for each server.
+        return
+    attached = [entry.network for entries in state.machine.interfaces.values() for entry in entries]
+    foreign = [network for network in attached if _has_neighbours(network, main_site)]
+    for folder in state.store.configs("postfix"):
+        for word in postfix.read_trusted_networks(state.machine.ask, folder).split():
+            with suppress(ValueError):  # It may be a table or an exception.
+                trusted = ipaddress.ip_network(word.replace("[", "").replace("]", ""))
+                if trusted.num_addresses > 1 and any(trusted.overlaps(network) for network in foreign):
+                    yield f"mynetworks has {word}, so its neighbours could relay mail through it"
+
+
+def _has_neighbours(network: ipaddress.IPv4Network | ipaddress.IPv6Network, main_site: str) -> bool:
+    if network.is_loopback or network.is_link_local:
+        return False
+    return not main_site or ipaddress.ip_address(main_site.partition("%")[0]) not in network

@@ -1,0 +1,32 @@
+"""`hamailctl drill far-takeover` has the far server rehearse a takeover, which nobody else can see."""
+
+from functools import partial
+
+from hamail.admin.drills.far_takeover import FarDrill, FarDrillDocument
+from hamail.cli.app import App, ExitCode
+from hamail.cli.procedures import run_procedure, show_plan
+from hamail.core.wording.render import format_elapsed
+from hamail.monitoring.far_copies import format_rounded_up
+
+__all__ = ["FarDrillDocument", "run"]
+
+SCHEMA = "drill-far-takeover"
+
+
+def run(app: App, group: str, *, yes: bool, dry_run: bool) -> None:
+    make = partial(FarDrill, group=group)
+    if dry_run:
+        app.print_json(show_plan(app, make).result(), SCHEMA)
+        return
+    report = run_procedure(app, make, yes=yes)
+    app.print_json(report, SCHEMA)
+    app.print(f"drill far-takeover: {report.verdict}", "bold red" if report.problems else "bold green")
+    app.print(f"  {'addresses accepted':22} {report.accepted:,} of {report.addresses:,}")
+    app.print(f"  {'delivered and read':22} {', '.join(report.delivered) or 'no mail'}")
+    if report.took_ms is not None:
+        app.print(f"  {'started and tested in':22} {format_elapsed(report.took_ms)}")
+    if report.lag_ms is not None:
+        app.print(f"  {'would be missing':22} at most the mail of {format_rounded_up(report.lag_ms)}")
+    app.warn(report.problems)
+    if report.problems:
+        raise SystemExit(int(ExitCode.FAILED))
