@@ -56,6 +56,7 @@ FOLDERS = ("INBOX", "Archive", "Projects", "Sent", "Trash")
 MOUNT, WORK = Path("/mnt/mail"), Path("/mnt/work")  # WORK is on another file system than the mail.
 CONFIG, USERS = Path("/etc/dovecot/dovecot.conf"), Path("/etc/dovecot/users")
 UID, PASSWORD = 5000, "secret"
+EMPTY_REPOSITORY = Path(__file__).parent / "empty_repository"  # This saves the three seconds of `restic init`.
 
 ENTER = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-e", "-c")
 SETUP = """
@@ -310,6 +311,10 @@ class Room:
     def secret(name: str = "repository", weak: bool = True) -> dict[str, str]:
         """Return the secret of the repository WORK/name, which is created if it is missing."""
         secret = {"RESTIC_REPOSITORY": str(WORK / name), "RESTIC_PASSWORD": PASSWORD}
+        if weak and name == "repository" and not (WORK / name).exists():
+            shutil.copytree(EMPTY_REPOSITORY, WORK / name)
+            for folder in ("data", "index", "locks", "snapshots"):
+                (WORK / name / folder).mkdir()
         if not (WORK / name).exists():
             subprocess.run(["restic", "init", "-q"], env=os.environ | secret, check=True, capture_output=True)
             if weak:
