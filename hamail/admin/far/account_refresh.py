@@ -62,7 +62,7 @@ class AccountRefresh:
             self._running = self._pool.submit(self._run, set(users))
 
     def _digest_of_settings(self) -> str:
-        mounts = [str(mount) for mount in self._store.mounts]
+        mounts = [str(mount) for mount in self._store.other_mounts]
         paths = []
         for service, find_files in FILE_FINDERS.items():
             for config in self._store.configs(service):

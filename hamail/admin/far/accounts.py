@@ -3,13 +3,15 @@
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from hamail.admin import local_node
-from hamail.admin.far import link, protocol
+from hamail.admin.far import changes, link, protocol
 from hamail.admin.far.plan import make_plan
 from hamail.admin.far.protocol import FarPlan
 from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store.store import Store, open_store
+from hamail.admin.mail_store.users import mail_places
 from hamail.admin.ssh.session import Session
 from hamail.admin.sync import peers
 from hamail.admin.sync.server import Server
@@ -49,7 +51,7 @@ def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
     store = open_store(here.state, group, here.name)
     peers.STATE.mkdir(0o700, exist_ok=True)
     with locks.locked(peers.STATE / f"far-{group}.lock", wait_s=LOCK_WAIT_S), link.connect(store, server) as session:
-        yield FarPair(here, group, session)
+        yield FarPair(here.sharing(store.mounts), group, session)
 
 
 def _send_databases(store: Store, session: Session) -> None:
@@ -65,30 +67,42 @@ def _send_databases(store: Store, session: Session) -> None:
         session.ask(protocol.WRITE_DUMP, offset, chunk, database)
 
 
-def refresh(cluster: ControlClient, store: Store, plan: FarPlan, *, settings: bool, force: bool = False) -> Transfer:
-    """Bring everything but the mail up to date. Raises HamailError or OSError.
+def refresh(cluster: ControlClient, store: Store, plan: FarPlan, *, only: list[str]) -> FarPair:
+    """Bring everything but the mail up to date, or of the files `only` those below these paths.
 
-    Files that may be newer on the far server are replaced only with `force`. Otherwise the transfer's error names them.
+    Files that may be newer on the far server stay, and the transfer's error names them. Raises HamailError or OSError.
     """
     with far_pair(Server(local_node.own_name(), cluster), store.group.name, plan.server) as pair:
         pair.session.ask(protocol.PREPARE, plan)
         _send_databases(store, pair.session)
-        if settings:
-            pair.compare([], trust_times=False)
-            if pair.transfer.changes:
-                pair.copy(pair.transfer.changes, despite_outage=False, force=force)
-            pair.require_all_compared()
+        pair.compare(only, trust_times=False)
+        if pair.transfer.changes:
+            pair.copy(pair.transfer.changes, despite_outage=False)
+        if not only:
             pair.session.ask(protocol.STAND_BY)
-    return pair.transfer
+        pair.require_all_compared()
+    return pair
 
 
 def first_refresh(cluster: ControlClient, store: Store, plan: FarPlan) -> list[str]:
-    """Replace the far server's settings, as the administrator has agreed, and return any warnings."""
-    transfer = refresh(cluster, store, plan, settings=True, force=True)
+    """Give a far server its settings, and return any warnings. One that was a far server before keeps newer files."""
+    transfer = refresh(cluster, store, plan, only=[]).transfer
     warnings = [f"A system user differs. If it has mail, run {command}" for command in transfer.accounts]
     if transfer.error:
         warnings.append(transfer.error)
     return warnings
+
+
+def _outdated_system_users(store: Store, pair: FarPair) -> str:
+    """Sync does not copy system users. Those who have mail could not log in after a takeover."""
+    if not pair.transfer.accounts:
+        return ""
+    users = changes.list_users(store)
+    with_mail = {name: user.uid for name, user in users.items() if any(map(Path.is_dir, mail_places(user)))}
+    commands = pair.commands_for_accounts(with_mail)
+    if not commands:
+        return ""
+    return f"a system user with mail differs. Run {commands[0]}. For all such users, see: hamailctl sync"
 
 
 def _refresh_group(group: str) -> str:
@@ -99,7 +113,10 @@ def _refresh_group(group: str) -> str:
         return ""
     is_sync_manual = shared_files.KNOWN_HOSTS.exists() and not Machine().is_unit_enabled(peers.TIMER)
     plan = make_plan(store, resource.parameters["server"], resource.parameters.get("public_address", ""))
-    return refresh(cluster, store, plan, settings=not is_sync_manual).error
+    # With manual sync, the spare still gets each change on the storage at once. So the far server does too.
+    only = plan.mounts if is_sync_manual else []
+    pair = refresh(cluster, store, plan, only=only)
+    return pair.transfer.error or _outdated_system_users(store, pair)
 
 
 def refresh_for_copier(group: str) -> str:

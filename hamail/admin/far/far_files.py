@@ -1,10 +1,12 @@
 """The part of a sync that a spare has, on a machine without hamaild and without the group's addresses."""
 
+import os
+
 import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.far.protocol import FarPlan
-from hamail.admin.sync import peers
+from hamail.admin.sync import peers, trial
 from hamail.admin.sync.files import Entries
 from hamail.admin.sync.messages import Answer, Request
 from hamail.admin.sync.server import Server
@@ -22,6 +24,10 @@ class FarFiles(Server):
         self.state = ClusterState(spec=spec, config=config)
         self.name = plan.server
         self._mounts = plan.mounts
+        self.shared_mounts = tuple(map(os.path.realpath, plan.mounts))
+
+    def _try_files(self, services: list[trial.Service], entries: Entries | None) -> trial.TrialResult:
+        return trial.try_files(services, self._mounts, entries, uses_storage=True)
 
     def _running_users_of(self, paths: Entries) -> list[str]:
         return []

@@ -37,6 +37,19 @@ def find_far_conflict(source: Version, far: Version, server: str) -> Conflict:
     return find_conflict(source, far, trust_times=is_homemade(far, server))
 
 
+def find_storage_conflict(source: Version, far: Version, server: str) -> Conflict:
+    """Like `find_far_conflict`, for a file on the mail storage.
+
+    All nodes have the very same file, but each has its own history of it. So its time decides, which a restore keeps.
+    """
+    if not far.digest:
+        return ""
+    if far.mtime_s > source.mtime_s:
+        return "newer"
+    was_changed_there = server in _servers_in(far) and not is_homemade(far, server)
+    return "both" if was_changed_there else ""
+
+
 def merged(source: Version, target: Version) -> Version:
     """Return the source's version as one that follows the changes of both servers."""
     authors = sorted(source.seen.keys() | target.seen.keys())

@@ -17,7 +17,7 @@ from hamail.admin.sync import automatic, comparison, peers
 from hamail.admin.sync.comparison import noting_errors
 from hamail.admin.sync.messages import Version
 from hamail.admin.sync.server import Server
-from hamail.admin.sync.transfer import Change, Pair, Transfer
+from hamail.admin.sync.transfer import Change, Pair, Transfer, listed
 from hamail.core.model.group_parts import GroupParts
 from hamail.system.errors import SetupError
 from hamail.system.host import is_below
@@ -147,9 +147,11 @@ class SyncFiles(Procedure[SyncDocument]):
         return [change for change in self._open_changes(pair) if self._may_copy(pair, change)]
 
     def _may_copy(self, pair: Pair, change: Change) -> bool:
-        """Even --force does not choose between the files of two active nodes."""
+        """Even --force does not choose between the files of two active nodes, or delete a server's own file."""
         if not change.conflict:
             return True
+        if pair.has_never_had(change.path):
+            return False
         return self._options.force and not pair.is_disputed(change.path, self._pairs)
 
     def _copy(self, pair: Pair) -> None:
@@ -186,6 +188,10 @@ class SyncFiles(Procedure[SyncDocument]):
         say("Marked files are left alone. To keep one, run on its node: hamailctl sync --from-here --only FILE")
         overwrite = "" if self._options.force else " To overwrite those of the spares: hamailctl sync --force"
         say(f"Add --force if it was changed on both nodes.{overwrite}")
+        for pair in self._pairs:
+            own = [change.path for change in self._open_changes(pair) if pair.has_never_had(change.path)]
+            if own:
+                say(f"Sync never deletes {listed(own)}. If {pair.transfer.target} does not need that, delete it there.")
 
 
 def _delivery(pair: Pair, change: Change) -> Delivery:

@@ -4,6 +4,7 @@ hamaild only names the groups, and where they run. It is not trusted with the ch
 A file's content is handed out only if this server's own settings name that file.
 """
 
+import copy
 import hashlib
 import os
 import shutil
@@ -73,12 +74,28 @@ def digest(path: str, entry: Entry) -> str:
 
 
 class Server:
+    # The mount points whose settings and tables are shared too. A spare gets them with the disk; a far server does not.
+    shared_mounts: tuple[str, ...] = ()
+
     def __init__(self, name: str, client: ControlClient) -> None:
         self.name = name
         self._client = client
         self.state = client.state()
         groups = self.state.spec.groups.values()
         self._mounts = [storage.directory for group in groups for storage in GroupParts(group).file_systems]
+
+    def sharing(self, mounts: Iterable[Path]) -> "Server":
+        """Return this server as one that also shares the files on these mount points."""
+        server = copy.copy(self)
+        server.shared_mounts = tuple(map(str, mounts))
+        return server
+
+    @property
+    def _left_out_mounts(self) -> list[str]:
+        return [mount for mount in self._mounts if os.path.realpath(mount) not in self.shared_mounts]
+
+    def _try_files(self, services: list[Service], entries: Entries | None) -> trial.TrialResult:
+        return trial.try_files(services, self._mounts, entries)
 
     def answer(self, request: Request) -> Answer:
         """Carry out a request. An error is returned in the answer."""
@@ -99,11 +116,11 @@ class Server:
 
     def listed_files(self, groups: list[str], only: list[str], visited: set[str] | None = None) -> set[str]:
         """Return the real paths of the files that this server's settings name, and the links that lead to them."""
-        search = shared_files.Search(self._mounts, visited)
+        search = shared_files.Search(self._left_out_mounts, visited)
         named = set[str]()
         for service in self._services(groups):
             find_files = shared_files.FILE_FINDERS[service.program]
-            named.update(map(str, find_files(service.config, self._mounts, visited)))
+            named.update(map(str, find_files(service.config, self._left_out_mounts, visited)))
         for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
             named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
         listed = set()
@@ -148,7 +165,7 @@ class Server:
 
     def _entries(self, paths: Iterable[str]) -> Entries:
         """Read those of the paths at which this server could have a shared file or link."""
-        search = shared_files.Search(self._mounts)
+        search = shared_files.Search(self._left_out_mounts)
         found = {}
         for path in filter(files.is_plain_path, paths):
             folder = str(Path(path).parent)
@@ -179,7 +196,8 @@ class Server:
             versions[path] = _present_version(path, entry, recorded.get(path, Version()), author)
         if recorded | versions != recorded:
             _record(versions, {})
-        outdated = [] if request.only else trial.tables_to_compile(self._services(request.groups), self._mounts, {})
+        services = [] if request.only else self._services(request.groups)
+        outdated = trial.tables_to_compile(services, self._left_out_mounts, {})
         return Answer(versions=versions, outdated=sorted(outdated), accounts=system_users.own_accounts())
 
     def _unnamed(self, groups: list[str], entries: Entries) -> list[str]:
@@ -195,7 +213,7 @@ class Server:
 
     def _test_and_read(self, request: Request) -> Answer:
         try:
-            _, flaws = trial.try_files(self._services(request.groups), self._mounts, None)
+            _, flaws = self._try_files(self._services(request.groups), None)
         except SetupError as error:
             raise SetupError(f"its own configuration fails the test: {error}") from None
         if any(flaw.shuts_out_users for flaw in flaws):
@@ -288,7 +306,7 @@ class Server:
     def _test(self, services: list[Service], new: Entries) -> Entries:
         """Return the files that are compiled from the new ones. Raises SetupError if the new files fail the test."""
         try:
-            compiled, flaws = trial.try_files(services, self._mounts, new)
+            compiled, flaws = self._try_files(services, new)
         except SetupError as error:
             raise SetupError(f"the new files fail the test: {error}") from None
         if not flaws:
@@ -296,7 +314,7 @@ class Server:
         # A flaw that this node has anyway, such as a missing plugin, must not keep new accounts from arriving.
         known = set[str]()
         with suppress(HamailError):
-            _, present_flaws = trial.try_files(services, self._mounts, None)
+            _, present_flaws = self._try_files(services, None)
             known = {flaw.text for flaw in present_flaws}
         new_flaws = [flaw.text for flaw in flaws if flaw.text not in known]
         if new_flaws:

@@ -1,6 +1,7 @@
 """Compares the files of two servers, and copies them.
 
-Only the source's own settings decide which files leave it. A path that only the target names can at most be deleted.
+Only the source's own settings decide which files leave it. A path that only the target names can at most be deleted,
+and only if the source has once had that file.
 """
 
 import stat
@@ -13,9 +14,10 @@ from hamail.admin.sync import conflicts, system_users
 from hamail.admin.sync.answers import checked_answer
 from hamail.admin.sync.conflicts import Conflict
 from hamail.admin.sync.diffs import render_diff
-from hamail.admin.sync.messages import SYNC, Answer, Request, Version, Versions
+from hamail.admin.sync.messages import SYNC, Account, Answer, Request, Version, Versions
 from hamail.admin.sync.server import Server
 from hamail.system.errors import HamailError
+from hamail.system.host import is_below
 
 PATHS_NAMED_MAX = 5
 
@@ -54,6 +56,8 @@ class Pair:
         self.transfer = transfer
         self.ours: Versions = {}
         self._theirs: Versions = {}
+        self._our_accounts: dict[str, Account] = {}
+        self._their_accounts: dict[str, Account] = {}
         self._trust_times = False
         self._is_far = transfer.target not in here.state.spec.nodes
         self._is_first_copy = False  # True for a far server that has only the files which its packages have brought.
@@ -91,7 +95,7 @@ class Pair:
         theirs = self._describe(target, only, also=set(ours.versions))
         self._trust_times = trust_times
         self._theirs = theirs.versions
-        self._is_first_copy = self._is_far and all(map(self._is_homemade, self._theirs))
+        self._is_first_copy = self._is_far and not only and all(map(self._is_homemade, self._theirs))
         self.ours = ours.versions | self._missing_on_source(self._theirs.keys() - ours.versions.keys(), only)
         if self._is_far:
             self.transfer.own_files = sorted(self._theirs.keys() - self.ours.keys())
@@ -100,19 +104,35 @@ class Pair:
                 self.transfer.changes.append(self._change_of(path))
         self.transfer.changes += [Change(path=path, action="compile") for path in theirs.outdated]
         self._record_equal_files()
-        self.transfer.accounts += system_users.fixing_commands(
-            ours.accounts, theirs.accounts, source=source, target=target, address=self._address(target)
+        self._our_accounts = ours.accounts
+        self._their_accounts = theirs.accounts
+        self.transfer.accounts += self.commands_for_accounts({name: user.uid for name, user in ours.accounts.items()})
+
+    def commands_for_accounts(self, uids: dict[str, int]) -> list[str]:
+        """Return the commands that give the target those system users of the source that have these names and IDs."""
+        wanted = {name: account for name, account in self._our_accounts.items() if uids.get(name) == account.uid}
+        target = self.transfer.target
+        return system_users.fixing_commands(
+            wanted, self._their_accounts, source=self.transfer.source, target=target, address=self._address(target)
         )
 
     def _missing_on_source(self, paths: set[str], only: list[str]) -> Versions:
         """Return the source's versions of those of the target's files that may be deleted there."""
         if self._is_far:
             received = {path for path in paths if not self._is_homemade(path)}
-            paths = self._here.files_it_has_had(received)
+            # A file that has vanished from the storage may be lost, and the far server then has the last copy.
+            paths = self._here.files_it_has_had({path for path in received if not self._is_on_storage(path)})
         if not paths:
             return {}
         versions = self._describe(self.transfer.source, only, also=paths).versions
         return {path: version for path, version in versions.items() if path in paths and not version.digest}
+
+    def _is_on_storage(self, path: str) -> bool:
+        return any(is_below(path, mount) for mount in self._here.shared_mounts)
+
+    def has_never_had(self, path: str) -> bool:
+        """True if the source has never had this file of the target. Not even --force deletes it."""
+        return path in self.ours and not self.ours[path].seen
 
     def _is_homemade(self, path: str) -> bool:
         return conflicts.is_homemade(self._theirs[path], self.transfer.target)
@@ -128,6 +148,8 @@ class Pair:
     def _conflict_of(self, path: str) -> Conflict:
         if self._is_first_copy:
             return ""
+        if self._is_on_storage(path):
+            return conflicts.find_storage_conflict(self.ours[path], self._theirs[path], self.transfer.target)
         if self._is_far:
             return conflicts.find_far_conflict(self.ours[path], self._theirs[path], self.transfer.target)
         return conflicts.find_conflict(self.ours[path], self._theirs[path], trust_times=self._trust_times)

@@ -102,18 +102,23 @@ def _compiler_for(setting: str) -> list[str]:
     return ["postmap", "-F"] if setting == SNI_SETTING else ["postmap"]
 
 
-def try_files(services: list[Service], mounts: list[str], entries: Entries | None) -> TrialResult:
+def try_files(
+    services: list[Service], mounts: list[str], entries: Entries | None, *, uses_storage: bool = False
+) -> TrialResult:
     """Return the files that were compiled from `entries`, and the flaws that the agents report with them in place.
 
     With None, the present files are tested as they are. Raises SetupError if a service would not start, and another
     HamailError if the test has no result. The child closes all descriptors, so it keeps no lock if its parent dies.
+
+    Only a far server `uses_storage`. On a node, the test must not keep it busy, because the group may move meanwhile.
     """
     with os.fdopen(os.memfd_create("hamail-trial"), "rb") as result:
         result_path = Path(f"/proc/{os.getpid()}/fd/{result.fileno()}")
 
         def try_in_child() -> str:
             try:
-                result_path.write_bytes(msgspec.json.encode(_try_here(services, mounts, entries)))
+                tried = _try_here(services, mounts, entries, [] if uses_storage else mounts)
+                result_path.write_bytes(msgspec.json.encode(tried))
             except (HamailError, OSError) as error:
                 return str(error)
             return ""
@@ -129,23 +134,24 @@ def try_files(services: list[Service], mounts: list[str], entries: Entries | Non
         return msgspec.json.decode(result.read(), type=TrialResult)
 
 
-def _try_here(services: list[Service], mounts: list[str], entries: Entries | None) -> TrialResult:
-    _enter_namespace(mounts)
+def _try_here(services: list[Service], mounts: list[str], entries: Entries | None, hidden: list[str]) -> TrialResult:
+    """`hidden` has those of the mount points that the test must not use."""
+    _enter_namespace(hidden)
     compiled = []
     if entries is not None:
         _cover(list(entries))
         files.put_in_place(files.write_drafts(entries))
-        compiled = _compile_tables(services, mounts, entries) + _compile_sieve_scripts(entries)
+        compiled = _compile_tables(services, hidden, entries) + _compile_sieve_scripts(entries)
         _check_filters(entries)
     flaws = [flaw for service in services for flaw in _validate(service, mounts)]
     return TrialResult({path: files.read(path) for path in compiled}, list(dict.fromkeys(flaws)))
 
 
-def _enter_namespace(mounts: list[str]) -> None:
+def _enter_namespace(hidden_mounts: list[str]) -> None:
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
         raise SetupError(f"there is no mount namespace for the test: {os.strerror(ctypes.get_errno())}")
     run("mount", "--make-rslave", "/").check()
-    for point in mounts:  # The test must not keep the storage busy, because the group may move meanwhile.
+    for point in hidden_mounts:
         run("umount", "--lazy", "--no-canonicalize", "--", point)
     # This hides the agents' notes, so that results of this test are not mistaken for results of the real files.
     saved_state.RUN.mkdir(0o700, exist_ok=True)

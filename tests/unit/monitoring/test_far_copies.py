@@ -26,13 +26,17 @@ def resource(server: str = "oslo") -> ResourceSpec:
     return ResourceSpec(name="far", agent="hamail:far", parameters={"server": server})
 
 
+def just_now() -> int:
+    return int(boottime_s() * 1000) - 1
+
+
 class FarCluster(Cluster):
     def report(self, **facts) -> None:
         self.patch.setattr(unit_inhibit, "FOLDER", self.folder / self.owner)
         meta = {"OCF_RESKEY_CRM_meta_hamail_group": "mail", "OCF_RESKEY_CRM_meta_hamail_epoch": str(self.epoch)}
         call = Call("monitor", meta | {"OCF_RESOURCE_INSTANCE": "far"}, {}, 600_000)
         report_job(call, "", 0)
-        far = FarFacts(**{"server": "oslo", "good_ms": int(boottime_s() * 1000) - 1} | facts)
+        far = FarFacts(**{"server": "oslo", "good_ms": just_now()} | facts)
         write_readings(call, "far", [], far=msgspec.to_builtins(far))
         self.wait(0)
         self.stop_monitors()
@@ -110,19 +114,19 @@ def test_every_node_knows_of_an_unfinished_merge_even_after_a_failover(cluster):
 
 
 def test_a_far_server_that_would_not_serve_is_named_until_it_passes_a_test(cluster):
-    cluster.report(taken_over=False, unfit="454", tested_ms=cluster.now_ms)
+    cluster.report(taken_over=False, unfit="454", tested_ms=just_now())
     assert names(cluster) == {"far-copy-unfit"}
     cluster.owner, cluster.epoch = "n2", 2
     cluster.report(taken_over=False)
     assert names(cluster) == {"far-copy-unfit"}
-    cluster.report(taken_over=False, tested_ms=cluster.now_ms)
+    cluster.report(taken_over=False, tested_ms=just_now())
     assert not names(cluster)
 
 
 def test_an_old_test_of_the_far_server_is_not_green(cluster):
-    tested_ms = cluster.now_ms
+    cluster.report(taken_over=False, tested_ms=just_now())
     cluster.wait(11 * MINUTE_MS)
-    cluster.report(taken_over=False, tested_ms=tested_ms)
+    cluster.report(taken_over=False)
     assert names(cluster) == {"far-copy-unfit"}
 
 

@@ -39,14 +39,16 @@ FAR = "far"
 
 class FarPair(Pair):
     def __init__(self, here, cluster):
-        super().__init__(here, Transfer(source=here.name, target=FAR, groups=["a"]))
+        self._mounts = [cluster.live / "disk"]
+        super().__init__(here.sharing(self._mounts), Transfer(source=here.name, target=FAR, groups=["a"]))
         self._cluster = cluster
 
     def _address(self, node):
         return node
 
     def _send(self, node, request):
-        return single.answer_once([SYNC.answered_by(Server(FAR, self._cluster.client).answer)], request)
+        far = Server(FAR, self._cluster.client).sharing(self._mounts)
+        return single.answer_once([SYNC.answered_by(far.answer)], request)
 
 
 class Cluster:
@@ -139,7 +141,7 @@ class Cluster:
             raise SetupError("it would not start")
         if entries is None:
             return {}, self.present_flaws.get(self.answering, [])
-        tables = list(trial.tables_to_compile(services, mounts, entries))
+        tables = list(trial.tables_to_compile(services, [] if self.answering == FAR else mounts, entries))
         self.compiled += [(self.answering, table) for table in tables]
         table = Entry(stat.S_IFREG | 0o644, b"compiled", str(os.geteuid()), str(os.getegid()), 2**32)
         return dict.fromkeys(tables, table), self.new_flaws.get(self.answering, [])

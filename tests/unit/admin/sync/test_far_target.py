@@ -3,8 +3,10 @@
 import os
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.admin.sync.server import Server
+from hamail.core.model.cluster_spec import ResourceSpec
 from tests.unit.admin.sync.kit import FAR, Cluster, FarPair
 
 
@@ -105,6 +107,47 @@ def test_a_file_that_only_the_lost_node_had_is_not_deleted(cluster):
     assert not refresh(cluster)
     refresh(cluster, "n2")
     assert far_file(cluster, "a/new") == "the last copy"
+
+
+@pytest.fixture
+def table_on_storage(cluster, monkeypatch):
+    """The nodes have a disk with a table, which their Postfix names."""
+    disk = str(cluster.live / "disk")
+    storage = ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"directory": disk, "device": "x"})
+    cluster.groups["a"] = replace(cluster.groups["a"], resources=(storage, *cluster.groups["a"].resources))
+
+    def write(text, at_s):
+        for node in ("n1", "n2"):
+            cluster.write(node, "a/main.cf", f"alias_maps =\nvirtual_alias_maps = hash:{disk}/virtual\n")
+            cluster.write(node, "disk/virtual", text)
+            os.utime(cluster.path(node, "disk/virtual"), (at_s, at_s))
+
+    write("first", 1000)
+    assert cluster.sync() == 0
+    return write
+
+
+def test_a_table_on_the_storage_is_copied_and_compiled_also_after_a_failover(cluster, table_on_storage):
+    assert far_file(cluster, "disk/virtual") == "first"
+    table_on_storage("second", 2000)
+    assert not refresh(cluster, "n2")
+    assert far_file(cluster, "disk/virtual") == "second"
+    assert [node for node, table in cluster.compiled if table.endswith("virtual.db")] == [FAR]
+
+
+def test_a_restored_or_lost_table_on_the_storage_leaves_the_newer_one_there(cluster, table_on_storage):
+    table_on_storage("from a backup", 500)
+    assert refresh(cluster)
+    cluster.path("n1", "disk/virtual").unlink()
+    refresh(cluster)
+    assert far_file(cluster, "disk/virtual") == "first"
+
+
+def test_a_table_on_the_storage_that_both_sites_have_changed_stays(cluster, table_on_storage):
+    cluster.write(FAR, "disk/virtual", "changed during a takeover")
+    table_on_storage("changed at home", 2**32)
+    assert refresh(cluster)
+    assert far_file(cluster, "disk/virtual") == "changed during a takeover"
 
 
 def test_a_deletion_on_the_source_is_copied(cluster):
