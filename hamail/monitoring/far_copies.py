@@ -81,6 +81,10 @@ def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
             yield "", text
         if job.far.error:
             yield "", job.far.error
+        for line in job.far.failing:
+            yield "", line
+        if job.far.left_over:
+            yield "", f"left over on the far server, because it belongs to no user: {job.far.left_over}"
         if not job.far.taken_over:
             yield "", describe_test(job.far, status.at_ms)
 

@@ -54,9 +54,11 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     queued: int = 0  # The deferred and held mails in Postfix's queue, which is not copied.
     ownerless: str = ""  # A folder with mail that belongs to no user, and is therefore not copied.
     error: str = ""
-    # Each of these texts is empty if there is nothing to report.
+    # Each of these is empty if there is nothing to report.
     lacking: str = ""  # Mail that Dovecot serves, but that cannot be copied.
     drop: str = ""  # A sharp drop in the amount of mail, which the copy does not follow.
+    failing: list[str] = []  # A line for each user who cannot be copied, with the cause.
+    left_over: str = ""  # Folders on the far server with mail of users whom the main site no longer has.
     unfit: str = ""  # Why the far server would not serve after a takeover.
     tested_ms: int = 0  # When that was last tested.
     taken_over: bool | None = None  # None until the far server has answered.

@@ -46,7 +46,7 @@ class AgentReadings(Struct, frozen=True, kw_only=True):
     readings: tuple[Reading, ...]
     failure: JobFailure | None = None
     backup: BackupFacts | None = None
-    far: FarFacts | None = None  # Its `good_ms` and `tested_ms` are read from CLOCK_BOOTTIME.
+    far: FarFacts | None = None  # Its `good_ms` is read from CLOCK_BOOTTIME.
 
 
 def disk_readings(found: os.statvfs_result | None, folder: Path) -> Iterator[Reading]:
@@ -87,14 +87,7 @@ class LocalMeasurementReader:
     def far_copies(self, at_ms: int) -> dict[JobKey, FarFacts]:
         """Convert their times to the cluster's time, which is `at_ms` now, and allow for a reader's slow clock."""
         offset_ms = at_ms - TOLERANCE_MS - round(time.clock_gettime(time.CLOCK_BOOTTIME) * 1000)
-
-        def converted(boot_ms: int) -> int:
-            return boot_ms + offset_ms if boot_ms > 0 else boot_ms
-
-        return {
-            key: replace(far, good_ms=converted(far.good_ms), tested_ms=converted(far.tested_ms))
-            for key, far in self.fars.items()
-        }
+        return {key: replace(f, good_ms=f.good_ms + offset_ms * (f.good_ms > 0)) for key, f in self.fars.items()}
 
     def _read_proc(self, name: str) -> str:
         with contextlib.suppress(OSError):

@@ -114,17 +114,17 @@ def test_every_node_knows_of_an_unfinished_merge_even_after_a_failover(cluster):
 
 
 def test_a_far_server_that_would_not_serve_is_named_until_it_passes_a_test(cluster):
-    cluster.report(taken_over=False, unfit="454", tested_ms=just_now())
+    cluster.report(taken_over=False, unfit="454", tested_ms=cluster.now_ms)
     assert names(cluster) == {"far-copy-unfit"}
     cluster.owner, cluster.epoch = "n2", 2
     cluster.report(taken_over=False)
     assert names(cluster) == {"far-copy-unfit"}
-    cluster.report(taken_over=False, tested_ms=just_now())
+    cluster.report(taken_over=False, tested_ms=cluster.now_ms)
     assert not names(cluster)
 
 
 def test_an_old_test_of_the_far_server_is_not_green(cluster):
-    cluster.report(taken_over=False, tested_ms=just_now())
+    cluster.report(taken_over=False, tested_ms=cluster.now_ms)
     cluster.wait(11 * MINUTE_MS)
     cluster.report(taken_over=False)
     assert names(cluster) == {"far-copy-unfit"}

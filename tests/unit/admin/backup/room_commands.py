@@ -198,6 +198,7 @@ class RoomNode:
 
     def __init__(self, room: Room, resources: str = ""):
         self.room = room
+        self.meanwhile = lambda: None  # This is called again and again while a command runs.
         self.spared_machine = ""  # The processes of this network namespace outlive a kill.
         Path("/etc/hamail/node.toml").write_text('node = "n1"\n')
         secret = Path("/etc/hamail/secrets/backup")
@@ -220,6 +221,7 @@ class RoomNode:
             if connection.wait([self._listener._listener._socket], POLL_S):
                 self._answer()
             self.cluster.react()
+            self.meanwhile()
         self.cluster.react()
 
     def _answer(self) -> None:
