@@ -67,6 +67,20 @@ class SurveyedUser(NamedTuple):
     is_empty: bool
 
 
+class MailId(NamedTuple):
+    folder: str  # The folder's GUID.
+    uid: int
+    guid: str
+
+
+class FarDeletions(Struct, frozen=True, kw_only=True):
+    """What clients have deleted on the far server since its takeover."""
+
+    mails: list[MailId] = []  # Those of the mails in the request that were expunged.
+    folders: list[str] = []  # Their GUIDs.
+    copy_age_ms: Count | None = None  # All mail that the main site had this long ago was copied.
+
+
 # Only the administrator's own login may send these.
 CHECK = Request[[FarPlan], bool]("check", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 ENROL = Request[[FarPlan, str], list[str]]("enrol", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
@@ -92,3 +106,10 @@ CLOSE = Request[[], None]("close", answer_bytes_max=SHORT_BYTES)
 GIVE_QUEUE = Request[[], dict[str, bytes]]("give_queue", answer_bytes_max=512 << 20)
 DROP_QUEUE = Request[[list[str]], None]("drop_queue", answer_bytes_max=SHORT_BYTES)
 RESUME = Request[[], None]("resume", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+
+# A merge sends these for one user at a time. 0.3.0 knows none of them. The first two change nothing.
+LIST_USERS = Request[[], list[str]]("list_users", limit_s=LONG_S)
+DELETIONS = Request[[str, list[MailId], bool], FarDeletions]("deletions", limit_s=LONG_S)
+DELETE = Request[[str, list[MailId], list[str]], None]("delete", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+PARK_UNREADABLE = Request[[str, list[MailId]], list[MailId]]("park_unreadable", limit_s=LONG_S)
+UNPARK = Request[[str], None]("unpark", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
