@@ -55,6 +55,7 @@ FORMS = ("maildir", "mdbox", "sdbox", "mbox")
 FOLDERS = ("INBOX", "Archive", "Projects", "Sent", "Trash")
 MOUNT, WORK = Path("/mnt/mail"), Path("/mnt/work")  # WORK is on another file system than the mail.
 CONFIG, USERS = Path("/etc/dovecot/dovecot.conf"), Path("/etc/dovecot/users")
+SUITE = os.environ.get("HAMAIL_LAB_SUITE", "")
 UID, PASSWORD = 5000, "secret"
 EMPTY_REPOSITORY = Path(__file__).parent / "empty_repository"  # This saves the three seconds of `restic init`.
 
@@ -155,24 +156,24 @@ userdb passwd-file {{
 
 
 @cache
-def suite_layers() -> str:
+def suite_layers(suite: str) -> str:
     """Return the folders that are laid over /usr, or "" if this machine's own programs are used."""
-    if "HAMAIL_LAB_SUITE" not in os.environ:
+    if not suite:
         return ""
-    from tests.lab.image import Images
-    from tests.lab.lab import top_folder
-
-    layers = Images(top_folder() / "images", print).software(["restic", "dovecot-sieve"])
-    return ":".join(str(layer / "usr") for layer in layers)
+    words = [sys.executable, "-m", "tests.lab.software_layers", "restic", "dovecot-sieve"]
+    layers = subprocess.check_output(words, env=os.environ | {"HAMAIL_LAB_SUITE": suite}, cwd=ROOT, text=True)
+    return ":".join(f"{layer}/usr" for layer in layers.splitlines())
 
 
-def inside(story: Callable[..., Any], *arguments: object, disk_mb: int = 256, timeout_s: float = 600) -> Any:
+def inside(
+    story: Callable[..., Any], *arguments: object, disk_mb: int = 256, timeout_s: float = 600, suite: str = SUITE
+) -> Any:
     """Call a module's function in a new room, and return its result. Whatever it leaves running ends with it."""
     require_privileges()
     module = sys.modules[story.__module__].__spec__.name
     with open_folder() as folder:
         environ = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
-        environ |= {"ROOM": str(folder), "DISK_MB": str(disk_mb), "LAYERS": suite_layers()}
+        environ |= {"ROOM": str(folder), "DISK_MB": str(disk_mb), "LAYERS": suite_layers(suite)}
         words = [sys.executable, "-m", __name__, module, story.__name__, json.dumps(arguments)]
         # The shell stays as process 1, which collects the processes that Dovecot leaves behind.
         command = [*ENTER, SETUP, "room", "sh", "-c", '"$@"; exit', "room", *words]

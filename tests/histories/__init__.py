@@ -1,0 +1,1 @@
+"""Random histories of mail: users, damage and hamail's procedures, on real Dovecots and a real restic repository."""

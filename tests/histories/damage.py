@@ -1,0 +1,70 @@
+"""What goes wrong on disks. Each function picks its victim by a number, so that a history can be repeated."""
+
+import shutil
+from pathlib import Path
+
+from tests.unit.admin.backup.room import tokens_in
+
+MAILBOX_DAMAGE = ("a file", "a file", "a folder's indexes", "all indexes", "everything")
+REPOSITORY_FOLDERS = ("data", "data", "data", "index", "snapshots")
+
+
+def _files(top: Path) -> list[Path]:
+    return sorted(path for path in top.rglob("*") if path.is_file())
+
+
+def _tokens_of(file: Path) -> set[str]:
+    return set(tokens_in(file.read_text(errors="replace")))
+
+
+def tokens_below(top: Path) -> set[str]:
+    """Return the mails whose text is in any file, without asking Dovecot, which would repair the mailbox."""
+    return {token for file in _files(top) if not _is_index(file) for token in _tokens_of(file)}
+
+
+def _is_index(file: Path) -> bool:
+    return file.name.startswith("dovecot")
+
+
+def damage_mailbox(home: Path, kind: str, pick: int) -> None:
+    files = _files(home)
+    indexes = [file for file in files if _is_index(file)]
+    mail_files = [file for file in files if not _is_index(file) and _tokens_of(file)]
+    mail_files.sort(key=lambda file: sorted(_tokens_of(file)))
+    victims = []
+    if kind == "everything":
+        shutil.rmtree(home, ignore_errors=True)
+    elif kind == "all indexes":
+        victims = indexes
+    elif kind == "a file" and mail_files:
+        victims = [mail_files[pick % len(mail_files)]]
+    elif kind == "a folder's indexes" and indexes:
+        folders = sorted({file.parent for file in indexes})
+        victims = [file for file in indexes if file.parent == folders[pick % len(folders)]]
+    for file in victims:
+        file.unlink()
+
+
+def flip_bits(repository: Path, pick: int, count: int) -> bool:
+    """Flip one bit in each of `count` neighbouring bytes. Return False if there is no file to damage."""
+    files = _files(repository / REPOSITORY_FOLDERS[pick % len(REPOSITORY_FOLDERS)])
+    if not files:
+        return False
+    files.sort(key=lambda file: file.stat().st_mtime_ns)
+    file = files[pick // len(REPOSITORY_FOLDERS) % len(files)]
+    content = bytearray(file.read_bytes())
+    first = pick * 7919 % len(content)
+    for position in range(first, min(first + count, len(content))):
+        content[position] ^= 1 << pick % 8
+    file.write_bytes(content)
+    return True
+
+
+def empty_folder(folder: Path, *, keeps_hidden: bool = False) -> None:
+    for path in folder.iterdir():
+        if keeps_hidden and path.name.startswith("."):
+            continue
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()

@@ -1,0 +1,105 @@
+"""What must be true of the mail, worked out only from what clients have done and seen, and from the damage done.
+
+A mail is owed to its user from the moment that it is acknowledged, until a client deletes it. The ledger knows the
+places that must have it: a site, a backup, or the mail that is set aside. Only damage takes a place away. When the
+last place is gone, the mail is destroyed, and no program could bring it back.
+"""
+
+from collections import Counter, defaultdict
+
+from tests.histories.clients import SeenMail
+
+MAIN = "main"
+FAR = "far"
+ASIDE = "aside"
+
+
+class Violation(Exception):
+    """`rule` names the promise that is broken."""
+
+    def __init__(self, rule: str, details: str):
+        super().__init__(f"{rule}: {details}")
+        self.rule = rule
+
+
+class Ledger:
+    def __init__(self):
+        self.owners: dict[str, str] = {}
+        self.deleted: set[str] = set()
+        self.places: dict[str, set[str]] = defaultdict(set)  # The tokens that each place must have.
+        self.backups: list[str] = []  # Their IDs, which are places too.
+        self._uids: dict[tuple[str, str, int, int], str] = {}
+        self._moved: dict[str, set[str]] = defaultdict(set)
+        # Dovecot has yet to repair the indexes of these pairs of a site and a user.
+        self._without_indexes: set[tuple[str, str]] = set()
+
+    def owed(self, place: str, user: str) -> set[str]:
+        return {token for token in self.places[place] - self.deleted if self.owners[token] == user}
+
+    def note_move(self, site: str, token: str) -> None:
+        self._moved[token].add(site)
+
+    def note_damage(self, site: str, user: str, destroyed: set[str], *, hits_indexes: bool) -> None:
+        self.places[site] -= destroyed
+        if hits_indexes:
+            self._without_indexes.add((site, user))
+
+    def note_new_folder(self, user: str, folder: str, uid_validity: int) -> None:
+        """Dovecot takes UIDVALIDITY from the clock, so it can repeat one when a history is faster than real life."""
+        self._uids = {key: token for key, token in self._uids.items() if key[:3] != (user, folder, uid_validity)}
+
+    def note_backup(self, backup: str) -> None:
+        self.backups.append(backup)
+        self.places[backup] = self.places[MAIN] - self.deleted
+
+    def note_mirror(self, user: str, far_tokens: set[str]) -> None:
+        """The copier has worked. What it has removed there, and the main site lacks, must be set aside."""
+        if (FAR, user) not in self._without_indexes:
+            self.places[ASIDE] |= self.owed(FAR, user) - far_tokens - self.places[MAIN]
+        self._without_indexes.discard((FAR, user))
+        self.places[FAR] -= self.owed(FAR, user)
+        self.places[FAR] |= far_tokens
+
+    def note_merge(self, user: str) -> None:
+        """The main site must now have all that the far server has."""
+        if (FAR, user) not in self._without_indexes:
+            self.places[MAIN] |= self.owed(FAR, user)
+
+    def check_view(self, site: str, user: str, mails: list[SeenMail], *, revives: bool = False) -> None:
+        """Check what a client sees on a site that serves. After a restore, `revives` makes deleted mail count again."""
+        tokens = {mail.token for mail in mails} - {""}
+        if (site, user) in self._without_indexes:
+            self._accept_dovecots_repair(site, user, tokens)
+        strangers = {token for token in tokens if self.owners.get(token) != user}
+        if strangers:
+            raise Violation("wrong mailbox", f"{user} has {sorted(strangers)} on the {site} site")
+        missing = self.owed(site, user) - tokens
+        if missing:
+            raise Violation("missing", f"{user} lacks {sorted(missing)} on the {site} site")
+        self._check_doubles(site, user, mails)
+        self._check_uids(site, user, mails)
+        if revives:
+            self.deleted -= tokens - self.places[site]
+        self.places[site] -= {token for token in self.deleted - tokens if self.owners[token] == user}
+        self.places[site] |= tokens
+
+    def _accept_dovecots_repair(self, site: str, user: str, tokens: set[str]) -> None:
+        """Without its indexes, Dovecot itself may hide mail and use UIDs again."""
+        self._without_indexes.remove((site, user))
+        self.places[site] -= self.owed(site, user) - tokens
+        self._uids = {key: token for key, token in self._uids.items() if key[0] != user}
+
+    def _check_doubles(self, site: str, user: str, mails: list[SeenMail]) -> None:
+        """A mail that clients have moved on both sites may rightly be in both of its new folders."""
+        counts = Counter(mail.token for mail in mails if mail.token)
+        doubled = {token for token, count in counts.items() if count > max(1, len(self._moved[token]))}
+        if doubled:
+            copies = [mail for mail in mails if mail.token in doubled]
+            raise Violation("doubled", f"{user} has {copies} on the {site} site")
+
+    def _check_uids(self, site: str, user: str, mails: list[SeenMail]) -> None:
+        for mail in mails:
+            if mail.token:
+                first = self._uids.setdefault((user, mail.folder, mail.uid_validity, mail.uid), mail.token)
+                if first != mail.token:
+                    raise Violation("UID reused", f"for {user} on the {site} site, {mail} was {first} before")
