@@ -14,8 +14,9 @@ RUN = Path("/run/hamail-backup")
 class Tidied(Struct, frozen=True, kw_only=True):
     """The result of the last round of `hamail.admin.backup.tidy`."""
 
-    held_bytes: int = 0
-    took_s: float = 0
+    deleted_bytes: int = 0  # The deleted mail that only snapshots hold.
+    took_s: float = 0  # How long it took to measure that.
+    set_aside_bytes: dict[str, int] = {}  # The size of each entry. An entry does not change, so it is measured once.
 
 
 def turn_name(group: str, resource: str) -> str:
@@ -47,4 +48,5 @@ def last_tidied(group: str) -> Tidied:
 
 def held_bytes(group: str) -> int:
     """Return the size of the deleted mail that only snapshots and set-aside folders keep on the group's storage."""
-    return last_tidied(group).held_bytes
+    tidied = last_tidied(group)
+    return tidied.deleted_bytes + sum(tidied.set_aside_bytes.values())

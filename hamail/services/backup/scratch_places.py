@@ -15,7 +15,7 @@ PREFIX = "run-"
 UNUSED_S = 60  # A folder is locked just after its creation. So only an empty one of this age is surely a leftover.
 
 
-def own_places(mounts: Sequence[Path], on_node: Path = SCRATCH) -> list[Path]:
+def own_places(mounts: Sequence[Path], on_node: Path) -> list[Path]:
     places = [on_node.resolve(), *(mount / ON_STORAGE for mount in mounts)]
     # A user may own a mount point, and may have put a link or a folder of their own there.
     return [place for place in places if not os.path.lexists(place) or _is_own_folder(place)]

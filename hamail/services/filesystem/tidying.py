@@ -19,10 +19,12 @@ from hamail.system.processes import boottime_s
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 PROGRAM = "hamail.admin.backup.tidy"
-SET_ASIDE = ".hamail-set-aside"
+SET_ASIDE = (".hamail-set-aside", ".hamail-restore")
 URGENT_S = 15.0
 USUAL_S = 900.0
-PAUSE_FACTOR = 20  # On a large store, tidying takes at most a twentieth of the time.
+# Measuring a large snapshot takes a while, so the next round waits this many times as long, up to a limit.
+PAUSE_FACTOR = 20
+PAUSE_S_MAX = 120.0
 LIMIT_S = 2.0
 
 
@@ -38,7 +40,9 @@ def launch_if_due(call: Call, directory: str, space: FreeSpace) -> None:
         interval = run_with_deadline(lambda: _interval(mounts, Path(directory), space), LIMIT_S)
         if not interval:
             activity.tidied_file(group).unlink(missing_ok=True)
-        elif _is_due(f"tidy:{group}", max(float(interval), PAUSE_FACTOR * activity.last_tidied(group).took_s)):
+            return
+        pause_s = min(PAUSE_S_MAX, PAUSE_FACTOR * activity.last_tidied(group).took_s)
+        if _is_due(f"tidy:{group}", max(float(interval), pause_s)):
             _launch(group, mounts)
 
 
@@ -54,11 +58,12 @@ def _is_due(note: str, interval_s: float) -> bool:
 def _interval(mounts: Sequence[str], own: Path, space: FreeSpace) -> str:
     """Return the seconds between two rounds as text, or "" if there is nothing to tidy."""
     folders = list(map(Path, mounts))
-    if any(scratch_places.leftovers_in(place) for place in scratch_places.own_places(folders)):
+    if any(map(scratch_places.leftovers_in, scratch_places.own_places(folders, scratch_places.SCRATCH))):
         return str(URGENT_S)
     if space.nearly_full and _has_snapshot(own):
         return str(URGENT_S)
-    if any(_has_snapshot(mount) or os.path.lexists(mount / SET_ASIDE) for mount in folders):
+    has_set_aside = any(os.path.lexists(mount / name) for mount in folders for name in SET_ASIDE)
+    if has_set_aside or any(map(_has_snapshot, folders)):
         return str(USUAL_S)
     return ""
 

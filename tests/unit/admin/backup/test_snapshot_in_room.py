@@ -6,7 +6,6 @@ import pytest
 
 from hamail.admin.backup import snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from hamail.system.errors import SetupError
 from tests.unit.admin.backup import load
 from tests.unit.admin.backup.room import FORMS, MOUNT, inside, quiet
 from tests.unit.services.support import sh
@@ -35,19 +34,20 @@ def crowd(short_of: str) -> list[bool]:
         for number in range(disk.f_favail * 2 // 3):
             (MOUNT / f"index{number}").touch()
     before = os.statvfs(MOUNT)
-    with pytest.raises(SetupError):
-        snapshot.update(new_manifest(), [], lambda _: least.append(os.statvfs(MOUNT)))
+    manifest = new_manifest()
+    snapshot.update(manifest, [], lambda _: least.append(os.statvfs(MOUNT)))
     after = os.statvfs(MOUNT)
     return [
         min(one.f_bavail for one in least) > disk.f_blocks // 25,
         min(one.f_favail for one in least) > disk.f_files // 25,
-        after.f_bavail > before.f_bavail - 5 and after.f_favail > before.f_favail - 5,
+        after.f_bavail > before.f_bavail // 2 - 5 and after.f_favail > before.f_favail // 2 - 5,
+        bool(manifest.problems and manifest.lacking and any((MOUNT / FOLDER / TREE).iterdir())),
     ]
 
 
 @pytest.mark.parametrize("short_of", ["space", "inodes"])
-def test_the_tree_never_fills_the_disk(short_of: str) -> None:
-    assert inside(crowd, short_of, disk_mb=24) == [True] * 3
+def test_the_tree_never_fills_the_disk_and_names_what_does_not_fit(short_of: str) -> None:
+    assert inside(crowd, short_of, disk_mb=24) == [True] * 4
 
 
 def nest_mounts() -> list[object]:
