@@ -15,6 +15,7 @@ TAG = "hamail"
 GOOD = "good"
 INCOMPLETE = "incomplete"
 NAMED = "named"
+LACKS_MAIL = "lacks-mail"
 NAME = "name="
 USERS = "users="
 MAILS = "mails="
@@ -27,6 +28,7 @@ FORMERLY = "formerly="  # The ID that the backup had before a repair.
 NOTE = "note="
 DAMAGED = "damaged="
 SPREADS_TO = "spreads-to="  # Later backups of this group reuse the damaged data.
+PASSING = "passing"  # A repair has made this snapshot only for its data, and the next expiry removes it.
 NOTE_HOST = "hamail"  # This has no slash, so no release takes a note for a backup.
 
 ID_CHARACTERS = 8
@@ -53,6 +55,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     users: int | None = None
     mails: int | None = None
     size_bytes: int | None = None
+    lacks_mail: bool = False  # Dovecot served mail that could not be saved. The manifest says which.
     is_in_future: bool = False
     is_protected: bool = False  # It is the backup before a sharp drop, and does not expire.
     is_damaged: bool = False  # It was complete, but some of its data is known to be damaged. It is not good.
@@ -103,8 +106,12 @@ def _number(snapshot: Snapshot, prefix: str) -> int | None:
     return next((int(value) for value in tag_values(snapshot, prefix) if value.isdecimal()), None)
 
 
+def _time(snapshot: Snapshot) -> datetime:
+    return datetime.fromisoformat(snapshot["time"])
+
+
 def _time_ms(snapshot: Snapshot) -> int:
-    return round(datetime.fromisoformat(snapshot["time"]).timestamp() * 1000)
+    return round(_time(snapshot).timestamp() * 1000)
 
 
 class Catalogue:
@@ -112,15 +119,20 @@ class Catalogue:
 
     def __init__(self, snapshots: Sequence[Snapshot], now_ms: int) -> None:
         self._latest_ms = now_ms + CLOCK_TOLERANCE_MS
-        ours = sorted((snapshot for snapshot in snapshots if TAG in (snapshot.get("tags") or ())), key=_time_ms)
+        ours = sorted((snapshot for snapshot in snapshots if TAG in (snapshot.get("tags") or ())), key=_time)
         notes = [snapshot for snapshot in ours if _number(snapshot, NOTE)]
         notes.sort(key=lambda note: _number(note, NOTE) or 0)
         self._note: Snapshot = notes[-1] if notes else {}
         self.outdated_notes = [note["id"] for note in notes[:-1]]
+        self.outdated_notes += [snapshot["id"] for snapshot in ours if PASSING in snapshot["tags"]]
         saved = [snapshot for snapshot in ours if snapshot.get("hostname", "").rpartition("/")[0]]
         self._overruled = {backup_id for snapshot in saved for backup_id in tag_values(snapshot, INSTEAD_OF)}
         self._protected = self._protected_ids(saved)
         self.backups = [self._as_backup(snapshot) for snapshot in saved]
+
+    @property
+    def notes_damage(self) -> bool:
+        return bool(tag_values(self._note, DAMAGED))
 
     def is_overruled(self, backup: Backup) -> bool:
         return not self._overruled.isdisjoint([backup.id, *backup.former_ids])
@@ -149,7 +161,7 @@ class Catalogue:
         if snapshot["id"] in tag_values(self._note, DAMAGED):
             return True
         has_spread = snapshot["hostname"] in tag_values(self._note, SPREADS_TO)
-        return has_spread and _time_ms(snapshot) >= _time_ms(self._note)
+        return has_spread and _time(snapshot) >= _time(self._note)
 
     def _as_backup(self, snapshot: Snapshot) -> Backup:
         cluster, _, group = snapshot["hostname"].rpartition("/")
@@ -170,6 +182,7 @@ class Catalogue:
             users=_number(snapshot, USERS),
             mails=_number(snapshot, MAILS),
             size_bytes=_number(snapshot, SIZE),
+            lacks_mail=LACKS_MAIL in snapshot["tags"],
             is_in_future=_time_ms(snapshot) > self._latest_ms,
             is_protected=not ids.isdisjoint(self._protected),
             is_damaged=is_damaged,

@@ -5,12 +5,18 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.private_files import private_files
 from hamail.admin.mail_store.store import Store
 from hamail.services.mail.shared_files import FILE_FINDERS, Search
 
 ETC = Path("/etc")
 # A cluster that is set up again gets new certificates and a new log. The old CA would only help an intruder.
 LEFT_OUT = (Path("/etc/hamail/pki"), Path("/var/lib/hamail"), Path("/var/lib/hamail-issuer"))
+
+
+def left_out(manifest: Manifest) -> list[Path]:
+    """Return the paths that a backup must not hold, whatever `also` or the mail services name."""
+    return [*LEFT_OUT, *map(manifest.in_backup, private_files(manifest.files))]
 
 
 def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> list[Path]:

@@ -1,31 +1,38 @@
-"""A restic repository with hamail's backups. Only this module and `restic` know restic's options and output."""
+"""A restic repository with hamail's backups. Where damage stops restic, the code in `salvage` takes over."""
 
+import errno
 import json
 import os
 import re
+import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from hamail.admin.backup import catalogue, expiry, restic
+from hamail.admin.backup import cache, catalogue, expiry, restic
+from hamail.admin.backup.cache import CACHE as CACHE  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.catalogue import ID_CHARACTERS as ID_CHARACTERS  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.catalogue import Backup as Backup  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.catalogue import Catalogue, Counts
 from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import EDITION, FOLDER, MANIFEST, Manifest
-from hamail.admin.backup.restic_errors import Outcome, explain, without_password
+from hamail.admin.backup.restic_errors import MAY_BE_DAMAGE, Outcome, explain, without_password
 from hamail.admin.backup.restic_errors import RepositoryError as RepositoryError  # noqa: PLC0414 - Callers use it.
+from hamail.admin.backup.salvage import reading
+from hamail.admin.backup.salvage.backup_reader import BackupReader, overlaps
+from hamail.admin.backup.salvage.reader import Reader, Source
+from hamail.admin.backup.salvage.survey import Survey
+from hamail.admin.backup.salvage.unpack import Unpacking
 from hamail.admin.mail_store.store import Progress
 from hamail.services.backup import secret_format
 from hamail.system.errors import SetupError
 from hamail.system.programs import CLEAN_ENVIRONMENT
 from hamail.system.text.times import format_time
 from hamail.system.waiting import wait_until
-
-CACHE = Path("/var/cache/hamail-backup")
 
 UNREADABLE_FILES = 3  # restic's exit code for a backup that lacks some files.
 # How long restic may do nothing, before and after the repository has answered for the first time.
@@ -35,6 +42,7 @@ LOCK_WAIT_S = 20.0  # Another group that shares the repository locks it for a mo
 PATHS_AT_ONCE = 1000
 FEW_PACKS = 60  # A pack holds up to about 16 MB, so such a repository has at most 1 GB.
 CHECK_SHARES = 30
+CHECKING = "Checking the repository"
 _UNREADABLE_SNAPSHOT = re.compile(r'(?m)^(?:could not load snapshot |Ignoring ")([0-9a-f]{8})')
 
 Result = TypeVar("Result")
@@ -92,6 +100,11 @@ def _messages(text: str, kind: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in re.findall(rf'\{{"message_type":"{kind}".*\}}', text)]
 
 
+def _check_words(turn: int | None) -> list[str]:
+    share = "--read-data" if turn is None else f"--read-data-subset={turn % CHECK_SHARES + 1}/{CHECK_SHARES}"
+    return ["check", "--no-lock", share]
+
+
 def _last_json(outcome: Outcome) -> Any:
     """restic may print other messages before its result."""
     return json.loads(outcome.output.strip().rpartition(b"\n")[2] or "null")
@@ -124,6 +137,7 @@ class Repository:
         self._progress = progress
         self._environment = {**CLEAN_ENVIRONMENT, "RESTIC_CACHE_DIR": str(CACHE), "RESTIC_PROGRESS_FPS": "2", **secret}
         self._patience_s = FIRST_ANSWER_S
+        self._is_full = False
         self._catalogue = Catalogue([], 0)
         self.listed: list[Backup] = []  # The last result of `backups`, without those that have expired since.
 
@@ -135,13 +149,77 @@ class Repository:
             return None
         return Path(os.path.realpath(Path("/", path)))
 
+    @property
+    def environment(self) -> Mapping[str, str]:
+        """The variables with which restic runs. They include the secret."""
+        return self._environment
+
+    @property
+    def _cache(self) -> Path:
+        return Path(self._environment["RESTIC_CACHE_DIR"])
+
     def restic(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:
         """Run restic, which must end with one of the `codes`. `step` is shown as progress."""
-        outcome = restic.run(words, self._environment, self._patience_s, step, self._progress)
+        outcome = self._run(words, step)
         if outcome.code not in codes:
-            raise explain(self.address, outcome)
+            error = explain(self.address, outcome)
+            self._is_full = self._is_full or error.kind == "full"
+            raise error
         self._patience_s = STALLED_S
         return outcome
+
+    def _run(self, words: Sequence[str | Path], step: str) -> Outcome:
+        return restic.run(words, self._environment, self._patience_s, step, self._progress)
+
+    def _with_sound_cache(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:
+        """restic 0.14 takes a damaged file in its cache for damage in the repository, so try again without it."""
+        try:
+            return self.restic(*words, step=step, codes=codes)
+        except RepositoryError as error:
+            if error.kind != "damaged" or not self.drop_cache():
+                raise
+        return self.restic(*words, step=step, codes=codes)
+
+    def drop_cache(self) -> bool:
+        """Remove restic's copies of this repository's files, and return whether there were any."""
+        if not self._cache.is_dir():
+            return False
+        folder = self._cache / self.identity()
+        was_there = folder.is_dir()
+        shutil.rmtree(folder, ignore_errors=True)
+        return was_there
+
+    @contextmanager
+    def reader(self) -> Iterator[Reader]:
+        """Read the repository with hamail's own code, which is slower than restic but goes on after damage."""
+
+        def ask(*words: str) -> bytes:
+            return self.restic(*words, "--no-lock", "--no-cache").output
+
+        with closing(Reader(Source(ask, self.folder, self._cache, self._progress))) as reader:
+            yield reader
+            self.has_met_damage = self.has_met_damage or reader.has_met_damage
+
+    def _read(
+        self,
+        backup: Backup,
+        paths: Sequence[Path],
+        usual: Callable[[], Result],
+        salvage: Callable[[BackupReader], Result],
+    ) -> Result:
+        """Read from a backup in the usual way. If that fails, or a repair has left a gap there, salvage it."""
+        has_gap = any(overlaps(Path(lost), paths) for lost in backup.lost)
+        if not has_gap:
+            try:
+                return usual()
+            except RepositoryError as error:
+                if error.kind not in MAY_BE_DAMAGE:
+                    raise
+        with self.reader() as reader:
+            result = salvage(BackupReader(reader, backup))
+        if not has_gap and not reader.has_met_damage:
+            self.drop_cache()
+        return result
 
     def identity(self) -> str:
         """Open the repository, and return its ID, which is the same whatever address leads to it."""
@@ -169,7 +247,10 @@ class Repository:
 
     def backups(self, cluster: str = "", group: str = "") -> list[Backup]:
         """Return hamail's backups of a group, or of all groups, oldest first."""
-        outcome = self.restic("snapshots", "--no-lock", "--json", "--tag", catalogue.TAG)
+        words = ("snapshots", "--no-lock", "--json", "--tag", catalogue.TAG)
+        outcome = self.restic(*words)
+        if _UNREADABLE_SNAPSHOT.search(outcome.errors) and self.drop_cache():
+            outcome = self.restic(*words)
         self.unreadable = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
         self._catalogue = Catalogue(_last_json(outcome) or [], round(time.time() * 1000))
         self.listed = []
@@ -213,14 +294,28 @@ class Repository:
         mounts = [path.parent for path in map(Path, backup.paths) if path.name == FOLDER]
         file = min(mounts, default=Path("/")) / FOLDER / MANIFEST
         where = f"the manifest of backup {backup.short_id}"
+
+        def decode(content: bytes) -> Manifest:
+            return msgspec.json.decode(content, type=Manifest)
+
+        def dump() -> Manifest | None:
+            try:
+                return decode(self.restic("dump", "--no-lock", backup.id, file).output)
+            except RepositoryError as error:
+                if "not found in snapshot" in error.reason:
+                    return None
+                raise
+
+        def salvage(files: BackupReader) -> Manifest | None:
+            content = files.whole_file(backup, file)
+            return decode(content) if content else reading.borrowed_manifest(files, backup, file)
+
         try:
-            manifest = msgspec.json.decode(self.restic("dump", "--no-lock", backup.id, file).output, type=Manifest)
+            manifest = self._read(backup, [file], dump, salvage)
         except msgspec.DecodeError as error:
             raise RepositoryError("damaged", f"{where} is damaged: {error}") from None
-        except RepositoryError as error:
-            if "not found in snapshot" in error.reason:
-                raise RepositoryError("damaged", f"{where} is missing") from None
-            raise
+        if manifest is None:
+            raise RepositoryError("damaged", f"{where} is missing")
         if manifest.edition > EDITION:
             raise RepositoryError("other", f"{where} was written by a newer hamail", "Upgrade hamail on this machine")
         return manifest
@@ -240,14 +335,24 @@ class Repository:
         Files that restic could not read are added to the manifest's problems. The backups whose IDs are in `protects`
         do not expire until a later backup with `counts` leaves them out.
         """
+        cache.tidy(self._cache)
         facts = [catalogue.TAG, *catalogue.fact_tags(counts, protects)]
-        words = [f"--host={manifest.cluster}/{manifest.group}", f"--tag={','.join(facts)}", *map(str, paths)]
+        if manifest.lacking:
+            facts.append(catalogue.LACKS_MAIL)
+        words = [f"--host={manifest.cluster}/{manifest.group}", f"--tag={','.join(facts)}"]
+        words += [str(path) for path in paths if not any(path.is_relative_to(skipped) for skipped in skip)]
+        words.append("--ignore-ctime")  # Each new link to a file changes that time.
         words += [f"--exclude={_pattern(path)}" for path in skip]
         tags = catalogue.verdict_tags(is_good=not manifest.problems, name=name)
         # restic would look for a parent with the same paths, and read all mail again after a new key file was added.
         earlier = [backup for backup in self.backups(manifest.cluster, manifest.group) if not backup.is_in_future]
         parent = f"--parent={earlier[-1].id}" if earlier else "--force"
-        saved = self._back_up(manifest, [*words, parent, f"--tag={','.join(tags)}"])
+        try:
+            saved = self._back_up(manifest, [*words, parent, f"--tag={','.join(tags)}"])
+        except RepositoryError as error:
+            if error.kind != "damaged" or not earlier:
+                raise
+            saved = self._back_up(manifest, [*words, "--force", f"--tag={','.join(tags)}"])  # The parent is damaged.
         if saved.backup.is_damaged:
             manifest.problems.append("it shares damaged data with earlier backups. Run: hamailctl backup repair")
         if not saved.unread:
@@ -260,8 +365,9 @@ class Repository:
         return self._back_up(manifest, [*words, f"--parent={saved.backup.id}", overruling]).backup
 
     def _back_up(self, manifest: Manifest, words: Sequence[str]) -> Saved:
+        step = "Saving the backup"
         outcome = retry_while_locked(
-            lambda: self.restic("backup", "--json", *words, step="Saving the backup", codes=(0, UNREADABLE_FILES)),
+            lambda: self._with_sound_cache("backup", "--json", *words, step=step, codes=(0, UNREADABLE_FILES)),
             limit_s=LOCK_WAIT_S,
             poll_s=LOCK_WAIT_S / 5,
         )
@@ -279,23 +385,48 @@ class Repository:
         anything. Each file that is left in `target` is intact.
         """
         words = [f"--target={target.absolute()}", *(f"--include={_pattern(path)}" for path in paths)]
-        try:
+
+        def usual() -> list[Path]:
             self.restic("restore", "--no-lock", "--json", backup.id, *words, step="Fetching from the backup")
+            return []
+
+        no_room = RepositoryError("full", f"there is no room to unpack the backup in {target}")
+        try:
+            lost = self._read(backup, paths, usual, lambda files: Unpacking(files, target).complete(paths))
         except RepositoryError as error:
             if error.kind == "full":
-                raise RepositoryError("full", f"there is no room to unpack the backup in {target}") from None
+                raise no_room from None
             raise
-        return []
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise no_room from None
+            raise
+        self.has_met_damage = self.has_met_damage or bool(lost)
+        return sorted({*lost, *(path for path in map(Path, backup.lost) if overlaps(path, paths))})
 
     def totals(self, backup: Backup) -> Totals:
-        statistics = _last_json(self.restic("stats", "--no-lock", "--json", backup.id, step="Measuring the backup"))
-        return Totals(size=statistics["total_size"], files=statistics.get("total_file_count", 0))
+        def usual() -> Totals:
+            statistics = _last_json(self.restic("stats", "--no-lock", "--json", backup.id, step="Measuring the backup"))
+            return Totals(size=statistics["total_size"], files=statistics.get("total_file_count", 0))
+
+        def salvage(files: BackupReader) -> Totals:
+            sizes = [item.node.size for item in files.walk([])]
+            return Totals(size=sum(sizes), files=len(sizes))
+
+        return self._read(backup, [], usual, salvage)
 
     def size(self, backup: Backup) -> int:
         return self.totals(backup).size
 
     def files(self, backup: Backup, paths: Sequence[Path], deep: bool = True) -> dict[str, int]:
         """Return the sizes of the files at and below these paths. Without `deep`, return the paths' direct entries."""
+        if not paths:
+            return {}
+        return self._read(
+            backup, paths, lambda: self._list(backup, paths, deep), lambda files: reading.sizes(files, paths, deep=deep)
+        )
+
+    def _list(self, backup: Backup, paths: Sequence[Path], deep: bool) -> dict[str, int]:
         options = ["--no-lock", "--json", "--recursive"] if deep else ["--no-lock", "--json"]
         sizes = {}
         for first in range(0, len(paths), PATHS_AT_ONCE):
@@ -314,21 +445,66 @@ class Repository:
 
     def check(self, turn: int | None) -> None:
         """Check the repository's structure, and read the thirtieth of its data that `turn` chooses, or else all."""
-        share = "--read-data" if turn is None else f"--read-data-subset={turn % CHECK_SHARES + 1}/{CHECK_SHARES}"
-        self.restic("check", "--no-lock", share, step="Checking the repository")
+        self.restic(*_check_words(turn), step=CHECKING)
 
     def find_damage(self, turn: int | None) -> Damage:
         """Like `check`, but return what is damaged instead of raising an error for it."""
         try:
-            self.check(turn)
+            with self.examined(turn) as (damage, _):
+                return damage
         except RepositoryError as error:
             if error.kind != "damaged":
                 raise
-            return Damage(text=error.reason)
-        return Damage()
+            everything = {backup.id: [Path("/")] for backup in self._catalogue.backups}  # Nothing more exact is known.
+            return Damage(text=error.reason, touched=list(everything), lost=everything)
+
+    @contextmanager
+    def examined(self, turn: int | None) -> Iterator[tuple[Damage, Survey | None]]:
+        """Yield what `find_damage` returns, and the details if there are any."""
+        outcome = self._run(_check_words(turn), CHECKING)
+        if outcome.code == 0:
+            yield Damage(), None
+            return
+        error = explain(self.address, outcome)
+        if error.kind not in MAY_BE_DAMAGE:
+            raise error
+        with self.reader() as reader:
+            named = {word[:ID_CHARACTERS] for word in re.findall(r"\b[0-9a-f]{8,}", outcome.errors)}
+            suspects = [pack for pack in reader.stored_packs if pack[:ID_CHARACTERS] in named]
+            has_stopped_early = outcome.code is None or bool(reader.bad_indexes)
+            survey = Survey(reader, suspects, reads_all=turn is None and has_stopped_early)
+            damage = survey.damage()
+            if not damage.text:  # The check takes no lock, so another group's prune can look like damage.
+                self.check(turn)
+            yield damage, survey if damage.text else None
 
     def note_damage(self, damage: Damage) -> None:
-        """Note in the repository which backups are damaged, so that they and their successors are not good."""
+        """Note in the repository which backups are damaged, so that they and their successors are not good.
+
+        Nothing can be noted while an index file is damaged, but no backup can be made then either.
+        """
+        listed_ids = {backup.id for backup in self.listed}
+        self.backups()
+        if tags := self._catalogue.note_tags(damage.touched):
+            try:
+                self.save_without_backup(tags, os.devnull)
+            except RepositoryError as error:
+                if error.kind != "damaged":
+                    raise
+            self.backups()
+        self.listed = [backup for backup in self.listed if backup.id in listed_ids]
+
+    @property
+    def has_noted_damage(self) -> bool:
+        """This is as of the last call of `backups`."""
+        return self._catalogue.notes_damage
+
+    def save_without_backup(self, tags: Sequence[str], *sources: str | Path, step: str = "") -> None:
+        """Make a snapshot that is no backup."""
+        words = ("backup", "--json", "--force", f"--host={catalogue.NOTE_HOST}", f"--tag={','.join(tags)}", *sources)
+        retry_while_locked(
+            lambda: self._with_sound_cache(*words, step=step, codes=(0, UNREADABLE_FILES)), LOCK_WAIT_S, LOCK_WAIT_S / 5
+        )
 
     def expire(self, newest: Backup, tiers: Mapping[str, int]) -> None:
         """Forget the backups of `newest`'s group that no rule keeps. Call this after `save`."""
@@ -351,5 +527,13 @@ class Repository:
             raise explain(self.address, outcome)
 
     def prune(self) -> None:
-        """Free the space of forgotten backups."""
-        self.restic("prune", step="Freeing space in the repository")
+        """Free the space of forgotten backups. A full repository has no room to repack partly used files."""
+        step = "Freeing space in the repository"
+        if not self._is_full:
+            try:
+                self._with_sound_cache("prune", step=step)
+            except RepositoryError as error:
+                if error.kind != "full":
+                    raise
+        if self._is_full:
+            self._with_sound_cache("prune", "--max-repack-size=0", step=step)

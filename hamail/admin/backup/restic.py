@@ -6,7 +6,9 @@ import select
 import shlex
 import signal
 import subprocess
+import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -28,6 +30,8 @@ RETRIES_MAX = 3
 RECENT_ERROR_BYTES = 16 << 10  # Retries are counted in this much of the end of the errors.
 # restic 0.18 would try for 15 minutes to open a repository that does not answer, or to write to a full one.
 _HOPELESS_RETRY = re.compile(rb"(?im)^(?:stat\(<config.*retrying|save\(.*retrying.*(?:\(507\)|\(413\)|no space|quota))")
+# restic 0.14 would try for a minute to read each pack that is missing or too short.
+_FUTILE_READ = re.compile(rb"(?im)^load\(<(\S+)>.*retrying.*(?:no such file|not exist|eof|\(4(?:04|16)\)|invalid data)")
 # A line of progress has either a fraction in JSON, or a percentage.
 _PROGRESS = re.compile(rb'(?m)^(?:.*"message_type":"status".*"percent_done":([\d.e-]+)|\[[\d:]+\] +([\d.]+)%).*\n')
 
@@ -37,12 +41,12 @@ def run(
 ) -> Outcome:
     """Run restic until it ends, or has done no work for `patience_s`. No process is left, even after Ctrl-C."""
     with ExitStack() as stack:
-        ssh_log = stack.enter_context(_memory_file(""))  # restic may end before it has passed on why ssh has failed.
+        ssh_log = stack.enter_context(memory_file(""))  # restic may end before it has passed on why ssh has failed.
         options = _connection_options(environment, stack, ssh_log)
         try:
             child = subprocess.Popen(
                 ["restic", *options, *words],
-                env={name: value for name, value in environment.items() if not name.startswith("HAMAIL_")},
+                env=_without_keys(environment),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
@@ -50,7 +54,7 @@ def run(
                 start_new_session=True,
             )
         except FileNotFoundError:
-            raise RepositoryError("restic", "restic is not installed", "Install it: apt install restic") from None
+            raise _not_installed() from None
         assert child.stdout and child.stderr
         stack.enter_context(child.stdout)
         stack.enter_context(child.stderr)
@@ -58,6 +62,31 @@ def run(
         outcome = Watcher(child, step).follow(patience_s, progress)
         ssh_errors = Path(ssh_log).read_text(errors="replace").lstrip()
         return outcome._replace(errors=ssh_errors + outcome.errors)
+
+
+def run_in_terminal(words: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run restic with this process's input and output, and return its exit code as a shell would report it."""
+    with ExitStack() as stack:
+        ssh_log = stack.enter_context(memory_file(""))
+        options = _connection_options(environment, stack, ssh_log)
+        try:
+            child = subprocess.Popen(["restic", *options, *words], env=_without_keys(environment))
+        except FileNotFoundError:
+            raise _not_installed() from None
+        stack.callback(_end, child)
+        while child.returncode is None:
+            with suppress(KeyboardInterrupt):  # The terminal sends Ctrl-C to restic too, which then cleans up.
+                child.wait()
+        sys.stderr.write(Path(ssh_log).read_text(errors="replace").lstrip())
+    return 128 - child.returncode if child.returncode < 0 else child.returncode
+
+
+def _not_installed() -> RepositoryError:
+    return RepositoryError("restic", "restic is not installed", "Install it: apt install restic")
+
+
+def _without_keys(environment: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if not name.startswith("HAMAIL_")}
 
 
 def _end(child: "subprocess.Popen[bytes]") -> None:
@@ -71,7 +100,7 @@ def _end(child: "subprocess.Popen[bytes]") -> None:
 
 
 @contextmanager
-def _memory_file(text: str) -> Iterator[str]:
+def memory_file(text: str) -> Iterator[str]:
     """Yield the path of a file that stays in memory, so that a kill cannot leave a key behind."""
     with os.fdopen(os.memfd_create("hamail"), "w") as file:
         os.fchmod(file.fileno(), 0o600)
@@ -81,17 +110,22 @@ def _memory_file(text: str) -> Iterator[str]:
 
 def _connection_options(secret: Mapping[str, str], stack: ExitStack, ssh_log: str) -> list[str]:
     """Return restic's options for a private CA or for SFTP, so that the secret alone is enough to connect."""
+    if secret[ADDRESS].startswith("sftp:"):
+        return ["-o", f"sftp.command={sftp_command(secret, stack, ssh_log)}"]
+    ca_file = _file_with(CA, secret, stack)
+    return ["--cacert", ca_file] if ca_file else []
 
-    def file_with(name: str) -> str:
-        return stack.enter_context(_memory_file(secret[name])) if secret.get(name) else ""
 
-    address = secret[ADDRESS]
-    if not address.startswith("sftp:"):
-        ca_file = file_with(CA)
-        return ["--cacert", ca_file] if ca_file else []
-    login, port = _login_and_port(address)
-    ssh = commands.for_sftp(login, port=port, key=file_with(SSH_KEY), known_hosts=file_with(SSH_HOSTS), log=ssh_log)
-    return ["-o", f"sftp.command={shlex.join(ssh)}"]
+def _file_with(name: str, secret: Mapping[str, str], stack: ExitStack) -> str:
+    return stack.enter_context(memory_file(secret[name])) if secret.get(name) else ""
+
+
+def sftp_command(secret: Mapping[str, str], stack: ExitStack, ssh_log: str) -> str:
+    """Return the command that connects to the repository's SFTP server. It works until `stack` is closed."""
+    login, port = _login_and_port(secret[ADDRESS])
+    key = _file_with(SSH_KEY, secret, stack)
+    known_hosts = _file_with(SSH_HOSTS, secret, stack)
+    return shlex.join(commands.for_sftp(login, port=port, key=key, known_hosts=known_hosts, log=ssh_log))
 
 
 def _login_and_port(address: str) -> tuple[str, str]:
@@ -172,4 +206,6 @@ class Watcher:
         return time.monotonic() - self._worked_at_s
 
     def _is_hopeless(self) -> bool:
-        return len(_HOPELESS_RETRY.findall(self._errors[-RECENT_ERROR_BYTES:])) > RETRIES_MAX
+        recent = bytes(self._errors[-RECENT_ERROR_BYTES:])
+        futile_reads = Counter(_FUTILE_READ.findall(recent))
+        return max(len(_HOPELESS_RETRY.findall(recent)), *futile_reads.values(), 0) > RETRIES_MAX

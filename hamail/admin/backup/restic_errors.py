@@ -10,6 +10,16 @@ CAUSE_CHARACTERS_MAX = 300
 _STACK_TRACE = re.compile(r"(?m)^\S+\n\t\S+:\d+$")  # restic 0.14 adds one to some errors.
 _AFTERMATH = re.compile(r"signal \w+ received|context canceled|There were \d")
 _PREAMBLE = re.compile(r"^Fatal: |^.* retrying after \S+ ")
+# Users choose the names of their folders, so names must not decide the kind. A path may contain anything, but restic
+# gives the cause after the last colon of a line.
+_NAMES = re.compile(
+    r"""\b(?:file|dir|node|path)\ "(?:\\.|[^"\\])*"
+    | (?:^|(?<=[\s"]))/(?:.*(?=:\ )|.*)
+    | \b(?:https?|rest|sftp|s3|local):[^\s"]+""",
+    re.VERBOSE,
+)
+KIND_OF_EXIT_CODE = {10: "missing", 11: "locked", 12: "password"}  # restic has these since 0.17.
+MAY_BE_DAMAGE = ("damaged", "other")  # restic has many words for damage, and not all of them are known here.
 
 
 class RepositoryError(SetupError):
@@ -62,9 +72,10 @@ ERROR_KINDS = {
     ),
     "damaged": ErrorKind(
         r"ciphertext|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
-        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker|nonce is invalid",
+        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker|nonce is invalid"
+        r"|unknown blob|wrong data returned|(could not|failed to) load snapshot",
         "is damaged",
-        "Run restic check --read-data, and follow its advice",
+        "Repair it: hamailctl backup repair",
     ),
     "other": ErrorKind(r"^Fatal", "cannot be used", ""),
 }
@@ -79,6 +90,7 @@ def without_password(text: str) -> str:
 def explain(address: str, outcome: Outcome) -> RepositoryError:
     """Return the error for a failed run, with the line in which restic names the cause."""
     kind, cause = _kind_and_cause(_error_lines(outcome.errors))
+    kind = KIND_OF_EXIT_CODE.get(outcome.code or 0, kind)
     if outcome.code is None and kind == "other":
         kind = "unreachable"
         cause = cause or "it has stopped answering"
@@ -91,7 +103,7 @@ def explain(address: str, outcome: Outcome) -> RepositoryError:
 def _kind_and_cause(lines: list[str]) -> tuple[str, str]:
     for kind, known in ERROR_KINDS.items():
         for line in lines:
-            if re.search(known.pattern, line, re.IGNORECASE):
+            if re.search(known.pattern, _NAMES.sub("", line), re.IGNORECASE):
                 return kind, line
     return "other", lines[-1] if lines else ""
 

@@ -33,7 +33,7 @@ STORAGE_READ_S = 2
 
 
 def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
-    facts = _secret_digests()
+    facts = {name: secret_format.digest_of(secret) for name, secret in installed_secrets().items()}
     if is_installed("restic"):
         facts[RESTIC] = "installed"
     if any(GroupParts(group).backups for group in groups):
@@ -45,14 +45,14 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     return ProgramFacts(settings=facts)
 
 
-def _secret_digests() -> dict[str, str]:
-    """Return the digest of each usable secret. A file with a suffix is a draft, or a secret that was replaced."""
-    digests = {}
+def installed_secrets() -> dict[str, dict[str, str]]:
+    """Return each usable secret by its file's name. A file with a suffix is a draft, or a secret that was replaced."""
+    secrets = {}
     for file in sorted(SECRETS.glob(f"{FIRST}*")):
         if not file.suffix:
             with suppress(secret_format.BadSecret):
-                digests[file.name] = secret_format.digest_of(secret_format.read(file))
-    return digests
+                secrets[file.name] = secret_format.read(file)
+    return secrets
 
 
 def _mount_points(group: GroupSpec) -> list[str]:
@@ -193,7 +193,7 @@ def _content_problems(findings: Findings, group: str, resource: ResourceSpec) ->
         dovecot = findings.settings_by_node("dovecot").get(node, {})
         mail_format = dovecot.get("mail_location", dovecot.get("mail_driver", ""))
         if facts.get(LAZY) and not mail_format.startswith("mdbox"):
-            text = "Dovecot does not keep deleted mail, because it counts the snapshot's link as another copy"
+            text = "during a backup, Dovecot does not keep deleted mail, as it counts the snapshot's link as a copy"
             yield warn(node, text, f"set {LAZY} = no")
 
 

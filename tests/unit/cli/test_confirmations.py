@@ -8,7 +8,7 @@ import pytest
 from hamail.cli.main import cli
 from tests.unit.cli import confirmation_scenes as scenes
 from tests.unit.cli.confirmation_scenes import Stage, Terminal
-from tests.unit.cli.confirmations import backups, far, first_setup, leaving, names, storage, sync
+from tests.unit.cli.confirmations import backups, far, first_setup, leaving, names, repair, storage, sync
 
 # The situation, the command line, and the first thing that the command does when it may.
 QUESTIONS = {
@@ -17,6 +17,7 @@ QUESTIONS = {
     **first_setup.QUESTIONS,
     **leaving.QUESTIONS,
     **names.QUESTIONS,
+    **repair.QUESTIONS,
     **storage.QUESTIONS,
     **sync.QUESTIONS,
     "ban": (scenes.healthy, "ban mail n1 --for 1h --no-wait", "SetBan"),

@@ -17,7 +17,6 @@ LOCKED = "Fatal: repository is already locked"
 UNREACHABLE = "Fatal: dial tcp: connection refused"
 DAMAGED = "Fatal: repository contains errors"
 DENIED = "Permission denied (publickey)."
-TIER_FORMATS = {"hourly": "%F %H", "daily": "%F", "monthly": "%Y-%m", "yearly": "%Y"}
 
 
 @dataclass
@@ -113,7 +112,9 @@ class FakeRestic:
         chosen = next((snapshot for snapshot in vault.snapshots if snapshot.id in words), None)
         return getattr(self, f"_{command}")(vault, chosen, words)
 
-    def _cat(self, vault, _snapshot, _words):
+    def _cat(self, vault, _snapshot, words):
+        if "masterkey" in words:  # There are no packs here, so nothing can be salvaged.
+            return Outcome(1, b"", DAMAGED)
         return _printed({"id": vault.id})
 
     def _snapshots(self, vault, _snapshot, words):
@@ -178,37 +179,6 @@ class FakeRestic:
         return _printed()
 
     def _forget(self, vault, _snapshot, words):
-        removed = [snapshot for snapshot in vault.snapshots if snapshot.id in words] or self._expired(vault, words)
+        removed = [snapshot for snapshot in vault.snapshots if snapshot.id in words]
         vault.snapshots = [snapshot for snapshot in vault.snapshots if snapshot not in removed]
         return _printed([{"remove": [snapshot.as_json() for snapshot in removed] or None}])
-
-    def _expired(self, vault, words):
-        tags = {tag for listed in _values(words, "--tag") for tag in listed.split(",")}
-        hosts = _values(words, "--host")
-        groups = {}
-        for snapshot in sorted(vault.snapshots, key=lambda snapshot: snapshot.time, reverse=True):
-            if tags <= set(snapshot.tags) and (not hosts or snapshot.hostname in hosts):
-                paths = () if "--group-by=host" in words else tuple(snapshot.paths)
-                groups.setdefault((snapshot.hostname, paths), []).append(snapshot)
-        expired = []
-        for newest_first in groups.values():
-            kept = self._kept(newest_first, words)
-            expired += [snapshot for snapshot in newest_first if snapshot not in kept]
-        return expired
-
-    def _kept(self, newest_first, words):
-        kept = []
-        for number in _values(words, "--keep-last"):
-            kept += newest_first[: int(number)]
-        for hours in _values(words, "--keep-within"):
-            since = newest_first[0].time - timedelta(hours=int(hours.removesuffix("h")))
-            kept += [snapshot for snapshot in newest_first if snapshot.time > since]
-        for tag in _values(words, "--keep-tag"):
-            kept += [snapshot for snapshot in newest_first if tag in snapshot.tags]
-        for tier, period in TIER_FORMATS.items():
-            newest_of_period = {}
-            for snapshot in newest_first:
-                newest_of_period.setdefault(snapshot.time.strftime(period), snapshot)
-            for number in _values(words, f"--keep-{tier}"):
-                kept += list(newest_of_period.values())[: int(number)]
-        return kept

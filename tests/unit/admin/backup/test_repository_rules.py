@@ -1,13 +1,18 @@
 """What counts as good, which backup is chosen and what expires, with a fake restic."""
 
+import json
 import os
+import shutil
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from hamail.admin.backup import cache, restic
 from hamail.admin.backup import repository as module
-from hamail.admin.backup import restic
+from hamail.admin.backup.catalogue import Counts
+from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import Repository, read_secret
 from hamail.admin.backup.restic_errors import Outcome, explain
@@ -117,6 +122,7 @@ def test_the_last_good_backup_outlives_any_number_of_bad_ones(pair):
 
 @pytest.mark.parametrize("outcome", [Outcome(0, b"", "unable to remove a file"), Outcome(1, b"", "Fatal: x")])
 def test_an_expiry_that_restic_could_not_carry_out_is_an_error(pair, monkeypatch, outcome):
+    pair.vault.plant(100)
     repository = pair.repository
     newest = save(repository)
     monkeypatch.setattr(restic, "run", lambda *_: outcome)
@@ -225,3 +231,81 @@ def test_a_bad_secret_is_refused_without_being_shown(tmp_path: Path, rest: str |
     if rest is not None:
         (tmp_path / "secret").write_text(f"RESTIC_REPOSITORY=/a\n{rest}")
     assert kind_of(lambda: read_secret(tmp_path / "secret")) == "secret"
+
+
+def test_a_backup_from_the_future_is_marked_passed_over_and_has_no_effect_on_expiry(pair):
+    plant = pair.vault.plant
+    plant(100)
+    recent = plant(3)
+    newest = plant(2)
+    incomplete = plant(1, "hamail,incomplete")
+    future = plant(-9000)
+    repository = pair.repository
+    chosen = repository.choose("example", "mail")
+    assert chosen.id == newest
+    passed = [(backup.id, backup.is_in_future) for backup in repository.passed_over(chosen)]
+    assert passed == [(incomplete, False), (future, True)]
+    assert not repository.passed_over(chosen, at_ms=chosen.at_ms)
+    repository.expire(repository.listed[-1], {"daily": 1})
+    assert pair.vault.ids == {recent, newest, incomplete, future}
+
+
+def test_a_backup_is_protected_as_long_as_the_newest_one_with_counts_says_so(pair):
+    old = pair.vault.plant(100)
+    manifest = Manifest(cluster="example", group="mail", mounts=[])
+    repository = pair.repository
+    counted = repository.save(manifest, [], [], counts=Counts(1, 2, 3), protects=[old])
+    assert (counted.users, counted.mails, counted.size_bytes) == (1, 2, 3)
+    repository.expire(save(repository), {})
+    assert (repository.listed[0].id, repository.listed[0].is_protected) == (old, True)
+    repository.expire(repository.save(manifest, [], [], counts=Counts(1, 2, 3)), {})
+    assert old not in pair.vault.ids
+
+
+def test_noted_damage_spreads_to_later_backups_only_from_the_newest(pair):
+    old = pair.vault.plant(2)
+    repository = pair.repository
+    newest = save(repository)
+    repository.note_damage(Damage(text="x", touched=[old]))
+    assert save(repository).good
+    repository.note_damage(Damage(text="x", touched=[backup.id for backup in repository.listed]))
+    shared = save(repository)
+    assert not shared.good and repository.choose("example", "mail") == shared
+    repository.note_damage(Damage())
+    assert all(backup.good for backup in repository.listed)
+    repository.expire(newest, {})
+    assert len(pair.vault.ids) == len(repository.listed) + 1  # Only the last note stays.
+
+
+@pytest.mark.parametrize("name", ["Timeout alerts", "no space left: x", "wrong password", 'a" already locked'])
+def test_the_name_of_a_folder_does_not_decide_the_kind(name):
+    cause = "ciphertext verification failed"  # not wording: restic
+    as_json = json.dumps({"message_type": "error", "error": {"message": f"open /srv/{name}/1: {cause}"}})
+    for errors in (f"ignoring error for /srv/{name}/1: {cause}", as_json, f"file {json.dumps(name)}: {cause}"):
+        assert explain("", Outcome(1, b"", errors)).kind == "damaged"
+
+
+@pytest.mark.parametrize(("code", "kind"), [(10, "missing"), (11, "locked"), (12, "password")])
+def test_an_exit_code_counts_more_than_words(code, kind):
+    assert explain("", Outcome(code, b"", fake_restic.UNREACHABLE)).kind == kind
+
+
+@pytest.mark.parametrize("command", ["backup", "prune"])
+def test_a_full_repository_is_pruned_without_repacking(pair, command):
+    repository = pair.repository
+    pair.restic.errors[command] = [fake_restic.FULL]
+    if command == "backup":
+        assert kind_of(lambda: save(repository)) == "full"
+    repository.prune()
+    assert pair.restic.calls[-1] == ["prune", "--max-repack-size=0"]
+
+
+def test_the_cache_loses_what_is_left_over_and_everything_on_a_full_disk(tmp_path, monkeypatch):
+    ages_in_days = {"restic-check-cache-1": 2, "restic-check-cache-2": 0, "used": 2, "unused": 40}
+    for name, days in ages_in_days.items():
+        (tmp_path / name).mkdir()
+        os.utime(tmp_path / name, (0, time.time() - days * 86_400))
+    for free, left in ((50, {"restic-check-cache-2", "used"}), (4, set())):
+        monkeypatch.setattr(shutil, "disk_usage", Mock(return_value=Mock(total=100, free=free)))
+        cache.tidy(tmp_path)
+        assert {folder.name for folder in tmp_path.iterdir()} == left

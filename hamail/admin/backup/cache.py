@@ -1,0 +1,22 @@
+"""Keeps restic's cache on the system disk within bounds. It holds only copies, so any part of it may be removed."""
+
+import shutil
+import time
+from contextlib import suppress
+from pathlib import Path
+
+CACHE = Path("/var/cache/hamail-backup")
+CHECK_CACHES = "restic-check-cache-*"  # `restic check` makes a cache of its own, and leaves it behind if it is killed.
+CHECK_S_MAX = 86_400  # No scheduled run takes longer.
+UNUSED_S = 30 * 86_400
+FREE_SHARE_MIN = 20  # If less than a twentieth of the disk is free, the cache goes.
+
+
+def tidy(cache: Path) -> None:
+    with suppress(OSError):
+        usage = shutil.disk_usage(cache)
+        is_short_of_room = usage.free < usage.total // FREE_SHARE_MIN
+        for folder in cache.iterdir():
+            limit_s = CHECK_S_MAX if folder.match(CHECK_CACHES) else UNUSED_S
+            if folder.is_dir() and (is_short_of_room or time.time() - folder.stat().st_mtime > limit_s):
+                shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,69 @@
+"""Lists the files that no backup may hold, because they would let one repository's secret open another."""
+
+import os
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.services.backup import secret_format, settings
+
+# Whoever has one of these can become root on a mail server or pose as one, or finds old copies of /etc in it.
+KEYS_AND_COPIES = (
+    "/etc/ssh/ssh_host_*_key",
+    "/etc/.git",
+    "/etc/.hg",
+    "/etc/.bzr",
+    "/var/lib/hamail-sync",
+    "/var/lib/hamail-far",
+    "/var/backups/hamail-restore",
+)
+FILE_VARIABLES = ("RESTIC_PASSWORD_FILE", "AWS_SHARED_CREDENTIALS_FILE", "GOOGLE_APPLICATION_CREDENTIALS")
+SEARCHED = Path("/etc")  # Elsewhere, which may be a great deal of mail, only files of a secret's exact size are read.
+SECRET_BYTES_MAX = 64 << 10
+
+
+def private_files(saved: Iterable[str]) -> list[Path]:
+    """`saved` are the paths of the node's own disk that a backup takes. They are searched for copies of the secrets."""
+    secrets = sorted(settings.SECRETS.glob(f"{settings.FIRST}*"))  # This includes drafts and replaced secrets.
+    named = list(secrets)
+    passwords = set()
+    for file in secrets:
+        with suppress(secret_format.BadSecret):
+            secret = secret_format.read(file)
+            passwords.add(secret.get(secret_format.PASSWORD, "").encode())
+            named += [Path(value) for name, value in secret.items() if name in FILE_VARIABLES and value]
+    contents = {_small_content(Path(os.path.realpath(file))) for file in secrets}
+    named += _copies(saved, contents - {b""}, passwords - {b""})
+    for pattern in KEYS_AND_COPIES:
+        named += Path("/").glob(pattern.removeprefix("/"))
+    return sorted({*named, *(Path(os.path.realpath(path)) for path in named)})
+
+
+def _small_content(file: Path) -> bytes:
+    with suppress(OSError), open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as opened:
+        if stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
+            return opened.read(SECRET_BYTES_MAX)
+    return b""
+
+
+def _copies(saved: Iterable[str], contents: set[bytes], passwords: set[bytes]) -> Iterator[Path]:
+    sizes = {len(content) for content in contents}
+    for file, size in _files_below(saved):
+        if size in sizes or (size <= SECRET_BYTES_MAX and file.startswith(f"{SEARCHED}/")):
+            content = _small_content(Path(file))
+            is_for_restic = secret_format.PASSWORD.encode() in content
+            if content in contents or (is_for_restic and any(password in content for password in passwords)):
+                yield Path(file)
+
+
+def _files_below(tops: Iterable[str]) -> Iterator[tuple[str, int]]:
+    waiting = list(tops)
+    while waiting:
+        path = waiting.pop()
+        with suppress(OSError):
+            found = os.lstat(path)
+            if stat.S_ISDIR(found.st_mode):
+                waiting += [entry.path for entry in os.scandir(path)]
+            elif stat.S_ISREG(found.st_mode):
+                yield path, found.st_size

@@ -1,0 +1,96 @@
+"""`hamailctl backup repair` repairs a damaged repository, and `hamailctl backup restic` runs restic on one."""
+
+from pathlib import Path
+
+import click
+
+from hamail.admin.backup.catalogue import ID_CHARACTERS
+from hamail.admin.backup.direct_use import run_restic
+from hamail.admin.backup.repair import BackupRepair, RepairOptions, RepairResult
+from hamail.admin.procedure.model import Context
+from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
+from hamail.cli.backup_options import group_and_repository_options
+from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+
+IDS_SHOWN = 5
+
+
+@click.command(short_help="Repair a damaged repository.", epilog=format_examples("hamailctl backup repair"))
+@group_and_repository_options
+@dry_run_option
+@yes_option
+@json_command
+def repair(app: App, group: str, resource: str, dry_run: bool, yes: bool) -> None:
+    """Read the whole repository, and replace what is damaged. Run it as root on the active node. Mail keeps running.
+
+    Lost data is taken from the live mail. The command names what it finds nowhere, and then ends with 1.
+    """
+
+    def make(context: Context) -> BackupRepair:
+        return BackupRepair(context, RepairOptions(group=group, resource=resource))
+
+    result = show_plan(app, make).result() if dry_run else run_procedure(app, make, yes=yes)
+    _print_losses(app, result)
+    app.print_json(result)
+    if not result.found:
+        app.print(f"The repository {result.repository} is not damaged.", "green")
+    elif not dry_run:
+        _print_verdict(app, result)
+
+
+def _short(ids: list[str]) -> str:
+    shown = ", ".join(full[:ID_CHARACTERS] for full in ids[:IDS_SHOWN])
+    return shown if len(ids) <= IDS_SHOWN else f"{shown} and {len(ids) - IDS_SHOWN} more"
+
+
+def _print_losses(app: App, result: RepairResult) -> None:
+    if result.losses:
+        app.print("These files, or parts of these folders, cannot be restored from some backups:", "yellow")
+    for loss in result.losses:
+        owner = f" of {loss.user}" if loss.user else ""
+        app.print(f"  {loss.path!r}{owner}, from {_short(loss.backups)}")
+    if result.lost_snapshots:
+        app.print(f"These backups could not be read, and were removed: {_short(result.lost_snapshots)}", "yellow")
+    if result.remains:
+        app.print(f"Readable data that belongs to no backup is kept in these snapshots: {_short(result.remains)}")
+        app.print("They never expire. To remove one, run: hamailctl backup restic forget ID")
+
+
+def _print_verdict(app: App, result: RepairResult) -> None:
+    if result.remaining:
+        app.print(f"The repository {result.repository} is still damaged ({result.remaining}).", "red")
+        app.print(result.advice)
+    elif result.has_lost_more:
+        app.print(f"The repository {result.repository} is sound again, but old backups have lost data.", "yellow")
+        app.print("Make a new backup now: hamailctl backup run")
+    else:
+        app.print(f"The repository {result.repository} is repaired, and nothing was lost.", "green")
+    if result.remaining or result.has_lost_more:
+        raise SystemExit(ExitCode.FAILED)
+
+
+@click.command(
+    short_help="Run restic with the repository's secret.",
+    context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True},
+    epilog=format_examples(
+        "hamailctl backup restic forget 1a2b3c4d",
+        "hamailctl backup restic --repository offsite check",
+        "hamailctl backup restic --secret kept-secret snapshots",
+    ),
+)
+@click.argument("arguments", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.option("--repository", "resource", metavar="NAME", default="", help="The repository, if there are several.")
+@click.option(
+    "--secret",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Use this copy of a secret, as on a machine that is not set up.",
+)
+@click.pass_obj
+def restic(app: App, arguments: tuple[str, ...], resource: str, secret: Path | None) -> None:
+    """Run restic with the repository's address, password, SSH key and certificate authority. Run it as root.
+
+    The ARGUMENTS go to restic, and its output and exit code are passed on. hamaild does not have to run.
+    """
+    if resource and secret:
+        app.abort(ExitCode.USAGE, "--repository and --secret cannot be combined")
+    raise SystemExit(run_restic(arguments, resource, secret))
