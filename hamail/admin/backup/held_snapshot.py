@@ -22,7 +22,7 @@ from hamail.admin.mail_store.store import Progress, Store, wait_for_lock
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.ocf.disk_space import free_space
 from hamail.services.backup.settings import make_private_folder
-from hamail.services.backup.snapshot_folder import FOLDER, LENT, further_name
+from hamail.services.backup.snapshot_folder import FOLDER, LENT, further_name, names_in
 from hamail.system import processes
 
 PAUSE_FACTOR = 10  # Measuring the snapshot on a short disk takes at most a tenth of the time.
@@ -118,6 +118,9 @@ def lend_snapshot(
     _, policy = choose_resource(store.group, "")  # Mail may lie in the policy's further paths, outside the storage.
     turn = Turn(store, "", progress)
     exit_code = 0
+    for mount in store.mounts:
+        if FOLDER in names_in(mount):
+            (mount / FOLDER / LENT).unlink(missing_ok=True)  # The tool is done with its last snapshot.
     with turn.taken(), held_snapshot(turn, policy.also, may_use_further=False) as manifest:
         progress("")
         if manifest.problems:

@@ -17,7 +17,6 @@ from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import Dovecot, printable
 from hamail.core.model.unfinished_work import RESTORE
 from hamail.services.backup.settings import make_private_folder
-from hamail.services.backup.snapshot_folder import LENT
 from hamail.services.postfix.settings import read_main
 from hamail.system import holds, programs
 from hamail.system.disk import RealDisk, write_atomically
@@ -47,9 +46,6 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     """
     for mount in store.mounts:
         make_private_folder(mount / FOLDER)
-        (mount / folder / LENT).unlink(missing_ok=True)
-        with suppress(OSError):
-            counted_links.let_go(mount, folder)
     manifest = Manifest.of(store)
     if command := _unfinished_command(store):
         manifest.problems.append(f"the mail may be half replaced, until this command has finished: {command}")

@@ -130,6 +130,20 @@ def test_only_attachments_that_no_mail_has_are_removed(storage):
     assert used.stat().st_nlink == 2
 
 
+def test_a_backup_leaves_the_attachments_in_the_snapshot_of_another_tool(storage):
+    attachment = storage.pair.mount / f"parts/{'a' * 40}-{'0' * 32}"
+    storage.pair.dovecot.settings["mail_attachment_dir"] = str(attachment.parent)
+    attachment.parent.mkdir()
+    attachment.touch()
+    held_snapshot.lend_snapshot(storage.pair.store, [], quiet, quiet)
+    turn = Turn(storage.pair.store, "backup", quiet)
+    with turn.taken(), held_snapshot.held_snapshot(turn, []):
+        pass
+    assert attachment.stat().st_nlink == 2
+    held_snapshot.lend_snapshot(storage.pair.store, ["true"], quiet, quiet)
+    assert attachment.stat().st_nlink == 1
+
+
 def test_a_killed_restore_leaves_no_mail_behind(tmp_path):
     killed = subprocess.run(
         [sys.executable, "-c", KILLED_RESTORE, tmp_path], cwd=ROOT, start_new_session=True, check=False
