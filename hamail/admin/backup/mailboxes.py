@@ -21,7 +21,7 @@ from hamail.system.programs import ProgramError
 def describe_users(store: Store, manifest: Manifest) -> None:
     """Add the users who have a mailbox, and the public folders, to the manifest.
 
-    A mailbox that is wholly outside the backup is left out of it. If that is true of all, the backup is not good.
+    A mailbox that is wholly outside the backup is left out of it. If no mailbox is complete, the backup is not good.
     """
     _list_users(store, manifest)
     manifest.public = public_folders(manifest.users)
@@ -34,8 +34,9 @@ def describe_users(store: Store, manifest: Manifest) -> None:
             manifest.public.pop(name, None)
             if manifest.users.pop(name, None) and name in manifest.lacking:
                 manifest.outside[name] = left_out[name][0]
-    if manifest.outside and not manifest.users:
-        manifest.problems.append("no mailbox is on the storage")
+    names = {*manifest.users, *manifest.outside}
+    if names and names <= manifest.lacking.keys():
+        manifest.problems.append(f"no mailbox is wholly on the storage. {manifest.lacking[min(names)][0]}".rstrip("."))
     known = {path for paths in left_out.values() for path in paths}
     for pattern in sorted(shared_patterns):
         for path in map(os.path.realpath, glob.glob(pattern)):  # noqa: PTH207 - The pattern is absolute.

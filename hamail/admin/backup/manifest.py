@@ -12,7 +12,7 @@ from msgspec import Struct, field
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import PublicFolders, User
 from hamail.services.backup import snapshot_folder
-from hamail.services.mail.drops import Amount, Tally
+from hamail.services.mail.drops import NOBODY, Amount, Tally
 
 FOLDER = snapshot_folder.FOLDER
 TREE = snapshot_folder.TREE
@@ -77,6 +77,12 @@ class Manifest(Struct, kw_only=True):
     def mailboxes(self) -> dict[str, User]:
         """Return the users, and the public namespaces as if they were users."""
         return self.users | {name: folders.owner for name, folders in self.public.items()}
+
+    def amounts_for_drops(self) -> dict[str, Amount]:
+        """Return `amounts` with the public folders as mail of NOBODY, so that they do not count as users."""
+        others = [amount for name, amount in self.amounts.items() if name not in self.users]
+        rest = Amount(sum(amount.mails for amount in others), sum(amount.size_bytes for amount in others))
+        return {name: self.amounts[name] for name in self.users} | {NOBODY: rest}
 
     def note_lacking(self, name: str, sentence: str) -> None:
         sentences = self.lacking.setdefault(name, [])

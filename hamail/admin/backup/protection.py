@@ -35,9 +35,12 @@ def describe_pointer(before: Backup, chosen: Backup) -> str:
     return f"{text} To use it, add: --backup {before.short_id}"
 
 
-def backups_to_protect(backups: Sequence[Backup], drop: Drop | None, lacking_since: float) -> list[str]:
-    """Return the IDs of the last backups before a drop began, before it was noticed, and before mail was left out."""
-    moments = {lacking_since} if lacking_since else set()
+def backups_to_protect(backups: Sequence[Backup], drop: Drop | None, flawed_since: Sequence[float]) -> list[str]:
+    """Return the IDs of the last backups before a drop began, and before it was noticed.
+
+    `flawed_since` has the Unix times since which all backups have had some other flaw, or 0 for each that is absent.
+    """
+    moments = set(filter(None, flawed_since))
     for fall in drop.falls if drop else ():
         moments.update((fall.began_at, fall.noticed_at))
     ids = set()

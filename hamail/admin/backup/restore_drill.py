@@ -7,20 +7,19 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamail.admin.backup import databases, scratch
+from hamail.admin.backup import scratch, turns
 from hamail.admin.backup.choices import choose_group, choose_resource, command_line, open_repository
-from hamail.admin.backup.mailboxes import live_secrets
-from hamail.admin.backup.repository import Backup, RepositoryError
+from hamail.admin.backup.protection import last_before_drop
+from hamail.admin.backup.repository import Backup, RepositoryError, first_and_more
 from hamail.admin.backup.unpacked import Unpacked
+from hamail.admin.backup.verifier import Verifier
 from hamail.admin.backup.whole_backup import OVERHEAD_BYTES, RoomGuard, describe_backup, sync
 from hamail.admin.drills.report import FAILED, PASSED
 from hamail.admin.mail_store.store import join_store
-from hamail.admin.mail_store.users import User, mail_places
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.core.wording.render import format_bytes, format_elapsed
-from hamail.services.backup.settings import load_record, save_record
-from hamail.system.errors import HamailError, SetupError
-from hamail.system.locks import LockBusy
+from hamail.services.backup.settings import changing_record
+from hamail.system.errors import SetupError
 
 PREFIX = "hamail-drill-"  # The name of the scratch folder in a place that the administrator has chosen.
 
@@ -41,10 +40,11 @@ class RestoreDrillDocument(Struct, kw_only=True):
     mails: int = 0
     databases: list[str] = []  # Those whose dumps are intact.
     problems: list[str] = []
+    warnings: list[str] = []
 
 
 class RestoreDrill(Procedure[RestoreDrillDocument]):
-    """Its only lasting change is the measured time in the repository's record."""
+    """Its only lasting changes are notes of the measured time, and of any damage that it finds."""
 
     name = "drill restore"
 
@@ -67,6 +67,7 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         self._store = join_store(self.cluster, choose_group(self.cluster.state(), self._options.group))
         self._resource, _ = choose_resource(self._store.group, self._options.resource)
         self._repository = open_repository(self._resource, self._guard)
+        self.resources.enter_context(turns.reading_backups())
         backup = self._repository.choose(self._store.cluster, self._store.group.name)
         self._manifest = self._repository.manifest(backup)
         totals = self._repository.totals(backup)
@@ -74,6 +75,8 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         place = self._choose_place()
         age_ms = max(0, round(time.time() * 1000) - backup.at_ms)
         self._report = RestoreDrillDocument(backup=backup, age_ms=age_ms, size=totals.size)
+        self._report.warnings = self._describe_other_backups(backup)
+        self._verifier = Verifier(self._store, self._repository, backup, self._manifest, self.console.progress)
         description = describe_backup(backup, self._manifest)
         self.repository_address = self._repository.address
         self.summary = f"This unpacks {description}, reads all its mail, and removes it again."
@@ -90,6 +93,17 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
 
     def result(self) -> RestoreDrillDocument:
         return self._report
+
+    def _describe_other_backups(self, backup: Backup) -> list[str]:
+        warnings = []
+        passed_over = self._repository.passed_over(backup)
+        if passed_over:
+            ids = first_and_more([newer.short_id for newer in reversed(passed_over)])
+            warnings.append(f"Newer backups were passed over, because they are incomplete or in the future: {ids}.")
+        before = last_before_drop(self._repository.listed, backup)
+        if before and before.is_protected:
+            warnings.append(f"The protected backup {before.short_id} holds mail that this one lacks.")
+        return warnings
 
     def _choose_place(self) -> Path:
         if self._options.into is None:
@@ -118,7 +132,7 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         began_s = time.monotonic()
         try:
             with self._guard.watching(self._root):
-                self._repository.restore(self._report.backup, [], self._root)
+                self._verifier.fetch([], self._root)
         except RepositoryError as error:
             if error.kind == "full":  # That says nothing about the backup.
                 raise
@@ -128,52 +142,36 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         self._report.restore_ms = round((time.monotonic() - began_s) * 1000)
 
     def _read(self) -> None:
-        report = self._report
-        if report.restore_ms is None:
+        if self._report.restore_ms is None:
             return
+        verifier = self._verifier
+        verifier.check_outline()
         for dump in self._manifest.dumps:
-            try:
-                databases.verify(dump, self._manifest.dumps_folder(self._root))
-            except SetupError as error:
-                report.problems.append(error.reason)
-            else:
-                report.databases.append(dump.resource)
+            verifier.check_dump(dump, self._root)
         unpacked = Unpacked(self._manifest, self._root, self.console.progress)
-        for name, user in self._manifest.users.items():
-            self.console.progress(f"Reading the mail of {name}")
-            try:
-                self._read_user(unpacked, name, user)
-            except HamailError as error:
-                report.problems.append(f"{name}: {error}")
-        if not report.mails:
-            report.problems.append("Dovecot has found no mail in the backup")
-
-    def _read_user(self, unpacked: Unpacked, name: str, user: User) -> None:
-        if not any(unpacked.find(str(place)) for place in mail_places(user)):
-            raise HamailError("the mailbox is not in the backup")
-        with unpacked.mailbox(name, user, live_secrets(self._store, name)) as mailbox:
-            mailbox.read()
-        if mailbox.contents:
-            self._report.users += 1
-            self._report.mails += len(mailbox.contents)
-        if mailbox.error:
-            raise HamailError(mailbox.error)
+        for name in self._manifest.mailboxes():
+            verifier.check_mailbox(unpacked, name, guids_before={})
 
     def _record(self) -> None:
         report = self._report
+        verifier = self._verifier
+        if verifier.has_met_damage:
+            verifier.check_repository(None)
+        if report.restore_ms is not None:
+            verifier.conclude()
+        report.users = verifier.users
+        report.mails = verifier.mails
+        report.databases = verifier.databases
+        report.problems += [*verifier.problems, *self._manifest.all_lacking()]
+        report.warnings += verifier.warnings
         objectives = self.cluster.state().spec.objectives
         self._compare_with_objective("the restore took", report.restore_ms or 0, objectives.restore_time_ms or 0)
         self._compare_with_objective("the backup's age is", report.age_ms, objectives.backup_age_ms or 0)
         report.verdict = FAILED if report.problems else PASSED
-        if report.restore_ms is None:
-            return
-        try:
-            with self._store.locked(self.console.progress):
-                record = load_record(self._store.mounts[0], self._resource)
+        with changing_record(self._store.mounts[0], self._resource) as record:
+            record.damage = verifier.damage or record.damage
+            if report.restore_ms is not None:
                 record.restore_s = report.restore_ms / 1000
-                save_record(self._store.mounts[0], self._resource, record)
-        except LockBusy as busy:
-            self.console.warn(f"The measured time was not recorded, because {busy.reason}.")
 
     def _compare_with_objective(self, what: str, found_ms: int, limit_ms: int) -> None:
         if limit_ms and found_ms > limit_ms:

@@ -5,7 +5,7 @@ import shlex
 from hamail.admin.mail_store.census import Census
 from hamail.admin.mail_store.store import choose_group, join_store
 from hamail.admin.mail_store.user_list import users_of
-from hamail.admin.mail_store.users import Dovecot, User
+from hamail.admin.mail_store.users import Dovecot, User, mail_places
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.services.mail import drops
 from hamail.system.errors import SetupError
@@ -62,7 +62,8 @@ class AcceptDrop(Procedure[str]):
                 users |= users_of(Dovecot(file))
             except ProgramError as error:
                 raise SetupError(f"Dovecot cannot list its users: {error}", "Check it: hamailctl status") from error
-        counts = Census().count_store(users, [str(mount) for mount in self._store.mounts])
+        stored = {name: user for name, user in users.items() if any(map(self._store.holds, mail_places(user)))}
+        counts = Census().count_store(stored, [str(mount) for mount in self._store.mounts])
         return {name: count.amount for name, count in counts.items()}
 
     def _accept(self) -> None:

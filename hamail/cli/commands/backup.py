@@ -7,8 +7,8 @@ from msgspec import Struct
 
 from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions, RunResult
 from hamail.admin.backup.choices import choose_group, open_repository
+from hamail.admin.backup.held_snapshot import lend_snapshot
 from hamail.admin.backup.repository import Backup
-from hamail.admin.backup.run import lend_snapshot
 from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command
 from hamail.cli.backup_options import group_and_repository_options, group_option, progress_line, working_on_store
@@ -16,7 +16,7 @@ from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.cli.views.layout import Table, Text
 from hamail.cli.views.text_formatting import format_local_time, pluralize
-from hamail.core.wording.render import format_seconds
+from hamail.core.wording.render import format_bytes, format_seconds
 from hamail.services.backup.settings import BackupRecord
 from hamail.system.errors import HamailError
 
@@ -38,6 +38,7 @@ class RunPlanDocument(Struct, frozen=True, kw_only=True):
 class ListDocument(Struct, frozen=True, kw_only=True):
     repository: str
     backups: list[Backup]
+    unreadable: list[str] = []  # The IDs of the repository's entries that cannot be read. They may be of any group.
 
 
 class SnapshotDocument(Struct, frozen=True, kw_only=True):
@@ -66,8 +67,18 @@ def _run(app: App, kind: type[BackupRun], options: RunOptions) -> RunResult:
         _fail(app, cause, exit_code_of(error))
     app.warn(result.warnings)
     if not result.backup.good:
-        _fail(app, f"backup {result.backup.short_id} is incomplete: {'; '.join(result.problems)}")
+        state = "damaged" if result.backup.is_damaged else "incomplete"
+        _fail(app, f"backup {result.backup.short_id} is {state}: {'; '.join(result.problems)}")
     return result
+
+
+def _require_all_mail(app: App, result: RunResult) -> None:
+    """The backup has been reported as saved, and with --json, its document is the only output."""
+    if not result.lacking:
+        return
+    if app.json:
+        raise SystemExit(int(ExitCode.FAILED))
+    _fail(app, f"backup {result.backup.short_id} lacks mail. {result.lacking[0]}")
 
 
 def _fail(app: App, cause: str, code: ExitCode = ExitCode.FAILED) -> NoReturn:
@@ -96,7 +107,7 @@ def _print_saved(app: App, result: RunResult) -> None:
 @dry_run_option
 @json_command
 def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: str, dry_run: bool) -> None:
-    """Make a backup now. Run it as root on the active node. It fails unless every part was saved."""
+    """Make a backup now. Run it as root on the active node. It fails unless every part and all mail were saved."""
     if name is not None and scheduled:
         app.abort(ExitCode.USAGE, "--keep and --scheduled cannot be combined")
     name = "" if name is None else app.require_one_line("--keep", name, NAME_CHARACTERS_MAX)
@@ -108,6 +119,7 @@ def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: s
     if result.expiry_failure:
         _fail(app, f"backup {result.backup.short_id} was saved, but the old ones stay: {result.expiry_failure}")
     _print_saved(app, result)
+    _require_all_mail(app, result)
 
 
 @backup.command(
@@ -133,6 +145,7 @@ def test_now(app: App, group: str, resource: str, dry_run: bool) -> None:
     app.print(f"The test has read {pluralize(record.test_mails, 'mail')} of {pluralize(record.test_users, 'user')}.")
     if record.restore_s:
         app.print(f"A full restore would take about {format_seconds(max(1, round(record.restore_s)))}.")
+    _require_all_mail(app, result)
 
 
 @backup.command("list", short_help="Show the backups.", epilog=format_examples("hamailctl backup list"))
@@ -145,16 +158,39 @@ def list_backups(app: App, group: str, resource: str) -> None:
         spec = state.spec.groups[choose_group(state, group)]
         repository = open_repository(resource, progress, spec)
         listed = repository.backups(state.spec.name, spec.name)
-    table = Table("ID", "TIME", "STATE", "NAME", wrapped=(3,))
+    table = Table("ID", "TIME", "USERS", "MAILS", "SIZE", "STATE", "NAME", wrapped=(6,))
     for saved in listed:
-        verdict = Text("good") if saved.good else Text("incomplete", "yellow")
-        table.add_row(saved.short_id, format_local_time(saved.at_ms), verdict, saved.name)
+        table.add_row(saved.short_id, format_local_time(saved.at_ms), *_counts(saved), _state(saved), saved.name)
+    for short_id in repository.unreadable:
+        table.add_row(short_id, "-", "-", "-", "-", Text("unreadable", "red"), "")
     summary = Text(f"{repository.address} has {pluralize(len(listed), 'backup')} of {spec.name}.")
-    if listed:
+    if listed or repository.unreadable:
         app.print_blocks(table, summary)
     else:
         app.print_blocks(summary)
-    app.print_json(ListDocument(repository=repository.address, backups=listed))
+    if repository.unreadable or any(saved.is_damaged and not saved.lost for saved in listed):
+        app.warn(["The repository is damaged. Run: hamailctl backup repair"])
+    app.print_json(ListDocument(repository=repository.address, backups=listed, unreadable=repository.unreadable))
+
+
+def _counts(saved: Backup) -> list[str]:
+    if saved.users is None or saved.mails is None or saved.size_bytes is None:
+        return ["-", "-", "-"]
+    return [f"{saved.users:,}", f"{saved.mails:,}", format_bytes(saved.size_bytes)]
+
+
+def _state(saved: Backup) -> Text:
+    marks = {
+        "incomplete": not saved.was_complete,
+        "damaged": saved.is_damaged,
+        "lacks mail": saved.lacks_mail,
+        "in the future": saved.is_in_future,
+    }
+    flaws = [mark for mark, applies in marks.items() if applies]
+    words = flaws or ["good"]
+    if saved.is_protected:
+        words = [*words, "protected"]
+    return Text(", ".join(words), "yellow" if flaws else "")
 
 
 @backup.command(

@@ -28,8 +28,9 @@ def _print_result(app: App, result: RestoreDrillDocument) -> None:
         app.print(f"  {'unpacked':22} {format_bytes(result.size)} in {format_elapsed(result.restore_ms)}")
         app.print(f"  {'read through Dovecot':22} {result.mails:,} mails of {result.users:,} users")
         app.print(f"  {'intact database dumps':22} {', '.join(result.databases) or 'none'}")
-    app.warn(result.problems[:PROBLEMS_SHOWN])
-    if len(result.problems) > PROBLEMS_SHOWN:
-        app.warn([f"and {len(result.problems) - PROBLEMS_SHOWN} more; --json lists them"])
+    for lines in (result.problems, result.warnings):
+        app.warn(lines[:PROBLEMS_SHOWN])
+        if len(lines) > PROBLEMS_SHOWN:
+            app.warn([f"and {len(lines) - PROBLEMS_SHOWN} more; --json lists them"])
     if result.problems:
         raise SystemExit(int(ExitCode.FAILED))

@@ -5,6 +5,7 @@ They pass on times instead of ages, so that a backup keeps growing older on ever
 
 from hamail.ocf.agent import Call
 from hamail.ocf.measurements import write_readings
+from hamail.services.backup import activity
 from hamail.services.backup.settings import BackupRecord, Policy
 
 ERROR_CHARACTERS_MAX = 400
@@ -15,14 +16,25 @@ def one_line(error: str) -> str:
     return "".join(character if character.isprintable() else "?" for character in line)
 
 
+def describe_lacking(sentences: list[str]) -> str:
+    """Return a phrase for the end of the alert's sentence."""
+    if not sentences:
+        return ""
+    first = sentences[0].removesuffix(".")
+    if first.startswith("The "):
+        first = "the " + first.removeprefix("The ")
+    return one_line(f"{first} (the first of {len(sentences):,} places)" if len(sentences) > 1 else first)
+
+
 def report_job(call: Call, error: str, since: float) -> None:
     """Report why the job has been failing since the Unix time `since`. An empty `error` means that it is not."""
     since_ms = round(since * 1000) if error else 0
     write_readings(call, "job", [], failure={"error": one_line(error), "since_ms": since_ms})
 
 
-def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_since: float) -> None:
+def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_since: float, drop: str = "") -> None:
     """Report the state of a repository. `expected_since` is the Unix time at which its backups were set up."""
+    group = call.meta("hamail_group")
     facts = {
         "every_ms": round(policy.every_s * 1000),
         "expected_ms": round(expected_since * 1000),
@@ -34,5 +46,13 @@ def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_sin
         "test_users": record.test_users,
         "test_mails": record.test_mails,
         "restore_ms": round(record.restore_s * 1000),
+        "users": record.users or 0,
+        "mails": record.mails or 0,
+        "size_bytes": record.size_bytes or 0,
+        "lacking": describe_lacking(record.lacking),
+        "damage": one_line(record.damage),
+        "drop": one_line(drop),
+        "running": one_line(activity.running(group, call.environ.get("OCF_RESOURCE_INSTANCE", ""))),
+        "held_bytes": activity.held_bytes(group),
     }
     write_readings(call, "backup", [], backup=facts)

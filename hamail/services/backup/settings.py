@@ -106,17 +106,20 @@ class BackupRecord(Struct, kw_only=True):
     tested_at: float = 0  # When the last restore test ended, whether or not it passed.
     test_error: str = ""
     tests_passed: int = 0  # This chooses the users and the part of the repository for the next test.
-    test_again: list[str] = []  # The users of a test that has failed. The next test reads them again.
+    tests_failed: int = 0
+    test_again: list[str] = []  # The users for whom the last test has failed. The next test reads them again.
+    users_failing_since: float = 0  # Since when the test has failed only for some users, while others have passed.
     test_users: int = 0
     test_mails: int = 0
     restore_s: float = 0  # How long a full restore would take, estimated from the last test or drill.
-    # What the newest backup holds. These are None until a backup has counted its mail.
+    # What the newest good backup holds. These are None until a backup has counted its mail.
     users: int | None = None
     mails: int | None = None
     size_bytes: int | None = None
     lacking: list[str] = []  # The mail that Dovecot serves and the newest backup lacks.
+    lacking_since: float = 0
     damage: str = ""  # What is damaged in the repository. A repair or a test that reads all data clears it.
-    test_warnings: list[str] = []  # The mails that the last test could read neither in the backup nor in the store.
+    test_warnings: list[str] = []  # What the last test has found to be just as wrong in the live store.
 
 
 def _record_file(mount: Path, resource: str) -> Path:

@@ -167,7 +167,7 @@ def accept(mount: Path, amounts: Mapping[str, Amount], *, always: bool = False) 
             marker.fluctuating = sorted({*marker.fluctuating, *(fall.domain for fall in drop.falls)})
         for observer in {BACKUPS, *marker.histories}:
             # An observer may know fewer users than the caller, so its last count is the upper limit.
-            latest = marker.histories.get(observer, History()).latest
+            latest = marker.histories.get(observer, History(latest=now)).latest
             lowest = {part: _lower(counted, now.get(part, Tally())) for part, counted in latest.items()}
             marker.histories[observer] = History(peaks={_day_of(time.time()): lowest}, latest=lowest)
 

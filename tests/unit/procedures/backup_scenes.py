@@ -6,7 +6,9 @@ from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill
 from hamail.admin.backup.restore_user import Request, RestoreUser
 from hamail.admin.backup.secret_choice import SetupOptions
 from hamail.admin.backup.setup import BackupSetup
+from hamail.admin.storage.accept_drop import AcceptDrop
 from hamail.core.model.group_parts import GroupParts
+from hamail.services.mail import drops
 from tests.unit.admin.backup.pair import ADDRESS, SECRET, Pair
 from tests.unit.procedures.kit import Scene, files_in
 
@@ -169,3 +171,18 @@ class Drill(BackupScene):
         assert self.pair.record.restore_s < 1e6
         assert self.pair.live_files() == self.live_files
         assert not self.pair.scratch_files()
+
+
+class AcceptedDrop(BackupScene):
+    procedure = AcceptDrop
+
+    def prepare(self):
+        drops.observe(self.pair.mount, drops.FAR_COPY, {"ann": drops.Amount(mails=100)})
+        drops.observe(self.pair.mount, drops.FAR_COPY, {"ann": drops.Amount(mails=3)})
+
+    def make(self, context):
+        return AcceptDrop(context)
+
+    def verify(self):
+        assert drops.current(self.pair.mount) is None
+        assert drops.peak(self.pair.mount, drops.FAR_COPY).mails == 3

@@ -6,7 +6,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup import backup_run, choices, contents, databases, run
+from hamail.admin.backup import backup_run, choices, contents, databases, held_snapshot, run, turns
 from hamail.admin.backup.backup_run import DAY_S, HOUR_S
 from hamail.admin.backup.manifest import FOLDER
 from hamail.admin.mail_store import store
@@ -35,6 +35,12 @@ def upkeep(pair):
     return UPKEEP & set(pair.restic.commands)
 
 
+def plant_expired(pair):
+    """Return the ID of a backup that the next expiry removes."""
+    pair.with_backups("hourly = 0, daily = 0, monthly = 0")
+    return pair.vault.plant(1000)
+
+
 def saved_contents(pair):
     return set(pair.vault.snapshots[-1].entries.values())
 
@@ -51,18 +57,21 @@ def saved_contents(pair):
     ],
 )
 def test_a_scheduled_run_does_what_is_due(pair, given, expected):
+    plant_expired(pair)
     assert not scheduled(pair, **given).expiry_failure
     assert upkeep(pair) == expected
-    assert pair.record.good_at and pair.record.kept == 1
+    assert pair.record.good_at and pair.record.kept == (1 if expected else 2)
 
 
 def test_nothing_expires_once_the_test_has_failed(pair):
+    plant_expired(pair)
     pair.restic.errors["check"] = [fake_restic.DAMAGED] * 2
     scheduled(pair, tested_at=2 * DAY_S, pruned_at=8 * DAY_S)
     assert pair.record.test_error and upkeep(pair) == {"check"}
 
 
 def test_nothing_expires_by_hand(pair):
+    plant_expired(pair)
     pair.back_up()
     pair.back_up_and_test()
     assert upkeep(pair) == {"check"}
@@ -70,6 +79,7 @@ def test_nothing_expires_by_hand(pair):
 
 @pytest.mark.parametrize("has_resource", [True, False])
 def test_nothing_expires_without_a_policy_that_allows_it(pair, has_resource):
+    pair.vault.plant(20_000)
     pair.cluster.configure(pair.bare_source + (backup_resource(parameters="expire = false") if has_resource else ""))
     scheduled(pair, pruned_at=8 * DAY_S)
     pair.restic.errors["backup"] = [fake_restic.FULL]
@@ -110,6 +120,7 @@ def test_a_backup_is_as_old_as_its_snapshot(pair):
     ("error", "days", "fails"), [(fake_restic.LOCKED, 2, False), (fake_restic.LOCKED, 4, True), ("Fatal: x", 0, True)]
 )
 def test_a_lock_may_block_the_expiry_for_a_while(pair, monkeypatch, error, days, fails):
+    plant_expired(pair)
     monkeypatch.setattr(backup_run, "UNLOCK_WAIT_S", 0)
     pair.restic.errors["forget"] = [error]
     assert bool(scheduled(pair, blocked_since=days * DAY_S).expiry_failure) == fails
@@ -117,6 +128,7 @@ def test_a_lock_may_block_the_expiry_for_a_while(pair, monkeypatch, error, days,
 
 @pytest.mark.parametrize(("blocked_s", "expires"), [(HOUR_S, False), (2 * DAY_S, True)])
 def test_a_run_waits_for_another_group_that_is_always_in_the_way(pair, monkeypatch, blocked_s, expires):
+    plant_expired(pair)
     monkeypatch.setattr(backup_run, "UNLOCK_POLL_S", 0)
     pair.restic.errors["forget"] = [fake_restic.LOCKED] * 3
     assert not scheduled(pair, blocked_since=blocked_s).expiry_failure
@@ -125,6 +137,7 @@ def test_a_run_waits_for_another_group_that_is_always_in_the_way(pair, monkeypat
 
 @pytest.mark.parametrize(("error", "expected"), [(fake_restic.FULL, {"forget", "prune"}), ("Fatal: x", set())])
 def test_after_a_failed_backup_only_a_full_repository_is_thinned_out(pair, error, expected):
+    plant_expired(pair)
     pair.vault.plant(1)
     pair.restic.errors["backup"] = [error]
     assert exit_code(lambda: scheduled(pair)) == FAILED
@@ -137,18 +150,18 @@ def test_a_name_is_given_only_once(pair):
     assert len(pair.vault.ids) == 1
 
 
-def test_a_backup_has_the_lock_of_the_store_and_not_that_of_the_machine(pair, monkeypatch):
+def test_a_backup_does_not_wait_for_the_lock_of_the_machine(pair, monkeypatch):
     monkeypatch.setattr(runner, "LOCK_WAIT_S", 0)
-    monkeypatch.setattr(store, "LOCK_WAIT_S", 0)
-    store_lock = store.RUN / "mail.lock"
-    held = []
-    pair.restic.after_backup = lambda _: held.append(locks.is_locked(store_lock))
     runner.RUN.mkdir(exist_ok=True)
     with locks.locked(runner.RUN / "machine.lock", wait_s=0):
         assert exit_code(lambda: scheduled(pair)) == DONE
-    with locks.locked(store_lock, wait_s=0):
-        assert exit_code(pair.back_up) == REFUSED
-    assert held == [True] and pair.joined_groups and pair.restic.commands[0] == "unlock"
+    assert pair.joined_groups and pair.restic.commands[0] == "unlock"
+
+
+def test_a_run_keeps_what_a_drill_has_recorded_meanwhile(pair):
+    pair.restic.after_backup = lambda _: pair.change_record(restore_s=7, damage="a pack is missing")
+    scheduled(pair)
+    assert (pair.record.restore_s, pair.record.mails, pair.record.expired_at) == (7, 4, 0)
 
 
 def test_a_repository_on_the_mail_disk_is_refused(pair):
@@ -218,13 +231,14 @@ def test_without_a_list_of_users_a_backup_is_good_only_if_the_last_one_had_a_lis
     pair.dovecot.listing_problem = "no database"
     backup = pair.back_up().backup
     assert backup.good and sorted(pair.repository.manifest(backup).users) == ["ann", "bob"]
+    assert pair.record.lacking, "a new user might have mail elsewhere"
 
 
-def test_mail_outside_the_storage_is_a_warning_only_while_other_mail_is_saved(pair):
+def test_mail_outside_the_storage_leaves_the_backup_good_only_while_other_mail_is_saved(pair):
     pair.dovecot.homes["admin"] = pair.folder / "admin"
     pair.deliver("admin", "INBOX", "outside")
     result = pair.back_up()
-    assert result.backup.good and len(result.warnings) == 1
+    assert result.backup.good and len(result.warnings) == 1 and result.lacking == pair.record.lacking == result.warnings
     del pair.dovecot.homes["ann"], pair.dovecot.homes["bob"]
     assert not pair.back_up().backup.good
 
@@ -245,7 +259,7 @@ def test_the_files_of_a_running_database_stay_out_and_spoil_the_backup_without_a
 
 def test_another_tool_runs_under_the_lock_and_only_on_a_complete_snapshot(pair):
     def lend(script):
-        return run.lend_snapshot(pair.store, ["sh", "-c", script], quiet, quiet)
+        return held_snapshot.lend_snapshot(pair.store, ["sh", "-c", script], quiet, quiet)
 
     assert lend(f"flock -n {store.RUN}/mail.lock true || exit 42").exit_code == 42
     assert lend("kill $$").exit_code == 143
@@ -267,12 +281,13 @@ def test_only_deferred_and_held_mail_of_the_queue_is_saved(pair, monkeypatch, ag
 
 
 def test_a_test_that_has_failed_while_a_run_waited_for_the_lock_stops_the_expiry(pair, monkeypatch):
-    real_locked = store.Store.locked
+    plant_expired(pair)
+    real_taken = turns.Turn.taken
 
-    def locked(*arguments):
+    def taken(turn):
         pair.change_record(test_error="a mail is missing")
-        return real_locked(*arguments)
+        return real_taken(turn)
 
-    monkeypatch.setattr(store.Store, "locked", locked)
+    monkeypatch.setattr(turns.Turn, "taken", taken)
     scheduled(pair)
     assert pair.record.test_error and not upkeep(pair)

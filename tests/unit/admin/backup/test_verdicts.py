@@ -10,8 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.backup import databases, restore_drill, restore_test, scratch, snapshot
-from hamail.admin.backup.manifest import CONFIGURATION, Dump
+from hamail.admin.backup.damage import Damage
+from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Dump
+from hamail.admin.backup.repository import Repository
 from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill
+from hamail.admin.storage.accept_drop import AcceptDrop
 from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.fake_dovecot import UNREADABLE
 from tests.unit.admin.backup.pair import FAILED, REFUSED, exit_code
@@ -99,16 +102,58 @@ def test_an_unreadable_mail_fails_the_test_even_if_the_live_one_has_gone(pair):
     assert pair.back_up_and_test().record.test_error
 
 
-def test_a_mailbox_that_the_snapshot_has_missed_fails_the_test(pair, monkeypatch):
+def test_a_mailbox_that_the_snapshot_has_missed_is_lacking_and_fails_the_drill(pair, monkeypatch):
     for user in ("cy", "dee"):
         pair.deliver(user, "INBOX", user)
     real_update = snapshot.update
 
-    def update(manifest, _skip, progress):
-        real_update(manifest, [pair.dovecot.homes["dee"]], progress)
+    def update(manifest, _skip, *rest):
+        real_update(manifest, [pair.dovecot.homes["dee"]], *rest)
 
     monkeypatch.setattr(snapshot, "update", update)
-    assert pair.back_up_and_test().record.test_error
+    record = pair.back_up_and_test().record
+    assert len(record.lacking) == 1 and not record.test_error
+    assert drill(pair).problems == record.lacking
+
+
+def test_a_mail_that_is_unreadable_in_the_live_store_too_is_a_warning(pair):
+    pair.deliver("ann", "INBOX", UNREADABLE.decode())
+    result = pair.back_up_and_test()
+    assert (result.record.test_error, result.record.test_users, len(result.warnings)) == ("", 2, 1)
+    report = drill(pair)
+    assert (report.verdict, report.mails, report.warnings) == ("passed", 4, result.warnings)
+
+
+def test_the_test_goes_on_until_it_has_read_some_mail(new_pair):
+    for user in ("ann", "bob", "cy"):
+        new_pair.deliver(user, "INBOX", UNREADABLE.decode())
+    new_pair.deliver("dee", "INBOX", "d1")
+    record = new_pair.with_backups().back_up_and_test().record
+    assert (record.test_error, record.test_mails, len(record.test_warnings)) == ("", 1, 3)
+
+
+def test_damage_names_the_mail_and_lasts_until_all_data_is_found_intact(pair, monkeypatch):
+    (mail,) = pair.deliver("bob", "Sent", "b2")
+    lost = pair.mount / FOLDER / TREE / mail.relative_to(pair.mount)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Repository, "note_damage", lambda *_: None)
+        patch.setattr(Repository, "find_damage", lambda own, _: Damage(text="x", lost={own.listed[-1].id: [lost]}))
+        assert str(mail) in pair.back_up_and_test().record.damage
+    monkeypatch.setattr(Repository, "is_small", lambda _: False)
+    pair.change_record(tested_at=1)
+    record = pair.back_up(scheduled=True).record
+    assert record.tests_passed and record.damage and not record.expired_at
+    assert not pair.back_up_and_test().record.damage
+
+
+def test_damage_that_a_restore_can_make_up_for_fails_both(pair, monkeypatch):
+    monkeypatch.setattr(Repository, "is_small", lambda _: False)
+    monkeypatch.setattr(Repository, "has_met_damage", True)
+    monkeypatch.setattr(Repository, "note_damage", lambda *_: None)
+    monkeypatch.setattr(Repository, "find_damage", lambda _, turn: Damage(text="x" if turn is None else ""))
+    assert pair.back_up_and_test().record.damage
+    pair.change_record(damage="")
+    assert drill(pair).verdict == "failed" and pair.record.damage
 
 
 def test_an_incomplete_backup_fails_the_test(pair):
@@ -142,19 +187,31 @@ def test_users_take_turns_and_a_failure_stays_until_the_same_users_pass(pair):
         pair.deliver(user, "INBOX", user)
     pair.restic.after_backup = alter(b"\ndee\n", b"\nzzz\n")
     assert not pair.back_up_and_test().record.test_error
-    assert pair.back_up_and_test().record.test_again == ["dee", "ann", "bob"]
+    assert pair.back_up_and_test().record.test_again == ["dee"]
     for user in ("al", "amy", "abe"):  # This shifts the turns.
         pair.deliver(user, "INBOX", user)
     assert pair.back_up_and_test().record.test_error
 
 
-def test_mail_without_users_or_users_without_a_listing_fail_the_test_but_not_the_backup(pair):
+def test_a_user_without_a_listing_is_a_warning_but_mail_without_any_user_fails_the_test(pair):
     pair.dovecot.unlistable = {"ann"}
     result = pair.back_up_and_test()
-    assert result.backup.good and result.record.test_error
+    assert result.backup.good and result.warnings and not result.record.test_error
     pair.dovecot.homes.clear()
-    pair.change_record(test_error="")
     assert pair.back_up_and_test().record.test_error
+
+
+@pytest.mark.parametrize(("days", "expires"), [(1, False), (8, True)])
+def test_one_users_failure_stops_the_expiry_only_for_a_while(pair, days, expires):
+    pair.with_backups("hourly = 0, daily = 0, monthly = 0")
+    expired = pair.vault.plant(1000)
+    before_the_failure = pair.vault.plant(500)
+    pair.restic.after_backup = alter(b"\nb1\n", b"\nzz\n")
+    pair.change_record(tested_at=time.time() - days * 86_400)
+    pair.back_up_and_test()
+    pair.change_record(tested_at=1)
+    assert pair.back_up(scheduled=True).record.test_error
+    assert (expired not in pair.vault.ids, before_the_failure in pair.vault.ids) == (expires, True)
 
 
 def test_only_a_sample_of_a_huge_mailbox_is_unpacked(pair, monkeypatch):
@@ -166,9 +223,15 @@ def test_only_a_sample_of_a_huge_mailbox_is_unpacked(pair, monkeypatch):
     assert pair.back_up_and_test().record.test_error
 
 
-def test_a_backup_without_mail_fails_the_drill(new_pair):
-    new_pair.with_backups().back_up()
-    assert drill(new_pair).verdict == "failed"
+def test_a_backup_without_mail_fails_both_if_the_store_has_had_mail(new_pair):
+    pair = new_pair.with_backups()
+    assert not pair.back_up_and_test().record.test_error and drill(pair).verdict == "passed"
+    (mail,) = pair.deliver("ann", "INBOX", "a1")
+    pair.back_up()
+    mail.unlink()
+    assert pair.back_up_and_test().record.test_error and drill(pair).verdict == "failed"
+    pair.run(AcceptDrop)
+    assert not pair.back_up_and_test().record.test_error
 
 
 def test_a_drill_that_could_not_unpack_records_no_time(pair):
