@@ -181,8 +181,9 @@ class BackupRun(Procedure[RunResult]):
         mount = self._store.mounts[0]
         record = self._record
         if self._manifest.total:
-            drops.observe(mount, drops.BACKUPS, self._manifest.amounts_for_drops())
-        self._drop = drops.current(mount)
+            self._drop = drops.observe(mount, drops.BACKUPS, self._manifest.amounts_for_drops())
+        else:
+            self._drop = drops.current(mount)
         if not self._manifest.all_lacking():
             record.lacking_since = 0
         elif not record.lacking_since:

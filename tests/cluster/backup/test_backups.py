@@ -20,6 +20,7 @@ from tests.lab.cluster import WITNESS
 from tests.lab.ordinary import until
 
 USER, REFUSED = "user1@example.test", 3
+VERDICTS = ("backup-lacks-mail", "mail-dropped", "backup-damaged", "restore-test-failed", "job-failed")
 STALE_S = 31 * 60
 IMAP = """
 import imaplib, sys
@@ -76,6 +77,41 @@ def test_a_client_sees_its_deleted_mail_again(backups: Backups) -> None:
     assert imap(backups, COUNT) == "3"
     backups.ctl(f"restore {USER} --backup 'before, \"ü\"' --yes")
     assert imap(backups, COUNT) == "5"
+
+
+def await_alerts(backups: Backups, expected: set[str]) -> dict[str, str]:
+    """Wait until the witness shows exactly these of the alerts about backups, and return their texts."""
+
+    def texts() -> dict[str, str]:
+        alerts = (backups.lab.status(WITNESS) or {}).get("alerts", ())
+        return {alert["name"]: alert["text"] for alert in alerts if alert["name"] in VERDICTS}
+
+    until(lambda: texts().keys() == expected, f"status shows the alerts {expected}")
+    return texts()
+
+
+def test_status_names_lacking_mail_and_a_drop_after_the_next_backup(backups: Backups) -> None:
+    node = backups.active
+    node.run(f"doveadm mailbox create -u {USER} Archive")
+    node.run(f"for n in $(seq 40); do echo Subject: $n | doveadm save -u {USER} -m Archive; done", timeout_s=COMMAND_S)
+    folder = node.run(f"doveadm mailbox path -u {USER} Archive").stdout.strip()
+    whole = backups.ctl_json("backup run")["backup"]
+
+    node.run(f"mv {folder} /var/archive && ln -s /var/archive {folder}")
+    assert backups.ctl_json("backup run", 1)["backup"]["lacks_mail"]
+    assert "/var/archive" in await_alerts(backups, {"backup-lacks-mail", "mail-dropped"})["backup-lacks-mail"]
+    checks = backups.ctl("doctor --only backup --json", 1).stdout
+    assert "/var/archive" in checks
+    assert backups.ctl_json("drill restore --yes", 1)["verdict"] == "failed"
+
+    node.run(f"rm -r {folder} /var/archive")
+    backups.ctl("backup run")
+    await_alerts(backups, {"mail-dropped"})
+    listed = backups.ctl_json("backup list")["backups"]
+    assert [backup["id"] for backup in listed if backup["is_protected"]] == [whole["id"]]
+    assert listed[-1]["mails"] == whole["mails"] - 40
+    backups.ctl("storage accept-drop --yes")
+    await_alerts(backups, set())
 
 
 def test_other_tools_get_the_snapshot_only_where_the_mail_is(backups: Backups) -> None:

@@ -107,7 +107,7 @@ class ScheduledBackup(BackupScene):
         super().after_interruption()
         record = self.pair.record
         assert self.named in self.pair.vault.ids
-        assert self.has_new_backup() or not record.good_at
+        assert self.has_new_backup() or record.lacking or not record.good_at
         assert self.expired in self.pair.vault.ids or (self.has_new_backup() and record.tests_passed)
         if record.test_error:  # The error that the test has planted has failed the restore test, which is due again.
             self.pair.change_record(tested_at=0)

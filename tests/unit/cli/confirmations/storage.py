@@ -15,11 +15,13 @@ from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.pki.ca_store import CaStore
 from hamail.services.filesystem import restore_detection, setup
+from hamail.services.mail import drops
 from hamail.services.mail.setup import MailPlan, MailPlanner
 from tests.unit.admin.setup.kit import DEVICE, make_bench
 from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, write
 from tests.unit.api.test_nodes import SOURCE
 from tests.unit.cli.confirmation_scenes import STORAGE
+from tests.unit.cli.confirmations.backups import on_a_pair
 from tests.unit.pki.enrol_kit import CLUSTER
 
 
@@ -35,6 +37,11 @@ def with_authority(stage):
         stage.patch.setattr(module, "NODE_FILE", stage.folder / "node.toml")
     stage.ends_at(CaStore, "begin_rotation")
     stage.ends_at(CaStore, "revoke")
+
+
+def mail_on_a_pair(stage):
+    on_a_pair(stage).deliver("ann", "INBOX", "kept")
+    stage.ends_at(drops, "accept")
 
 
 def as_root(stage):
@@ -107,6 +114,7 @@ QUESTIONS = {
     "database remove: with the data": (database("n1", True), "database remove mariadb", "stop"),
     "pki revoke": (with_authority, "pki revoke n2 --reason stolen --force", "revoke"),
     "pki rotate": (with_authority, "pki rotate --ca", "begin_rotation"),
+    "storage accept-drop": (mail_on_a_pair, "storage accept-drop", "accept"),
     "storage adopt": (mail_outside_the_storage, "storage adopt --force", "save_links_and_owners_for_joiners"),
     "storage grow": (enlarged_disk, "storage grow", "grow"),
     "storage reclaim": (restored_storage, "storage reclaim", "record_lost_writes"),
