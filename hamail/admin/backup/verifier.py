@@ -128,6 +128,7 @@ class Verifier:
                 raise SetupError(f"the mail of {name} cannot be read from the backup: {saved.error or 'there is none'}")
             if not is_sample:
                 self._judge_unread(saved, guids, listing_error)
+                self._judge_emptiness(name, guids)
                 self._warn_of_wrong_sizes(saved, guids)
             if guids_before:
                 expected = set((guids if is_sample else guids_before).values())
@@ -174,6 +175,15 @@ class Verifier:
             others = f" and {len(faults) - 1:,} more" if len(faults) > 1 else ""
             cause = saved.error or "it is empty or cut off"
             raise SetupError(f"{_describe(name, faults[0])}{others} cannot be read from the backup: {cause}")
+
+    def _judge_emptiness(self, name: str, guids: Mapping[Mail, bytes]) -> None:
+        """Mail files may lie in folders that Dovecot does not show, and then the live mailbox lists no mail either."""
+        recorded = self._manifest.amounts.get(name)
+        if guids or not recorded or not recorded.mails:
+            return
+        live = self._live(name)
+        if live and len(live.guids()) >= recorded.mails:
+            raise SetupError(f"Dovecot finds none of the {recorded.mails:,} mails of {name} in the backup")
 
     def _warn_of_wrong_sizes(self, saved: Mailbox, guids: Mapping[Mail, bytes]) -> None:
         """hamail can restore such a mail, but Dovecot fails when a client reads it."""

@@ -1,7 +1,7 @@
 """Asks the running Dovecot how many mails it serves to each user. One doveadm answers for all of them."""
 
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
 
 from hamail.admin.mail_store.users import LOOKUP_S, Dovecot, User
@@ -24,10 +24,11 @@ def served_folders(dovecot: Dovecot, users: Mapping[str, User]) -> dict[str, Fol
     """Return each user's own folders. Those that Dovecot cannot open are missing. Raises ProgramError."""
     served: dict[str, Folders] = {}
     names = list(users)
+    patterns = _patterns(users.values())
     for _ in range(FAILURES_MAX):
         if not names:
             break
-        for row in _ask_status(dovecot, names):
+        for row in _ask_status(dovecot, names, patterns):
             user = users.get(row["username"])
             if user and not (row["mailbox"] + user.namespaces[0]["separator"]).startswith(tuple(user.ignored)):
                 status = FolderStatus(row["mailbox"], int(row["messages"]), int(row["uidnext"]))
@@ -48,14 +49,22 @@ def lasting_mails(before: Folders, after: Folders) -> int:
     return lasting
 
 
-def _ask_status(dovecot: Dovecot, names: list[str]) -> list[dict[str, str]]:
-    words = ["doveadm", "-c", dovecot.file]
-    for namespace in dovecot.foreign_namespaces():  # Each user would open the same public folders again.
-        words += ["-o", f"namespace/{namespace}/disabled=yes"]
+def _patterns(users: Iterable[User]) -> list[str]:
+    """A star matches only within one namespace. So public, shared and virtual folders are not even opened."""
+    patterns = {"*"}
+    for user in users:
+        for space in user.namespaces:
+            if prefix := space.get("prefix"):
+                patterns.update((f"{prefix}*", prefix.removesuffix(space["separator"])))
+    return sorted(patterns)
+
+
+def _ask_status(dovecot: Dovecot, names: list[str], patterns: list[str]) -> list[dict[str, str]]:
     with tempfile.NamedTemporaryFile("w", prefix="hamail-users-") as file:
         file.write("".join(f"{name}\n" for name in names))
         file.flush()
-        words += ["-f", "tab", "mailbox", "status", "-F", file.name, "messages uidnext guid", "*"]
+        words = ["doveadm", "-c", dovecot.file, "-f", "tab", "mailbox", "status", "-F", file.name]
+        words += ["--", "messages uidnext guid", *patterns]
         limit_s = LOOKUP_S + SECONDS_FOR_A_USER * len(names)
         printed = programs.run(words, limit_s, env=programs.CLEAN_ENVIRONMENT, cwd="/").stdout
     heading, *lines = printed.split("\n")

@@ -178,15 +178,6 @@ class Dovecot:
         described = self.describe(paths.list_users(self.host, self.file, more=users).fields)
         return {name: user for name, user in users.items() if described.get(name) == user}
 
-    def foreign_namespaces(self) -> list[str]:
-        """Return the names of the namespaces that are public, shared or without files."""
-        names = []
-        for block in self.config.child_blocks("namespace"):
-            driver = _storage(self._settings, block, NO_HOME)["mail_driver"]
-            if block.get("type", "private") != "private" or driver in paths.WITHOUT_FILES:
-                names.append(block.name)
-        return names
-
     def describe(self, users: Mapping[str, Fields]) -> dict[str, User]:
         self._names = list(users)
         self._expanded = {}

@@ -151,7 +151,7 @@ class Pair:
         for name in ("RESTIC_PASSWORD", "RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"):
             patch.delenv(name, raising=False)
 
-    def _folder_status(self, _dovecot, names):
+    def _folder_status(self, _dovecot, names, _patterns):
         rows = []
         for name in self.dovecot.homes.keys() & names:
             mails = mails_in(self.maildir(name))

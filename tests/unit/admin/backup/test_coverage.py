@@ -119,7 +119,7 @@ def test_a_dbox_needs_its_files_and_its_index(form):
 
 
 def after_a_broken_user():
-    room = Room(users=("ann", "bob", "cy"))
+    room = Room(users=("ann", "bob", "cy"), extra="namespace inbox {\n prefix = INBOX/\n}")
     room.fill(5)
     USERS.write_text(USERS.read_text().replace(f"bob::{UID}", "bob::7"))  # Dovecot refuses such a low number.
     os.utime(USERS, (1, 1))
