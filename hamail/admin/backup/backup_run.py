@@ -13,7 +13,7 @@ from hamail.admin.backup import earlier_counts
 from hamail.admin.backup.choices import choose_group, choose_resource, command_line, open_repository
 from hamail.admin.backup.held_snapshot import held_snapshot
 from hamail.admin.backup.protection import backups_to_protect
-from hamail.admin.backup.repository import Backup, RepositoryError, retry_while_locked
+from hamail.admin.backup.repository import Backup, RepositoryError, first_and_more, retry_while_locked
 from hamail.admin.backup.restore_test import RestoreTest
 from hamail.admin.backup.run import save_snapshot
 from hamail.admin.backup.turns import Turn
@@ -158,6 +158,9 @@ class BackupRun(Procedure[RunResult]):
             with self._holding:
                 self._backup = save_snapshot(self._repository, self._manifest, self._options.name, protects)
         except RepositoryError as error:
+            if error.kind == "damaged":
+                self._record.damage = self._record.damage or error.reason
+                self._save_record()
             # Without this, smaller tiers could never make room in a full repository. But only a new backup can protect
             # an earlier one.
             is_safe = {backup.id for backup in self._repository.listed if backup.is_protected}.issuperset(protects)
@@ -174,6 +177,8 @@ class BackupRun(Procedure[RunResult]):
             record.size_bytes = self._backup.size_bytes
         if self._backup.is_damaged and not record.damage:  # The record was lost, or another group has found it.
             record.damage = "the newest backup shares damaged data with earlier ones"
+        elif self._repository.unreadable and not record.damage:
+            record.damage = f"backup {first_and_more(self._repository.unreadable)} cannot be read"
         self._save_record()
 
     def _notice_missing_mail(self) -> list[str]:

@@ -229,8 +229,6 @@ class Verifier:
         if self.has_met_damage:
             turn = None
         damage = self._repository.find_damage(turn)
-        if damage.text:
-            damage = self._repository.find_damage(turn)  # Another group's prune can look like damage.
         if damage.text or turn is None:
             self._repository.note_damage(damage)
             self.damage = self._describe_damage(damage)
@@ -242,7 +240,8 @@ class Verifier:
         return bool(self._lost) or self._repository.has_met_damage
 
     def _describe_damage(self, damage: Damage) -> str:
-        lost = list(dict.fromkeys([*damage.lost_in(self._backup), *self._lost]))
+        paths = dict.fromkeys([*damage.lost_in(self._backup), *self._lost])
+        lost = [path for path in paths if path != Path("/")]  # The root stands for an unknown loss.
         if not damage.text or not lost:
             return damage.text
         others = f" and {len(lost) - 1:,} more files" if len(lost) > 1 else ""

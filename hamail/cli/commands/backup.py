@@ -20,7 +20,12 @@ from hamail.core.wording.render import format_bytes, format_seconds
 from hamail.services.backup.settings import BackupRecord
 from hamail.system.errors import HamailError
 
-SUBCOMMANDS = {"setup": "hamail.cli.commands.backup_setup:setup", "done": "hamail.cli.commands.monitoring:done"}
+SUBCOMMANDS = {
+    "setup": "hamail.cli.commands.backup_setup:setup",
+    "repair": "hamail.cli.commands.backup_repair:repair",
+    "restic": "hamail.cli.commands.backup_repair:restic",
+    "done": "hamail.cli.commands.monitoring:done",
+}
 NAME_CHARACTERS_MAX = 100
 
 
@@ -48,7 +53,7 @@ class SnapshotDocument(Struct, frozen=True, kw_only=True):
 
 @click.group(commands=LazyCommands(SUBCOMMANDS), epilog=format_examples("hamailctl backup run"))
 def backup() -> None:
-    """Set up, make, list and test backups."""
+    """Set up, make, list, test and repair backups."""
 
 
 def _show_plan(app: App, kind: type[BackupRun], options: RunOptions) -> None:

@@ -79,5 +79,5 @@ def system_users():
     return [*results, read_back(room)]
 
 
-def test_links_to_the_storage_are_followed_and_mail_outside_it_is_a_warning():
-    assert inside(system_users) == [[["ann"], 0, 2, 0], [["ann", "bob"], 0, 3, 0], [["ann"], 0, 2, 0]]
+def test_links_to_the_storage_are_followed_and_mail_outside_it_fails_the_drill():
+    assert inside(system_users) == [[["ann"], 0, 2, 1], [["ann", "bob"], 0, 3, 0], [["ann"], 0, 2, 0]]

@@ -149,7 +149,7 @@ def turns():
 
     room.fill(32, users=["aaron"])  # This shifts the turns, but the users of the failed test are read again.
     tested(room, record)
-    assert (record.test_error, record.test_mails, record.tests_passed) == ("", 8 + 16 + 1, 2)
+    assert (record.test_error, record.test_mails, record.tests_passed) == ("", 16 + 32 + 1 + 2, 2)
 
     room.stop()
     USERS.write_text("")
@@ -159,16 +159,6 @@ def turns():
 
 def test_users_take_turns_and_a_failure_stays_until_the_same_users_pass():
     inside(turns)
-
-
-def pruned_meanwhile():
-    room, damaged = Room(), RepositoryError("damaged", "a pack is missing")
-    with patch.object(Repository, "check", side_effect=[damaged, None, damaged, damaged]):
-        return [bool(tested(room).test_error) for _ in range(2)]
-
-
-def test_a_prune_by_another_group_is_not_taken_for_damage():
-    assert inside(pruned_meanwhile) == [False, True]
 
 
 def huge(form):

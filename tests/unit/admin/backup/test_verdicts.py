@@ -167,10 +167,15 @@ def test_mail_that_comes_or_goes_meanwhile_does_not(pair):
     assert not pair.back_up_and_test().record.test_error
 
 
-@pytest.mark.parametrize(("failures", "passes"), [(1, True), (2, False)])
-def test_the_repository_is_damaged_only_if_two_checks_say_so(pair, failures, passes):
-    pair.restic.errors["check"] = [fake_restic.DAMAGED] * failures
-    assert (not pair.back_up_and_test().record.test_error) == passes
+def test_damage_that_the_check_or_the_backup_meets_is_recorded(pair):
+    pair.restic.errors["check"] = [fake_restic.DAMAGED] * 2
+    record = pair.back_up_and_test().record
+    assert record.test_error and record.damage
+    pair.change_record(damage="")
+    assert not pair.back_up().backup.good and pair.record.damage, "the repository has a note of it"
+    pair.change_record(damage="")
+    pair.restic.errors["backup"] = [fake_restic.DAMAGED] * 2
+    assert exit_code(pair.back_up) == FAILED and pair.record.damage
 
 
 @pytest.mark.parametrize("earlier_error", ["", "a mail is missing"])
