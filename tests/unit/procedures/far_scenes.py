@@ -1,5 +1,6 @@
 """The commands of the far copy. A kill ends the processes on both sides, as a power cut of both would."""
 
+from hamail.admin.drills.far_takeover import FarDrill
 from hamail.admin.far import link
 from hamail.admin.far.add import AddFarCopy
 from hamail.admin.far.leave import LeaveFarCopy
@@ -148,6 +149,28 @@ class FarTakeoverWithAPowerCut(FarTakeoverThatIsRepeated):
         sites.run_recovery()
         if sites.state.mode is not Mode.COPY:
             self.verify()
+
+
+class DrillOfATakeover(FarScene):
+    procedure = FarDrill
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.sites.as_copy().for_a_drill(patch)
+        self.before = self.sites.snapshot()
+
+    def snapshot(self):
+        return self.sites.snapshot(), len(self.sites.drills)
+
+    def make(self, context):
+        return FarDrill(context, "mail")
+
+    def after_interruption(self):
+        assert self.sites.snapshot() == self.before and self.sites.state.mode is Mode.COPY
+
+    def verify(self):
+        self.after_interruption()
+        assert self.sites.drills[-1].verdict == "passed"
 
 
 class MergeThatIsRepeatedAtOnce(FarScene):

@@ -44,11 +44,11 @@ def of_main_site(
     addresses = [address_of[name] for name in names if name in address_of]
     addresses = list(dict.fromkeys([*addresses, *_aliases(instances)]))
     refused = recipients.refusals(instances, addresses)
-    accepted = [address for address in addresses if address not in refused]
+    accepted = set(addresses).difference(refused)
     candidates = [address_of[name] for name in _without_filters_first(users, names) if address_of.get(name) in accepted]
     mailboxes = _single_mailboxes(store, instances, [*_test_account(store), *candidates])
     return Expectation(
-        addresses=accepted,
+        addresses=sorted(accepted),
         domains=[domain for domain in domains if not recipients.domain_problem(instances, f"postmaster@{domain}")],
         users=names,
         mailboxes=list(islice(mailboxes, DRILL_MAILBOXES if is_drill else MAILBOXES)),

@@ -14,6 +14,7 @@ from hamail.system.errors import HamailError
 
 # These name the machine itself.
 OWN_NAMES = ("mydomain", "myhostname", "mydestination", "smtp_helo_name", "smtpd_banner")
+OWN_INTERFACES = ("wg", "tun", "tailscale", "docker", "br-", "virbr", "lxcbr", "podman")
 
 
 def store_problems(state: FarState) -> Iterator[str]:
@@ -53,8 +54,7 @@ def trusted_strangers(state: FarState, main_site: str) -> Iterator[str]:
     """Name a network that `mynetworks` trusts, and that holds this server's neighbours instead of the main site."""
     if "mynetworks" in shared_files.read_rules().keep:  # The administrator has set it for each server.
         return
-    attached = [entry.network for entries in state.machine.interfaces.values() for entry in entries]
-    foreign = [network for network in attached if _has_neighbours(network, main_site)]
+    foreign = list(_networks_of_neighbours(state, main_site))
     for folder in state.store.configs("postfix"):
         for word in postfix.read_trusted_networks(state.machine.ask, folder).split():
             with suppress(ValueError):  # It may be a table or an exception.
@@ -63,7 +63,10 @@ def trusted_strangers(state: FarState, main_site: str) -> Iterator[str]:
                     yield f"mynetworks has {word}, so its neighbours could relay mail through it"
 
 
-def _has_neighbours(network: ipaddress.IPv4Network | ipaddress.IPv6Network, main_site: str) -> bool:
-    if network.is_loopback or network.is_link_local:
-        return False
-    return not main_site or ipaddress.ip_address(main_site.partition("%")[0]) not in network
+def _networks_of_neighbours(state: FarState, main_site: str) -> Iterator[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Leave out the interface on whose network the main site is, and those of tunnels and local containers."""
+    for name, entries in state.machine.interfaces.items():
+        networks = [entry.network for entry in entries]
+        has_main_site = main_site and any(ipaddress.ip_address(main_site) in network for network in networks)
+        if not has_main_site and not name.startswith(OWN_INTERFACES):
+            yield from (network for network in networks if not (network.is_loopback or network.is_link_local))

@@ -5,6 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from hamail.core.model.cluster_spec import Replication, RequiredProof, ResourceSpec
+from hamail.core.model.jobs import FarFacts, JobView
 from hamail.core.model.machine_facts import (
     STATE_FOLDER,
     CopyFacts,
@@ -17,7 +18,7 @@ from hamail.core.model.machine_facts import (
 )
 from hamail.core.model.status import CopyView
 from hamail.services.base.checks import Findings, Verdict
-from tests.unit.admin.doctor.support import SPEC, findings, resource, status, with_settings
+from tests.unit.admin.doctor.support import AT_MS, SPEC, findings, resource, status, with_settings
 from tests.unit.api.fake import FakeBackend
 
 OK, WARN, FAIL = Verdict.OK, Verdict.WARN, Verdict.FAIL
@@ -29,6 +30,14 @@ FACTS = {
     "storage": {"mail/filesystem": UNREAD},
     "on_drbd": {"mail/filesystem": ("/dev/drbd0",)},
 }
+
+
+def far_copy(**facts: Any) -> Findings:
+    group = SPEC.groups["mail"]
+    far = ResourceSpec(name="far", agent="hamail:far", parameters={"server": "oslo"})
+    spec = replace(SPEC, groups={"mail": replace(group, resources=(*group.resources, far))})
+    job = JobView(group="mail", resource="far", far=FarFacts(server="oslo", **facts))
+    return findings(spec=spec, status=replace(status(), jobs=(job,)))
 
 
 def on_drbd(after: tuple[str, ...] = ("drbd",), **n2: Any) -> Findings:
@@ -110,6 +119,12 @@ ROWS = [
     ("copies-link", link(disk="Inconsistent"), WARN, ()),
     ("copies-link", link(addresses=("a:7789", "b:7790")), FAIL, ()),
     ("copies-link", marked_as_old(), WARN, ()),
+    ("copies-far", far_copy(tested_ms=AT_MS - 1000), OK, ()),
+    ("copies-far", far_copy(tested_ms=AT_MS - 1000, unfit="wrong key"), FAIL, ("wrong key",)),
+    ("copies-far", far_copy(tested_ms=AT_MS - 700_000), WARN, ()),
+    ("copies-far", far_copy(), WARN, ()),
+    ("copies-far", far_copy(tested_ms=AT_MS - 1000, lacking="ann"), WARN, ("ann",)),
+    ("copies-far", far_copy(tested_ms=AT_MS - 1000, taken_over=True), WARN, ()),
     ("copies-state", on_drbd(), OK, ()),
     ("copies-state", on_drbd(on_drbd={STATE_FOLDER: ("/dev/drbd0",)}), FAIL, ()),
 ]

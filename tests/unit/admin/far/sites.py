@@ -10,7 +10,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
+from msgspec.structs import replace
 
+from hamail.admin.drills import far_takeover
 from hamail.admin.far import (
     accounts,
     add,
@@ -32,7 +34,8 @@ from hamail.admin.far import (
     two_way,
 )
 from hamail.admin.far.merge_session import MergeSession
-from hamail.admin.far.readiness.messages import Readiness
+from hamail.admin.far.readiness import examination, expectation, reach
+from hamail.admin.far.readiness.messages import Expectation, Readiness
 from hamail.admin.far.readiness.regular import RegularTest
 from hamail.admin.far.state import FarState, Mode
 from hamail.admin.far.takeover import FarTakeover
@@ -44,6 +47,7 @@ from hamail.admin.procedure.model import Context
 from hamail.admin.ssh.session import Session, answer_line
 from hamail.admin.ssh.wire import Broken
 from hamail.config.cluster import parse_cluster
+from hamail.core.model.jobs import FarFacts, JobView
 from hamail.core.model.state import ClusterState, ConfigRevision, GroupState, Phase
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
@@ -52,6 +56,7 @@ from hamail.services.dns.settings import Records
 from hamail.services.dovecot import uid_reuse_guard
 from hamail.system.errors import HamailError
 from hamail.system.programs import Result
+from tests.unit.api.fake import FakeBackend
 from tests.unit.procedures.kit import Console, files_in, in_another_process, kill_point
 
 SERVER = "oslo"
@@ -167,7 +172,7 @@ class MailMachine(Machine):
         return [file.read_bytes() for path in folders for file in path.iterdir()]
 
     def has_raised_uids(self):
-        return all(re.search(r" N\d{7}", file.read_text()) for file in self.mount.glob("box/*/dovecot-uidlist"))
+        return all(re.search(r" N\d{7}|hamail-gap", file.read_text()) for file in self.mount.glob("box/*/dovecot-uidlist"))
 
     def serves(self):
         return self.running.get(POSTFIX, False) and self.running.get(DOVECOT, False)
@@ -421,6 +426,26 @@ class Sites:
 
     def _test_live(self, _state):
         return Readiness(failures=self.live_failures if self.far.serves() else ["mail does not run"])
+
+    def for_a_drill(self, patch):
+        """The copy is current, and its test runs as far as the fakes allow. `drills` collects the cluster's records."""
+        facts = FarFacts(server=SERVER, good_ms=1000, taken_over=False)
+        self.cluster.jobs = [JobView(group="mail", resource="far", far=facts)]
+        self.drills = []
+        patch.setattr(far_takeover, "join_store", lambda *_: self.store)
+        patch.setattr(expectation, "of_main_site", lambda *_, is_drill=False, **__: Expectation(is_drill=is_drill))
+        patch.setattr(examination, "rehearse", lambda _: Readiness(failures=self.rehearsal_failures, took_ms=700))
+        patch.setattr(examination, "_flaws_of_a_spare", lambda _: [])
+        patch.setattr(examination.surroundings, "store_problems", lambda _: [])
+        patch.setattr(reach, "problems", lambda *_: [])
+        patch.setattr(
+            self.cluster, "status", lambda: replace(FakeBackend().status(), at_ms=5000, jobs=self.cluster.jobs)
+        )
+        patch.setattr(self.cluster, "send_order", lambda order: self.drills.append(order.record))
+        return self
+
+    def drill(self):
+        return self.run(lambda context: far_takeover.FarDrill(context, "mail"), self.main)
 
     def _user_database(self):
         return SimpleNamespace(

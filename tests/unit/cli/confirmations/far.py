@@ -1,5 +1,6 @@
 """The questions of the far copy."""
 
+from hamail.admin.drills.far_takeover import FarDrill
 from hamail.admin.far import leave, link, modes
 from hamail.admin.far.mailbox_merge import MailboxMerge
 from hamail.admin.far.remove import RemoveFarCopy
@@ -36,6 +37,12 @@ def with_a_far_copy(stage):
     stage.ends_at(RemoveFarCopy, "_remove_resource")
 
 
+def ready_for_a_drill(stage):
+    sites = Sites(stage.folder, stage.patch).as_copy().for_a_drill(stage.patch)
+    run_commands_on(stage.patch, sites, sites.main)
+    stage.ends_at(FarDrill, "_find_recipients")
+
+
 def far_server(stage):
     sites = Sites(stage.folder, stage.patch).as_copy()
     run_commands_on(stage.patch, sites, sites.far)
@@ -49,5 +56,6 @@ QUESTIONS = {
     "copies merge": (with_a_far_copy, "copies merge", "survey"),
     "copies remove": (with_a_far_copy, "copies remove", "_remove_resource"),
     "copies remove: a far server": (far_server, "copies remove", "leave"),
+    "drill: a far takeover": (ready_for_a_drill, "drill far-takeover", "_find_recipients"),
     "takeover: a far server": (far_server, "takeover", "_begin"),
 }
