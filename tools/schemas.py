@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from hamail.admin.backup.repair import RepairResult
 from hamail.admin.certificates.revoke import RevocationDocument
 from hamail.admin.drills.session import DrillDocument
 from hamail.admin.recovery.takeover import TakeoverDocument
@@ -96,6 +97,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "copies-add": (far_copy.FarDocument, "The far copy that was set up."),
     "copies-merge": (far_copy.FarDocument, "The far copy whose mail was brought home."),
     "copies-remove": (far_copy.FarDocument, "The far copy that was ended."),
+    "backup-repair": (RepairResult, "What `backup repair` has found, and what the backups still lack."),
     "backup-setup": (backup_setup.BackupSetupDocument, "The repository and the servers that were set up for backups."),
     "database-add": (order_progress.OrderDocument, "The result of adding a replicated database."),
     "database-remove": (order_progress.OrderDocument, "The result of ending the replication of a database."),
@@ -170,6 +172,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "start": (order_progress.OrderDocument, "The result of starting a stopped group."),
     "status": (status_details.StatusDocument, "Nodes, groups and alerts. `status --watch` prints one on each line."),
     "stop": (order_progress.OrderDocument, "The result of stopping a group."),
+    "storage-accept-drop": (storage.AcceptanceDocument, "The drop in the amount of mail that was accepted."),
     "storage-adopt": (storage.AdoptionDocument, "The mail folders that were moved to the storage."),
     "storage-grow": (storage.GrowthDocument, "The file systems that were grown."),
     "restore-all": (restore_all.RestoreAllDocument, "The result of restoring all mail and databases."),

@@ -15,6 +15,7 @@ from hamail.admin.doctor import (
 )
 from hamail.admin.doctor.dns import host_records, mail_policies
 from hamail.services.backup import checks as backup_checks
+from hamail.services.backup import verdict_checks
 from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
 from hamail.services.dns import checks as dns_checks
 from hamail.services.drain import checks as drain_checks
@@ -236,6 +237,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "both servers restart in the same minute, and neither can take over",
     ),
     *backup_checks.CHECKS,
+    *verdict_checks.CHECKS,
     job_checks.check_jobs,
     _define_check(
         "notify-channels", node_setup_checks.check_notification_channels,

@@ -164,7 +164,10 @@ def show_here(app: App) -> FarDocument:
         refreshed_ms = int(state.accounts_file.stat().st_mtime * 1000)
         app.print(f"Accounts and settings are from {_time_and_age(refreshed_ms)}.")
     app.warn(text[0].upper() + text[1:] for text in far_copies.not_copied(far))
-    app.warn(filter(None, [far.drop, far.error]))
+    if far.drop:
+        app.warn([f"The copy has stopped following the main site, whose mail has dropped {far.drop}."])
+    if far.error:
+        app.warn([far.error])
     if not far.taken_over:
         app.print(f"As far as the main site has reported, {far_copies.describe_test(far, int(time.time() * 1000))}.")
     return FarDocument(group=plan.group.name, server=plan.server, far=far)

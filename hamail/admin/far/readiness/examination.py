@@ -21,6 +21,7 @@ def examine(state: FarState, main_site: str, expected: Expectation) -> Readiness
         found.flaws += _results(
             partial(_flaws_of_a_spare, state),
             partial(surroundings.store_problems, state),
+            partial(surroundings.taken_ports, state),
             partial(surroundings.derived_settings, state, expected.mydomains),
             partial(surroundings.trusted_strangers, state, main_site),
         )

@@ -7,10 +7,14 @@ from contextlib import suppress
 
 from hamail.admin.far import names
 from hamail.admin.far.state import FarState
-from hamail.admin.mail_store.store import has_spare_inodes, spare_bytes
+from hamail.admin.mail_store.room import is_short
+from hamail.ocf.codes import Failure
+from hamail.services.base.mail_agent_helpers import require_free_port
+from hamail.services.dovecot import settings as dovecot
 from hamail.services.mail import shared_files
 from hamail.services.postfix import settings as postfix
 from hamail.system.errors import HamailError
+from hamail.system.mail_client import join_endpoint, split_endpoint
 
 # These name the machine itself.
 OWN_NAMES = ("mydomain", "myhostname", "mydestination", "smtp_helo_name", "smtpd_banner")
@@ -22,8 +26,20 @@ def store_problems(state: FarState) -> Iterator[str]:
     for mount in state.store.mounts:
         if os.statvfs(mount).f_flag & os.ST_RDONLY:
             yield f"{mount} is read-only"
-        elif spare_bytes(mount) <= 0 or not has_spare_inodes(mount):
+        elif is_short(mount):
             yield f"{mount} is almost full"
+
+
+def taken_ports(state: FarState) -> Iterator[str]:
+    """The test of a spare leaves out Dovecot's ports if it runs. Here it does, but without its protocols."""
+    config = dovecot.read_settings(state.machine.ask, state.store.configs("dovecot")[0], *dovecot.LISTENER_KEYS)
+    for listener in dovecot.tcp_listeners(config, "imap", "pop3"):
+        host, port = split_endpoint(listener.endpoint)
+        endpoint = join_endpoint(dovecot.WILDCARDS.get(host, host), port)
+        try:
+            require_free_port(endpoint, "Dovecot", everywhere=host in dovecot.WILDCARDS)
+        except Failure as failure:
+            yield failure.reason
 
 
 def name_problems(state: FarState) -> Iterator[str]:

@@ -172,7 +172,9 @@ class MailMachine(Machine):
         return [file.read_bytes() for path in folders for file in path.iterdir()]
 
     def has_raised_uids(self):
-        return all(re.search(r" N\d{7}|hamail-gap", file.read_text()) for file in self.mount.glob("box/*/dovecot-uidlist"))
+        return all(
+            re.search(r" N\d{7}|hamail-gap", file.read_text()) for file in self.mount.glob("box/*/dovecot-uidlist")
+        )
 
     def serves(self):
         return self.running.get(POSTFIX, False) and self.running.get(DOVECOT, False)
@@ -436,7 +438,8 @@ class Sites:
         patch.setattr(expectation, "of_main_site", lambda *_, is_drill=False, **__: Expectation(is_drill=is_drill))
         patch.setattr(examination, "rehearse", lambda _: Readiness(failures=self.rehearsal_failures, took_ms=700))
         patch.setattr(examination, "_flaws_of_a_spare", lambda _: [])
-        patch.setattr(examination.surroundings, "store_problems", lambda _: [])
+        for check in ("store_problems", "taken_ports"):
+            patch.setattr(examination.surroundings, check, lambda _: [])
         patch.setattr(reach, "problems", lambda *_: [])
         patch.setattr(
             self.cluster, "status", lambda: replace(FakeBackend().status(), at_ms=5000, jobs=self.cluster.jobs)

@@ -89,9 +89,9 @@ def causes():
         sites.set_on_far_server("virtual_transport=discard")
         found = sites.test()
         assert found.failures and found.accepted == 3 and not found.delivered
-    with listening_there(sites, 25):  # Only the test of a spare can see this.
+    with listening_there(sites, 25), listening_there(sites, 143):  # A rehearsal cannot see these.
         found = sites.test()
-        assert not found.failures and "25" in str(found.flaws)
+        assert not found.failures and ":25" in str(found.flaws) and ":143" in str(found.flaws), found
 
 
 def helpers_of_the_far_server():
@@ -146,7 +146,8 @@ kill -KILL $(ps -o ppid= -p $(pgrep -of '^unshare .*readiness.rehearsal$'))
 
 def takeover(form):
     sites = PostfixRooms(form)
-    assert not sites.test().problems
+    if form == "mdbox":  # A main site with 0.3.0 never tests its far server.
+        assert not sites.test().problems
 
     def has_only_its_mail():
         counts = [sites.far.doveadm("search", "-u", user, "all").count("\n") for user in USERS]
