@@ -189,11 +189,8 @@ class BackupRun(Procedure[RunResult]):
             self._drop = drops.observe(mount, drops.BACKUPS, self._manifest.amounts_for_drops())
         else:
             self._drop = drops.current(mount)
-        if not self._manifest.all_lacking():
-            record.lacking_since = 0
-        elif not record.lacking_since:
-            record.lacking_since = self._began_at
-        flawed_since = [record.lacking_since, record.users_failing_since]
+        record.lacking_since = {name: record.lacking_since.get(name, self._began_at) for name in self._manifest.lacking}
+        flawed_since = [*record.lacking_since.values(), record.users_failing_since]
         return backups_to_protect(self._repository.listed, self._drop, flawed_since)
 
     def _run_test(self) -> None:

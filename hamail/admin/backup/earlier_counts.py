@@ -23,15 +23,21 @@ def recall(store: Store, repository: Repository) -> None:
     usable = [backup for backup in repository.listed if backup.is_usable]
     if not usable or drops.peak(mount, drops.BACKUPS) is not None:
         return
-    backup = next((backup for backup in usable if backup.is_protected), usable[-1])
-    try:
-        manifest = repository.manifest(backup)
-        amounts = manifest.amounts_for_drops() if manifest.total else _estimate(store, repository, backup, manifest)
-    except RepositoryError as error:
-        if error.kind != "damaged":
-            raise
-        return  # A new backup matters more, and the test reports the damage.
-    drops.observe(mount, drops.BACKUPS, amounts, at=backup.at_ms / 1000)
+    history = []
+    for backup in usable:
+        if not backup.is_protected and backup is not usable[-1]:
+            continue
+        try:
+            manifest = repository.manifest(backup)
+            has_counts = manifest.total is not None
+            amounts = manifest.amounts_for_drops() if has_counts else _estimate(store, repository, backup, manifest)
+        except RepositoryError as error:
+            if error.kind != "damaged":
+                raise
+            continue  # A new backup matters more, and the test reports the damage.
+        history.append((backup.at_ms / 1000, amounts))
+    for at, amounts in history:
+        drops.observe(mount, drops.BACKUPS, amounts, at)
 
 
 def _estimate(store: Store, repository: Repository, backup: Backup, manifest: Manifest) -> dict[str, Amount]:

@@ -18,7 +18,7 @@ def last_before_drop(backups: Sequence[Backup], chosen: Backup) -> Backup | None
     earlier = [backup for backup in backups if backup.is_usable and backup.at_ms < chosen.at_ms]
     protected = [backup for backup in earlier if backup.is_protected]
     if protected:
-        return protected[0]
+        return max(protected, key=lambda backup: _rank(backup, chosen))
     if chosen.mails is None:
         return None
     for backup in reversed(earlier):
@@ -51,6 +51,12 @@ def backups_to_protect(backups: Sequence[Backup], drop: Drop | None, flawed_sinc
     if drop:  # The marker may be younger than the drop, if the disk has been wiped since.
         ids.update(backup.id for backup in backups if backup.is_protected)
     return sorted(ids)
+
+
+def _rank(backup: Backup, chosen: Backup) -> tuple[bool, bool, int]:
+    """A backup without counts may hold more than the chosen one, so it comes before those that surely do not."""
+    mails = backup.mails or 0
+    return mails > (chosen.mails or 0), backup.mails is None, mails
 
 
 def _tally_of(backup: Backup) -> Tally:

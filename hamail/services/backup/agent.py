@@ -25,6 +25,7 @@ def _read(mount: Path, resource: str) -> Stored:
     """The answer of a child process has a limited size, so only what `status` shows is kept of the long texts."""
     record = settings.load_record(mount, resource)
     record.lacking = [describe_lacking(record.lacking)] if record.lacking else []
+    record.lacking_since = {}
     record.test_warnings = []
     record.test_error = one_line(record.test_error)
     record.damage = one_line(record.damage)

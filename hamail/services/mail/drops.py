@@ -130,10 +130,16 @@ def current(mount: Path) -> Drop | None:
 
 
 def peak(mount: Path, observer: str) -> Tally | None:
-    """Return the most mail that an observer has counted recently, or None if it has not counted on this storage."""
-    history = _load(mount).histories.get(observer)
+    """Return the most mail that an observer has counted recently, or None if it has not counted on this storage.
+
+    For a store whose drops are always accepted, this is the latest count.
+    """
+    marker = _load(mount)
+    history = marker.histories.get(observer)
     if history is None:
         return None
+    if WHOLE_STORE in marker.fluctuating:
+        return history.latest.get(WHOLE_STORE, Tally())
     return _highest(*history.peaks.values()).get(WHOLE_STORE, Tally())
 
 

@@ -95,7 +95,7 @@ def test_a_wiped_disk_learns_the_earlier_counts_from_the_repository(pair, full, 
     for name in (RECORDS, FOLDER):
         shutil.rmtree(pair.mount / name)
     pair.back_up(scheduled=True)
-    assert drops.current(pair.mount) and protected(pair)[0] == full
+    assert drops.current(pair.mount) and protected(pair) == [full]
 
 
 @pytest.mark.parametrize("has_dropped", [False, True])

@@ -5,9 +5,11 @@ import shutil
 
 import pytest
 
-from hamail.services.backup.settings import RECORDS
+from hamail.admin.backup.manifest import FOLDER, TREE
+from hamail.services.backup.settings import RECORDS, load_record
 from tests.unit.admin.backup.room import FORMS, MOUNT, WORK, Room, inside, write_maildir
 from tests.unit.admin.backup.room_commands import RoomNode
+from tests.unit.admin.backup.spoil import spoil
 from tests.unit.admin.backup.test_coverage import move_away, namespace
 
 
@@ -72,3 +74,25 @@ def small_flaws():
 @pytest.mark.slow
 def test_bad_mails_are_warnings_and_lacking_mail_is_a_failure():
     inside(small_flaws)
+
+
+def damaged_repository():
+    room = Room()
+    room.fill(5, size=2000)
+    node = RoomNode(room)
+    ask(node, "backup run")
+    repository = room.repository()
+    mail = next((room.home("bob") / "mail/cur").iterdir())
+    spoil(repository, repository.backups()[-1], MOUNT / FOLDER / TREE / mail.relative_to(MOUNT))
+    assert ask(node, "drill restore --yes", 1)["mails"] >= 5
+    assert str(mail) in load_record(MOUNT, "backup").damage
+    print(node.hamailctl("backup", "test").text, node.hamailctl("backup", "list").text)
+    assert not ask(node, "backup list")["backups"][-1]["good"]
+    node.hamailctl("backup", "repair", "--yes").check()
+    record = ask(node, "backup test")["record"]
+    assert (record["damage"], record["test_mails"]) == ("", 10)
+
+
+@pytest.mark.slow
+def test_damage_is_named_until_it_is_repaired():
+    inside(damaged_repository)
