@@ -170,13 +170,14 @@ class BackupRun(Procedure[RunResult]):
             raise
         record = self._record
         record.lacking = self._manifest.all_lacking()
+        record.lacking_since = self._lacking_since(has_all_findings=self._backup.was_complete)
         if self._backup.good:
             record.good_at = self._began_at
             record.users = self._backup.users
             record.mails = self._backup.mails
             record.size_bytes = self._backup.size_bytes
         if self._backup.is_damaged and not record.damage:  # The record was lost, or another group has found it.
-            record.damage = "the newest backup shares damaged data with earlier ones"
+            record.damage = "new backups share damaged data with earlier ones"
         elif self._repository.unreadable and not record.damage:
             record.damage = f"backup {first_and_more(self._repository.unreadable)} cannot be read"
         self._save_record()
@@ -189,9 +190,15 @@ class BackupRun(Procedure[RunResult]):
             self._drop = drops.observe(mount, drops.BACKUPS, self._manifest.amounts_for_drops())
         else:
             self._drop = drops.current(mount)
-        record.lacking_since = {name: record.lacking_since.get(name, self._began_at) for name in self._manifest.lacking}
-        flawed_since = [*record.lacking_since.values(), record.users_failing_since]
+        lacking_since = self._lacking_since(has_all_findings=False)  # restic may yet fail to read some files.
+        flawed_since = [*lacking_since.values(), record.users_failing_since]
         return backups_to_protect(self._repository.listed, self._drop, flawed_since)
+
+    def _lacking_since(self, *, has_all_findings: bool) -> dict[str, float]:
+        since = dict.fromkeys(self._manifest.lacking, self._began_at) | self._record.lacking_since
+        if has_all_findings:
+            return {name: since[name] for name in self._manifest.lacking}
+        return since
 
     def _run_test(self) -> None:
         self._test.run(self._backup, self._record)

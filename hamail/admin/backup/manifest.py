@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.mail_store.users import PublicFolders, User
+from hamail.admin.mail_store.users import PublicFolders, User, printable
 from hamail.services.backup import snapshot_folder
 from hamail.services.mail.drops import NOBODY, Amount, Tally
 
@@ -88,6 +88,22 @@ class Manifest(Struct, kw_only=True):
         sentences = self.lacking.setdefault(name, [])
         if sentence not in sentences:
             sentences.append(sentence)
+
+    def note_unread(self, path_in_backup: str | Path) -> bool:
+        """Note a file of a mailbox that could not be read. Return False for any other file."""
+        found = self.owner_of(Path(path_in_backup))
+        if found:
+            name, real_path = found
+            self.note_lacking(name, f"The mail of {name} in {real_path} is not backed up, because it cannot be read.")
+        return found is not None
+
+    def owner_of(self, path_in_backup: Path) -> tuple[str, str] | None:
+        """Return the name of the mailbox that a path of the backup belongs to, and its printable real path."""
+        for name, user in self.mailboxes().items():
+            for own in user.paths:
+                if path_in_backup.is_relative_to(self.in_backup(own)):
+                    return name, printable(str(own / path_in_backup.relative_to(self.in_backup(own))))
+        return None
 
     def all_lacking(self) -> list[str]:
         found = [sentence for sentences in self.lacking.values() for sentence in sentences]

@@ -248,12 +248,11 @@ class Verifier:
         return f"the backup has lost {self._describe_path(lost[0])}{others}: {damage.text}"
 
     def _describe_path(self, path: Path) -> str:
-        for name, user in self._mailboxes.items():
-            for own in user.paths:
-                if path.is_relative_to(self._manifest.in_backup(own)):
-                    live_path = Path(own, path.relative_to(self._manifest.in_backup(own)))
-                    return f"the mail of {name} in {printable(str(live_path))}"
-        return printable(str(path))
+        found = self._manifest.owner_of(path)
+        if found is None:
+            return printable(str(path))
+        name, real_path = found
+        return f"the mail of {name} in {real_path}"
 
     def conclude(self) -> None:
         """Call this last. A store that has never had mail has nothing to prove."""

@@ -9,6 +9,7 @@ from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions, Ru
 from hamail.admin.backup.choices import choose_group, open_repository
 from hamail.admin.backup.held_snapshot import lend_snapshot
 from hamail.admin.backup.repository import Backup
+from hamail.admin.backup.verifier import REPAIR_ADVICE
 from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command
 from hamail.cli.backup_options import group_and_repository_options, group_option, progress_line, working_on_store
@@ -72,8 +73,9 @@ def _run(app: App, kind: type[BackupRun], options: RunOptions) -> RunResult:
         _fail(app, cause, exit_code_of(error))
     app.warn(result.warnings)
     if not result.backup.good:
-        state = "damaged" if result.backup.is_damaged else "incomplete"
-        _fail(app, f"backup {result.backup.short_id} is {state}: {'; '.join(result.problems)}")
+        if result.backup.is_damaged:
+            _fail(app, f"backup {result.backup.short_id} is damaged: {result.record.damage}. {REPAIR_ADVICE}")
+        _fail(app, f"backup {result.backup.short_id} is incomplete: {'; '.join(result.problems)}")
     return result
 
 
@@ -174,7 +176,7 @@ def list_backups(app: App, group: str, resource: str) -> None:
     else:
         app.print_blocks(summary)
     if repository.unreadable or any(saved.is_damaged and not saved.lost for saved in listed):
-        app.warn(["The repository is damaged. Run: hamailctl backup repair"])
+        app.warn([f"The repository is damaged. {REPAIR_ADVICE}"])
     app.print_json(ListDocument(repository=repository.address, backups=listed, unreadable=repository.unreadable))
 
 

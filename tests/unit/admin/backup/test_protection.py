@@ -124,4 +124,8 @@ def test_expiry_goes_on_while_mail_is_lacking_but_spares_the_last_whole_backup(p
     assert expired not in pair.vault.ids and agent._read(pair.mount, "backup").record.lacking
     folder.unlink()
     (pair.folder / "sent").rename(folder)
-    assert not pair.back_up(scheduled=True).record.lacking and full not in pair.vault.ids
+    pair.restic.errors["backup"] = [fake_restic.FULL]
+    assert exit_code(lambda: pair.back_up(scheduled=True)) == FAILED and pair.record.lacking
+    assert not pair.back_up().record.lacking
+    pair.back_up(scheduled=True)
+    assert full not in pair.vault.ids
