@@ -42,7 +42,7 @@ def recall(store: Store, repository: Repository) -> None:
 
 def _estimate(store: Store, repository: Repository, backup: Backup, manifest: Manifest) -> dict[str, Amount]:
     """Return lower limits for a backup without counts. Its snapshot, if that is still there, gives exact figures."""
-    owners = {}
+    owners: dict[Path, str] = {}
     for name, user in manifest.users.items():
         for space in user.namespaces:
             owners |= {manifest.in_backup(path): name for path in stored_paths(space)}

@@ -41,8 +41,9 @@ def backups_to_protect(backups: Sequence[Backup], drop: Drop | None, flawed_sinc
     `flawed_since` has the Unix times since which all backups have had some other flaw, or 0 for each that is absent.
     """
     moments = set(filter(None, flawed_since))
-    for fall in drop.falls if drop else ():
-        moments.update((fall.began_at, fall.noticed_at))
+    if drop:
+        moments.update(fall.began_at for fall in drop.falls)
+        moments.update(fall.noticed_at for fall in drop.falls)
     ids = set()
     for moment in moments:
         earlier = [backup for backup in backups if backup.is_usable and backup.at_ms < moment * 1000]

@@ -177,7 +177,7 @@ def list_backups(app: App, group: str, resource: str) -> None:
         app.print_blocks(summary)
     if repository.unreadable or any(saved.is_damaged and not saved.lost for saved in listed):
         app.warn([f"The repository is damaged. {REPAIR_ADVICE}"])
-    app.print_json(ListDocument(repository=repository.address, backups=listed, unreadable=repository.unreadable))
+    app.print_json(ListDocument(repository=repository.address, backups=listed, unreadable=[*repository.unreadable]))
 
 
 def _counts(saved: Backup) -> list[str]:

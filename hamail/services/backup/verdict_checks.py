@@ -11,10 +11,12 @@ from hamail.services.mail.drops import ACCEPT_COMMAND
     "some mail cannot be restored",
 )
 def check_complete(findings: Findings) -> CheckResults:
-    for job in findings.status.jobs if findings.status else ():
+    if findings.status is None:
+        return
+    for job in findings.status.jobs:
         if job.backup:
-            subject = f"{job.group}/{job.name}"
-            options = f"--group {job.group} --repository {job.name}"
+            subject = f"{job.group}/{job.resource}"
+            options = f"--group {job.group} --repository {job.resource}"
             yield from list(_faults(subject, job.backup, options)) or _without_faults(subject, job.backup, options)
 
 

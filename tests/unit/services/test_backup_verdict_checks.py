@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail.core.model.jobs import BackupFacts
+from hamail.core.model.jobs import BackupFacts, JobView
 from hamail.services.backup.verdict_checks import check_complete
 
 
@@ -20,5 +20,5 @@ from hamail.services.backup.verdict_checks import check_complete
 )
 def test_verdicts(facts, verdicts):
     backup = BackupFacts(**{"every_ms": 1, "expected_ms": 1, "good_ms": 1} | facts)
-    status = SimpleNamespace(jobs=[SimpleNamespace(group="mail", name="backup", backup=backup)])
+    status = SimpleNamespace(jobs=[JobView(group="mail", resource="backup", backup=backup)])
     assert [result.verdict for result in check_complete.judge(SimpleNamespace(status=status))] == verdicts

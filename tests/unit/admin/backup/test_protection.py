@@ -2,6 +2,7 @@
 
 import shutil
 from datetime import timedelta
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,8 +11,11 @@ from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.manifest import FOLDER, MANIFEST
 from hamail.admin.backup.protection import last_before_drop
 from hamail.admin.storage.accept_drop import AcceptDrop
+from hamail.core.model.jobs import BackupFacts
 from hamail.services.backup import agent
 from hamail.services.backup.settings import RECORDS
+from hamail.services.job import scheduler
+from hamail.services.job.schedule import Job, Record
 from hamail.services.mail import drops
 from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.fake_restic import Vault
@@ -129,3 +133,20 @@ def test_expiry_goes_on_while_mail_is_lacking_but_spares_the_last_whole_backup(p
     assert not pair.back_up().record.lacking
     pair.back_up(scheduled=True)
     assert full not in pair.vault.ids
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_failure"),
+    [({}, False), ({"good_at": 1}, True), ({"blocked_since": 1}, True), ({"lacking": []}, True)],
+)
+def test_the_agent_does_not_report_lacking_mail_as_a_failed_job_too(pair, monkeypatch, changes, is_failure):
+    pair.change_record(**{"good_at": 20, "lacking": ["x" * 300] * 1000} | changes)
+    job = Job(group="mail", name="backup", mounts=[str(pair.mount)])
+    monkeypatch.setattr(scheduler, "job_of", lambda _: job)
+    monkeypatch.setattr(scheduler, "require_storage", lambda _: None)
+    monkeypatch.setattr(scheduler, "advance", lambda *_: Record(began_at=10, error="exit code 1"))
+    readings = {}
+    monkeypatch.setattr("hamail.services.backup.readings.write_readings", lambda *_, **parts: readings.update(parts))
+    agent.monitor(Mock(probe=False, values={}, environ={}, meta=lambda _: "mail"))
+    assert bool(readings["failure"]["error"]) == is_failure
+    assert bool(msgspec.convert(readings["backup"], BackupFacts).lacking) == bool(pair.record.lacking)
