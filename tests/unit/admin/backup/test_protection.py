@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from hamail.admin.backup import earlier_counts
 from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.manifest import FOLDER, MANIFEST
 from hamail.admin.backup.protection import last_before_drop
@@ -102,16 +103,21 @@ def test_a_wiped_disk_learns_the_earlier_counts_from_the_repository(pair, full, 
     assert drops.current(pair.mount) and protected(pair) == [full]
 
 
-@pytest.mark.parametrize("has_dropped", [False, True])
-def test_the_first_backup_after_an_upgrade_is_compared_with_one_without_counts(pair, full, has_dropped):
+@pytest.mark.parametrize(("has_dropped", "source"), [(False, "listing"), (True, "listing"), (True, "snapshot")])
+def test_the_first_backup_after_an_upgrade_is_compared_with_one_without_counts(
+    pair, full, monkeypatch, has_dropped, source
+):
     (saved,) = pair.vault.snapshots
     saved.tags = ["hamail", "good"]
     path = str(pair.mount / FOLDER / MANIFEST)
     manifest = msgspec.json.decode(saved.entries[path])
     del manifest["total"], manifest["amounts"]
     saved.entries[path] = msgspec.json.encode(manifest)
-    for name in (RECORDS, FOLDER):
-        shutil.rmtree(pair.mount / name)
+    shutil.rmtree(pair.mount / RECORDS)
+    if source == "listing":
+        shutil.rmtree(pair.mount / FOLDER)
+    else:
+        monkeypatch.setattr(earlier_counts, "is_mail_file", lambda _: False)  # So it is with mdbox.
     if has_dropped:
         lose_nearly_all(pair)
     pair.back_up(scheduled=True)
