@@ -88,15 +88,9 @@ def save_snapshot(repository: Repository, manifest: Manifest, name: str = "", pr
     """Make a backup of the snapshot that has just been taken. The caller must still hold it."""
     paths = [Path(mount, FOLDER) for mount in manifest.mounts]
     paths += map(Path, manifest.files)
-    skip = [*contents.LEFT_OUT, CACHE]
+    skip = [*contents.left_out(manifest), CACHE]
     if repository.folder:
         skip.append(repository.folder)
     total = manifest.total
     counts = Counts(total.users, total.mails, total.size_bytes) if total else None
     return repository.save(manifest, paths, skip, name, counts=counts, protects=protects)
-
-
-def lend_snapshot(*arguments, **options):  # type: ignore[no-untyped-def]
-    from hamail.admin.backup import held_snapshot
-
-    return held_snapshot.lend_snapshot(*arguments, **options)

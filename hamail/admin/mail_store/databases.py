@@ -3,6 +3,7 @@
 import hashlib
 import os
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -67,6 +68,10 @@ def needed_databases(store: Store, live: list[Path]) -> list[NeededDatabase]:
 
 
 def dump(kind: str, parameters: dict[str, str], file: Path, progress: Progress, *, may_borrow: bool = False) -> str:
+    return write_script(sql_scripts.server(kind, parameters).script(), file, progress, may_borrow=may_borrow)
+
+
+def write_script(script: Iterable[bytes], file: Path, progress: Progress, *, may_borrow: bool = False) -> str:
     """Write a dump durably, and return its SHA-256. A dump that fails leaves no file.
 
     The dump of a snapshot `may_borrow` from the disk's reserve.
@@ -77,7 +82,7 @@ def dump(kind: str, parameters: dict[str, str], file: Path, progress: Progress, 
     allowances = [Allowance(file.parent, borrow=borrow) for borrow in (False, may_borrow)]
     try:
         with open(draft, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as output:
-            for part in sql_scripts.server(kind, parameters).script():
+            for part in script:
                 if not any(allowance.covers(len(part)) for allowance in allowances):
                     raise SetupError(f"the disk of {file.parent} has too little free space")
                 progress(f"Dumping the database {file.stem}")
