@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from hamail.admin.far.differences import Counts
 from hamail.core.model.jobs import FarFacts
 
 
@@ -11,3 +12,5 @@ class FarDocument(Struct, frozen=True, kw_only=True):
     names: list[str] = []  # The names in the DNS that were moved.
     warnings: list[str] = []
     far: FarFacts | None = None  # On a far server, what it knew before the command.
+    mails: Counts | None = None  # What a merge does to the mails, as its plan has counted them.
+    unmerged: dict[str, str] = {}  # The users whom a merge has left for later, or would, with the reason.

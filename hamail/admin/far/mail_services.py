@@ -18,6 +18,8 @@ DOVECOT_UNIT = "dovecot.service"
 DRAIN_S = 30.0
 RELOAD_S = 3.0  # A reload takes effect when main.cf is two seconds old.
 QUIET_S = 1.0
+# A merge learns from the index logs what clients have deleted. Dovecot would usually keep only 32 KB for two days.
+LONG_LOGS = "mail_index_log_rotate_min_size = 8M\nmail_index_log_rotate_max_size = 16M\nmail_index_log2_max_age = 90d\n"
 
 
 class MailServices:
@@ -41,8 +43,7 @@ class MailServices:
         if version:
             lines.append(f"dovecot_config_version = {version}\n")
         lines.append(f"!include {config}\n")
-        if not with_protocols:
-            lines.append("protocols =\n")
+        lines.append(LONG_LOGS if with_protocols else "protocols =\n")
         write_file(self._state.dovecot_file, "".join(lines).encode(), 0o644)
 
     def make_queues(self) -> None:

@@ -5,33 +5,37 @@ decides which files are touched, and with which rights.
 """
 
 import re
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
+from functools import cached_property
+from typing import NamedTuple, TypeVar
 
 from hamail.admin.far import changes, dsync, protocol, two_way
+from hamail.admin.far.differences import Counts
 from hamail.admin.far.heartbeat import SharedSession
 from hamail.admin.far.protocol import FileDigests, SurveyedUser
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import Dovecot, User
+from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.services.far.agent import PARALLEL
 from hamail.system.errors import HamailError, SetupError
 
 # Any other name could be an option or a pattern for doveadm, or lead to another folder as a part of a path.
 PLAIN_NAME = re.compile(r"[^-.*?/~%\s][^*?/]{0,254}")
-PROBLEMS_SHOWN = 10
+MAILS_NAMED = 10
+NAME_CHARACTERS = 255
 UNKNOWN_USERS_MAX = 1000
 ACCOUNTS_HINT = "Fix that first. An account that was created on the far server is needed here too"
+UNKNOWN_USER = "this site has no such user with mail on the storage; create the account here"
+
+Result = TypeVar("Result")
 
 
-class MergingUser(NamedTuple):
-    here: User
-    there: SurveyedUser
-
-
-class Survey(NamedTuple):
-    users: dict[str, MergingUser]
-    problems: list[str]  # One for each name that may not be merged.
+class Forecast(NamedTuple):
+    counts: dict[str, Counts]
+    problems: dict[str, str]  # The users who cannot be compared, with the reason.
+    is_far_server_old: bool  # hamail 0.3.0 cannot tell who has deleted a mail.
 
 
 def find_new_user(dovecot: Dovecot, store: Store, name: str) -> User | None:
@@ -50,100 +54,134 @@ def find_new_user(dovecot: Dovecot, store: Store, name: str) -> User | None:
     return user
 
 
-class MailboxMerge:
-    """The methods raise HamailError or OSError."""
+def _some_of(mails: list[str]) -> str:
+    more = f" and {len(mails) - MAILS_NAMED:,} more" if len(mails) > MAILS_NAMED else ""
+    return ", ".join(mails[:MAILS_NAMED]) + more
 
-    def __init__(self, store: Store, session: SharedSession, progress: Progress) -> None:
+
+class MailboxMerge:
+    """The methods raise HamailError or OSError, but not for the problem of one user.
+
+    `left_earlier` has the users whom an earlier merge has left for later.
+    """
+
+    def __init__(self, store: Store, session: SharedSession, progress: Progress, left_earlier: dict[str, str]) -> None:
         self._store = store
         self._session = session
         self._progress = progress
+        self._left_earlier = left_earlier
         self._merged: dict[str, FileDigests] = {}  # Each user's files on the far server, before the last good merge.
-        self._local_users: dict[str, User] | None = None
-        self._dsync: dsync.Dsync | None = None
+        self._examined: set[str] = set()
+        self._surveyed: dict[str, SurveyedUser] = {}
+        self._set_aside_counts: list[int] = []
+        self.unmerged = dict(left_earlier)  # The users who still have mail only on the far server, with the reason.
+        self.unreadable: dict[str, str] = {}  # The users who have unreadable mail here, with those mails.
 
     @property
-    def merged_users(self) -> int:
-        return len(self._merged)
+    def merged_names(self) -> set[str]:
+        return set(self._merged)
 
-    def survey(self) -> Survey:
-        surveyed = self._session.ask(protocol.SURVEY)
-        if self._local_users is None:
-            self._local_users = changes.list_users(self._store)
-        problems = self._look_up([name for name in surveyed if name not in self._local_users], self._local_users)
-        users = {}
-        for name, there in surveyed.items():
-            if name in self._local_users:
-                users[name] = MergingUser(self._local_users[name], there)
-        return Survey(users, problems)
+    @property
+    def set_aside_mails(self) -> int:
+        return sum(self._set_aside_counts)
 
-    def _look_up(self, names: list[str], found: dict[str, User]) -> list[str]:
-        """Add these users to `found`, and return a problem for each name that is not a user here."""
-        if not names:
-            return []
+    @cached_property
+    def _local_users(self) -> dict[str, User]:
+        return changes.list_users(self._store)
+
+    @cached_property
+    def _dsync(self) -> dsync.Dsync:
+        return dsync.connect(self._store, self._session.server, "merge", PARALLEL)
+
+    def _look_up(self, names: Collection[str]) -> dict[str, str]:
+        """Add the users who have no mailbox here yet, and return a problem for each name that is not a user here."""
+        new_names = [name for name in names if name not in self._local_users]
+        if not new_names:
+            return {}
         dovecot = Dovecot(self._store.configs("dovecot")[0])
-        problems = []
-        for name in names:
+        problems = {}
+        unknown = 0
+        for name in new_names:
             user = find_new_user(dovecot, self._store, name)
             if user is not None:
-                found[name] = user
+                self._local_users[name] = user
                 continue
-            problems.append(f"{harmless(name, 100)}: this site has no such user with mail on the storage")
-            if len(problems) >= UNKNOWN_USERS_MAX:
+            problems[harmless(name, NAME_CHARACTERS)] = UNKNOWN_USER
+            unknown += 1
+            if unknown >= UNKNOWN_USERS_MAX:
                 raise SetupError("too many users of the far server are unknown here", ACCOUNTS_HINT)
         return problems
 
-    def refuse_emptied(self, survey: Survey) -> None:
-        """dsync takes lost files as deleted, and would delete their mail on the other side too."""
-        with_mail = 0
-        empty_here = 0
-        empty_there = 0
-        for user in survey.users.values():
-            is_empty_here = changes.is_empty_maildir(user.here)
-            if is_empty_here and user.there.is_empty:
-                continue
-            with_mail += 1
-            if is_empty_here:
-                empty_here += 1
-            if user.there.is_empty:
-                empty_there += 1
-        for empty, where in ((empty_here, "here"), (empty_there, "on the far server")):
-            if 2 * empty > with_mail:
-                hint = (
-                    "If their mail was lost, move their folders away on that side. "
-                    "If it was deleted on purpose: --force"
-                )
-                reason = f"most mailboxes are empty {where}, and a merge might empty the other side too"
-                raise SetupError(reason, hint)
-
-    def merge_changed_users(self, *, last: bool) -> None:
-        """Merge the users whose far side has changed. The copier later brings what has changed only here."""
-        survey = self.survey()
-        due = {name: user for name, user in survey.users.items() if self._merged.get(name) != user.there.digests}
-        problems = list(survey.problems)
-        if self._dsync is None:
-            self._dsync = dsync.connect(self._store, self._session.server, "merge", PARALLEL)
+    def _in_parallel(
+        self, activity: str, work: Callable[[two_way.Job], Result], names: Collection[str]
+    ) -> Iterator[tuple[str, Future[Result]]]:
         pool = ThreadPoolExecutor(PARALLEL)
         try:
-            futures = {name: pool.submit(self._merge_user, self._dsync, name, user) for name, user in due.items()}
+            futures = {name: pool.submit(work, self._job(name)) for name in names}
             for number, (name, future) in enumerate(futures.items(), 1):
                 self._session.require_alive()
-                self._progress(f"Merging and comparing: {number} of {len(due)} users")
-                try:
-                    future.result()
-                    self._merged[name] = due[name].there.digests
-                except HamailError as error:
-                    is_due_to_new_mail = isinstance(error, dsync.ChangedMeanwhile | dsync.SidesDiffer)
-                    if last or not is_due_to_new_mail:
-                        problems.append(f"{name}: {error}")
+                self._progress(f"{activity}: {number} of {len(futures)} users")
+                yield name, future
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
-        if problems:
-            reason = f"the mail of {len(problems)} users could not be merged"
-            raise SetupError(reason, ACCOUNTS_HINT, tuple(problems[:PROBLEMS_SHOWN]))
 
-    def _merge_user(self, syncer: dsync.Dsync, name: str, user: MergingUser) -> None:
+    def _job(self, name: str) -> two_way.Job:
+        user = self._local_users[name]
+        return two_way.Job(self._store, self._session, self._dsync, name, user, name in self._left_earlier)
+
+    def forecast(self) -> Forecast:
+        """Compare both sides without beginning the merge."""
+        is_far_server_old = False
+        try:
+            names = self._session.ask(protocol.LIST_USERS)
+        except UnknownRequest:
+            is_far_server_old = True
+            names = list(self._local_users)
+        problems = self._look_up(names)
+        counts = {}
+        known = [name for name in names if name in self._local_users]
+        for name, future in self._in_parallel("Comparing both sides", two_way.count, known):
+            try:
+                counts[name] = future.result()
+            except (HamailError, OSError) as error:
+                problems[name] = str(error)
+        return Forecast(counts, problems, is_far_server_old)
+
+    def survey(self) -> None:
+        """The first survey begins the merge on the far server."""
+        self._surveyed = self._session.ask(protocol.SURVEY)
+        self.unmerged.update(self._look_up(self._surveyed))
+
+    def merge_changed_users(self) -> None:
+        """Merge the users whose far side has changed. The copier later brings what has changed only here."""
+        self.survey()
+        due = []
+        for name, there in self._surveyed.items():
+            if name in self._local_users and self._merged.get(name) != there.digests:
+                due.append(name)
+        for name, future in self._in_parallel("Merging and comparing", self._merge_user, due):
+            try:
+                self._note_outcome(name, future.result())
+            except (HamailError, OSError) as error:
+                self._merged.pop(name, None)
+                self.unmerged[name] = str(error)
+
+    def _note_outcome(self, name: str, outcome: two_way.Outcome) -> None:
+        self._merged[name] = self._surveyed[name].digests
+        self.unmerged.pop(name, None)
+        self.unreadable.pop(name, None)
+        if outcome.unreadable_there:
+            mails = _some_of(outcome.unreadable_there)
+            self.unmerged[name] = f"all is merged but mail that the far server cannot read: {mails}"
+        if outcome.unreadable_here:
+            self.unreadable[name] = _some_of(outcome.unreadable_here)
+
+    def _merge_user(self, job: two_way.Job) -> two_way.Outcome:
         def forget_deleted_folders() -> None:
-            changes.forget_deleted_folders(user.here)
-            self._session.ask(protocol.FORGET_DELETED_FOLDERS, user.there.user)
+            changes.forget_deleted_folders(job.user)
+            self._session.ask(protocol.FORGET_DELETED_FOLDERS, self._surveyed[job.name].user)
 
-        two_way.merge(syncer, name, user.here, forget_deleted_folders)
+        if job.name not in self._examined:
+            self._examined.add(job.name)
+            two_way.notice_lost_files(job)
+        return two_way.merge(job, forget_deleted_folders, self._set_aside_counts.append)

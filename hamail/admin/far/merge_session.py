@@ -8,15 +8,18 @@ import math
 import os
 import stat
 from contextlib import ExitStack
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
 
-from hamail.admin.far import changes, modes, protocol, recovery
+from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.far import changes, modes, protocol, recovery, takeover_marks
 from hamail.admin.far.mail_services import MailServices
-from hamail.admin.far.protocol import SurveyedUser
+from hamail.admin.far.merge_side import Side
+from hamail.admin.far.protocol import FarDeletions, MailId, SurveyedUser
 from hamail.admin.far.state import FarState, MergeRecord, Mode, remove_file
-from hamail.admin.mail_store.users import User
+from hamail.admin.mail_store.users import User, find_user
 from hamail.services.postfix.diagnose import queue_files
 from hamail.system import locks
 from hamail.system.errors import SetupError
@@ -36,6 +39,7 @@ class MergeSession:
         self._earlier: MergeRecord | None = None
         self._was_serving = False
         self._gets_heartbeats = False
+        self._users: dict[str, User] = {}
 
     def is_serving(self) -> bool:
         self._gets_heartbeats = True
@@ -51,6 +55,46 @@ class MergeSession:
             return False
         return wait_until(self._state.running_syncs, NEXT_SYNC_S)
 
+    def list_users(self) -> list[str]:
+        self._state.store_record()  # This raises if the store is gone.
+        self._users = changes.list_users(self._state.store)
+        return list(self._users)
+
+    def _mailbox(self, name: str) -> Mailbox:
+        configs = self._state.store.configs("dovecot")
+        if name in self._users:
+            return Mailbox(name, self._users[name], configs[0], lambda _: None)
+        known = find_user(configs, name)
+        if known is None:
+            raise SetupError("it has no such user")
+        return Mailbox.live(known, lambda _: None)
+
+    @cached_property
+    def _marks(self) -> takeover_marks.TakeoverMarks | None:
+        return takeover_marks.load(self._state)
+
+    def deletions(self, name: str, mails: list[MailId], was_left_for_later: bool) -> FarDeletions:
+        """The copier has not touched a user whom a merge has left for later."""
+        if self._marks is None or not (was_left_for_later or takeover_marks.are_current(self._state, self._marks)):
+            return FarDeletions()
+        return takeover_marks.deletions_since(self._marks, self._mailbox(name), mails)
+
+    def _side(self, name: str) -> Side:
+        self._require_own_merge()
+        return Side(self._mailbox(name))
+
+    def delete(self, name: str, mails: list[MailId], folders: list[str]) -> None:
+        self._side(name).delete(mails, folders)
+
+    def tag(self, name: str, mails: list[MailId]) -> None:
+        self._side(name).tag(mails)
+
+    def park_unreadable(self, name: str, mails: list[MailId]) -> list[MailId]:
+        return self._side(name).park_unreadable(mails)
+
+    def unpark(self, name: str) -> None:
+        self._side(name).unpark()
+
     def survey(self) -> dict[str, SurveyedUser]:
         """Begin the merge if this is the first call, and describe each user."""
         with self._state.locked():
@@ -59,7 +103,8 @@ class MergeSession:
             self._require_own_merge()
             MailServices(self._state).flush_queues()
             surveyed = {}
-            for name, user in changes.list_users(self._state.store).items():
+            for name in self.list_users():
+                user = self._users[name]
                 surveyed[name] = SurveyedUser(user, changes.digests_of(user), changes.is_empty_maildir(user))
             return surveyed
 

@@ -1,5 +1,6 @@
 """Takes a far server from one mode to another. The caller has the lock of its state, and may repeat any of this."""
 
+from hamail.admin.far import takeover_marks
 from hamail.admin.far.dumps import Dumps
 from hamail.admin.far.mail_services import MailServices
 from hamail.admin.far.state import FarState, Mode, remove_file
@@ -21,6 +22,7 @@ def serve(state: FarState, progress: Progress = lambda _: None) -> list[str]:
         services.stop_postfix()
         services.stop_dovecot()
         warnings += _prepare_mailboxes(state, progress)
+        warnings += takeover_marks.mark(state)
         services.configure_dovecot(with_protocols=True)
         state.set_mode(Mode.SERVING)  # From here on, a boot starts all of mail.
     elif not state.has_dovecot_protocols():

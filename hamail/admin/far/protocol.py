@@ -111,5 +111,6 @@ RESUME = Request[[], None]("resume", limit_s=LONG_S, answer_bytes_max=SHORT_BYTE
 LIST_USERS = Request[[], list[str]]("list_users", limit_s=LONG_S)
 DELETIONS = Request[[str, list[MailId], bool], FarDeletions]("deletions", limit_s=LONG_S)
 DELETE = Request[[str, list[MailId], list[str]], None]("delete", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+TAG = Request[[str, list[MailId]], None]("tag", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 PARK_UNREADABLE = Request[[str, list[MailId]], list[MailId]]("park_unreadable", limit_s=LONG_S)
 UNPARK = Request[[str], None]("unpark", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)

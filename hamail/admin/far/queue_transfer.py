@@ -8,7 +8,8 @@ from pathlib import Path
 
 from hamail.admin.far import changes, protocol, queue_files
 from hamail.admin.far.heartbeat import SharedSession
-from hamail.admin.mail_store.store import Store, spare_bytes
+from hamail.admin.mail_store.room import spare_bytes
+from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.wire import harmless
 from hamail.services.backup.settings import make_private_folder
 from hamail.services.base.setup_host import Machine

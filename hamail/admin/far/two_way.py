@@ -1,81 +1,250 @@
-"""Merges one user's mail with `doveadm sync` in both directions, and compares both sides afterwards."""
+"""Merges one user's mail, and compares both sides afterwards.
 
-from collections.abc import Callable
-from itertools import pairwise
+`doveadm sync` cannot tell a lost mail from a deleted one, and would delete both on the other side. So the merge first
+carries out the deletions of clients itself, and gives new UIDs to the mail that one side has lost. dsync then only adds
+mail, and merges flags, folders and Sieve scripts. Each attempt starts from what the mailboxes hold now.
+"""
 
-from hamail.admin.far import dsync
-from hamail.admin.far.dsync import FOLDERS, Mail, UserSync, lacking, parse_folders, require_no_difference, run
+import copy
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import NamedTuple
+
+from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.far import doubles, dsync, far_mail, merge_notes, protocol, safety_net
+from hamail.admin.far.differences import Counts, Decision, Listing, namesakes, one_sided
+from hamail.admin.far.heartbeat import SharedSession
+from hamail.admin.far.merge_side import Side, working_prefix
+from hamail.admin.far.protocol import MailId
+from hamail.admin.far.user_comparison import UserComparison, ids_of, without_working_folders
+from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
-from hamail.services.dovecot.uid_reuse_guard import UID_GAP
+from hamail.admin.set_aside.keeping import keep_mails
+from hamail.admin.ssh.wire import harmless
+from hamail.system.errors import HamailError
 
 MERGE_TRIES = 8
+LISTING_TRIES = 3
+FOLDER_CHARACTERS = 100
 
 
-def merge(syncer: dsync.Dsync, name: str, user: User, forget_deleted_folders: Callable[[], None]) -> None:
-    """Give each side what only the other has. Every mail of the far side then has the same UID here.
+class Job(NamedTuple):
+    store: Store
+    session: SharedSession
+    syncer: dsync.Dsync
+    name: str
+    user: User
+    was_left_for_later: bool
+
+    @property
+    def live(self) -> Mailbox:
+        return Mailbox(self.name, self.user, self.store.configs("dovecot")[0], lambda _: None)
+
+    def comparison(self, sides: dsync.UserSync) -> UserComparison:
+        return UserComparison(
+            sides,
+            self.live,
+            self.session,
+            was_left_for_later=self.was_left_for_later,
+            follows_far_deletions=not merge_notes.is_restored_since_beginning(self.store),
+        )
+
+
+class Outcome(NamedTuple):
+    """The mails that cannot be read, each with its folder and UID. All others are merged."""
+
+    unreadable_here: list[str]
+    unreadable_there: list[str]
+
+
+def count(job: Job) -> Counts:
+    """Return what `merge` would do now. Raises HamailError."""
+    with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
+        return dsync.with_retries(LISTING_TRIES, job.comparison(sides).decide).counts
+
+
+def notice_lost_files(job: Job) -> None:
+    """mdbox and sdbox keep listing a mail whose file is lost, until they try to read it."""
+    if any(space["mail_driver"].endswith("dbox") for space in job.user.namespaces):
+        for _ in job.live._fetch("hdr"):
+            pass
+
+
+def merge(job: Job, forget_deleted_folders: Callable[[], None], note_set_aside: Callable[[int], None]) -> Outcome:
+    """Give each side what only the other has. Every readable mail of the far side then has the same UID here.
 
     `forget_deleted_folders` must run the function of that name in `changes` on both sides.
+    Raises HamailError or OSError.
     """
-    with syncer.user_sync(name, user) as sides:
-        dsync.with_retries(MERGE_TRIES, lambda: TwoWaySync(sides).merge(forget_deleted_folders))
+    with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
+        return UserMerge(job, sides, forget_deleted_folders, note_set_aside).run()
 
 
-class TwoWaySync:
-    def __init__(self, sides: UserSync) -> None:
+class UserMerge:
+    def __init__(
+        self,
+        job: Job,
+        sides: dsync.UserSync,
+        forget_deleted_folders: Callable[[], None],
+        note_set_aside: Callable[[int], None],
+    ) -> None:
+        self._job = job
         self._sides = sides
+        self._forget_deleted_folders = forget_deleted_folders
+        self._note_set_aside = note_set_aside
+        self._here = Side(job.live)
+        self._comparison = job.comparison(sides)
+        self._origins = merge_notes.load_origins(job.store, job.name)
+        self._attempts = 0
+        self._is_first_listing = True
+        self._before_sync: Listing | None = None
 
-    def merge(self, forget_deleted_folders: Callable[[], None]) -> None:
-        before = self._sides.our_mails()
-        self._prepare_folders(forget_deleted_folders)
-        self._sides.sync("merge", "-f")
+    def run(self) -> Outcome:
+        try:
+            dsync.with_retries(MERGE_TRIES, self._attempt)
+        finally:
+            self._unpark()
+        merge_notes.forget_origins(self._job.store, self._job.name)
+        return self._outcome()
+
+    def _attempt(self) -> None:
+        self._attempts += 1
+        self._empty_net()
+        decision = self._decide()
+        self._note_origins(decision)
+        self._delete_here(decision)
+        self._delete_there(decision)
+        if decision.deleted_folders or decision.deleted_folders_there:
+            decision = self._comparison.decide()
+            if decision.to_delete:
+                raise dsync.ChangedMeanwhile("clients keep deleting mail")
+        if decision.in_gaps:
+            self._far_mail().bring_back(decision.in_gaps, decision.to_send)
+            self._delete_on_far_server(decision.in_gaps, ())
+        self._here.renumber(decision.to_renumber)
+        self._prepare_folders(decision)
+        self._sync(decision)
+        self._verify(decision)
+
+    def _decide(self) -> Decision:
+        """Read the mail that is to be sent, and park what cannot be read.
+
+        The far server only does so after a failure, or before a mail is deleted here because it has moved there.
+        """
+        comparison = self._comparison
+        decision = comparison.decide()
+        if self._is_first_listing and (comparison.has_parked_here or comparison.has_parked_there):
+            self._unpark()  # An interrupted merge has left these mails, and they may be readable by now.
+            decision = comparison.decide()
+        self._is_first_listing = False
+        unreadable = self._here.park_unreadable(decision.to_send)
+        comparison.has_parked_here |= bool(unreadable)
+        is_in_doubt = self._attempts > 1 or bool(decision.moved)
+        if is_in_doubt and decision.to_fetch and not comparison.is_far_server_old:
+            there = self._job.session.ask(protocol.PARK_UNREADABLE, self._job.name, sorted(decision.to_fetch))
+            comparison.has_parked_there |= bool(there)
+            unreadable += there
+        if not unreadable:
+            return decision
+        comparison.spared.update(mail.guid for mail in unreadable)
+        return comparison.decide()
+
+    def _note_origins(self, decision: Decision) -> None:
+        self._origins.here.update(mail.guid for mail in decision.to_send | decision.to_renumber)
+        self._origins.there.update(mail.guid for mail in decision.to_fetch)
+        if self._origins.here:
+            merge_notes.save_origins(self._job.store, self._job.name, self._origins)
+
+    def _delete_here(self, decision: Decision) -> None:
+        located = self._here.locate(decision.to_delete)
+        source = replace(self._here.mailbox, contents={})
+        not_kept = keep_mails(self._job.store, source, located.keys(), far_mail.REASON)
+        self._here.delete([located[mail] for mail in located.keys() - set(not_kept)], decision.deleted_folders)
+        self._note_set_aside(len(located) - len(not_kept))
+        if not_kept:
+            self._comparison.spared.update(located[mail].guid for mail in not_kept)
+            raise HamailError("a mail that was deleted on the far server cannot be set aside")
+
+    def _delete_there(self, decision: Decision) -> None:
+        not_at_home = decision.to_delete_there - decision.moved_there
+        if not_at_home:
+            self._far_mail().set_aside(not_at_home)
+            self._note_set_aside(len(not_at_home))
+        self._delete_on_far_server(decision.to_delete_there, decision.deleted_folders_there)
+
+    def _delete_on_far_server(self, mails: Collection[MailId], folders: Collection[str]) -> None:
+        """With hamail 0.3.0 there, this is left to dsync."""
+        if (mails or folders) and not self._comparison.is_far_server_old:
+            self._job.session.ask(protocol.DELETE, self._job.name, sorted(mails), sorted(folders))
+
+    def _far_mail(self) -> far_mail.FarMail:
+        return far_mail.FarMail(self._job.store, self._job.session, self._sides, self._job.live)
+
+    def _prepare_folders(self, decision: Decision) -> None:
+        """Keep dsync from deleting a folder, and from failing on one that both sides have created."""
+        ours = decision.here.folders
+        if set(ours.values()) != set(decision.there.folders.values()):
+            self._forget_deleted_folders()
+        far_guids = namesakes(decision.here, decision.there)
+        for name, guid in ours.items():
+            if guid in far_guids:
+                self._here.mailbox.change(f"mailbox update --mailbox-guid {far_guids[guid]}", name)
+
+    def _sync(self, decision: Decision) -> None:
+        far_guids = namesakes(decision.here, decision.there)
+        kept = decision.here.mails - decision.to_delete
+        self._before_sync = Listing(
+            mails=frozenset(mail._replace(folder=far_guids.get(mail.folder, mail.folder)) for mail in kept),
+            folders={name: far_guids.get(guid, guid) for name, guid in decision.here.folders.items()},
+        )
+        guarded = copy.copy(self._sides)
+        guarded.doveadm = list(self._sides.doveadm)
+        without_quota = [setting for setting in self._here.mailbox.options if "quota" in setting]
+        for setting in (*without_quota, *safety_net.settings_for(self._job.live)):
+            guarded.doveadm += ["-o", setting]
+        try:
+            guarded.sync("merge", "-f", "-x", f"{working_prefix(self._job.user)}*")
+        finally:
+            self._empty_net()
+
+    def _empty_net(self) -> None:
+        for mail in safety_net.empty_net(self._here, self._before_sync):
+            self._comparison.former_ids.setdefault((mail.folder, mail.guid), mail)
+
+    def _verify(self, decision: Decision) -> None:
+        """The exit code of dsync proves nothing."""
         theirs = self._sides.their_mails()
         ours = self._sides.our_mails()
-        # A twin goes only if both sides agree on both mails. Otherwise each side might drop another one.
-        for twin in _twins(theirs & ours):
-            run(
-                [
-                    *self._sides.doveadm,
-                    "expunge",
-                    "-u",
-                    self._sides.name,
-                    "mailbox-guid",
-                    twin.folder,
-                    "uid",
-                    str(twin.uid),
-                ]
-            )
-        not_at_home = _without_flags(theirs) - _without_flags(ours)
-        not_copied = lacking(before, theirs) & lacking(ours, theirs)
-        require_no_difference(len(not_at_home) + len(_twins(ours)) + len(not_copied))
+        # A double goes only if both sides agree on both mails. Otherwise each side might drop another one.
+        shared = ids_of(theirs) & ids_of(ours)
+        doubled = doubles.twins(theirs & ours, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
+        self._here.delete(doubled, ())
+        not_at_home = ids_of(theirs) - shared
+        known_guids = {mail.guid for mail in decision.here.mails}  # Mail that has just arrived is left to the copier.
+        only_here, _ = one_sided(Listing(ids_of(ours), {}), Listing(ids_of(theirs), {}))
+        not_copied = [mail for mail in only_here if mail.guid in known_guids]
+        twins = doubles.twins(ours, self._origins)
+        dsync.require_no_difference(len(not_at_home) + len(not_copied) + len(doubled | twins))
 
-    def _prepare_folders(self, forget_deleted_folders: Callable[[], None]) -> None:
-        """Keep dsync from deleting a folder, and from failing on one that both sides have created."""
-        ours = parse_folders(
-            run([*self._sides.doveadm, "-f", "tab", "mailbox", "status", "-u", self._sides.name, *FOLDERS])
+    def _unpark(self) -> None:
+        if self._comparison.has_parked_here:
+            self._here.unpark()
+        if self._comparison.has_parked_there:
+            self._job.session.ask(protocol.UNPARK, self._job.name)
+
+    def _outcome(self) -> Outcome:
+        """The parked mails are back in their folders now, and have new UIDs."""
+        comparison = self._comparison
+        if not comparison.has_parked_here and not comparison.has_parked_there:
+            return Outcome([], [])
+        decision = dsync.with_retries(LISTING_TRIES, comparison.decide)
+        parked = comparison.spared
+        return Outcome(
+            unreadable_here=_named({mail for mail in decision.to_send if mail.guid in parked}, decision.here),
+            unreadable_there=_named({mail for mail in decision.to_fetch if mail.guid in parked}, decision.there),
         )
-        theirs = parse_folders(run([*self._sides.far, "folders", self._sides.name]))
-        our_guids = set(ours.values())
-        their_guids = set(theirs.values())
-        if our_guids != their_guids:
-            forget_deleted_folders()
-        for folder in ours.keys() & theirs.keys():
-            if ours[folder] not in their_guids and theirs[folder] not in our_guids:
-                update = ["mailbox", "update", "-u", self._sides.name, "--mailbox-guid", theirs[folder], "--", folder]
-                run([*self._sides.doveadm, *update])
 
 
-def _without_flags(mails: set[Mail]) -> set[Mail]:
-    return {mail._replace(flags="") for mail in mails}
-
-
-def _twins(mails: set[Mail]) -> list[Mail]:
-    """Return the further instances of a mail in its folder that have the same flags, and a UID from after a takeover.
-
-    dsync makes them if a mail arrives while it gives new UIDs in that folder.
-    """
-    ordered = sorted(mails, key=lambda mail: (mail.folder, mail.guid, mail.flags, mail.uid))
-    twins = []
-    for previous, mail in pairwise(ordered):
-        if previous._replace(uid=mail.uid) == mail and mail.uid >= UID_GAP:
-            twins.append(mail)
-    return twins
+def _named(mails: Collection[MailId], listing: Listing) -> list[str]:
+    names = {guid: name for name, guid in listing.folders.items()}
+    return [f"UID {mail.uid} in {harmless(names.get(mail.folder, ''), FOLDER_CHARACTERS)}" for mail in sorted(mails)]

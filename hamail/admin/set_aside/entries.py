@@ -154,9 +154,3 @@ def expire(mounts: Sequence[Path]) -> list[Entry]:
     for entry in expired:
         remove_entry(mounts, entry)
     return expired
-
-
-def held_bytes(mounts: Sequence[Path]) -> int:
-    """Return the disk space of all entries. This walks through them."""
-    folders = [entry.folder(mount) for entry in list_entries(mounts) for mount in mounts]
-    return sum(safe_walk.survey(folder, queue=False).space for folder in folders)

@@ -3,25 +3,13 @@
 import os
 import re
 import string
-from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from pathlib import Path
 
-from hamail.admin.backup.mail_reader import Mail, Mailbox
+from hamail.admin.backup.mail_reader import Mail, Mailbox, queries_for
 
-BATCH_MAILS = 2000  # This limits the length of a command line.
 DETAILS = re.compile(r"(?m)^uid=(\d+) date\.received\.unixtime=(\d+) flags=(.*)$")
 FLAG_LETTERS = {"\\Draft": "D", "\\Flagged": "F", "\\Answered": "R", "\\Seen": "S", "\\Deleted": "T"}
-
-
-def batches(mails: Collection[Mail]) -> Iterator[tuple[str, ...]]:
-    """Yield the searches that together find exactly these mails."""
-    uids = defaultdict(list)
-    for mail in sorted(mails):
-        uids[mail.folder_id].append(str(mail.uid))
-    for folder_id, numbers in uids.items():
-        for start in range(0, len(numbers), BATCH_MAILS):
-            yield "mailbox-guid", folder_id, "uid", ",".join(numbers[start : start + BATCH_MAILS])
 
 
 def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> None:
@@ -30,7 +18,7 @@ def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> No
         (maildir / name).mkdir(parents=True)
     flags: dict[int, list[str]] = {}
     arrivals_s: dict[int, int] = {}
-    for query in batches(mails):
+    for query in queries_for(mails):
         listing = source.run("fetch", "uid date.received.unixtime flags", *query).stdout
         for uid, arrival_s, names in DETAILS.findall(listing):
             flags[int(uid)] = names.split()
@@ -40,7 +28,7 @@ def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> No
     lines = [f"{number} {keyword}\n" for number, keyword in enumerate(keyword_letters)]
     (maildir / "dovecot-keywords").write_text("".join(lines))
     letters = FLAG_LETTERS | keyword_letters
-    for query in batches(mails):
+    for query in queries_for(mails):
         for mail, text in source._fetch("text", *query):
             suffix = "".join(sorted(letters.get(flag, "") for flag in flags.get(mail.uid, ())))
             file = maildir / "cur" / f"{mail.uid}.{mail.folder_id}.hamail:2,{suffix}"

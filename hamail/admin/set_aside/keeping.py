@@ -15,7 +15,7 @@ from hamail.admin.backup.scratch import handed_over, room_in, scratch_folder, sp
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import ESCAPE, User
 from hamail.admin.set_aside import encryption, entries
-from hamail.admin.set_aside.export import batches, export_folder
+from hamail.admin.set_aside.export import export_folder
 from hamail.admin.set_aside.work_folder import work_folder
 from hamail.core.wording.render import format_bytes
 from hamail.system import safe_walk
@@ -87,8 +87,7 @@ def keep_mails(store: Store, source: Mailbox, mails: Collection[Mail], reason: s
     """Copy mails into a new entry, with their folders, flags and dates. Return those that could not be read."""
     if not mails:
         return []
-    for query in batches(mails):
-        source.read(*query)
+    source.read_each(dict.fromkeys(mails, b""))
     by_folder = defaultdict(list)
     for mail in sorted(mails):  # A folder comes before its subfolders.
         if mail in source.contents:

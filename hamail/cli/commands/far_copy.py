@@ -15,6 +15,7 @@ from hamail.admin.far.state import FarState
 from hamail.admin.mail_store.store import choose_group
 from hamail.admin.procedure.context import context_of_this_machine, require_root
 from hamail.admin.procedure.model import Context
+from hamail.admin.set_aside.entries import KEPT_DAYS
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_option
 from hamail.cli.procedures import Terminal, dry_run_option, run_procedure, show_plan
@@ -66,7 +67,7 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, dry_
 
 @click.command(short_help="Bring mail home from a far copy.", epilog=format_examples("hamailctl copies merge"))
 @group_option
-@click.option("--force", is_flag=True, help="Merge even if most mailboxes are empty on one side.")
+@click.option("--force", is_flag=True, help="Give up the far mail that cannot be merged, and copy those users again.")
 @dry_run_option
 @yes_option
 @json_command
@@ -75,6 +76,9 @@ def merge(app: App, group: str, force: bool, dry_run: bool, yes: bool) -> None:
 
     Run it as root on the active node, when the main site is back after a takeover. It goes on if you lose the terminal.
     Repeat it to see its progress, or to finish it after a failure.
+
+    Only mail that a user has deleted is deleted here, and it is set aside first. A user whose mail cannot be merged is
+    named and left for a later merge, and the exit code is then 1.
     """
     make = partial(MergeFarCopy, group=_chosen_group(app, "copies merge", group), force=force)
     if dry_run:
@@ -85,12 +89,20 @@ def merge(app: App, group: str, force: bool, dry_run: bool, yes: bool) -> None:
     app.print_json(document)
     app.print(f"Users merged and compared: {result.users}.")
     app.print(f"Mails moved from its queue to this one: {result.queued_mails}.")
+    if result.set_aside_mails:
+        app.print(f"Deleted or moved mails that were set aside for {KEPT_DAYS} days: {result.set_aside_mails}.")
+        app.print(f"To get them back: hamailctl restore USER --since {KEPT_DAYS}d")
     app.warn(document.warnings)
     where = "POINT THE DNS AT THIS SITE NOW."
     if document.names:
         verb = "points" if len(document.names) == 1 else "point"
         where = f"{join_with_and(document.names)} {verb} here."
-    app.print(f"{document.server} is a copy again. {where}", "bold green")
+    app.print(f"{document.server} is a copy again. {where}", "bold green" if result.is_complete else "bold")
+    if document.unmerged:
+        command = far_copies.merge_command(document.group)
+        app.print(f"Users who are NOT MERGED: {len(document.unmerged)}. Fix the causes, and run: {command}", "bold red")
+    if not result.is_complete:
+        raise SystemExit(int(ExitCode.FAILED))
 
 
 @click.command(short_help="End a far copy.", epilog=format_examples("hamailctl copies remove"))

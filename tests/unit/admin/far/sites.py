@@ -33,12 +33,14 @@ from hamail.admin.far import (
     takeover_test,
     two_way,
 )
+from hamail.admin.far.differences import Counts
 from hamail.admin.far.merge_session import MergeSession
 from hamail.admin.far.readiness import examination, expectation, reach
 from hamail.admin.far.readiness.messages import Expectation, Readiness
 from hamail.admin.far.readiness.regular import RegularTest
 from hamail.admin.far.state import FarState, Mode
 from hamail.admin.far.takeover import FarTakeover
+from hamail.admin.far.unmerged import unmerged_users
 from hamail.admin.mail_store.store import describe_store
 from hamail.admin.mail_store.users import User
 from hamail.admin.procedure import runner
@@ -282,6 +284,7 @@ class Zone:
         self.addresses = [HOME_ADDRESS]
         self.guard = None
         self.is_reachable = True
+        self.accepts_losses = False
         self.secondary = None  # The addresses of a name server that does not follow the primary.
 
     def provider(self, _settings):
@@ -309,7 +312,8 @@ class Zone:
         if guard.far:
             assert far.serves()
         else:
-            assert far.serves_nobody() and far.mails() <= self._sites.main.mails()
+            absent = {mail.partition("/")[0] for mail in far.mails() - self._sites.main.mails()}
+            assert far.serves_nobody() and (absent <= unmerged_users(self._sites.store).keys() or self.accepts_losses)
         assert force
         self.addresses = list(addresses)
         self.guard = guard
@@ -333,6 +337,7 @@ class Dsync:
             for mail in everything - side.mails():
                 if mail.startswith(f"{name}/"):
                     side.deliver(*mail.split("/"))
+        return two_way.Outcome([], [])
 
 
 class DirectSession(Session):
@@ -409,7 +414,8 @@ class Sites:
         patch.setattr(changes, "FRESH_NS", 10**12)
         patch.setattr(mailbox_merge, "Dovecot", lambda _: self._user_database())
         patch.setattr(dsync, "connect", lambda *_: self.dsync)
-        patch.setattr(two_way, "merge", lambda syncer, *arguments: syncer.merge(*arguments))
+        patch.setattr(two_way, "merge", lambda job, forget, _: self.dsync.merge(job.name, job.user, forget))
+        patch.setattr(two_way, "count", lambda _: Counts())
         patch.setattr(names, "zone", self.zone)
         patch.setattr(names, "servers", self.zone)
         patch.setattr(names, "AGREEMENT_S", 0)

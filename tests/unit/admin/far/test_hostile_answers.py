@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import dsync, link, mailbox_merge, protocol, queue_files, queue_transfer, two_way
+from hamail.admin.far import dsync, link, mailbox_merge, protocol, queue_files, queue_transfer
 from hamail.admin.far.protocol import FileDigests, SurveyedUser
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.ssh.session import Session
@@ -78,9 +78,9 @@ def test_endless_unknown_users_are_not_all_looked_up(apart, monkeypatch):
 def test_a_queued_mail_has_a_plain_name(apart, key):
     answers = [{key: queue_file("x")}]
     apart.forged["give_queue"] = lambda: answers.pop() if answers else {}
-    before = files_in(apart.folder / "main", ignoring=("box",))
+    before = files_in(apart.folder / "main", ignoring=("box", ".hamail-jobs"))
     assert exit_code(apart.merge) == ExitCode.FAILED
-    assert files_in(apart.folder / "main", ignoring=("box",)) == before
+    assert files_in(apart.folder / "main", ignoring=("box", ".hamail-jobs")) == before
 
 
 def test_an_endless_queue_ends_the_merge(apart, monkeypatch):
@@ -192,7 +192,6 @@ class Programs:
         self.far = {"list": "", "folders": f"INBOX\t{GUID}\n"}
         self.here = {"fetch": "", "status": f"INBOX\t{GUID}\n"}
         self.error = ""
-        self.forgotten = 0
         patch.setattr(dsync.programs, "run", self._run)
         self.sync = dsync.UserSync("/etc/dovecot/dovecot.conf", ["ssh"], "ann", user_at("/srv/ann"))
 
@@ -205,11 +204,9 @@ class Programs:
         rows = [table for word, table in tables.items() if word in words]
         return programs.Result(words[0], 0, f"heading\n{''.join(rows)}".encode())
 
-    def merge(self):
-        two_way.TwoWaySync(self.sync).merge(self._forget)
-
-    def _forget(self):
-        self.forgotten += 1
+    def list_far_side(self):
+        self.sync.their_mails()
+        dsync.parse_folders(dsync.run(["ssh", "folders"]))
 
     def called(self, word):
         return [words for words in self.calls if word in words]
@@ -231,14 +228,13 @@ def row(guid, uid, flags=""):
 def test_a_wrong_listing_is_an_error_of_that_user(fake, verb, table):
     fake.far[verb] = table
     with pytest.raises(HamailError):
-        fake.merge()
-    assert not fake.called("update")
+        fake.list_far_side()
 
 
 def test_the_error_of_a_sync_cannot_control_a_terminal(fake):
     fake.error = "\x1b[2J" + "(" * 100_000
     with pytest.raises(HamailError) as failure:
-        fake.merge()
+        fake.list_far_side()
     assert failure.value.reason.isprintable() and len(failure.value.reason) < 400
 
 
@@ -246,49 +242,11 @@ def test_a_copy_goes_one_way_and_every_call_has_a_limit(fake):
     fake.sync.copy_all()
     fake.sync.copy_changes("state")
     assert all("-1" in words for words in fake.called("sync"))
-    fake.merge()
     for words, limit_s in zip(fake.calls, fake.limits, strict=True):
         assert limit_s or {"-T", "-u", "mail_full_filesystem_access=no"} <= set(words)
-
-
-@pytest.mark.parametrize(
-    ("here", "there"),
-    [("", row("a", 1)), (row("a", 1), ""), (row("a", 1), row("a", 2))],
-    ids=["not at home", "not copied", "another UID"],
-)
-def test_a_merge_does_not_believe_the_exit_code(fake, here, there):
-    fake.here["fetch"] = here
-    fake.far["list"] = there
-    with pytest.raises(dsync.SidesDiffer):
-        fake.merge()
 
 
 def test_a_copy_does_not_believe_the_exit_code(fake):
     fake.here["fetch"] = row("a", 1)
     with pytest.raises(dsync.SidesDiffer):
         fake.sync.copy_all()
-
-
-@pytest.mark.parametrize(
-    ("second", "is_also_there", "is_expunged"),
-    [
-        (row("a", 2_000_000), True, True),
-        (row("a", 2_000_000), False, False),
-        (row("a", 2), True, False),
-        (row("a", 2_000_000, "\\Seen"), True, False),
-        (row("b", 2_000_000), True, False),
-    ],
-)
-def test_only_a_new_twin_that_both_sides_have_is_expunged(fake, second, is_also_there, is_expunged):
-    fake.here["fetch"] = row("a", 1) + second
-    fake.far["list"] = row("a", 1) + (second if is_also_there else "")
-    exit_code(fake.merge)
-    assert [words[-1] for words in fake.called("expunge")] == (["2000000"] if is_expunged else [])
-
-
-def test_deletions_of_folders_are_forgotten_if_the_folders_differ(fake):
-    fake.merge()
-    assert fake.forgotten == 0
-    fake.far["folders"] = f"INBOX\t{'f' * 32}\n"
-    fake.merge()
-    assert fake.forgotten == 1 and fake.called("update")

@@ -1,16 +1,33 @@
 """The guards of a merge, and what the far server does when one breaks off."""
 
+import shutil
 import threading
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import dsync, link, protocol, recovery
+from hamail.admin.far import (
+    dsync,
+    link,
+    mailbox_merge,
+    merge_notes,
+    protocol,
+    recovery,
+    restores,
+    takeover_marks,
+    two_way,
+)
+from hamail.admin.far.differences import Counts
 from hamail.admin.far.heartbeat import SharedSession
+from hamail.admin.far.merge import MergeFarCopy
+from hamail.admin.far.protocol import FarDeletions
 from hamail.admin.far.state import FarState, Mode
+from hamail.admin.far.unmerged import unmerged_users
 from hamail.admin.procedure.exit_codes import ExitCode
+from hamail.admin.procedure.model import Context
 from hamail.admin.ssh.session import Refusal
+from hamail.core.model.jobs import FarFacts
 from hamail.core.model.state import TimedSetting
 from hamail.core.model.unfinished_work import as_reason, work_on_group
 from hamail.system import locks, work_records
@@ -27,6 +44,7 @@ from tests.unit.admin.far.sites import (
     user_at,
     write,
 )
+from tests.unit.procedures.kit import Console
 
 ALL_MAIL = {"ann/old", "bob/old", "ann/stranded", "ann/last", "bob/new"}
 
@@ -90,31 +108,23 @@ def test_a_takeover_that_never_reached_the_dns_does_not_take_the_names_after_the
 
 
 @pytest.mark.parametrize("side", ["main", "far"])
-def test_a_merge_is_refused_if_most_mailboxes_are_empty_on_one_side(apart, side):
+def test_mailboxes_that_are_empty_on_one_side_are_filled_from_the_other(apart, side):
+    other = apart.far if side == "main" else apart.main
     for file in getattr(apart, side).mount.glob("box/*/cur/*"):
         file.unlink()
-    before = apart.snapshot()
-    assert exit_code(apart.merge) == ExitCode.REFUSED
-    assert apart.snapshot() == before and not apart.dsync.merged
-    assert exit_code(lambda: apart.merge(force=True)) == ExitCode.DONE
+    kept = other.mails()
+    assert apart.merge().is_complete and kept <= apart.main.mails()
 
 
-def test_half_of_the_mailboxes_may_be_empty_and_those_that_are_empty_on_both_sides_do_not_count(apart):
-    for side in (apart.main, apart.far):
-        for user in ("eve", "fay", "gus"):
-            side.deliver(user, "gone")
-            (side.mount / "box" / user / "cur/gone").unlink()
-    for file in apart.main.mount.glob("box/*/cur/*"):
-        file.unlink()
-    assert exit_code(apart.merge) == ExitCode.REFUSED
-    apart.main.deliver("ann", "old")
-    assert exit_code(apart.merge) == ExitCode.DONE
+def refuse_after_the_survey(sites, monkeypatch):
+    monkeypatch.setattr(mailbox_merge, "UNKNOWN_USERS_MAX", 1)
+    sites.far.deliver("carol", "welcome")
+    sites.forged["list_users"] = list
 
 
-def test_a_refusal_does_not_hide_an_earlier_unfinished_merge(apart):
+def test_a_refusal_does_not_hide_an_earlier_unfinished_merge(apart, monkeypatch):
     closed_session(apart).close()
-    for file in apart.main.mount.glob("box/*/cur/*"):
-        file.unlink()
+    refuse_after_the_survey(apart, monkeypatch)
     assert exit_code(apart.merge) == ExitCode.REFUSED
     assert apart.facts().merge_unfinished
 
@@ -141,20 +151,98 @@ def test_a_merge_of_a_copy_is_refused_without_the_far_store(sites):
     assert exit_code(sites.merge) == ExitCode.REFUSED
 
 
-@pytest.mark.parametrize("kind", [dsync.ChangedMeanwhile, dsync.SidesDiffer])
-def test_new_mail_excuses_a_difference_only_until_the_last_pass(apart, kind):
-    apart.dsync.errors["bob"] = [kind("busy")] * 3
-    assert exit_code(apart.merge) == ExitCode.FAILED
-    assert apart.far.serves() and apart.zone.addresses == [FAR_ADDRESS]
-    apart.dsync.errors["bob"] = [kind("busy")] * 2
-    apart.merge()
+def test_a_user_who_fails_only_in_the_first_passes_is_merged(apart):
+    apart.dsync.errors["bob"] = [dsync.ChangedMeanwhile("busy")] * 2
+    assert apart.merge().is_complete
     assert_merged(apart)
 
 
-def test_any_other_error_ends_the_merge_before_the_far_server_closes(apart):
-    apart.dsync.errors["bob"] = [HamailError("no space")]
+@pytest.mark.parametrize("error", [HamailError("a bad mail"), OSError("no space")])
+def test_one_user_s_problem_leaves_only_that_user_for_later(apart, error):
+    apart.dsync.errors["bob"] = [error] * 3
+    result = apart.merge()
+    assert (result.is_complete, result.users, list(result.document.unmerged)) == (False, 1, ["bob"])
+    assert list(unmerged_users(apart.store)) == ["bob"] and apart.main.mails() == ALL_MAIL - {"bob/new"}
+    assert apart.zone.addresses == [HOME_ADDRESS] and apart.state.mode is Mode.COPY
+    assert apart.merge().is_complete and not unmerged_users(apart.store)
+    assert_merged(apart)
+
+
+def test_a_user_stays_left_for_later_until_merged_or_given_up(apart):
+    apart.dsync.errors["bob"] = [HamailError("a bad mail")] * 3
+    apart.merge()
+    shutil.rmtree(apart.far.mount / "box/bob")
+    assert not apart.merge().is_complete and list(unmerged_users(apart.store)) == ["bob"]
+    assert not apart.merge(force=True).is_complete and not unmerged_users(apart.store)
+
+
+def test_the_far_server_goes_on_serving_if_nobody_can_be_merged(apart):
+    apart.dsync.errors = {name: [HamailError("no space")] * 2 for name in ("ann", "bob")}
     apart.far.before_closing = lambda: pytest.fail("it was closed")
     assert exit_code(apart.merge) == ExitCode.FAILED
+    assert apart.far.serves() and apart.zone.addresses == [FAR_ADDRESS]
+
+
+def test_the_plan_adds_up_the_users_and_warns_of_a_restore(apart, monkeypatch):
+    monkeypatch.setattr(two_way, "count", lambda _: Counts(added=2, deleted=3))
+
+    def planned():
+        procedure = MergeFarCopy(
+            Context(cluster=apart.cluster, machine=apart.main, console=Console()), "mail", force=False
+        )
+        with procedure.resources:
+            procedure.check()
+            return procedure.document()
+
+    before = apart.snapshot()
+    assert (planned().mails, planned().warnings) == (Counts(added=4, deleted=6), [])
+    assert apart.snapshot() == before
+    restores.note_restore(apart.store, exact=False)
+    assert planned().warnings
+
+
+def test_a_restore_after_an_unfinished_merge_is_noticed(apart):
+    restores.note_restore(apart.store, exact=False)
+    apart.broken_at.add("close")
+    assert exit_code(apart.merge) == ExitCode.FAILED
+    assert not merge_notes.is_restored_since_beginning(apart.store)
+    restores.note_restore(apart.store, exact=False)
+    assert merge_notes.is_restored_since_beginning(apart.store)
+    apart.broken_at.clear()
+    apart.merge()
+    assert not merge_notes.is_restored_since_beginning(apart.store)
+
+
+def test_the_marks_of_a_takeover_outlast_a_reopening_and_end_with_the_next_copy(apart, monkeypatch):
+    found = FarDeletions(folders=["deleted"])
+    monkeypatch.setattr(takeover_marks, "deletions_since", lambda *_: found)
+    marks = takeover_marks.load(apart.state)
+    (apart.far.mount / "box/ann/dovecot.index.log").write_bytes(b"later")
+    closed_session(apart).close()
+    assert apart.far.serves() and takeover_marks.load(apart.state) == marks
+
+    def asked(was_left_for_later):
+        with apart.connect() as session:
+            session.ask(protocol.LIST_USERS)
+            return session.ask(protocol.DELETIONS, "ann", [], was_left_for_later)
+
+    assert asked(False) == found
+    apart.merge()
+    apart.connect().ask(protocol.REPORT, FarFacts(), 0)
+    assert (asked(False), asked(True)) == (FarDeletions(), found)
+    apart.take_over()
+    assert takeover_marks.load(apart.state).logs.sizes
+
+
+@pytest.mark.parametrize(
+    ("request_", "arguments"),
+    [(protocol.DELETE, ([], [])), (protocol.TAG, ([],)), (protocol.PARK_UNREADABLE, ([],)), (protocol.UNPARK, ())],
+)
+def test_a_session_without_a_merge_cannot_change_a_mailbox(apart, request_, arguments):
+    session = apart.connect()
+    session.ask(protocol.LIST_USERS)
+    with pytest.raises(Refusal):
+        session.ask(request_, "ann", *arguments)
 
 
 def test_only_users_who_have_changed_are_merged_again(apart, monkeypatch):
@@ -177,8 +265,7 @@ def test_the_logs_of_deleted_folders_go_on_both_sides(apart):
 
 def test_a_user_of_the_far_server_needs_an_account_here(apart):
     apart.far.deliver("carol", "welcome")
-    assert exit_code(apart.merge) == ExitCode.FAILED
-    assert apart.far.serves() and apart.zone.addresses == [FAR_ADDRESS]
+    assert list(apart.merge().document.unmerged) == ["carol"]
     apart.accounts_here["carol"] = user_at(apart.main.mount / "box/carol")
     apart.merge()
     assert "carol/welcome" in apart.main.mails()
@@ -290,7 +377,7 @@ def test_a_merge_sends_heartbeats_while_it_syncs(apart, monkeypatch):
 
     def merge_after_three_beats(*arguments):
         assert all(beats.acquire(timeout=60) for _ in range(3))
-        merge_user(*arguments)
+        return merge_user(*arguments)
 
     monkeypatch.setattr(apart.dsync, "merge", merge_after_three_beats)
     apart.merge()
@@ -332,8 +419,7 @@ def test_a_refusal_is_still_a_refusal_with_a_far_server_of_0_3_0(apart, monkeypa
         return session
 
     monkeypatch.setattr(link, "Session", connect_to_old_server)
-    for file in apart.main.mount.glob("box/*/cur/*"):
-        file.unlink()
+    refuse_after_the_survey(apart, monkeypatch)
     assert exit_code(apart.merge) == ExitCode.REFUSED
 
 

@@ -1,0 +1,71 @@
+"""What an unfinished merge notes on the main site's storage for its next attempt."""
+
+import hashlib
+import shutil
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.admin.far import link, restores
+from hamail.admin.mail_store.store import Store
+from hamail.services.backup.settings import make_private_folder
+from hamail.system.disk import RealDisk, write_atomically
+
+FOLDER = "merging"
+RESTORE = "restore"
+
+
+class Origins(Struct, kw_only=True):
+    """The GUIDs of a user's mails that only one side had. Only these can have been doubled."""
+
+    here: set[str] = set()
+    there: set[str] = set()
+
+
+def _folder(store: Store) -> Path:
+    return link.folder_path(store) / FOLDER
+
+
+def _write(store: Store, file: Path, content: bytes) -> None:
+    make_private_folder(link.own_folder(store) / FOLDER)
+    write_atomically(RealDisk(), file, content)
+
+
+def _origins_file(store: Store, name: str) -> Path:
+    return _folder(store) / hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()
+
+
+def load_origins(store: Store, name: str) -> Origins:
+    try:
+        return msgspec.json.decode(_origins_file(store, name).read_bytes(), type=Origins)
+    except (FileNotFoundError, ValueError):
+        return Origins()
+
+
+def save_origins(store: Store, name: str, origins: Origins) -> None:
+    _write(store, _origins_file(store, name), msgspec.json.encode(origins))
+
+
+def forget_origins(store: Store, name: str) -> None:
+    _origins_file(store, name).unlink(missing_ok=True)
+
+
+def note_beginning(store: Store) -> None:
+    file = _folder(store) / RESTORE
+    if not file.exists():
+        restore = restores.pending_restore(store)
+        _write(store, file, (restore.stamp if restore else "").encode())
+
+
+def is_restored_since_beginning(store: Store) -> bool:
+    """True if a full restore came after an earlier attempt, and may have brought back what that had deleted."""
+    restore = restores.pending_restore(store)
+    try:
+        return restore is not None and (_folder(store) / RESTORE).read_text() != restore.stamp
+    except FileNotFoundError:
+        return False
+
+
+def forget_all(store: Store) -> None:
+    shutil.rmtree(_folder(store), ignore_errors=True)

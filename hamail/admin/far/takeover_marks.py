@@ -1,0 +1,54 @@
+"""Marks the moment of a takeover in Dovecot's logs, so that a merge can tell what clients have deleted since."""
+
+import time
+
+import msgspec
+from msgspec import Struct
+
+from hamail.admin.far.protocol import FarDeletions, MailId
+from hamail.admin.far.state import FarState, write_file
+from hamail.admin.mail_store.expunges import Marks, Reader, mark_logs, read_deletions
+
+FILE = "takeover-marks.json"
+
+
+class TakeoverMarks(Struct, frozen=True, kw_only=True):
+    turn: int  # That of the store's record, which grows again once the server is a copy.
+    copied_ms: int  # All mail from before this Unix time was copied. It is 0 if no such time is known.
+    logs: Marks
+
+
+def load(state: FarState) -> TakeoverMarks | None:
+    try:
+        return msgspec.json.decode((state.folder / FILE).read_bytes(), type=TakeoverMarks)
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def are_current(state: FarState, marks: TakeoverMarks) -> bool:
+    """True if the copier has not been at work since, whose deletions look like those of clients."""
+    return marks.turn == state.store_record().turn
+
+
+def mark(state: FarState) -> list[str]:
+    """Call this while Dovecot is stopped. A server that only reopens keeps its marks. Return any warnings."""
+    earlier = load(state)
+    if earlier is not None and are_current(state, earlier):
+        return []
+    record = state.store_record()
+    try:
+        marks = TakeoverMarks(turn=record.turn, copied_ms=record.facts.good_ms, logs=mark_logs(state.store.mounts))
+        write_file(state.folder / FILE, msgspec.json.encode(marks))
+    except OSError as error:
+        return [f"Mail that users delete here will come back in the merge: {error}"]
+    return []
+
+
+def deletions_since(marks: TakeoverMarks, mailbox: Reader, mails: list[MailId]) -> FarDeletions:
+    deletions = read_deletions(mailbox, marks.logs)
+    age_ms = max(0, int(time.time() * 1000) - marks.copied_ms)
+    return FarDeletions(
+        mails=[mail for mail in mails if deletions.is_expunged(*mail)],
+        folders=sorted(deletions.folders),
+        copy_age_ms=age_ms if marks.copied_ms > 0 else None,
+    )

@@ -1,0 +1,115 @@
+"""Lists one user's mail on both sides of a merge, and finds out what clients have deleted. It changes no mail."""
+
+import re
+import time
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.far import dsync, protocol
+from hamail.admin.far.differences import Decision, Deleted, Listing, decide, one_sided
+from hamail.admin.far.heartbeat import SharedSession
+from hamail.admin.far.merge_side import parking_folders, working_prefix
+from hamail.admin.far.protocol import FarDeletions, MailId
+from hamail.admin.mail_store.expunges import read_deletions
+from hamail.admin.mail_store.users import User
+from hamail.admin.ssh.session import UnknownRequest
+from hamail.services.dovecot.uid_reuse_guard import UID_GAP
+
+SAVED = re.compile(r"(?m)^uid=(\d+) date\.saved\.unixtime=(\d+)$")
+
+
+def without_working_folders(user: User) -> User:
+    return replace(user, ignored=[*user.ignored, working_prefix(user)])
+
+
+def ids_of(mails: Collection[dsync.Mail]) -> frozenset[MailId]:
+    return frozenset(MailId(mail.folder, mail.uid, mail.guid) for mail in mails)
+
+
+class UserComparison:
+    """The methods raise HamailError. `sides` must be for the user `without_working_folders`."""
+
+    def __init__(
+        self,
+        sides: dsync.UserSync,
+        live: Mailbox,
+        session: SharedSession,
+        *,
+        was_left_for_later: bool,
+        follows_far_deletions: bool,
+    ) -> None:
+        self._sides = sides
+        self._live = live
+        self._session = session
+        self._was_left_for_later = was_left_for_later
+        self._follows_far_deletions = follows_far_deletions
+        self.is_far_server_old = False  # True once it has turned out to have hamail 0.3.0.
+        self.has_parked_here = False
+        self.has_parked_there = False
+        self.spared: set[str] = set()
+        self.former_ids: dict[tuple[str, str], MailId] = {}  # Of the mails that were put back, by folder and GUID.
+
+    def decide(self) -> Decision:
+        here, there = self._list()
+        only_here, only_there = one_sided(here, there)
+        has_other_folders = set(here.folders.values()) != set(there.folders.values())
+        by_far = Deleted(set(), set())
+        by_main = Deleted(set(), set())
+        if only_here or only_there or has_other_folders:
+            by_far = self._deleted_by_far(only_here)
+            by_main = self._deleted_by_main(only_there)
+        return decide(here, there, by_far, by_main, self.spared)
+
+    def _list(self) -> tuple[Listing, Listing]:
+        sides = self._sides
+        our_mails = ids_of(sides.our_mails())
+        their_mails = ids_of(sides.their_mails())
+        status = [*sides.doveadm, "-f", "tab", "mailbox", "status", "-u", sides.name, *dsync.FOLDERS]
+        ours = dsync.parse_folders(dsync.run(status))
+        theirs = dsync.parse_folders(dsync.run([*sides.far, "folders", sides.name]))
+        self.has_parked_here |= bool(parking_folders(sides.user, ours))
+        self.has_parked_there |= bool(parking_folders(sides.user, theirs))
+        return self._listing(our_mails, ours), self._listing(their_mails, theirs)
+
+    def _listing(self, mails: frozenset[MailId], folders: dict[str, str]) -> Listing:
+        ignored = tuple(self._sides.user.ignored)
+        own = {name: guid for name, guid in folders.items() if not name.startswith(ignored)}
+        if not {mail.folder for mail in mails} <= set(folders.values()):
+            raise dsync.ChangedMeanwhile("a folder was deleted or replaced while it was listed")
+        return Listing(mails, own)
+
+    def _deleted_by_far(self, mails: set[MailId]) -> Deleted:
+        known_as = {self.former_ids.get((mail.folder, mail.guid), mail): mail for mail in mails}
+        answer = FarDeletions()
+        try:
+            answer = self._session.ask(protocol.DELETIONS, self._sides.name, list(known_as), self._was_left_for_later)
+        except UnknownRequest:
+            self.is_far_server_old = True
+        if not self._follows_far_deletions:
+            return Deleted(set(), set())
+        deleted = {known_as[mail] for mail in answer.mails if mail in known_as}
+        folders = set(answer.folders)
+        if answer.copy_age_ms is not None:
+            copied_s = time.time() - answer.copy_age_ms / 1000
+            deleted |= self._saved_before(copied_s, {mail for mail in mails if mail.folder in folders})
+        return Deleted(deleted, folders)
+
+    def _saved_before(self, limit_s: float, mails: set[MailId]) -> set[MailId]:
+        """The client that has deleted a folder has not seen the mail that never reached the far server."""
+        old = set()
+        for folder in {mail.folder for mail in mails}:
+            listing = self._live.run("fetch", "uid date.saved.unixtime", "mailbox-guid", folder).stdout
+            old.update((folder, int(uid)) for uid, saved_s in SAVED.findall(listing) if int(saved_s) + 1 <= limit_s)
+        return {mail for mail in mails if (mail.folder, mail.uid) in old}
+
+    def _deleted_by_main(self, mails: set[MailId]) -> Deleted:
+        """A folder's mail from after a takeover has a high UID. The client that deleted the folder has not seen it."""
+        deletions = read_deletions(self._live)
+        folders = set() if self.is_far_server_old else deletions.folders
+        deleted = set()
+        for mail in mails:
+            if deletions.is_expunged(*mail) or (mail.folder in folders and mail.uid < UID_GAP):
+                deleted.add(mail)
+        return Deleted(deleted, folders)

@@ -1,0 +1,106 @@
+"""What a merge decides for each mail that only one side has."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.admin.backup import mail_reader
+from hamail.admin.far import doubles, dsync
+from hamail.admin.far.differences import Counts, Deleted, Listing, decide
+from hamail.admin.far.merge_notes import Origins
+from hamail.admin.far.protocol import MailId
+
+FOLDERS = {"INBOX": "i", "Trash": "t"}
+
+
+def mails(text):
+    """The word "i2b" stands for the mail b with the UID 2 in the folder i."""
+    return {MailId(word[0], int(word[1:-1]), word[-1]) for word in text.split()}
+
+
+def decided(here, there, by_far="", by_main="", spared="", far_folders=FOLDERS, deleted_here=""):
+    listings = Listing(frozenset(mails(here)), FOLDERS), Listing(frozenset(mails(there)), far_folders)
+    return decide(*listings, Deleted(mails(by_far), set()), Deleted(mails(by_main), set(deleted_here)), set(spared))
+
+
+def test_a_mail_that_is_lost_on_the_far_server_stays_and_gets_a_new_uid():
+    decision = decided("i1a i2b i3c", "i3c", by_far="i2b")
+    assert (decision.to_delete, decision.to_renumber) == (mails("i2b"), mails("i1a"))
+    assert decision.counts == Counts(deleted=1, added_there=1)
+
+
+def test_a_mail_that_is_lost_here_is_fetched_before_dsync_sees_the_gap():
+    decision = decided("i3c", "i1a i2b i3c i9d", by_main="i2b")
+    assert (decision.to_delete_there, decision.in_gaps) == (mails("i2b"), mails("i1a"))
+    assert decision.counts == Counts(added=2, deleted_there=1)
+
+
+def test_a_deletion_makes_a_gap_of_the_mail_before_it():
+    assert decided("", "i1a i2b", by_main="i2b").in_gaps == mails("i1a")
+    assert decided("i2b", "i1a", by_far="i2b").in_gaps == mails("i1a")
+
+
+def test_the_far_server_cannot_name_a_mail_as_deleted_that_it_still_has():
+    assert not decided("i1a", "i1a", by_far="i1a").to_delete
+    assert not decided("i1a", "i7a", by_far="i1a").to_delete
+
+
+def test_a_mail_with_two_uids_gets_a_third():
+    decision = decided("i2b i5c", "i3b i5c")
+    assert (decision.to_renumber, decision.counts) == (mails("i2b"), Counts())
+
+
+@pytest.mark.parametrize("by_far", ["i1a", ""])
+def test_a_moved_mail_is_not_doubled_even_without_a_record(by_far):
+    decision = decided("i1a", "t9a", by_far=by_far)
+    assert (decision.to_delete, decision.counts) == (mails("i1a"), Counts(moved=1))
+
+
+def test_a_mail_that_was_moved_here_stays_where_it_is():
+    for decision in (decided("t1a", "i1a", by_main="i1a"), decided("t1a", "i1a", deleted_here="i")):
+        assert (decision.to_delete, decision.to_delete_there, decision.counts) == (set(), mails("i1a"), Counts())
+
+
+def test_one_move_explains_one_mail():
+    assert decided("i1a i2a", "t9a", by_far="i2a").to_delete == mails("i2a")
+
+
+def test_a_mail_is_not_deleted_for_an_instance_that_cannot_be_read():
+    assert not decided("i1a", "t9a", by_far="i1a", spared="a").to_delete
+    assert not decided("t9a", "i1a", by_main="i1a", spared="a").to_delete_there
+
+
+def test_a_folder_that_was_made_again_is_compared_with_its_namesake():
+    decision = decided("i1a i2b", "n1a", far_folders={"INBOX": "n", "Trash": "t"})
+    assert (decision.to_send, decision.to_fetch, decision.to_delete) == (mails("i2b"), set(), set())
+
+
+def test_the_mail_of_a_folder_that_the_far_server_lacks_keeps_its_uids():
+    assert not decided("t1a", "", far_folders={"INBOX": "i"}).to_renumber
+
+
+@pytest.mark.parametrize(
+    ("guid", "uid", "flags", "origins", "is_twin"),
+    [
+        ("a", 2_000_000, "", Origins(), True),
+        ("a", 2, "", Origins(), False),
+        ("a", 2, "", Origins(here={"a"}), True),
+        ("a", 2_000_000, "\\Seen", Origins(), False),
+        ("b", 2_000_000, "", Origins(), False),
+    ],
+)
+def test_only_a_new_instance_with_the_same_flags_is_a_twin(guid, uid, flags, origins, is_twin):
+    both = {dsync.Mail(folder="i", guid="a", uid=1, flags=""), dsync.Mail(folder="i", guid=guid, uid=uid, flags=flags)}
+    assert doubles.twins(both, origins) == ({MailId("i", uid, guid)} if is_twin else set())
+
+
+def test_the_same_content_is_a_double_only_if_it_has_come_from_both_sides_into_one_folder():
+    def locate(wanted):
+        return {mail_reader.Mail(mail.folder, mail.folder, mail.uid): mail for mail in wanted}
+
+    def read(located):
+        return SimpleNamespace(contents=dict.fromkeys(located, mail_reader.Content(b"same", 4)))
+
+    side = SimpleNamespace(locate=locate, read=read)
+    origins = Origins(here=set("abd"), there=set("c"))
+    assert doubles.lookalikes(side, mails("i1a i2b i3c t4d i5e"), origins) == mails("i1a")

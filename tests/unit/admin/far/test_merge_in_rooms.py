@@ -1,0 +1,286 @@
+"""`copies merge` with two real Dovecots: only deletions by clients come home, and one flaw costs one mail."""
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from hamail.admin.far import two_way
+from hamail.admin.far.unmerged import unmerged_users
+from hamail.admin.set_aside.entries import list_entries
+from hamail.admin.set_aside.reading import open_mailbox
+from tests.unit.admin.backup.room import MOUNT, inside, mail, quiet, tokens_in
+from tests.unit.admin.far.two_rooms import TwoRooms
+
+
+def save(sites, side, user, token, folder="INBOX"):
+    enter = ["nsenter", "--target", str(sites.far.pid), "--mount", "--net"] if side is sites.far else []
+    subprocess.run([*enter, "doveadm", "save", "-u", user, "-m", folder], input=mail(token), check=True)
+
+
+def only(token):
+    return "header", "message-id", f"<{token}@"
+
+
+def expunge(side, user, token):
+    side.doveadm("expunge", "-u", user, "mailbox", "*", *only(token))
+
+
+def files_with(side, user, token):
+    files = [path for path in side.home(user).rglob("*") if path.is_file()]
+    return [path for path in files if f"TOKEN-{token}\n".encode() in path.read_bytes()]
+
+
+def lose(side, user, *tokens):
+    for token in tokens:
+        (file,) = files_with(side, user, token)
+        file.unlink()
+
+
+def names_of_uids(side, user):
+    """Return each mail's subject by its folder, UIDVALIDITY and UID."""
+
+    def rows(*words):
+        return [row.split("\t") for row in side.doveadm("-f", "tab", *words).splitlines()[1:]]
+
+    validity = dict(rows("mailbox", "status", "-u", user, "uidvalidity", "*"))
+    listing = rows("fetch", "-u", user, "mailbox uid hdr.subject", "all")
+    return {(folder, validity[folder], uid): subject for folder, uid, subject in listing}
+
+
+def folders(side, user):
+    return sorted(side.doveadm("mailbox", "list", "-u", user).splitlines())
+
+
+def set_aside(sites, user):
+    tokens = []
+    for entry in list_entries([MOUNT]):
+        if user in entry.users:
+            with open_mailbox(sites.main.store, entry, user, quiet) as mailbox:
+                tokens += tokens_in(mailbox.run("fetch", "body", "all").stdout)
+    return sorted(tokens)
+
+
+def merge(sites, *options):
+    done = sites.hamailctl("copies", "merge", "--json", *options)
+    assert done.code in (0, 1) and done.output, done
+    return done.code, json.loads(done.output)
+
+
+def copied(form, users=("ann", "bob")):
+    """Each mail has a file of its own, also in mdbox."""
+    sites = TwoRooms(form, users, extra="mdbox_rotate_size = 1")
+    tokens = sites.main.fill(30)
+    time.sleep(1)  # Dovecot notes in whole seconds when a mail was saved.
+    sites.settle()
+    return sites, tokens
+
+
+def make_far_server_old(sites):
+    """Let it answer like 0.3.0, which does not know the requests for single users."""
+    python = sites.far.path("/usr/lib/hamail/bin/python")
+    program = """from hamail.admin.far import server as s; h = s.handlers
+new = 'list_users deletions delete tag park_unreadable unpark abandon_merge'.split()
+s.handlers = lambda *a: [one for one in h(*a) if one.request.name not in new]; s.main()"""
+    lines = python.read_text().splitlines()
+    old = lines[1].replace('"$@"', f'-c "{program}"')
+    python.write_text(f'{lines[0]}\ncase "$*" in *far.server*) {old} ;; esac\n{lines[1]}\n')
+
+
+def losses_and_deletions(form, is_old):
+    sites, tokens = copied(form)
+    main, far = sites.main, sites.far
+    inbox, archive, projects, sent, trash = (tokens["ann"][number::5] for number in range(5))
+    bobs = tokens["bob"][::5]
+    lose(far, "bob", bobs[0], bobs[5])
+    expunge(main, "ann", archive[1])
+    main.doveadm("mailbox", "delete", "-u", "ann", "Trash")
+    save(sites, main, "ann", "stranded")
+    save(sites, main, "ann", "unseen", "Sent")
+    seen = names_of_uids(main, "ann")
+    sites.far_hamailctl("takeover", "--yes").check()
+    expunge(far, "ann", inbox[1])
+    far.doveadm("move", "-u", "ann", "Archive", "mailbox", "INBOX", *only(inbox[2]))
+    far.doveadm("mailbox", "delete", "-u", "ann", "Projects", "Sent")
+    for user in tokens:
+        save(sites, far, user, f"new{user}")
+    lose(main, "bob", bobs[2], tokens["bob"][1])
+    seen_there = names_of_uids(far, "ann")
+    if is_old:
+        make_far_server_old(sites)
+    deleted_there = [] if is_old else [inbox[1], *projects, *sent]
+    deleted_here = [archive[1]] if is_old else [archive[1], *trash]
+
+    code, plan = merge(sites, "--dry-run")
+    counts = plan["mails"]
+    assert (code, counts["deleted"], counts["moved"]) == (0, len(deleted_there), 1), plan
+    assert counts["deleted_there"] == len(deleted_here) and not list_entries([MOUNT]), plan
+
+    code, result = merge(sites, "--yes")
+    assert (code, result["unmerged"]) == (0, {}), result
+    wanted = sorted({*tokens["ann"], "stranded", "unseen", "newann"} - {*deleted_there, *deleted_here})
+    assert main.tokens("ann") == far.tokens("ann") == wanted, set(main.tokens("ann")) ^ set(wanted)
+    assert main.tokens("bob") == sorted([*tokens["bob"], "newbob"]), set(main.tokens("bob")) ^ set(tokens["bob"])
+    assert inbox[2] in main.tokens("ann", "mailbox", "Archive")
+    assert set_aside(sites, "ann") == sorted([*deleted_there, *deleted_here, inbox[2]])
+    assert set_aside(sites, "bob") == []
+    kept_folders = ["Archive", "INBOX", "Projects", "Sent", "Trash"] if is_old else ["Archive", "INBOX", "Sent"]
+    assert folders(main, "ann") == folders(far, "ann") == kept_folders, folders(main, "ann")
+    after = names_of_uids(main, "ann")
+    assert all(after.get(uid, name) == name for known in (seen, seen_there) for uid, name in known.items())
+    assert next(uid for uid, name in seen_there.items() if "newann" in name) in after
+    assert not main.tokens("bob", "keyword", "HamailMerge")
+
+
+@pytest.mark.parametrize(
+    ("form", "is_old"), [("maildir", False), ("mdbox", False), ("sdbox", False), ("maildir", True)]
+)
+def test_only_deletions_by_clients_come_home(form, is_old):
+    inside(losses_and_deletions, form, is_old)
+
+
+def flaws():
+    sites, tokens = copied("maildir", ("ann", "bob", "cid"))
+    main, far = sites.main, sites.far
+    save(sites, main, "bob", "stuck")
+    save(sites, main, "bob", "behind")
+    files_with(main, "bob", "stuck")[0].chmod(0)
+    sites.far_hamailctl("takeover", "--yes").check()
+    expunge(far, "ann", tokens["ann"][0])
+    for token in ("closed", "short", "good"):
+        save(sites, far, "ann", token)
+    save(sites, far, "cid", "new")
+    files_with(far, "ann", "closed")[0].chmod(0)
+    short = files_with(far, "ann", "short")[0]
+    os.truncate(short, short.stat().st_size - 1)
+
+    code, result = merge(sites, "--yes")
+    assert code == 1 and list(result["unmerged"]) == list(unmerged_users(main.store)) == ["ann"], result
+    assert any("bob" in warning for warning in result["warnings"]), result
+    assert "good" in main.tokens("ann") and "new" in main.tokens("cid") and "behind" in far.tokens("bob")
+    assert tokens["ann"][0] not in main.tokens("ann")
+    assert not [name for user in tokens for side in (main, far) for name in folders(side, user) if "hamail" in name]
+
+    save(sites, main, "ann", "later")
+    facts = sites.settle()
+    assert "ann" in facts.lacking and not facts.taken_over, facts
+    files_with(far, "ann", "closed")[0].chmod(0o600)
+    files_with(main, "bob", "stuck")[0].chmod(0o600)
+    code, result = merge(sites, "--yes")
+    assert (code, unmerged_users(main.store)) == (0, {}), result
+    assert main.tokens("ann") == sorted([*tokens["ann"][1:], "closed", "short", "good", "later"]), main.tokens("ann")
+    assert main.tokens("bob") == sorted([*tokens["bob"], "stuck", "behind"])
+
+
+def test_one_flaw_costs_one_mail_until_it_is_fixed():
+    inside(flaws)
+
+
+def older_state(form):
+    """The main site returns with an older store, and with Maildirs that have lost their indexes on either side."""
+    sites, tokens = copied(form, ("ann", "bob", "cid"))
+    main, far = sites.main, sites.far
+    subprocess.run(["cp", "-a", main.home("ann"), MOUNT / ".hamail-older"], check=True)
+    expunge(main, "ann", tokens["ann"][0])
+    expunge(main, "ann", tokens["ann"][25])
+    main.doveadm("mailbox", "delete", "-u", "ann", "Sent")
+    main.doveadm("copy", "-u", "bob", "Sent", "mailbox", "INBOX", *only(tokens["bob"][0]))
+    save(sites, main, "ann", "newer")
+    sites.settle()
+    sites.far_hamailctl("takeover", "--yes").check()
+    shutil.rmtree(main.home("ann"))
+    (MOUNT / ".hamail-older").rename(main.home("ann"))
+    for side, user in ((main, "bob"), (far, "cid")):
+        for file in side.home(user).rglob("dovecot*"):
+            file.unlink()
+        save(sites, far, user, "new")
+    code, result = merge(sites, "--yes")
+    assert (code, result["mails"]["deleted"]) == (0, 0), result
+    assert main.tokens("ann") == sorted([*tokens["ann"], "newer"]), main.tokens("ann")
+    assert main.tokens("bob") == sorted([*tokens["bob"], tokens["bob"][0], "new"]), main.tokens("bob")
+    assert main.tokens("cid") == sorted([*tokens["cid"], "new"]), main.tokens("cid")
+
+
+def test_restored_mail_stays_and_lost_indexes_double_nothing():
+    inside(older_state, "maildir")
+
+
+def vanishing_meanwhile(form):
+    sites, tokens = copied(form, ("ann",))
+    inbox = tokens["ann"][::5]
+    sites.far_hamailctl("takeover", "--yes").check()
+    once = MOUNT / ".hamail-once"
+    prepare = two_way.UserMerge._prepare_folders
+
+    def change_just_before_the_sync(*arguments):
+        prepare(*arguments)
+        if not once.exists():
+            once.touch()
+            expunge(sites.far, "ann", inbox[1])
+            lose(sites.far, "ann", tokens["ann"][6])
+            for _ in range(2):
+                sites.far.doveadm("fetch", "-u", "ann", "text", "all", check=False)
+
+    two_way.UserMerge._prepare_folders = change_just_before_the_sync
+    code, result = merge(sites, "--yes")
+    assert code == 0 and once.exists(), result
+    assert sites.main.tokens("ann") == sorted(set(tokens["ann"]) - {inbox[1]}), sites.main.tokens("ann")
+    assert set_aside(sites, "ann") == [inbox[1]]
+    assert folders(sites.main, "ann") == folders(sites.far, "ann")
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox"])
+def test_mail_that_vanishes_on_the_far_server_during_the_sync_is_caught(form):
+    inside(vanishing_meanwhile, form)
+
+
+def folders_in_conflict(form):
+    """Each side deletes a folder that the other fills, and both create the same folders. Mail arrives all the time."""
+    sites = TwoRooms(form)
+    main, far = sites.main, sites.far
+    for folder in ("A", "B", "Again"):
+        main.doveadm("mailbox", "create", "-u", "ann", folder)
+        save(sites, main, "ann", f"old{folder}", folder)
+    save(sites, main, "bob", "first")
+    time.sleep(1)
+    sites.settle()
+    sites.far_hamailctl("takeover", "--yes").check()
+    shutil.rmtree(far.home("bob"))
+    save(sites, far, "bob", "second")
+    far.doveadm("mailbox", "delete", "-u", "ann", "Again")
+    far.doveadm("mailbox", "create", "-u", "ann", "Again")
+    for side, name, deleted, kept in ((main, "here", "A", "B"), (far, "there", "B", "A")):
+        side.doveadm("mailbox", "delete", "-u", "ann", deleted)
+        side.doveadm("mailbox", "create", "-u", "ann", "Both", "Empty")
+        for folder in (kept, "Both", "Again"):
+            save(sites, side, "ann", f"{name}{folder}", folder)
+    seen = names_of_uids(main, "ann"), names_of_uids(far, "ann")
+    sent = []
+    closed = far.path("/var/lib/hamail-far/closed")
+
+    def send(side):
+        while not closed.exists() and len(sent) < 100:
+            token = f"busy{os.urandom(4).hex()}"
+            save(sites, side, "ann", token)
+            sent.append(token)
+            time.sleep(0.3)
+
+    with ThreadPoolExecutor() as pool:
+        senders = [pool.submit(send, side) for side in (main, far)]
+        code, result = merge(sites, "--yes")
+    assert code == 0 and not any(sender.exception() for sender in senders), result
+    wanted = sorted(["hereAgain", "hereB", "hereBoth", "thereA", "thereAgain", "thereBoth", *sent])
+    assert main.tokens("ann") == wanted, (set(wanted) - set(main.tokens("ann")), far.tokens("ann"), sent)
+    assert set_aside(sites, "ann") == ["oldA", "oldAgain", "oldB"]
+    assert main.tokens("bob") == far.tokens("bob") == ["first", "second"]
+    after = names_of_uids(main, "ann")
+    assert all(after.get(uid, name) == name for known in seen for uid, name in known.items())
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
+def test_new_mail_survives_deleted_and_doubled_folders_and_arrives_once(form):
+    inside(folders_in_conflict, form)

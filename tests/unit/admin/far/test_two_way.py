@@ -1,0 +1,136 @@
+"""The order and the guards of one user's merge, with a dsync that changes nothing and reports success."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from hamail.admin.backup import mail_reader
+from hamail.admin.far import dsync, far_mail, protocol, safety_net, two_way, user_comparison
+from hamail.admin.far.protocol import FarDeletions, MailId
+from hamail.admin.ssh.session import UnknownRequest
+from hamail.system.errors import HamailError
+from tests.unit.admin.far.sites import user_at
+
+GUID = "0123456789abcdef" * 2
+A = MailId(GUID, 1, "a")
+B = MailId(GUID, 2, "b")
+
+
+class World:
+    def __init__(self, sites, patch):
+        self.calls = Mock()
+        self.here = set()
+        self.there = set()
+        self.far_guid = GUID
+        self.deletions = FarDeletions()
+        self.expunged_here = set()
+        side = self.calls.side
+        side.mailbox = mail_reader.Mailbox("ann", user_at("/srv/ann"), "config", print)
+        side.park_unreadable.return_value = []
+        side.locate = lambda mails: {mail_reader.Mail("INBOX", mail.folder, mail.uid): mail for mail in mails}
+        side.read.return_value.contents = {}
+        self.calls.keep_mails.return_value = []
+        sides = self.calls.sides
+        sides.configure_mock(doveadm=["doveadm"], far=["ssh"], name="ann", user=user_at("/srv/ann"))
+        sides.our_mails = lambda: self._listed(self.here)
+        sides.their_mails = lambda: self._listed(self.there)
+        logs = Mock(folders=set(), is_expunged=lambda *mail: mail in self.expunged_here)
+        patch.setattr(two_way, "MERGE_TRIES", 1)
+        patch.setattr(two_way, "Side", lambda _: side)
+        patch.setattr(two_way, "keep_mails", self.calls.keep_mails)
+        patch.setattr(two_way.copy, "copy", lambda _: sides)
+        patch.setattr(far_mail, "FarMail", lambda *_: self.calls.far_mail)
+        patch.setattr(safety_net, "settings_for", lambda _: ["the-net"])
+        patch.setattr(safety_net, "empty_net", lambda *_: [])
+        patch.setattr(user_comparison, "read_deletions", lambda _: logs)
+        patch.setattr(dsync, "run", lambda words: f"heading\nINBOX\t{self.far_guid if 'ssh' in words else GUID}\n")
+        self.job = two_way.Job(sites.store, Mock(ask=self._ask), None, "ann", user_at("/srv/ann"), False)
+
+    @staticmethod
+    def _listed(mails):
+        return {dsync.Mail(folder=mail.folder, guid=mail.guid, uid=mail.uid, flags="") for mail in mails}
+
+    def _ask(self, request, *arguments):
+        if self.deletions is None:
+            raise UnknownRequest("0.3.0")
+        getattr(self.calls, request.name)(*arguments)
+        return self.deletions if request is protocol.DELETIONS else []
+
+    def merge(self):
+        two_way.UserMerge(self.job, self.calls.sides, self.calls.forget, lambda _: None).run()
+
+    def order(self, *names):
+        """Try a merge, and return those of the calls that were given any mail."""
+        with pytest.raises(HamailError):
+            self.merge()
+        return [name for name, arguments, _ in self.calls.mock_calls if name in names and all(arguments[:1])]
+
+
+@pytest.fixture
+def world(sites, monkeypatch):
+    return World(sites.as_copy(), monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("here", "there"),
+    [(set(), {A}), ({A}, set()), ({A}, {A._replace(uid=2)})],
+    ids=["not at home", "not copied", "another UID"],
+)
+def test_a_merge_does_not_believe_the_exit_code(world, here, there):
+    world.here = here
+    world.there = there
+    with pytest.raises(dsync.SidesDiffer):
+        world.merge()
+
+
+def test_mail_is_set_aside_before_it_is_deleted_and_renumbered_before_the_sync(world):
+    world.here = {A, B}
+    world.deletions = FarDeletions(mails=[A])
+    steps = ["keep_mails", "side.delete", "side.renumber", "sides.sync"]
+    assert world.order(*steps) == steps
+    world.calls.side.renumber.assert_called_once_with({B})
+    assert "the-net" in world.calls.sides.doveadm
+
+
+def test_a_mail_that_cannot_be_set_aside_is_not_deleted(world):
+    world.here = {A}
+    world.deletions = FarDeletions(mails=[A])
+    world.calls.keep_mails.return_value = [mail_reader.Mail("INBOX", GUID, 1)]
+    assert world.order("side.delete", "sides.sync") == []
+
+
+def test_far_mail_is_fetched_before_it_is_deleted_there(world):
+    world.there = {A, B}
+    world.expunged_here = {B}
+    steps = ["far_mail.set_aside", "delete", "far_mail.bring_back", "delete", "sides.sync"]
+    assert world.order(*steps) == steps
+
+
+def test_nothing_is_deleted_here_for_a_far_server_of_0_3_0(world):
+    world.here = {A}
+    world.deletions = None
+    assert world.order("side.delete", "side.renumber") == ["side.renumber"]
+
+
+def test_nothing_is_deleted_here_if_a_restore_has_followed_an_earlier_attempt(world, monkeypatch):
+    monkeypatch.setattr(two_way.merge_notes, "is_restored_since_beginning", lambda _: True)
+    world.here = {A}
+    world.deletions = FarDeletions(mails=[A])
+    assert world.order("side.delete") == []
+
+
+@pytest.mark.parametrize(("is_also_there", "is_expunged"), [(True, True), (False, False)])
+def test_only_a_twin_that_both_sides_have_is_expunged(world, is_also_there, is_expunged):
+    twin = A._replace(uid=2_000_000)
+    world.here = {A, twin}
+    world.there = {A, twin} if is_also_there else {A}
+    assert bool(world.order("side.delete")) == is_expunged
+
+
+def test_deletions_of_folders_are_forgotten_if_the_folders_differ(world):
+    world.merge()
+    assert not world.calls.forget.called
+    world.far_guid = "f" * 32
+    world.calls.side.mailbox.change = world.calls.change
+    world.merge()
+    assert world.calls.forget.called and world.far_guid in world.calls.change.call_args.args[0]
