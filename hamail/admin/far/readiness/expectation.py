@@ -68,7 +68,7 @@ def guessed(store: Store, users: Mapping[str, User]) -> Expectation:
 
 def _shared_domains(instances: Sequence[PostfixTools]) -> list[str]:
     """Return the domains that the settings list directly, without the names of this one machine."""
-    found = []
+    found: list[str] = []
     for postfix in instances:
         found += postfix.domains("virtual_mailbox_domains")
         listed = f"mydestination = {postfix.instance.value('mydestination')}"

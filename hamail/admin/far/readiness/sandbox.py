@@ -95,7 +95,7 @@ def _bind_read_only(source: Path, target: Path) -> None:
 
 
 def _mount(source: str, target: Path, kind: str = "", *, flags: int = 0, options: str = "") -> None:
-    words = map(os.fsencode, (source, target, kind))
+    words = [os.fsencode(word) for word in (source, str(target), kind)]
     if ctypes.CDLL(None, use_errno=True).mount(*words, ctypes.c_ulong(flags), options.encode()):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(target))
 
