@@ -16,6 +16,7 @@ from hamail.services.dovecot.mailtest import Doveadm
 from hamail.services.mail import shared_files
 from hamail.services.mail.mailtest import RecipientResolver, UnsuitableRecipient, run_checked
 from hamail.services.postfix.mailtest import PostfixTools
+from hamail.system.errors import HamailError
 
 SAMPLE = 100
 ALIASES = 20
@@ -42,10 +43,10 @@ def of_main_site(
     address_of = _addresses_of(users, domains or [postfix.instance.value("myhostname") for postfix in instances])
     names = list(users) if is_drill else _sample(users, address_of, suspects)
     addresses = [address_of[name] for name in names if name in address_of]
-    addresses = list(dict.fromkeys([*addresses, *_aliases(instances)]))
-    refused = recipients.refusals(instances, addresses)
-    accepted = set(addresses).difference(refused)
+    aliases = _aliases(instances)
+    accepted = _accepted(instances, list(dict.fromkeys([*addresses, *aliases])))
     candidates = [address_of[name] for name in _without_filters_first(users, names) if address_of.get(name) in accepted]
+    candidates += [alias for alias in aliases if alias in accepted]
     mailboxes = _single_mailboxes(store, instances, [*_test_account(store), *candidates])
     return Expectation(
         addresses=sorted(accepted),
@@ -55,6 +56,16 @@ def of_main_site(
         mydomains={postfix.folder: postfix.instance.value("mydomain") for postfix in instances},
         is_drill=is_drill,
     )
+
+
+def _accepted(instances: Sequence[PostfixTools], addresses: list[str]) -> set[str]:
+    """A Postfix that is down or cannot look users up accepts nothing, and any far server would be as good as that."""
+    refused = recipients.refusals(instances, addresses)
+    accepted = set(addresses).difference(refused)
+    temporary = list(filter(recipients.is_temporary, refused.values()))
+    if temporary and not accepted:
+        raise HamailError(f"the main site's Postfix accepts no mail just now: {temporary[0]}")
+    return accepted
 
 
 def guessed(store: Store, users: Mapping[str, User]) -> Expectation:

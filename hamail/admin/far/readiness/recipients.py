@@ -1,5 +1,6 @@
 """Asks a running Postfix which addresses it accepts, without sending mail. Both sites use the same questions."""
 
+import re
 from collections.abc import Sequence
 
 from hamail.services.postfix import client_view
@@ -10,6 +11,11 @@ from hamail.system.mail_client import MailSession, NoAnswer, expect_220
 
 RECIPIENTS_MAX = 50
 REFUSALS_MAX = 5  # Postfix slows down a session after ten errors.
+LOOKUP_FAILS = "it cannot look up the domain"
+
+
+def is_temporary(reason: str) -> bool:
+    return reason.startswith(LOOKUP_FAILS) or bool(re.match(r"4\d\d ", reason))
 
 
 def domain_problem(instances: Sequence[PostfixTools], address: str) -> str:
@@ -22,7 +28,7 @@ def domain_problem(instances: Sequence[PostfixTools], address: str) -> str:
     if any(not route.flags & (client_view.FAILED | client_view.FOREIGN_DOMAIN) for route in routes):
         return ""
     if any(route.flags & client_view.FAILED for route in routes):
-        return f"the lookup of the domain {domain} fails"
+        return f"{LOOKUP_FAILS} {domain}"
     return f"{domain} is not among its domains"
 
 

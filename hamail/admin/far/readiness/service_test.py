@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from hamail.admin.far.mail_services import DOVECOT_UNIT
 from hamail.admin.far.readiness import recipients
 from hamail.admin.far.readiness.expectation import postfix_instances
 from hamail.admin.far.readiness.messages import Expectation, Readiness
@@ -31,7 +32,9 @@ NAMES_SHOWN = 3
 def run_agent(server: MailServer, action: str) -> Result:
     """Run the agent that a node would run, without the parameters that apply only to the main site."""
     given = server.resource.parameters
-    parameters = {"config_dir" if server.program == "postfix" else "config_file": server.config}
+    parameters = {"config_dir": server.config}
+    if server.program == "dovecot":
+        parameters = {"config_file": server.config, "unit": DOVECOT_UNIT}
     if Path(given.get("probe_password_file", "")).is_file():
         parameters |= {name: given.get(name, "") for name in ("probe_user", "probe_password_file")}
     parameters["CRM_meta_timeout"] = str(AGENT_MS)

@@ -73,6 +73,22 @@ def _add_account() -> None:
         file.write(f"vmail:x:{UID}:\n")
 
 
+def _install_agents(folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    for name in ("postfix", "dovecot"):
+        (folder / name).write_text(f"#!{sys.executable} -I\n{(ROOT / 'agents' / name).read_text()}")
+        (folder / name).chmod(0o755)
+
+
+class FarServerWithAgents(two_rooms.FarServer):
+    def __init__(self) -> None:
+        super().__init__()
+        _install_agents(self.path(AGENTS))
+        sh("cp", "-a", TABLE.parent, two_rooms.FAR_DISK / "mail")
+        self.run("install", "-d", "-o", "postfix", "/var/lib/postfix")
+        self.run("sh", "-c", "touch /var/log/dovecot.log; chmod 666 /var/log/dovecot.log")
+
+
 class PostfixRooms(two_rooms.TwoRooms):
     """The mail is copied, and the far server would serve it."""
 
@@ -87,22 +103,11 @@ class PostfixRooms(two_rooms.TwoRooms):
         real_tests = takeover_test.rehearse, takeover_test.test_live
         mail_services.unit_for = lambda _: "postfix.service"
         systemctl = SYSTEMCTL + two_rooms.SYSTEMCTL
-        with patch.object(two_rooms, "Room", make_room), patch.object(two_rooms, "SYSTEMCTL", systemctl):
+        with patch.multiple(two_rooms, Room=make_room, FarServer=FarServerWithAgents, SYSTEMCTL=systemctl):
             super().__init__()
         takeover_test.rehearse, takeover_test.test_live = real_tests
-        self._furnish_far_server()
         self.main.fill(3)
         self.facts = self.settle()
-
-    def _furnish_far_server(self) -> None:
-        agents = self.far.path(AGENTS)
-        agents.mkdir(parents=True, exist_ok=True)
-        for name in ("postfix", "dovecot"):
-            (agents / name).write_text(f"#!{sys.executable} -I\n{(ROOT / 'agents' / name).read_text()}")
-            (agents / name).chmod(0o755)
-        self.far.run("install", "-d", "-o", "postfix", "/var/lib/postfix")
-        self.far.run("sh", "-c", "touch /var/log/dovecot.log; chmod 666 /var/log/dovecot.log")
-        shutil.copytree(TABLE.parent, self.far.path(TABLE.parent), dirs_exist_ok=True)
 
     def set_on_far_server(self, *settings: str) -> None:
         self.far.run("postconf", "-e", *settings)

@@ -10,12 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.far import names, recovery, takeover_test
-from hamail.admin.far.readiness import examination, reach, regular, surroundings
+from hamail.admin.far.readiness import examination, expectation, reach, regular, surroundings
 from hamail.admin.far.readiness.messages import Readiness
 from hamail.admin.far.state import Mode
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.core.model.jobs import FarFacts
+from hamail.services.postfix.settings import PostfixInstance
 from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.far.sites import FAR_ADDRESS, HOME_ADDRESS, SERVER, exit_code
 
@@ -118,6 +119,12 @@ def test_only_a_silent_port_counts_as_hidden(monkeypatch, error, is_hidden):
     monkeypatch.setattr(socket, "create_connection", connect)
     monkeypatch.setattr(reach, "_ports_by_purpose", lambda _: [[25], []])
     assert len(list(reach.problems(None, [FAR_ADDRESS]))) == is_hidden
+
+
+def test_a_main_site_whose_postfix_is_down_expects_nothing_less(tmp_path):
+    postfix = SimpleNamespace(instance=PostfixInstance("/etc/postfix", {"queue_directory": str(tmp_path)}))
+    with pytest.raises(HamailError):
+        expectation._accepted([postfix], ["ann@example.test"])
 
 
 class Regular:
