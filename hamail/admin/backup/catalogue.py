@@ -20,12 +20,12 @@ NAME = "name="
 USERS = "users="
 MAILS = "mails="
 SIZE = "bytes="
-INSTEAD_OF = "instead-of="  # The backup with this ID is tagged as good, but lacks files.
 PROTECTS = "protects="
 LOST = "lost="  # A repair had to take this path out of the backup.
 FORMERLY = "formerly="  # The ID that the backup had before a repair.
-# The tags of a note. Only the note with the highest number counts.
-NOTE = "note="
+# The tags of notes.
+INSTEAD_OF = "instead-of="  # The backup with this ID is tagged as good, but lacks files. Backups may have this tag too.
+NOTE = "note="  # Of the notes about damage, only the one with the highest number counts.
 DAMAGED = "damaged="
 SPREADS_TO = "spreads-to="  # Later backups of this group reuse the damaged data.
 PASSING = "passing"  # A repair has made this snapshot only for its data, and the next expiry removes it.
@@ -126,9 +126,13 @@ class Catalogue:
         self.outdated_notes = [note["id"] for note in notes[:-1]]
         self.outdated_notes += [snapshot["id"] for snapshot in ours if PASSING in snapshot["tags"]]
         saved = [snapshot for snapshot in ours if snapshot.get("hostname", "").rpartition("/")[0]]
-        self._overruled = {backup_id for snapshot in saved for backup_id in tag_values(snapshot, INSTEAD_OF)}
+        self._overruled = {backup_id for snapshot in ours for backup_id in tag_values(snapshot, INSTEAD_OF)}
         self._protected = self._protected_ids(saved)
         self.backups = [self._as_backup(snapshot) for snapshot in saved]
+        for snapshot in ours:
+            overrules = tag_values(snapshot, INSTEAD_OF) if snapshot.get("hostname") == NOTE_HOST else []
+            if overrules and not any(backup.has_id(overrules[0]) for backup in self.backups):
+                self.outdated_notes.append(snapshot["id"])
 
     @property
     def notes_damage(self) -> bool:

@@ -4,40 +4,36 @@ import errno
 import json
 import os
 import re
-import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from hamail.admin.backup import cache, catalogue, expiry, restic
+from hamail.admin.backup import cache, catalogue, expiry
 from hamail.admin.backup.cache import CACHE as CACHE  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.catalogue import ID_CHARACTERS as ID_CHARACTERS  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.catalogue import Backup as Backup  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.catalogue import Catalogue, Counts
+from hamail.admin.backup.connection import Connection
 from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import EDITION, FOLDER, MANIFEST, Manifest
-from hamail.admin.backup.restic_errors import MAY_BE_DAMAGE, Outcome, explain, without_password
+from hamail.admin.backup.restic_errors import MAY_BE_DAMAGE, Outcome, explain
 from hamail.admin.backup.restic_errors import RepositoryError as RepositoryError  # noqa: PLC0414 - Callers use it.
 from hamail.admin.backup.salvage import reading
 from hamail.admin.backup.salvage.backup_reader import BackupReader, overlaps
-from hamail.admin.backup.salvage.reader import Reader, Source
 from hamail.admin.backup.salvage.survey import Survey
 from hamail.admin.backup.salvage.unpack import Unpacking
 from hamail.admin.mail_store.store import Progress
 from hamail.services.backup import secret_format
 from hamail.system.errors import SetupError
-from hamail.system.programs import CLEAN_ENVIRONMENT
 from hamail.system.text.times import format_time
 from hamail.system.waiting import wait_until
 
 UNREADABLE_FILES = 3  # restic's exit code for a backup that lacks some files.
-# How long restic may do nothing, before and after the repository has answered for the first time.
-FIRST_ANSWER_S = 45.0
-STALLED_S = 600.0
 LOCK_WAIT_S = 20.0  # Another group that shares the repository locks it for a moment when its backups expire.
 PATHS_AT_ONCE = 1000
 FEW_PACKS = 60  # A pack holds up to about 16 MB, so such a repository has at most 1 GB.
@@ -126,79 +122,15 @@ def _unread_files(outcome: Outcome) -> list[str]:
     return unread
 
 
-class Repository:
-    """Each method raises RepositoryError if restic fails. `address` can be shown, because it has no password."""
+class Repository(Connection):
+    """Each method raises RepositoryError if restic fails."""
 
     unreadable: Sequence[str] = ()  # The IDs of the snapshots that `backups` could not read, of whatever group.
-    has_met_damage = False  # True once something could be read only in spite of damage, or not at all.
 
     def __init__(self, secret: Mapping[str, str], progress: Progress = lambda _: None) -> None:
-        self.address = without_password(secret[secret_format.ADDRESS])
-        self._progress = progress
-        self._environment = {**CLEAN_ENVIRONMENT, "RESTIC_CACHE_DIR": str(CACHE), "RESTIC_PROGRESS_FPS": "2", **secret}
-        self._patience_s = FIRST_ANSWER_S
-        self._is_full = False
+        super().__init__(secret, progress)
         self._catalogue = Catalogue([], 0)
         self.listed: list[Backup] = []  # The last result of `backups`, without those that have expired since.
-
-    @property
-    def folder(self) -> Path | None:
-        """Return the real path of a local repository."""
-        path = self.address.removeprefix("local:")
-        if re.match(r"\w+:", path):
-            return None
-        return Path(os.path.realpath(Path("/", path)))
-
-    @property
-    def environment(self) -> Mapping[str, str]:
-        """The variables with which restic runs. They include the secret."""
-        return self._environment
-
-    @property
-    def _cache(self) -> Path:
-        return Path(self._environment["RESTIC_CACHE_DIR"])
-
-    def restic(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:
-        """Run restic, which must end with one of the `codes`. `step` is shown as progress."""
-        outcome = self._run(words, step)
-        if outcome.code not in codes:
-            error = explain(self.address, outcome)
-            self._is_full = self._is_full or error.kind == "full"
-            raise error
-        self._patience_s = STALLED_S
-        return outcome
-
-    def _run(self, words: Sequence[str | Path], step: str) -> Outcome:
-        return restic.run(words, self._environment, self._patience_s, step, self._progress)
-
-    def _with_sound_cache(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:
-        """restic 0.14 takes a damaged file in its cache for damage in the repository, so try again without it."""
-        try:
-            return self.restic(*words, step=step, codes=codes)
-        except RepositoryError as error:
-            if error.kind != "damaged" or not self.drop_cache():
-                raise
-        return self.restic(*words, step=step, codes=codes)
-
-    def drop_cache(self) -> bool:
-        """Remove restic's copies of this repository's files, and return whether there were any."""
-        if not self._cache.is_dir():
-            return False
-        folder = self._cache / self.identity()
-        was_there = folder.is_dir()
-        shutil.rmtree(folder, ignore_errors=True)
-        return was_there
-
-    @contextmanager
-    def reader(self) -> Iterator[Reader]:
-        """Read the repository with hamail's own code, which is slower than restic but goes on after damage."""
-
-        def ask(*words: str) -> bytes:
-            return self.restic(*words, "--no-lock", "--no-cache").output
-
-        with closing(Reader(Source(ask, self.folder, self._cache, self._progress))) as reader:
-            yield reader
-            self.has_met_damage = self.has_met_damage or reader.has_met_damage
 
     def _read(
         self,
@@ -220,30 +152,6 @@ class Repository:
         if not has_gap and not reader.has_met_damage:
             self.drop_cache()
         return result
-
-    def identity(self) -> str:
-        """Open the repository, and return its ID, which is the same whatever address leads to it."""
-        return str(json.loads(self.restic("cat", "config", "--no-lock", step="Opening the repository").output)["id"])
-
-    def has_other_password(self) -> bool:
-        """True if the repository's server accepts the credentials, but the password does not open the repository."""
-        words = ["cat", "config", "--no-lock", "--no-cache"]
-        return "wrong password" in restic.run(words, self._environment, FIRST_ANSWER_S, "", self._progress).errors
-
-    def create(self) -> bool:
-        """Create the repository and return True, or check the password of an existing one and return False."""
-        try:
-            self.identity()
-        except RepositoryError as error:
-            if error.kind != "missing":
-                raise
-            self.restic("init", step="Creating the repository")
-            return True
-        return False
-
-    def unlock(self) -> None:
-        """Remove the locks of processes that have died. Those of running processes stay."""
-        self.restic("unlock", step="Opening the repository")
 
     def backups(self, cluster: str = "", group: str = "") -> list[Backup]:
         """Return hamail's backups of a group, or of all groups, oldest first."""
@@ -360,9 +268,10 @@ class Repository:
         manifest.problems.append(f"restic could not read {first_and_more(saved.unread)}")
         if not saved.backup.was_complete:
             return saved.backup
-        # An append-only repository does not let us change the tag, so a second backup overrules it.
-        overruling = f"--tag={catalogue.INCOMPLETE},{catalogue.INSTEAD_OF}{saved.backup.id}"
-        return self._back_up(manifest, [*words, f"--parent={saved.backup.id}", overruling]).backup
+        # restic tags a snapshot as it saves it, and an append-only repository does not let us change that.
+        self.save_without_backup([catalogue.TAG, catalogue.INSTEAD_OF + saved.backup.id], os.devnull)
+        self.backups(manifest.cluster, manifest.group)
+        return replace(saved.backup, good=False, is_damaged=False, name="")
 
     def _back_up(self, manifest: Manifest, words: Sequence[str]) -> Saved:
         step = "Saving the backup"
@@ -471,7 +380,7 @@ class Repository:
         with self.reader() as reader:
             named = {word[:ID_CHARACTERS] for word in re.findall(r"\b[0-9a-f]{8,}", outcome.errors)}
             suspects = [pack for pack in reader.stored_packs if pack[:ID_CHARACTERS] in named]
-            has_stopped_early = outcome.code is None or bool(reader.bad_indexes)
+            has_stopped_early = outcome.code != 1 or bool(reader.bad_indexes)
             survey = Survey(reader, suspects, reads_all=turn is None and has_stopped_early)
             damage = survey.damage()
             if not damage.text:  # The check takes no lock, so another group's prune can look like damage.
@@ -509,10 +418,11 @@ class Repository:
     def expire(self, newest: Backup, tiers: Mapping[str, int]) -> None:
         """Forget the backups of `newest`'s group that no rule keeps. Call this after `save`."""
         own = [backup for backup in self.listed if backup.host == newest.host]
-        overruled = [backup.id for backup in own if self._catalogue.is_overruled(backup)]
-        expired = [backup.id for backup in expiry.expired(own, tiers) if backup.id not in overruled]
+        expired = expiry.expired(own, tiers)
+        overruled = [backup.id for backup in expired if self._catalogue.is_overruled(backup)]
+        others = [backup.id for backup in expired if backup.id not in overruled]
         # The overruled ones go first, so that they do not outlive what overrules them.
-        for ids in (overruled, [*expired, *self._catalogue.outdated_notes]):
+        for ids in (overruled, [*others, *self._catalogue.outdated_notes]):
             if ids:
                 self._forget(*ids)
                 self.listed = [backup for backup in self.listed if backup.id not in ids]

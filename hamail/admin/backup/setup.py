@@ -31,6 +31,7 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.services.backup import checks
+from hamail.services.backup.checks import installed_secrets
 from hamail.services.backup.secret_format import ADDRESS, CA, PASSWORD, SSH_HOSTS, SSH_KEY, digest_of
 from hamail.services.backup.settings import AGENT_NAME, FIRST, secret_file
 from hamail.system.errors import SetupError
@@ -316,6 +317,13 @@ class BackupSetup(Procedure[BackupSetupDocument]):
         return Repository(self._secret, self.console.progress)
 
     def _create_if_missing(self) -> None:
+        others = [secret for name, secret in installed_secrets().items() if name != self._file.name]
+        if any(other.get(PASSWORD) == self._secret[PASSWORD] for other in others):
+            if self._is_missing:
+                self._secret[PASSWORD] = self._choice.new_password
+                self.console.say("Another repository has that password, so this one gets a new one.")
+            else:
+                self.console.warn("Another repository has the same password, so each one's secret opens both.")
         if self._is_missing:
             self._has_changed = True
             self._has_created = self._repository().create()

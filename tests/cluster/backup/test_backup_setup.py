@@ -144,6 +144,33 @@ def test_the_first_backup_follows_and_the_password_is_nowhere_else(lab: Lab, n1:
     assert not n1.run("grep -rlFf - /root/report", check=False, input=password).stdout
 
 
+def test_a_damaged_repository_is_repaired_while_mail_runs(lab: Lab, n1: Node) -> None:
+    def alerts() -> str:
+        return n1.run("hamailctl status --json", check=False).stdout
+
+    services = n1.run(SERVICES).stdout
+    saved = n1.run("hamailctl backup restic ls latest /etc/hamail/secrets /etc/ssh").stdout
+    assert "/etc/ssh/sshd_config" in saved and SECRET not in saved and "ed25519_key\n" not in saved
+    original = content(n1, "/etc/services")
+    blob = n1.run("sha256sum </etc/services").stdout.split()[0]
+    index = n1.run("for id in $(hamailctl backup restic list index); do hamailctl backup restic cat index $id; done")
+    packs = [pack for line in index.stdout.splitlines() if line for pack in json.loads(line)["packs"]]
+    ((pack, offset),) = {(pack["id"], it["offset"]) for pack in packs for it in pack["blobs"] if it["id"] == blob}
+    file = f"/home/vault/mail/data/{pack[:2]}/{pack}"
+    lab.nodes["n3"].run(f"dd if=/dev/zero of={file} bs=1 seek={offset + 20} count=32 conv=notrunc")
+    assert n1.run("hamailctl backup test", check=False, timeout_s=180).returncode == UNFINISHED
+    until(lambda: "backup-damaged" in alerts(), "the alert about the damage")
+    assert n1.run("hamailctl backup run", check=False, timeout_s=180).returncode == UNFINISHED
+    result = json.loads(n1.run("hamailctl backup repair --yes --json", timeout_s=300).stdout)
+    assert result["found"] and not result["losses"]
+    until(lambda: "backup-damaged" not in alerts(), "the end of the alert")
+    backups = json.loads(n1.run("hamailctl backup list --json").stdout)["backups"]
+    assert all(backup["good"] for backup in backups)
+    assert n1.run(f"hamailctl backup restic dump {backups[0]['id']} /etc/services").stdout == original
+    n1.run("hamailctl backup restic check --read-data", timeout_s=180)
+    assert n1.run(SERVICES).stdout == services
+
+
 def test_the_interval_changes_and_backups_end_and_resume_without_touching_mail(n1: Node, n2: Node) -> None:
     services, before = n1.run(SERVICES).stdout, n1.run("hamailctl config show").stdout
     setup(n2, "--every 2h --append-only")

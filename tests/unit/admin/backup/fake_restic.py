@@ -158,6 +158,21 @@ class FakeRestic:
                 )
         return _printed(*nodes)
 
+    def _find(self, vault, _snapshot, words):
+        tops = [_literal(word) for word in words if word.startswith("/")]
+        found = []
+        for snapshot in vault.snapshots:
+            matches = []
+            for path, content in snapshot.entries.items() if snapshot.id in _values(words, "--snapshot") else ():
+                node = {"path": path, "type": "dir", "mode": 0o700, "uid": os.getuid(), "gid": os.getgid()}
+                if isinstance(content, Path):
+                    node |= {"type": "symlink", "linktarget": str(content)}
+                elif content is not None:
+                    node |= {"type": "file", "size": len(content), "mtime": hashlib.sha256(content).hexdigest()}
+                matches += [node] if _is_below(path, tops) else []
+            found += [{"snapshot": snapshot.id, "matches": matches}] if matches else []
+        return _printed(found)
+
     def _stats(self, _vault, snapshot, _words):
         size = sum(len(content) for content in snapshot.entries.values() if isinstance(content, bytes))
         return _printed({"total_size": size, "total_file_count": len(snapshot.entries)})

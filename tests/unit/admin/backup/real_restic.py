@@ -31,6 +31,8 @@ def _prepared() -> Path:
     (folder / "restic").symlink_to(shutil.which("restic", path=":".join([*layers, SYSTEM_PATH])))
     assert REAL_RUN(["init", "--no-cache"], _secret(folder / "empty", folder), 60, "", lambda _: None).code == 0
     weaken_key(folder / "empty", "canary")
+    for unused in (folder / "empty/data").iterdir():
+        unused.rmdir()  # restic makes them when it needs them, and has less to list until then.
     return folder
 
 

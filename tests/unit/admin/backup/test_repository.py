@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from hamail.admin.backup import connection
 from hamail.admin.backup import repository as module
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
@@ -108,10 +109,12 @@ def test_an_unreadable_file_spoils_a_backup_even_in_an_append_only_repository(pl
     place.wrap_restic(f'exec {"setpriv --bounding-set -dac_override,-dac_read_search" * (not os.geteuid())} $REAL "$@"')
     (place.folder / "mode").write_text("append-only")
     bad = place.save("name")
-    assert [(one.good, one.name) for one in place.repository.backups()] == [(True, ""), (False, ""), (False, "")]
+    assert [(one.good, one.name) for one in place.repository.backups()] == [(True, ""), (False, "")]
     (place.folder / "mode").write_text("")
-    place.repository.expire(bad, {})
-    assert place.ids() == {good.id[:8], bad.id[:8]}
+    place.repository.restic("forget", bad.id)
+    place.repository.backups()
+    place.repository.expire(good, {})
+    assert place.ids() == {good.id[:8]}
 
 
 @pytest.mark.parametrize(("item", "good"), [("/etc/no such file", True), (f"/srv/{FOLDER}/no such file", False)])
@@ -155,8 +158,8 @@ def test_errors_have_a_kind_and_show_no_password(place: Place, monkeypatch: pyte
         pack.write_bytes(bytes(pack.stat().st_size))
     shutil.rmtree(place.folder / "cache")
     assert kind_of(lambda: place.repository.check(None)) == "damaged"
-    assert kind_of(lambda: place.repository.restore(backup, [], place.folder / "out")) == "damaged"
-    monkeypatch.setattr(module, "FIRST_ANSWER_S", 0.5)
+    assert place.repository.restore(backup, [], place.folder / "out") == [Path("/")]
+    monkeypatch.setattr(connection, "FIRST_ANSWER_S", 0.5)
     (place.folder / "mode").write_text("hang")
     assert kind_of(listing()) == "unreachable"
 

@@ -94,7 +94,9 @@ def test_expiry_removes_only_the_groups_own_backups_that_no_rule_keeps(pair):
     kept |= {plant(900, "good"), plant(900, "hamail,incomplete", "example/lists")}
     kept |= {plant(800, "hamail,good,named,name=x"), plant(150, "hamail,incomplete"), plant(23), plant(0.01)}
     overruled = plant(2)
-    kept.add(plant(1.9, f"hamail,incomplete,instead-of={overruled}"))
+    kept |= {overruled, plant(1.9, f"hamail,instead-of={overruled}", "hamail")}
+    plant(300, f"hamail,incomplete,instead-of={plant(301)}")
+    plant(300, f"hamail,instead-of={'0' * 64}", "hamail")
     plant(200, "hamail,incomplete")
     plant(700)
     pair.vault.snapshots[-1].paths = ["/a key that has gone since"]
@@ -104,7 +106,7 @@ def test_expiry_removes_only_the_groups_own_backups_that_no_rule_keeps(pair):
     newest = save(repository)
     kept.add(newest.id)
     repository.backups()
-    recent_days = {backup.at_ms // (24 * HOUR_MS) for backup in repository.listed[-5:] if backup.good}
+    recent_days = {time.localtime(backup.at_ms / 1000)[:3] for backup in repository.listed[-4:] if backup.good}
     repository.expire(newest, {"daily": len(recent_days) + 1})
     assert pair.vault.ids == kept | {kept_by_tier}
     repository.expire(newest, {"daily": 0})

@@ -257,3 +257,10 @@ def test_the_other_server_refuses_a_folder_that_is_on_its_mail_disk(new_pair):
     vault = new_pair.restic.vaults.setdefault(str(new_pair.mount), Vault(SECRET["RESTIC_PASSWORD"]))
     request = Handover(node="n2", name="backup", secret=secret, repository_id=vault.id)
     assert handover.send(new_pair.cluster.state().spec, "n1", request)
+
+
+def test_a_new_repository_does_not_get_the_password_of_another(pair, monkeypatch):
+    monkeypatch.setenv("RESTIC_PASSWORD", SECRET["RESTIC_PASSWORD"])
+    set_up(pair, OTHER, name="b")
+    password = secret_on(pair, "n2", "backup-b")["RESTIC_PASSWORD"]
+    assert password == pair.restic.vaults[OTHER].password != SECRET["RESTIC_PASSWORD"]
