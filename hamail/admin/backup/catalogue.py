@@ -24,7 +24,7 @@ PROTECTS = "protects="
 LOST = "lost="  # A repair had to take this path out of the backup.
 FORMERLY = "formerly="  # The ID that the backup had before a repair.
 # The tags of notes.
-INSTEAD_OF = "instead-of="  # The backup with this ID is tagged as good, but lacks files. Backups may have this tag too.
+INSTEAD_OF = "instead-of="  # The backup with this ID is tagged as good, but lacks files. Its replacement has this too.
 NOTE = "note="  # Of the notes about damage, only the one with the highest number counts.
 DAMAGED = "damaged="
 SPREADS_TO = "spreads-to="  # Later backups of this group reuse the damaged data.
@@ -127,6 +127,7 @@ class Catalogue:
         self.outdated_notes += [snapshot["id"] for snapshot in ours if PASSING in snapshot["tags"]]
         saved = [snapshot for snapshot in ours if snapshot.get("hostname", "").rpartition("/")[0]]
         self._overruled = {backup_id for snapshot in ours for backup_id in tag_values(snapshot, INSTEAD_OF)}
+        self._replaced = {backup_id for snapshot in saved for backup_id in tag_values(snapshot, INSTEAD_OF)}
         self._protected = self._protected_ids(saved)
         self.backups = [self._as_backup(snapshot) for snapshot in saved]
         for snapshot in ours:
@@ -138,8 +139,8 @@ class Catalogue:
     def notes_damage(self) -> bool:
         return bool(tag_values(self._note, DAMAGED))
 
-    def is_overruled(self, backup: Backup) -> bool:
-        return not self._overruled.isdisjoint([backup.id, *backup.former_ids])
+    def is_replaced(self, backup: Backup) -> bool:
+        return not self._replaced.isdisjoint([backup.id, *backup.former_ids])
 
     def note_tags(self, damaged_ids: Iterable[str]) -> list[str]:
         """Return the tags of a note that names exactly these backups as damaged, or none if that is noted already."""

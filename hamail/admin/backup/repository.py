@@ -29,6 +29,7 @@ from hamail.admin.backup.salvage.survey import Survey
 from hamail.admin.backup.salvage.unpack import Unpacking
 from hamail.admin.mail_store.store import Progress
 from hamail.services.backup import secret_format
+from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.text.times import format_time
 from hamail.system.waiting import wait_until
@@ -238,10 +239,10 @@ class Repository(Connection):
         counts: Counts | None = None,
         protects: Sequence[str] = (),
     ) -> Backup:
-        """Make a backup. It is good, and gets its name, only if the manifest has no problems and restic reads it all.
+        """Make a backup. It is good, and gets its name, only if the manifest has no problems.
 
-        Files that restic could not read are added to the manifest's problems. The backups whose IDs are in `protects`
-        do not expire until a later backup with `counts` leaves them out.
+        A file that restic could not read is added to the manifest's problems, or to what it lacks if it is mail. The
+        backups whose IDs are in `protects` do not expire until a later backup with `counts` leaves them out.
         """
         cache.tidy(self._cache)
         facts = [catalogue.TAG, *catalogue.fact_tags(counts, protects)]
@@ -255,23 +256,39 @@ class Repository(Connection):
         # restic would look for a parent with the same paths, and read all mail again after a new key file was added.
         earlier = [backup for backup in self.backups(manifest.cluster, manifest.group) if not backup.is_in_future]
         parent = f"--parent={earlier[-1].id}" if earlier else "--force"
+        words.append(f"--tag={','.join(tags)}")
         try:
-            saved = self._back_up(manifest, [*words, parent, f"--tag={','.join(tags)}"])
+            saved = self._back_up(manifest, [*words, parent])
         except RepositoryError as error:
             if error.kind != "damaged" or not earlier:
                 raise
-            saved = self._back_up(manifest, [*words, "--force", f"--tag={','.join(tags)}"])  # The parent is damaged.
-        if saved.backup.is_damaged:
+            saved = self._back_up(manifest, [*words, "--force"])  # The parent is damaged.
+        backup = self._account_for_unread(manifest, saved, words) if saved.unread else saved.backup
+        if backup.is_damaged:
             manifest.problems.append("it shares damaged data with earlier backups. Run: hamailctl backup repair")
-        if not saved.unread:
-            return saved.backup
-        manifest.problems.append(f"restic could not read {first_and_more(saved.unread)}")
-        if not saved.backup.was_complete:
-            return saved.backup
-        # restic tags a snapshot as it saves it, and an append-only repository does not let us change that.
-        self.save_without_backup([catalogue.TAG, catalogue.INSTEAD_OF + saved.backup.id], os.devnull)
-        self.backups(manifest.cluster, manifest.group)
-        return replace(saved.backup, good=False, is_damaged=False, name="")
+        return backup
+
+    def _account_for_unread(self, manifest: Manifest, saved: Saved, words: Sequence[str]) -> Backup:
+        """Overrule the backup. If it lacks only mail, replace it with a good one whose manifest names that mail."""
+        others = [path for path in saved.unread if not manifest.note_unread(path)]
+        backup = self._overrule(saved.backup)
+        if saved.backup.was_complete and not others:
+            file = Path(manifest.mounts[0], FOLDER, MANIFEST)
+            write_atomically(RealDisk(), file, msgspec.json.encode(manifest), durable=False)
+            tags = f"--tag={catalogue.LACKS_MAIL},{catalogue.INSTEAD_OF}{backup.id}"
+            again = self._back_up(manifest, [*words, f"--parent={backup.id}", tags])
+            others = [path for path in again.unread if path not in saved.unread]
+            backup = self._overrule(again.backup) if others else again.backup
+        if others:
+            manifest.problems.append(f"restic could not read {first_and_more(others)}")
+        return backup
+
+    def _overrule(self, backup: Backup) -> Backup:
+        """restic tags a snapshot as it saves it, and an append-only repository does not let us change that."""
+        if backup.was_complete:
+            self.save_without_backup([catalogue.TAG, catalogue.INSTEAD_OF + backup.id], os.devnull)
+            self.backups(backup.cluster, backup.group)
+        return replace(backup, good=False, is_damaged=False, name="")
 
     def _back_up(self, manifest: Manifest, words: Sequence[str]) -> Saved:
         step = "Saving the backup"
@@ -418,11 +435,10 @@ class Repository(Connection):
     def expire(self, newest: Backup, tiers: Mapping[str, int]) -> None:
         """Forget the backups of `newest`'s group that no rule keeps. Call this after `save`."""
         own = [backup for backup in self.listed if backup.host == newest.host]
-        expired = expiry.expired(own, tiers)
-        overruled = [backup.id for backup in expired if self._catalogue.is_overruled(backup)]
-        others = [backup.id for backup in expired if backup.id not in overruled]
-        # The overruled ones go first, so that they do not outlive what overrules them.
-        for ids in (overruled, [*others, *self._catalogue.outdated_notes]):
+        replaced = [backup.id for backup in own if self._catalogue.is_replaced(backup)]
+        expired = [backup.id for backup in expiry.expired(own, tiers) if backup.id not in replaced]
+        # The replaced ones go first, so that they do not outlive what overrules them.
+        for ids in (replaced, [*expired, *self._catalogue.outdated_notes]):
             if ids:
                 self._forget(*ids)
                 self.listed = [backup for backup in self.listed if backup.id not in ids]

@@ -13,7 +13,7 @@ from hamail.admin.backup import cache, restic
 from hamail.admin.backup import repository as module
 from hamail.admin.backup.catalogue import Counts
 from hamail.admin.backup.damage import Damage
-from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
+from hamail.admin.backup.manifest import FOLDER, MANIFEST, TREE, Manifest
 from hamail.admin.backup.repository import Repository, read_secret
 from hamail.admin.backup.restic_errors import Outcome, explain
 from tests.unit.admin.backup import fake_restic
@@ -311,3 +311,15 @@ def test_the_cache_loses_what_is_left_over_and_everything_on_a_full_disk(tmp_pat
         monkeypatch.setattr(shutil, "disk_usage", Mock(return_value=Mock(total=100, free=free)))
         cache.tidy(tmp_path)
         assert {folder.name for folder in tmp_path.iterdir()} == left
+
+
+def test_a_mail_that_restic_cannot_read_costs_only_that_mail(pair):
+    (mail,) = pair.deliver("ann", "INBOX", "on a bad sector")
+    pair.restic.unreadable = [str(pair.mount / FOLDER / TREE / mail.relative_to(pair.mount))]
+    backup = pair.back_up(name="kept").backup
+    repository = pair.repository
+    assert (backup.good, backup.lacks_mail, backup.name) == (True, True, "kept")
+    assert list(repository.manifest(backup).lacking) == ["ann"]
+    assert [each.good for each in repository.backups()] == [False, True]
+    repository.expire(backup, {})
+    assert repository.backups() == [backup]
