@@ -1,10 +1,10 @@
 """Unpacks a whole backup without filling a disk. Full restores and restore drills share this."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, Manifest
+from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
 from hamail.admin.mail_store.room import has_spare_inodes, spare_bytes
 from hamail.admin.mail_store.store import Progress
@@ -62,24 +62,13 @@ class RoomGuard:
         finally:
             self._folder = None
 
-    def unpack(self, repository: Repository, backup: Backup, paths: Sequence[Path], target: Path) -> None:
-        """Unpack into a new folder that only root can enter. After a failure, the folder is removed."""
+    def unpack(self, repository: Repository, backup: Backup, paths: Sequence[Path], target: Path) -> list[Path]:
+        """Unpack into a new folder that only root can enter, and return what is lost. A failure removes the folder."""
         remove(target)
         target.mkdir(0o700)
         try:
             with self.watching(target):
-                repository.restore(backup, paths, target)
+                return repository.restore(backup, paths, target)
         except BaseException:
             remove(target)
             raise
-
-
-def dumps_in(root: Path, manifest: Manifest) -> Path:
-    return root / Path(manifest.mounts[0], FOLDER, DUMPS).relative_to("/")
-
-
-def unpack_files(repository: Repository, guard: RoomGuard, backup: Backup, paths: Iterable[str], target: Path) -> None:
-    """Unpack cluster.toml, the dumps and these paths of the old node's own disk into a folder below FILES."""
-    dumps = dumps_in(Path("/"), repository.manifest(backup))
-    FILES.mkdir(0o700, parents=True, exist_ok=True)
-    guard.unpack(repository, backup, [dumps, dumps.parent / CONFIGURATION, *map(Path, paths)], target)

@@ -29,6 +29,8 @@ ERASED_PATTERNS = (
     "var/lib/hamail-issuer/*",
     "var/lib/hamail/*",
     "var/lib/hamail-agents/*",
+    "var/backups/hamail-restore",  # Earlier releases have unpacked all of /etc there.
+    "var/cache/hamail-restore/*",
     "run/hamail-executor/executor.held",
     f"etc/hamail/{MAIL_FOLDERS_FILE}",
     "etc/hamail/cluster.toml*",

@@ -4,6 +4,7 @@ A script leaves out hamail's own accounts, and is replicated like any other chan
 its last lines. So after an interrupted load, Postfix defers mail instead of rejecting it for users that are missing.
 """
 
+import graphlib
 import os
 import re
 import select
@@ -24,6 +25,9 @@ SILENCE_S = 600  # A dump that prints nothing for this long has failed, for exam
 QUERY_S = 30
 CHUNK_BYTES = 1 << 20
 TAIL_BYTES = 500
+# In a table without a unique key, such as many a list of aliases, the first column counts as the key. Larger tables of
+# that kind are logs, whose newer rows are not carried over.
+KEYLESS_BYTES_MAX = 16 << 20
 
 
 def _output(
@@ -61,6 +65,31 @@ def _output(
 
 
 class Postgresql:
+    DATABASES = (
+        "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datname <> 'postgres' ORDER BY 1"
+    )
+    # Sequences, and the tables in which a row would be doubled or would set off a trigger.
+    NOT_CARRIED_OVER = """
+        SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE nspname !~ '^(pg_|information_schema$)' AND (relkind IN ('S', 'm') OR relkind = 'r' AND (
+            NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisunique AND indpred IS NULL)
+            OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal AND tgtype & 4 > 0)))"""
+    # For each small table without a key, this yields a query, whose result is the statement that adds its rows.
+    KEYLESS_ROWS = f"""
+        SELECT format($$SELECT format('INSERT INTO %%1$s SELECT * FROM json_populate_recordset(NULL::%%1$s, %%2$L) n
+            WHERE NOT EXISTS (SELECT FROM %%1$s o WHERE ROW(o.%%3$I)::text = ROW(n.%%3$I)::text);',
+            %1$L, json_agg(hamail_row.*), %2$L) FROM %1$s hamail_row$$, format('%I.%I', nspname, relname), attname)
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_attribute ON attrelid = c.oid
+        WHERE nspname !~ '^(pg_|information_schema$)' AND relkind = 'r' AND attnum = 1 AND NOT attisdropped
+            AND pg_table_size(c.oid) < {KEYLESS_BYTES_MAX}
+            AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisunique AND indpred IS NULL)
+            AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal AND tgtype & 4 > 0)
+    """  # noqa: S608
+    RAISE_SEQUENCES = """
+        SELECT format('SELECT setval(%1$L, GREATEST(last_value, %2$s)) FROM %1$s;', name, last_value)
+        FROM (SELECT format('%I.%I', schemaname, sequencename) AS name, * FROM pg_sequences) s
+        WHERE last_value IS NOT NULL AND increment_by > 0"""
+
     def __init__(self, parameters: Mapping[str, str]) -> None:
         cluster = select_cluster(parameters.get("cluster", ""))
         if cluster is None:
@@ -92,9 +121,7 @@ class Postgresql:
         creation = rb"DO $hamail$ BEGIN \g<0> EXCEPTION WHEN duplicate_object THEN END $hamail$;"
         roles = re.sub(rb"(?m)^CREATE ROLE .*;$", creation, roles)
         yield re.sub(rb"(?m)^(ALTER ROLE .* WITH NOSUPERUSER .*?) LOGIN ", rb"\1 NOLOGIN ", roles)
-        query = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datname <> 'postgres'"
-        listing = b"".join(self._run("psql", "-XAt0", "-c", f"{query} ORDER BY 1"))
-        for name in listing.split(b"\0")[:-1]:
+        for name in self._select(self.DATABASES):
             yield b'DROP DATABASE IF EXISTS "%s" WITH (FORCE);\n' % name.replace(b'"', b'""')
             yield from self._run("pg_dump", "--create", database=os.fsdecode(name))
             yield b"\\connect postgres\n"
@@ -105,6 +132,30 @@ class Postgresql:
     def load(self, file: Path) -> None:
         with file.open("rb") as script:
             list(self._run("psql", "-Xq", "--set=ON_ERROR_STOP=1", script=script))
+
+    def _select(self, query: str, database: str = "postgres") -> list[bytes]:
+        return b"".join(self._run("psql", "-XAt0", "-c", query, database=database)).split(b"\0")[:-1]
+
+    def rows_script(self) -> Iterator[bytes]:
+        """Yield a script for `add_rows`, which adds the present rows to the tables that lack their keys."""
+        for name in (*self._select(self.DATABASES), b"postgres"):
+            database = os.fsdecode(name)
+            quoted = re.sub(rb"['\\]", rb"\\\g<0>", name).replace(b'"', b'""')
+            yield b"\\connect -reuse-previous=on \"dbname='%s'\"\n" % quoted
+            tables = self._select(self.NOT_CARRIED_OVER, database)
+            left_out = [f"--exclude-table-data={os.fsdecode(table)}" for table in tables]
+            options = ("--data-only", "--no-blobs", "--column-inserts", "--on-conflict-do-nothing")
+            yield from self._run("pg_dump", *options, *left_out, database=database)
+            encoding = b"".join(self._select("SHOW client_encoding", database))
+            yield b"SET client_encoding = '%s';\n" % encoding
+            for query in self._select(self.KEYLESS_ROWS, database):
+                yield b"".join([*self._select(os.fsdecode(query), database), b"\n"])
+            yield b"\n".join([*self._select(self.RAISE_SEQUENCES, database), b""])
+
+    def add_rows(self, file: Path) -> None:
+        """A row that the restored tables reject is skipped."""
+        with file.open("rb") as script:
+            list(self._run("psql", "-Xq", f"--output={os.devnull}", script=script))
 
 
 class AccountStatements(NamedTuple):
@@ -120,6 +171,25 @@ class Mariadb:
     )
     # A grant outlives the table, column or routine that it is for, but cannot be given again without it.
     GRANT = "BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR 1146, 1054, 1305 BEGIN END; {}; END"
+
+    # The tables in which no row would be doubled or would set off a trigger.
+    CARRIED_OVER = """
+        SELECT DISTINCT table_schema AS db, table_name AS name FROM information_schema.statistics
+        WHERE non_unique = 0 AND (table_schema, table_name) NOT IN (
+            SELECT event_object_schema, event_object_table FROM information_schema.triggers
+            WHERE event_manipulation = 'INSERT')"""
+    KEYLESS = f"""
+        SELECT t.table_schema AS db, t.table_name AS name, column_name AS first_column
+        FROM information_schema.tables t JOIN information_schema.columns c USING (table_schema, table_name)
+        WHERE table_type = 'BASE TABLE' AND ordinal_position = 1 AND data_length < {KEYLESS_BYTES_MAX}
+            AND (t.table_schema, t.table_name) NOT IN (
+                SELECT table_schema, table_name FROM information_schema.statistics WHERE non_unique = 0
+                UNION SELECT event_object_schema, event_object_table FROM information_schema.triggers
+                WHERE event_manipulation = 'INSERT')
+    """  # noqa: S608
+    REFERENCES = """
+        SELECT constraint_schema AS db, table_name AS name, referenced_table_name AS parent
+        FROM information_schema.referential_constraints"""
 
     def __init__(self, parameters: Mapping[str, str]) -> None:
         paths = paths_from(parameters)
@@ -170,6 +240,66 @@ class Mariadb:
     def load(self, file: Path) -> None:
         with file.open("rb") as script:
             list(self._run("mariadb", "--binary-mode", "--comments", script=script))
+
+    def rows_script(self) -> Iterator[bytes]:
+        """Yield a script for `add_rows`, which adds the present rows to the tables that lack their keys."""
+        with mariadb.Session(self._socket, QUERY_S) as session:
+            tables = session.query(self.CARRIED_OVER)
+            references = session.query(self.REFERENCES)
+            keyless = session.query(self.KEYLESS)
+        for database in sorted({row["db"] for row in tables} - BUILT_IN_DATABASES):
+            parents: dict[str, set[str]] = {row["name"]: set() for row in tables if row["db"] == database}
+            for row in references:
+                ends = {row["name"], row["parent"]}
+                if row["db"] == database and len(ends) == 2 and ends <= parents.keys():
+                    parents[row["name"]].add(row["parent"])
+            try:
+                in_order = list(graphlib.TopologicalSorter(parents).static_order())
+            except graphlib.CycleError:
+                in_order = list(parents)
+            yield from self._insertions(database, in_order)
+        for row in keyless:
+            if row["db"] not in BUILT_IN_DATABASES:
+                yield self._keyless_insertions(row["db"], row["name"], row["first_column"])
+
+    def _insertions(self, database: str, tables: list[str]) -> Iterator[bytes]:
+        yield f"{self.ENCODING};\nUSE {_identifier(database)};\n".encode()
+        options = ["--single-transaction", "--hex-blob", "--no-create-info", "--skip-triggers", "--insert-ignore"]
+        options += ["--complete-insert", "--skip-add-locks", "--skip-disable-keys"]
+        yield from _with_checks(self._run("mariadb-dump", *options, "--", database, *tables))
+
+    def _keyless_insertions(self, database: str, table: str, first_column: str) -> bytes:
+        """The rows pass through a temporary table."""
+        name = f"{_identifier(database)}.{_identifier(table)}"
+        staging = f"{_identifier(database)}.hamail_rows"
+        key = _identifier(first_column)
+        insertion = re.compile(rb"(?m)^INSERT +IGNORE INTO " + re.escape(_identifier(table).encode()))
+        rows = insertion.sub(b"INSERT IGNORE INTO hamail_rows", b"".join(self._insertions(database, [table])))
+        before = f"{self.ENCODING};\nCREATE OR REPLACE TEMPORARY TABLE {staging} LIKE {name};\n"
+        is_new = f"NOT EXISTS (SELECT 1 FROM {name} o WHERE o.{key} <=> n.{key})"  # noqa: S608
+        after = f"INSERT IGNORE INTO {name} SELECT * FROM {staging} n WHERE {is_new};\n"  # noqa: S608
+        return before.encode() + rows + f"{after}DROP TEMPORARY TABLE {staging};\n".encode()
+
+    def add_rows(self, file: Path) -> None:
+        """A row that the restored tables reject is skipped."""
+        with file.open("rb") as script:
+            list(self._run("mariadb", "--binary-mode", "--force", script=script))
+
+
+def _identifier(name: str) -> str:
+    return f"`{name.replace('`', '``')}`"
+
+
+def _with_checks(dump: Iterator[bytes]) -> Iterator[bytes]:
+    """The first lines of MariaDB's dump switch off the checks of keys, which must reject rows here."""
+    head = b""
+    for part in dump:
+        head += part
+        if b"SQL_NOTES=0" in head:
+            break
+    settings, end, rest = head.partition(b"SQL_NOTES=0")
+    yield settings.replace(b"_CHECKS=0", b"_CHECKS=1") + end + rest
+    yield from dump
 
 
 def server(kind: str, parameters: Mapping[str, str]) -> Postgresql | Mariadb:

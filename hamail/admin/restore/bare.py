@@ -4,30 +4,36 @@ Its steps can all be repeated from the beginning, so it keeps no journal.
 """
 
 import shlex
-import shutil
-import time
 from pathlib import Path
 
 from hamail.admin.backup import databases, whole_backup
-from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Dump, Manifest
+from hamail.admin.backup import secret as secret_files
+from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, Dump, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
 from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
+from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store import databases as live_databases
 from hamail.admin.mail_store.packages import installed_packages
+from hamail.admin.mail_store.store import Store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
-from hamail.admin.restore import new_cluster, storage
+from hamail.admin.restore import mending, new_cluster, node_files, restored_databases, storage
+from hamail.admin.restore.choice import Choice, choose_backup, require_mailboxes, warnings_about
 from hamail.admin.restore.journal import WORK, Journal
 from hamail.admin.restore.old_machine import OldMachine
-from hamail.admin.restore.request import RestoreAllDocument, RestoreRequest, warnings_about
+from hamail.admin.restore.request import RestoreAllDocument, RestoreRequest
 from hamail.admin.restore.storage import StorageSwap
+from hamail.admin.set_aside import entries
 from hamail.admin.setup.migration import service_control
 from hamail.admin.setup.node_provisioning import FileLayout, require_not_set_up
 from hamail.config.cluster import parse_cluster
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.unfinished_work import RESTORE, work_on_group
+from hamail.services.backup.settings import secret_file
 from hamail.services.base.setup_host import Machine
 from hamail.services.filesystem import restore_detection
 from hamail.services.filesystem.setup import describe_claim, non_system_file_names
-from hamail.system import holds, safe_walk
+from hamail.system import holds
 from hamail.system.errors import SetupError
 from hamail.system.text.times import format_time
 
@@ -39,6 +45,8 @@ class BareRestore(Procedure[RestoreAllDocument]):
     _journal: Journal
     _dumps: list[Dump]
     _old: OldMachine
+    _spec: ClusterSpec
+    _unpacked: Path  # It holds secrets, so it is removed when the procedure ends.
 
     def __init__(self, context: Context, request: RestoreRequest) -> None:
         super().__init__(context)
@@ -47,6 +55,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
         self._secret = request.secret.absolute()
         self._guard = RoomGuard(self.console.progress)
         self._warnings: list[str] = []
+        self._problems: list[str] = []
         self._commands: list[str] = []
 
     @property
@@ -61,20 +70,21 @@ class BareRestore(Procedure[RestoreAllDocument]):
             words += ["--at", format_time(request.at_ms)]
         if request.queue:
             words.append("--queue")
+        if request.exact:
+            words.append("--exact")
         if request.without_mail:
             words.append("--without-mail")
         return shlex.join(words)
 
     @property
     def _root(self) -> Path:
-        """The folder with the files of the old machine's own disk."""
+        """The folder for the old machine's files that are not private."""
         return whole_backup.FILES / self._journal.stamp
 
     def check(self) -> Plan:
         require_not_set_up(FileLayout(), self.machine)
         self._repository = Repository(read_secret(self._secret), self._guard)
-        backup = _choose(self._repository, self._request)
-        manifest = self._repository.manifest(backup)
+        backup, manifest, self._warnings = _choose(self._repository, self._request)
         _require_packages(manifest)
         with_mail = not self._request.without_mail
         self._dumps = [dump for dump in manifest.dumps if with_mail or dump.place == "node"]
@@ -82,7 +92,9 @@ class BareRestore(Procedure[RestoreAllDocument]):
             backup=backup,
             manifest=manifest,
             repository="",
-            stamp=time.strftime("%Y%m%d-%H%M%S"),
+            stamp=entries.new_name(),
+            exact=self._request.exact,
+            uses_mark=True,
             queue=self._request.queue,
             untouched=[str(folder) for folder in storage.queue_folders(map(Path, manifest.queues))],
         )
@@ -97,10 +109,12 @@ class BareRestore(Procedure[RestoreAllDocument]):
         ]
         if with_mail:
             self._check_storage(backup, manifest)
-            self._warnings = warnings_about(backup, manifest)
+            self._warnings += warnings_about(backup, manifest)
             steps.append(Step("Restoring the mail", self._restore_mail))
-            steps.append(Step("Preparing the configuration", self._prepare_next_commands))
             actions.append(f"unpack the mail to {', '.join(manifest.mounts)}, and link the mail folders to it")
+        steps.append(Step("Removing the unpacked secrets", self._keep_public_files))
+        if with_mail:
+            steps.append(Step("Preparing the configuration", self._prepare_next_commands))
         return Plan(
             steps=steps,
             heading=f"Restoring {describe_backup(backup, manifest)}:",
@@ -118,23 +132,43 @@ class BareRestore(Procedure[RestoreAllDocument]):
         whole_backup.require_room(mounts, size, files, left_over)
 
     def _unpack_machine(self) -> None:
-        own_files = self._journal.manifest.files
-        whole_backup.unpack_files(self._repository, self._guard, self._journal.backup, own_files, self._root)
-        self._old = OldMachine(self._root, self._journal.manifest)
-        saved_dumps = whole_backup.dumps_in(self._root, self._journal.manifest)
-        shutil.copy(saved_dumps.parent / CONFIGURATION, self._root / CONFIGURATION)
-        for dump in self._dumps:
-            databases.verify(dump, saved_dumps)
-            kept = self._root / "replaced" / dump.file
-            live_databases.dump(dump.kind, dump.parameters, kept, self.console.progress)
+        manifest = self._journal.manifest
+        paths = [*map(Path, manifest.files), manifest.dumps_folder(), node_files.configuration_in_backup(manifest)]
+        unpacked = self.resources.enter_context(
+            node_files.unpacked_for_now(self._repository, self._guard, self._journal.backup, paths, whole_backup.FILES)
+        )
+        self._unpacked = unpacked.root
+        self._problems += [f"{path} is damaged in the backup, and is lost" for path in unpacked.lost]
+        self._old = OldMachine(unpacked.root, manifest)
+        configuration = unpacked.root / node_files.configuration_in_backup(manifest).relative_to("/")
+        self._spec = parse_cluster(configuration.read_text(), f"{FOLDER}/{CONFIGURATION} in the backup")
+        self._root.mkdir(0o700, exist_ok=True)
+        for dump in list(self._dumps):
+            if damage := restored_databases.damage_of(dump, manifest.dumps_folder(unpacked.root)):
+                self._problems.append(damage)
+                self._dumps.remove(dump)
+            else:
+                kept = self._root / node_files.REPLACED / dump.file
+                live_databases.dump(dump.kind, dump.parameters, kept, self.console.progress)
 
     def _restore_machine(self) -> None:
         service_control.stop_mail(self.machine)
         self._old.create_accounts(self.machine)
-        for path in self._old.install_settings(self.machine):
+        for path in self._old.install_settings(self.machine, self._root / node_files.REPLACED):
             self._warn(f"The backup lacks {path}.")
         for dump in self._dumps:
-            databases.load(dump, whole_backup.dumps_in(self._root, self._journal.manifest), self.console.progress)
+            databases.load(dump, self._journal.manifest.dumps_folder(self._unpacked), self.console.progress)
+        self._install_secret()
+
+    def _install_secret(self) -> None:
+        """A backup holds no repository's secret. With several repositories, it is unknown whose secret was given."""
+        group = self._spec.groups.get(self._journal.manifest.group)
+        resources = GroupParts(group).backups if group else []
+        missing = [secret_file(resource.name) for resource in resources if not secret_file(resource.name).exists()]
+        if len(resources) == 1 and missing:
+            secret_files.write(missing[0], read_secret(self._secret))
+        elif missing:
+            self._warn(f"Before the last step, copy each repository's secret to: {', '.join(map(str, missing))}")
 
     def _warn(self, warning: str) -> None:
         self._warnings.append(warning)
@@ -147,10 +181,11 @@ class BareRestore(Procedure[RestoreAllDocument]):
         # The mark keeps mail down if the administrator goes on with `init` although this command was interrupted.
         holds.write_mark(swap.mounts[0], work_on_group(RESTORE, self._journal.manifest.group))
         swap.unpack(self._repository, self._guard)
-        for mount in swap.mounts:
-            with safe_walk.open_folder(swap.unpacked(mount) / TREE) as tree, safe_walk.open_folder(mount) as top:
-                safe_walk.copy_attributes(tree, top)
-        swap.swap(())
+        self._tell_far_copy(swap)
+        swap.save(unpacked=True)
+        swap.swap()
+        mending.mend(swap, self.console.progress)
+        self._journal = swap.journal
         self._old.make_links(self.machine)
         for folder in instances:
             self.machine.run_checked("postfix", "-c", folder, "check")  # This creates the folders of the queue.
@@ -160,14 +195,24 @@ class BareRestore(Procedure[RestoreAllDocument]):
             # After an error, Dovecot's agent tries again.
             restore_detection.raise_uids(str(mount), self.console.progress)
         storage.remove_unpacked(swap.mounts)
+        storage.remove_journal(swap.mounts[0])
         swap.flush()
         holds.remove_mark(swap.mounts[0])
+
+    def _tell_far_copy(self, swap: StorageSwap) -> None:
+        group = self._spec.groups[self._journal.manifest.group]
+        store = Store(cluster=self._spec.name, group=group, mounts=tuple(swap.mounts), source="")
+        far_copy.note_restore(store, exact=self._request.exact)
+        self._warnings += far_copy.advice_after_restore(store)
+
+    def _keep_public_files(self) -> None:
+        node_files.keep_public_files(self._unpacked, self._journal.manifest, self._root)
 
     def _prepare_next_commands(self) -> None:
         manifest = self._journal.manifest
         file = self._root / CONFIGURATION
         source = file.read_text()
-        spec = parse_cluster(source, f"{FOLDER}/{CONFIGURATION} in the backup")
+        spec = self._spec
         old, new = new_cluster.old_and_new_disk(self.machine, spec.groups[manifest.group], manifest.mounts[0])
         if not old.device.startswith("/dev/drbd"):
             file.write_text(source.replace(f'"{old.device}"', f'"{new.device}"'))
@@ -184,14 +229,17 @@ class BareRestore(Procedure[RestoreAllDocument]):
             backup=self._journal.backup,
             databases=[dump.resource for dump in self._dumps],
             unpacked=str(self._root),
+            exact=self._request.exact,
+            lost=[loss.mail for loss in self._journal.losses or ()],
+            problems=[*self._problems, *self._journal.problems],
             warnings=self._warnings,
             commands=self._commands,
         )
 
 
-def _choose(repository: Repository, request: RestoreRequest) -> Backup:
+def _choose(repository: Repository, request: RestoreRequest) -> Choice:
     """A repository may be shared, and nothing on this machine shows which cluster it belongs to."""
-    good_backups = (backup for backup in repository.backups("", request.group) if backup.good)
+    good_backups = (backup for backup in repository.backups("", request.group) if backup.is_usable)
     newest = {(backup.cluster, backup.group): backup for backup in good_backups}
     if len(newest) > 1 and not request.name:
         listed = tuple(
@@ -199,7 +247,10 @@ def _choose(repository: Repository, request: RestoreRequest) -> Backup:
             for backup in newest.values()
         )
         raise SetupError("the repository has backups of several groups", "Choose with --group or --backup", listed)
-    return repository.choose("", request.group, request.at_ms, request.name)
+    choice = choose_backup(repository, "", request)
+    if any(package.startswith("dovecot") for package in choice.manifest.packages):
+        require_mailboxes(choice, request)
+    return choice
 
 
 def _require_packages(manifest: Manifest) -> None:

@@ -1,4 +1,4 @@
-"""The journal of a full restore. It is on the storage, from just before the first change until mail runs again."""
+"""The journal of a full restore. It is on the storage, from just before the first change until all mail is in place."""
 
 from pathlib import Path
 
@@ -6,26 +6,58 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.missing_mail import LostMail
 from hamail.admin.backup.repository import Backup
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
 
-WORK = Path(RESTORE_JOURNAL).parent.name  # Each mount point has this folder for what is unpacked and set aside.
-UNPACKED = "unpacked"
+WORK = Path(RESTORE_JOURNAL).parent.name  # Each mount point has this folder for what is unpacked.
+UNPACKED = "unpacked"  # It is removed at the end, together with the notes that the restore keeps in it.
+
+
+class Loss(Struct, frozen=True, kw_only=True):
+    """What a damaged backup lacks. The former mail may still have it, under its GUID or else its folder and UID."""
+
+    mail: LostMail
+    guid: str = ""
+
+
+class Carried(Struct, kw_only=True):
+    """What has become of one mailbox's set-aside mail, or of all."""
+
+    name: str = ""
+    added: int = 0
+    left_aside: int = 0  # The mails that an exact restore has removed.
+    lost: list[LostMail] = []
+    problems: list[str] = []
 
 
 class Journal(Struct, kw_only=True):
     backup: Backup
     manifest: Manifest
     repository: str  # The name of its resource.
-    stamp: str  # The name of the folder in WORK for the data that is set aside.
+    stamp: str  # The names of the restore's set-aside entries begin with this.
+    earlier_stamps: list[str] = []  # Those of the unfinished restores whose place this one has taken.
     queue: bool = False  # True if the backup's queued mail is put on hold.
-    overwrite: bool = False  # True if the administrator has given up the present data.
+    overwrite: bool = False  # True if the administrator has allowed deleting present files to make room.
+    exact: bool = False  # True if newer mail is not carried over.
     untouched: list[str] = []  # The folders of queues and of running databases.
-    discarded: bool = False  # True once --overwrite has deleted the present mail.
+    accounts: list[str] = []  # The users who had a mailbox before the restore, if Dovecot could list them.
+    thinned: bool = False  # True once --overwrite has begun to delete the present files that the backup has too.
+    discarded: bool = False  # True once --overwrite has deleted all present mail.
+    given_up: int = 0  # About this many newer mails were among it.
     unpacked: bool = False
+    damaged: list[str] = []  # The real paths that the backup could not supply.
+    # The mail folders that the backup lacks, and that nothing would replace. None until the swap begins.
+    surplus: list[str] | None = []
+    swapped: bool = False
+    kept_newer: bool = False  # True once the newer mailboxes and files are back from the set-aside entries.
+    losses: list[Loss] | None = None  # None until the damaged mailboxes are repaired.
     loading: bool = False  # True once the databases are being replaced.
-    loaded: bool = False  # True once mail and databases are complete.
+    loaded: bool = False  # True once the services may start.
+    unloaded: list[str] = []  # The databases whose dumps are damaged.
+    carried: Carried | None = None  # None until the newer mail is carried over.
+    problems: list[str] = []  # What has failed without stopping the rest.
     uses_mark: bool = False  # False in a journal of hamail 0.3.0, which did not mark the storage (see `system.holds`).
 
 

@@ -3,6 +3,7 @@
 The old machine's network, fstab and identity are never taken over. They stay in the unpacked /etc, to be read.
 """
 
+import filecmp
 import grp
 import os
 import pwd
@@ -112,8 +113,8 @@ class OldMachine:
         if lines:
             programs.run(["chpasswd", "--encrypted"], CHPASSWD_S, stdin="".join(lines).encode()).check()
 
-    def install_settings(self, machine: Machine) -> list[str]:
-        """Install the mail services' files and hamail's secrets, and return those that the backup lacks."""
+    def install_settings(self, machine: Machine, replaced: Path) -> list[str]:
+        """Install the services' files and any secrets, keep the former in `replaced`, and return the missing."""
         secrets = [file for file in self._path(ETC / "secrets").glob("*") if not file.name.startswith("drbd.")]
         wanted = [*self._manifest.settings, *MORE_SETTINGS, *(str(ETC / "secrets" / file.name) for file in secrets)]
         wanted += [path + suffix for path in wanted for suffix in COMPILED_TABLES]
@@ -121,7 +122,9 @@ class OldMachine:
         missing_folders = {str(folder) for path in entries for folder in Path(path).parents if not folder.exists()}
         entries |= {folder: self._entry(folder) for folder in missing_folders}
         for path in filter(os.path.isfile, entries):
-            kept = self.root / "replaced" / Path(path).relative_to("/")
+            if self._path(path).is_file() and filecmp.cmp(path, self._path(path), shallow=False):
+                continue  # An earlier run has installed it, and it may be a secret.
+            kept = replaced / Path(path).relative_to("/")
             kept.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, kept)
         files.put_in_place(files.write_drafts(entries))

@@ -1,22 +1,29 @@
 """`hamailctl restore --all` on a pair replaces all mail of a group, and `--cancel` gives an unfinished one up."""
 
+import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin import local_node
-from hamail.admin.backup import databases, whole_backup
+from hamail.admin.backup import turns, whole_backup
 from hamail.admin.backup.audit import audited
 from hamail.admin.backup.choices import open_repository
+from hamail.admin.backup.manifest import Dump
 from hamail.admin.backup.repository import ID_CHARACTERS, RepositoryError
 from hamail.admin.backup.whole_backup import RoomGuard
+from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store.store import Store, describe_store, join_store, open_store
 from hamail.admin.procedure.hold import GroupHold
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.procedure.runner import require_yes, show_plan
-from hamail.admin.restore import storage
-from hamail.admin.restore.journal import WORK
+from hamail.admin.restore import making_room, mending, new_disk, node_files, restored_databases, storage
+from hamail.admin.restore.carry_over import CarryOver, present_users
+from hamail.admin.restore.choice import choose_backup
+from hamail.admin.restore.journal import Carried, read_journal
 from hamail.admin.restore.preparation import Preparation
 from hamail.admin.restore.request import RestoreAllDocument, RestoreRequest
+from hamail.admin.set_aside import entries
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.core.model.group_parts import GroupParts
@@ -24,8 +31,10 @@ from hamail.core.model.resource_kinds import service_resources
 from hamail.core.model.unfinished_work import RESTORE, work_on_group
 from hamail.core.wording import render_reason
 from hamail.services.filesystem import restore_detection
-from hamail.system.errors import HamailError, SetupError
+from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
+
+TAKEN_OVER = "The far copy has taken over, and keeps serving. Bring its mail home afterwards: hamailctl copies merge"
 
 
 class RestoreOnPair(Procedure[RestoreAllDocument]):
@@ -53,7 +62,7 @@ class RestoreOnPair(Procedure[RestoreAllDocument]):
     def _lock_store(self) -> None:
         """Keep backups out, and have this process killed if the group stops, so that it never delays an unmount."""
         self._store = join_store(self.cluster, self.group)
-        self.resources.enter_context(self._store.locked(self.console.progress))
+        self.resources.enter_context(turns.replacing_mail(self._store, self.console.progress))
 
     def _hold_services(self) -> None:
         self._hold.begin()
@@ -66,6 +75,11 @@ class RestoreOnPair(Procedure[RestoreAllDocument]):
     def _clean_up(self) -> None:
         """The journal goes last. For as long as `status` advises this command, it must not begin a new restore."""
         storage.remove_unpacked(self._store.mounts)
+        storage.remove_snapshots(self._store.mounts)
+        node_files.remove_leftovers()
+        with suppress(SetupError):  # A damaged journal can be cancelled.
+            if journal := read_journal(self._store.mounts[0]):
+                node_files.remove_private_files(whole_backup.FILES / journal.stamp)  # hamail 0.3.0 has left them.
         self._hold.end()
         storage.remove_journal(self._store.mounts[0])
 
@@ -81,6 +95,7 @@ class PairRestore(RestoreOnPair):
         self._is_held = False
         self._is_unpacked = False
         self._is_announced = False
+        self._lost_files: list[str] | None = None  # What the backup has lost, if it was checked before unpacking.
         # The reason why an administrator had stopped the group, for as long as `undo` can stop it again.
         self._stop_reason: str | None = None
         self._stopped_s: float | None = None
@@ -99,7 +114,9 @@ class PairRestore(RestoreOnPair):
         self._hold = GroupHold(self, self.group)
         actions = self._hold.check()
         self._keep_choice()
+        self.resources.enter_context(turns.reading_backups())
         if actions:
+            new_disk.require_file_systems(self.cluster.state().spec.groups[self.group])
             return self._plan_mounting_first(actions)
         self._store = self._open_store()
         self._prepare()
@@ -121,6 +138,8 @@ class PairRestore(RestoreOnPair):
     def _prepare(self) -> None:
         self._prepared = Preparation(self._request, self._store, self.machine, self._guard)
         self._is_prepared = True
+        if any(job.group == self.group and job.far and job.far.taken_over for job in self.cluster.status().jobs):
+            self._prepared.warnings.append(TAKEN_OVER)
 
     def _plan_of_restore(self, steps: list[Step]) -> Plan:
         return Plan(
@@ -136,7 +155,7 @@ class PairRestore(RestoreOnPair):
         if self._request.names_a_backup or not self._hold.was_begun():
             store = describe_store(self.cluster.state(), self.group)
             repository = open_repository(self._request.resource, self._guard, store.group)
-            repository.choose(store.cluster, self.group, self._request.at_ms, self._request.name)
+            choose_backup(repository, store.cluster, self._request)
         steps = [
             Step("Mounting the storage", self._mount_storage, no_return=True),
             Step("Reading the storage", self._plan_on_mounted_storage),
@@ -176,6 +195,7 @@ class PairRestore(RestoreOnPair):
             Step("Putting the mail in place", self._replace_mail),
             Step("Replacing the databases", self._replace_databases),
             Step("Starting the services", self._start_services),
+            Step("Carrying over newer mail", self._carry_over),
             Step("Cleaning up", self._clean_up),
         ]
 
@@ -192,15 +212,48 @@ class PairRestore(RestoreOnPair):
         details = {"backup": journal.backup.id[:ID_CHARACTERS], "group": self.group}
         self.resources.enter_context(audited(self.cluster, self.console, **details))
         prepared.swap.make_folders()
+        if not journal.unpacked and not self._is_held:
+            self._note_present_users()
+        prepared.swap.adopt_folders_of_0_3_0()
         if not prepared.is_resumed:
             if not self._is_held:
-                self._keep_databases()
-            whole_backup.unpack_files(prepared.repository, self._guard, journal.backup, ["/etc"], prepared.files)
+                self._keep_databases(prepared.dumps)
+            self._unpack_node_files()
         self._is_unpacked = journal.unpacked or (prepared.has_room and self._try_to_unpack())
-        if not self._is_unpacked and not journal.discarded:
-            prepared.require_room_by_overwriting("the backup does not fit beside the present data")
-            prepared.repository.check(None)  # The present data is deleted next, so the backup must be readable.
+        if not self._is_unpacked:
+            if not journal.discarded:
+                prepared.require_room_by_overwriting("the backup does not fit beside the present data")
+            self._find_lost_files()
+        if not journal.unpacked and not self._is_held:
+            self._note_present_users()  # Unpacking may have taken hours.
         prepared.swap.flush()  # Otherwise, saving the journal would do this while mail is down.
+
+    def _note_present_users(self) -> None:
+        swap = self._prepared.swap
+        swap.present_users = present_users(self._store)
+        swap.journal.accounts = sorted(swap.present_users)
+
+    def _unpack_node_files(self) -> None:
+        prepared = self._prepared
+        journal = prepared.swap.journal
+        paths = [Path("/etc"), node_files.configuration_in_backup(journal.manifest)]
+        try:
+            with node_files.unpacked_for_now(
+                prepared.repository, self._guard, journal.backup, paths, node_files.IN_MEMORY
+            ) as unpacked:
+                node_files.keep_public_files(unpacked.root, journal.manifest, prepared.files)
+        except RepositoryError as error:
+            if error.kind not in ("full", "damaged"):
+                raise
+            prepared.warnings.append(f"The backup's /etc is not unpacked: {error.reason}")
+
+    def _find_lost_files(self) -> None:
+        """Present files are deleted next. So read the whole backup first, and spare those that it has lost."""
+        swap = self._prepared.swap
+        lost = self._prepared.repository.find_damage(None).lost_in(swap.journal.backup)
+        self._lost_files = swap.real_paths(lost)
+        if any(Path(path) in swap.mounts for path in self._lost_files):
+            raise SetupError("the backup has lost its list of files", "Choose another with --backup")
 
     def _try_to_unpack(self) -> bool:
         try:
@@ -212,54 +265,81 @@ class PairRestore(RestoreOnPair):
             return False
         return True
 
-    def _keep_databases(self) -> None:
-        """Dump the present databases. A restore must not replace one of which it has no dump, without --overwrite."""
-        swap = self._prepared.swap
-        for dump in self._prepared.dumps:
-            try:
-                swap.keep_present_database(dump, self.console.progress)
-            except (HamailError, OSError) as error:
-                why = f"the present state of the database {dump.resource} cannot be kept: {error}"
-                if not swap.journal.overwrite and not swap.kept_dump(dump).exists():
-                    raise SetupError(why, "Fix that, or add --overwrite to give it up") from None
-                self._prepared.warnings.append(why)
+    def _keep_databases(self, dumps: list[Dump]) -> None:
+        for dump in dumps:
+            if warning := restored_databases.keep_present(self._prepared.swap, dump, self.console.progress):
+                self._prepared.warnings.append(warning)
 
     def _begin_exchange(self) -> None:
-        if self._prepared.swap.journal.loaded:
-            return
-        self._is_announced = True
-        self._hold.announce()
-        self._prepared.swap.save(unpacked=self._is_unpacked)
-        self._hold.remember("")
-        self._stop_services()
+        swap = self._prepared.swap
+        if not swap.journal.loaded:
+            self._is_announced = True
+            self._hold.announce()
+            swap.save(unpacked=self._is_unpacked)
+            self._hold.remember("")
+        far_copy.note_restore(self._store, exact=swap.journal.exact)
+        if not swap.journal.loaded:
+            self._stop_services()
 
     def _replace_mail(self) -> None:
         swap = self._prepared.swap
         if swap.journal.loaded:
+            swap.keep_newer_files()  # hamail 0.3.0 has not done this.
             return
         if not swap.journal.unpacked:
-            if not swap.journal.discarded:
-                self.console.progress("Deleting the present mail")
-                swap.discard()
-            swap.unpack(self._prepared.repository, self._guard)
-            swap.save(unpacked=True)
-        swap.swap(link.target for link in load_mail_folders(ETC).links.values())
+            self._unpack_in_place_of_present_mail()
+        if swap.journal.surplus is None:
+            making_room.link_twins(swap)
+        swap.swap()
+        swap.keep_newer_files()
+        swap.recreate(link.target for link in load_mail_folders(ETC).links.values())
+        mending.mend(swap, self.console.progress)
         if swap.journal.queue:
             swap.hold_queued_mail(self.machine, self._store.configs("postfix"))
 
+    def _unpack_in_place_of_present_mail(self) -> None:
+        prepared = self._prepared
+        swap = prepared.swap
+        assert self._lost_files is not None
+        self.console.progress("Deleting the present files that the backup has too")
+        making_room.delete_twins(swap, prepared.saved, set(self._lost_files))
+        try:
+            swap.unpack(prepared.repository, self._guard)
+        except RepositoryError as error:
+            if error.kind != "full" or swap.journal.discarded:
+                raise
+            self.console.progress("Deleting the other present files")
+            making_room.discard(swap, prepared.saved, set(self._lost_files))
+            swap.unpack(prepared.repository, self._guard)
+        swap.save(unpacked=True)
+
     def _replace_databases(self) -> None:
         swap = self._prepared.swap
-        dumps = self._prepared.dumps
         if swap.journal.loaded:
             return
+        damage = {dump.resource: restored_databases.damage_of(dump, swap.dumps) for dump in swap.journal.manifest.dumps}
+        dumps = [dump for dump in self._prepared.dumps if not damage[dump.resource]]
         if any(dump.place == "storage" for dump in dumps):
             self._hold.begin(keeps_running=self._services_other_than_mail())
         if dumps and not swap.journal.loading:
-            self._keep_databases()  # Once more, to have the changes that were made while unpacking.
+            self._keep_databases(dumps)  # Once more, to have the changes that were made while unpacking.
             swap.save(loading=True)
         for dump in dumps:
-            databases.load(dump, swap.dumps, self.console.progress)
-        swap.save(loaded=True)
+            restored_databases.replace_database(swap, dump, self.console.progress)
+        for dump in swap.journal.manifest.dumps:
+            if dump.place == "node" and not damage[dump.resource]:
+                shutil.copy(swap.dumps / dump.file, swap.kept_dumps() / dump.file)
+        problems = [*swap.journal.problems, *filter(None, damage.values())]
+        swap.save(loaded=True, problems=problems, unloaded=[resource for resource, why in damage.items() if why])
+
+    def _carry_over(self) -> None:
+        swap = self._prepared.swap
+        if swap.journal.carried is not None:
+            return
+        carried = CarryOver(self._store, swap, self.console.progress).run()
+        if carried.problems and self._failures:
+            raise SetupError("the newer mail cannot be carried over until the services run", reasons=self._failures)
+        swap.save(carried=carried)
 
     def _services_other_than_mail(self) -> tuple[str, ...]:
         """One of these runs the database that is on the storage."""
@@ -284,29 +364,49 @@ class PairRestore(RestoreOnPair):
             return False
         storage.remove_unpacked(self._store.mounts)
         whole_backup.remove(self._prepared.files)
-        whole_backup.remove(self._prepared.swap.aside(self._store.mounts[0]))
+        for entry in self._prepared.swap.entries():  # It holds only dumps so far.
+            entries.remove_entry(self._store.mounts, entry)
         return True
 
     def planned(self) -> RestoreAllDocument:
         if not self._is_prepared:
             return RestoreAllDocument(result="planned", backup=None, warnings=[])
-        backup = self._prepared.swap.journal.backup
-        return RestoreAllDocument(result="planned", backup=backup, warnings=self._prepared.warnings)
+        prepared = self._prepared
+        return RestoreAllDocument(
+            result="planned",
+            backup=prepared.swap.journal.backup,
+            exact=prepared.swap.journal.exact,
+            newer_mails=prepared.newer_mails,
+            warnings=prepared.warnings,
+        )
 
     def result(self) -> RestoreAllDocument:
         prepared = self._prepared
         swap = prepared.swap
-        warnings = list(prepared.warnings)
-        for dump in swap.journal.manifest.dumps:
-            if dump.place == "node":
-                where = whole_backup.dumps_in(prepared.files, swap.journal.manifest) / dump.file
+        journal = swap.journal
+        carried = journal.carried or Carried()
+        set_aside = swap.entries()
+        warnings = [*prepared.warnings, *far_copy.advice_after_restore(self._store)]
+        if prepared.repository.has_met_damage or journal.damaged:
+            warnings.append("The repository is damaged. Repair it now: hamailctl backup repair")
+        for dump in journal.manifest.dumps:
+            if dump.place == "node" and dump.resource not in journal.unloaded:
+                where = swap.kept_dumps() / dump.file
                 warnings.append(f"Each server has its own {dump.resource}, so it was not changed. Its dump: {where}")
         if any(restore_detection.needs_uid_raise(str(mount)) for mount in swap.mounts):
             warnings.append("Not all IMAP UIDs were raised. Run: hamailctl storage reclaim")
         return RestoreAllDocument(
             backup=swap.journal.backup,
-            databases=[dump.resource for dump in prepared.dumps],
-            set_aside=[str(folder) for folder in map(swap.aside, swap.mounts) if folder.exists()],
+            databases=[dump.resource for dump in prepared.dumps if dump.resource not in journal.unloaded],
+            set_aside=[str(entry.folder(mount)) for entry in set_aside for mount in swap.mounts],
+            set_aside_names=[entry.name for entry in set_aside],
+            exact=journal.exact,
+            newer_mails=prepared.newer_mails,
+            carried_over=carried.added,
+            removed=carried.left_aside,
+            given_up=journal.given_up,
+            lost=carried.lost,
+            problems=[*journal.problems, *carried.problems],
             discarded=swap.journal.discarded,
             queue_on_hold=swap.journal.queue,
             unpacked=str(prepared.files),
@@ -339,7 +439,8 @@ class CancelledRestore(RestoreOnPair):
             steps.insert(0, Step("Mounting the storage", self._hold_services, no_return=True))
         warning = (
             "If the restore had begun to replace mail, users will find mailboxes that are old, incomplete or empty. "
-            f"The mail that it has set aside stays in {Path(first_mount, WORK)}."
+            f"Newer mail that it has not yet carried over stays set aside for {entries.KEPT_DAYS} days. "
+            "To bring it back: hamailctl restore USER --since 30d --in-place"
         )
         return Plan(
             steps=steps,

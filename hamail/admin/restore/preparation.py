@@ -1,24 +1,29 @@
 """Decides what a restore on a pair will do, once the storage is mounted: which backup, and whether there is room."""
 
-import time
+from functools import cached_property
 from pathlib import Path
 
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.choices import choose_resource, open_repository
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.repository import ID_CHARACTERS, Backup, RepositoryError
+from hamail.admin.backup.repository import Backup, RepositoryError
 from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
+from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store.store import Store
-from hamail.admin.restore import storage
+from hamail.admin.restore import making_room, storage
+from hamail.admin.restore.choice import choose_backup, require_mailboxes, saved_files, warnings_about
 from hamail.admin.restore.journal import UNPACKED, WORK, Journal, read_journal
-from hamail.admin.restore.request import RestoreRequest, warnings_about
+from hamail.admin.restore.newer_mail import SavedFiles
+from hamail.admin.restore.request import RestoreRequest
 from hamail.admin.restore.storage import StorageSwap
+from hamail.admin.set_aside import entries
 from hamail.services.base.setup_host import Machine
 from hamail.services.postfix.settings import read_main
 from hamail.system.errors import SetupError
 
-OVERWRITE_HINT = "Make room, or add --overwrite to give up the present data"
+OVERWRITE_HINT = "Make room, or add --overwrite, which first deletes the present files that the backup has too"
+CLIENTS_WARNING = "Mail programs drop mail that the server no longer has. If theirs is the last copy, save it first."
 
 
 class Preparation:
@@ -29,16 +34,26 @@ class Preparation:
         self._store = store
         self._machine = machine
         self._earlier = read_journal(store.mounts[0])
+        self.warnings = [CLIENTS_WARNING]
         journal = self._choose(guard)
         journal.queue = journal.queue or request.queue
         journal.overwrite = journal.overwrite or request.overwrite
         self.continues_work = self._earlier is not None
         self.is_resumed = journal is self._earlier
+        if self.is_resumed and request.exact and not journal.exact and journal.unpacked:
+            raise SetupError("the unfinished restore carries newer mail over", "Finish it first, without --exact")
+        journal.exact = journal.exact or request.exact
         self.swap = StorageSwap(journal)
         self.dumps = [dump for dump in journal.manifest.dumps if dump.place != "node"]
         self.files = whole_backup.FILES / journal.stamp
-        self.warnings = warnings_about(journal.backup, journal.manifest)
+        self.warnings += warnings_about(journal.backup, journal.manifest)
         self.has_room = self._check_room()
+        self.newer_mails = None if journal.unpacked else self.saved.count_newer(self.swap.present_files())
+
+    @cached_property
+    def saved(self) -> SavedFiles:
+        journal = self.swap.journal
+        return SavedFiles(saved_files(self.repository, journal.backup, journal.manifest), journal.backup.at_ms)
 
     def _choose(self, guard: RoomGuard) -> Journal:
         """Continue an unfinished restore, unless the administrator has named another backup or repository."""
@@ -49,16 +64,16 @@ class Preparation:
             return earlier
         resource, _ = choose_resource(self._store.group, request.resource)
         self.repository = open_repository(resource, guard)
-        backup = self.repository.choose(self._store.cluster, self._store.group.name, request.at_ms, request.name)
-        if earlier and earlier.backup.id == backup.id:
+        choice = choose_backup(self.repository, self._store.cluster, request)
+        if self._store.configs("dovecot"):
+            require_mailboxes(choice, request)
+        if earlier and choice.backup.has_id(earlier.backup.id):
+            earlier.backup = choice.backup
             return earlier
-        return self._new_journal(resource, backup)
+        self.warnings += choice.warnings
+        return self._new_journal(resource, choice.backup, choice.manifest)
 
-    def _new_journal(self, resource: str, backup: Backup) -> Journal:
-        manifest = self.repository.manifest(backup)
-        if self._store.configs("dovecot") and not manifest.users and not self._request.name:
-            hint = "If it was made after the loss, choose an older one with --at TIME. Otherwise, name it with --backup"
-            raise SetupError(f"backup {backup.id[:ID_CHARACTERS]} has no mailboxes", hint)
+    def _new_journal(self, resource: str, backup: Backup, manifest: Manifest) -> Journal:
         mounts = [str(mount) for mount in self._store.mounts]
         if manifest.mounts != mounts:
             saved = ", ".join(manifest.mounts)
@@ -67,7 +82,9 @@ class Preparation:
             backup=backup,
             manifest=manifest,
             repository=resource,
-            stamp=time.strftime("%Y%m%d-%H%M%S"),
+            stamp=entries.new_name(),
+            earlier_stamps=[*self._earlier.earlier_stamps, self._earlier.stamp] if self._earlier else [],
+            surplus=None,
             untouched=[str(folder) for folder in self._untouched_folders(manifest)],
             uses_mark=True,
         )
@@ -88,7 +105,7 @@ class Preparation:
     def _check_room(self) -> bool:
         """Return whether the backup fits beside the present data. Raise if it cannot be restored at all."""
         journal = self.swap.journal
-        if journal.unpacked or journal.discarded:
+        if journal.unpacked or journal.thinned or journal.discarded:
             return journal.unpacked
         size, files = self.repository.totals(journal.backup)
         left_over = sum(storage.used_bytes(mount / WORK / UNPACKED) for mount in self.swap.mounts)
@@ -103,8 +120,18 @@ class Preparation:
         """Raise unless the administrator has given up the present data, and the backup fits in its place."""
         if not self.swap.journal.overwrite:
             raise SetupError(why_no_room, OVERWRITE_HINT) from None
+        self._require_room_after_freeing(making_room.freed_bytes(self.swap))
+
+    def _require_room_after_freeing(self, freed_bytes: int) -> None:
         size, files = self.repository.totals(self.swap.journal.backup)
-        whole_backup.require_room(self.swap.mounts, size, files, self.swap.present_bytes())
+        whole_backup.require_room(self.swap.mounts, size, files, freed_bytes)
+
+    def _may_keep_newer_mail(self) -> bool:
+        try:
+            self._require_room_after_freeing(making_room.freed_bytes(self.swap, self.saved))
+        except RepositoryError:
+            return False
+        return True
 
     def heading(self) -> str:
         journal = self.swap.journal
@@ -113,23 +140,41 @@ class Preparation:
 
     def actions(self) -> list[str]:
         journal = self.swap.journal
+        far_actions = far_copy.describe_for_plan(self._store.group, exact=journal.exact)
         if journal.loaded:
-            return ["start the services again, because all data is in place"]
-        aside = self.swap.aside(self.swap.mounts[0])
+            return ["start the services again, because the backup is in place", self._newer_mail_action(), *far_actions]
         actions = []
         if self.has_room and not journal.unpacked:
             actions.append("unpack the backup beside the present mail")
         actions.append("keep the group on this node, and stop its services")
-        if self.has_room:
-            actions.append(f"replace the mail, and keep the present mail in {aside}")
-        if not journal.unpacked and not journal.discarded and journal.overwrite:
-            when = "if room runs out, " if self.has_room else ""
-            actions.append(f"{when}DELETE all present files on the storage, and then unpack")
-        if journal.discarded and not journal.unpacked:
-            actions.append("unpack the backup; the former mail has been deleted already")
+        if not journal.unpacked and journal.overwrite:
+            actions += self._overwriting_actions()
+        actions.append(f"replace the mail, and set the present mail aside for {entries.KEPT_DAYS} days")
+        rows = "" if journal.exact else ", carry over its newer rows"
         for dump in self.dumps:
-            actions.append(f"replace the database {dump.resource}, and keep a dump of it in {aside}")
+            actions.append(f"replace the database {dump.resource}{rows}, and set a dump of it aside")
         if journal.queue:
             actions.append("put the backup's queued mail on hold")
-        actions.append(f"start the services again; the queue and /etc stay, and the backup's /etc goes to {self.files}")
-        return actions
+        actions.append("start the services again; the queue and /etc stay")
+        return [*actions, self._newer_mail_action(), *far_actions]
+
+    def _newer_mails(self) -> str:
+        if self.newer_mails is None:
+            return "the mails that the backup lacks"
+        return f"about {self.newer_mails:,} {'mail' if self.newer_mails == 1 else 'mails'} that the backup lacks"
+
+    def _newer_mail_action(self) -> str:
+        if self.swap.journal.exact:
+            return f"REMOVE from the mailboxes {self._newer_mails()}, and all that arrive until the services stop"
+        return f"carry over {self._newer_mails()}, all that arrive meanwhile, and newer users and Sieve scripts"
+
+    def _overwriting_actions(self) -> list[str]:
+        if self.swap.journal.discarded:
+            return ["unpack the backup; the former mail has been deleted already"]
+        when = "if room runs out, " if self.has_room else ""
+        is_enough = self.has_room or self._may_keep_newer_mail()
+        likely = "if even that is not enough" if is_enough else "because that will hardly be enough"
+        return [
+            f"{when}delete the present files that the backup has too, and then unpack",
+            f"{likely}, DELETE all other files on the storage, with {self._newer_mails()}",
+        ]

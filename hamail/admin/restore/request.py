@@ -6,12 +6,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.missing_mail import LostMail
 from hamail.admin.backup.repository import Backup
 from hamail.system.errors import SetupError
-
-CLIENTS_WARNING = "Mail programs drop mail that is newer than the backup. Users should first save it from there."
-MBOX_WARNING = "The UIDs of mbox folders cannot be raised. Their users should clear their mail programs' caches."
 
 
 class RestoreRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -21,6 +18,7 @@ class RestoreRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     name: str = ""  # The name or ID of a backup.
     queue: bool = False
     overwrite: bool = False
+    exact: bool = False
     secret: Path | None = None
     without_mail: bool = False
 
@@ -38,7 +36,12 @@ class RestoreRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
             earlier = msgspec.json.decode(arguments, type=RestoreRequest)
         except msgspec.DecodeError:
             raise SetupError("it is not known which backup was chosen", "Name it with --backup") from None
-        return replace(earlier, queue=self.queue or earlier.queue, overwrite=self.overwrite or earlier.overwrite)
+        return replace(
+            earlier,
+            queue=self.queue or earlier.queue,
+            overwrite=self.overwrite or earlier.overwrite,
+            exact=self.exact or earlier.exact,
+        )
 
 
 class RestoreAllDocument(Struct, frozen=True, kw_only=True):
@@ -46,20 +49,18 @@ class RestoreAllDocument(Struct, frozen=True, kw_only=True):
     backup: Backup | None  # None after --cancel, and in a dry run that cannot read the storage.
     databases: list[str] = []  # Those that were loaded.
     set_aside: list[str] = []  # The folders with the data that was replaced.
+    set_aside_names: list[str] = []  # Their names, for `restore USER --backup`.
+    exact: bool = False
+    newer_mails: int | None = None  # The plan's estimate of the mails that the backup lacks. None in a repeated run.
+    carried_over: int = 0  # The mails that were added to restored mailboxes. Newer mailboxes stay as a whole.
+    removed: int = 0  # The mails that --exact has left in the set-aside folders.
+    given_up: int = 0  # About this many newer mails were deleted by --overwrite. The exit code is then 1.
+    lost: list[LostMail] = []  # What is intact neither in the backup nor in the former store. The exit code is then 1.
+    problems: list[str] = []  # What else has failed. The exit code is then 1.
     discarded: bool = False  # True if --overwrite has deleted the former mail.
     queue_on_hold: bool = False  # True if the backup's queued mail was put on hold.
-    unpacked: str = ""  # The folder with the backup's /etc.
+    unpacked: str = ""  # The folder with the files of the backup's /etc that are not private.
     outage_ms: int | None = None
     warnings: list[str]
     failures: list[str] = []  # The services that did not start afterwards. The exit code is then 1.
     commands: list[str] = []  # On a bare machine, what to run next.
-
-
-def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
-    found = [CLIENTS_WARNING, *manifest.warnings()]
-    if not backup.good:
-        found.append(f"This backup is incomplete: {'; '.join(manifest.problems) or 'it lacks files'}")
-    namespaces = (namespace for user in manifest.users.values() for namespace in user.namespaces)
-    if any(namespace["mail_driver"] == "mbox" for namespace in namespaces):
-        found.append(MBOX_WARNING)
-    return found

@@ -14,16 +14,20 @@ from hamail.admin.mail_store.store import choose_group
 from hamail.admin.procedure.model import Context
 from hamail.admin.restore.bare import BareRestore
 from hamail.admin.restore.pair import CancelledRestore, PairRestore
-from hamail.admin.restore.request import CLIENTS_WARNING, RestoreAllDocument, RestoreRequest
+from hamail.admin.restore.preparation import CLIENTS_WARNING
+from hamail.admin.restore.request import RestoreAllDocument, RestoreRequest
+from hamail.admin.set_aside.entries import KEPT_DAYS
 from hamail.cli.app import App, ExitCode, stack_decorators
 from hamail.cli.procedures import run_procedure, show_plan
+from hamail.cli.views.text_formatting import pluralize
 from hamail.core.wording.render import format_elapsed
 
 SCHEMA = "restore-all"
 
 restore_all_options = stack_decorators(
     click.option("--queue", is_flag=True, help="With --all: put the backup's deferred and held mail on hold."),
-    click.option("--overwrite", is_flag=True, help="With --all: delete the present data if it cannot be set aside."),
+    click.option("--exact", is_flag=True, help="With --all: set newer mail aside instead of carrying it over."),
+    click.option("--overwrite", is_flag=True, help="With --all: delete present files if there is no room for both."),
     click.option("--cancel", is_flag=True, help="With --all: give up an unfinished restore, and serve what is there."),
     click.option(
         "--secret",
@@ -54,7 +58,16 @@ def restore_all(app: App, *, dry_run: bool, yes: bool, cancel: bool, **options: 
         _print_result(app, done)
     if done.failures:
         app.warn([*done.failures, "hamail keeps trying to start the services. See: hamailctl status"])
+    app.warn(_shortfalls(done))
+    if done.failures or _shortfalls(done):
         raise SystemExit(int(ExitCode.FAILED))
+
+
+def _shortfalls(done: RestoreAllDocument) -> list[str]:
+    lines = [*(f"Lost: {mail}" for mail in done.lost), *done.problems]
+    if done.given_up:
+        lines.append(f"About {pluralize(done.given_up, 'mail')} that the backup lacks had to be deleted to make room.")
+    return lines
 
 
 def _choose_procedure(
@@ -75,18 +88,29 @@ def _print_result(app: App, done: RestoreAllDocument) -> None:
     app.warn(warning for warning in done.warnings if warning != CLIENTS_WARNING)
     if done.failures:
         app.print("The mail is restored, but not all services have started.", "bold red")
+    elif _shortfalls(done):
+        app.print("The backup is restored, but not everything could be brought back.", "bold red")
     else:
         outage = format_elapsed(done.outage_ms or 0)
         app.print(f"The mail is restored. This run kept it down for {outage}.", "bold green")
-    what = "The former mail was deleted. What else was replaced" if done.discarded else "What was replaced"
-    for folder in done.set_aside:
-        app.print(f"{what} is in {folder}. It is not backed up; remove it when you are sure.")
+    if done.exact:
+        app.print(f"Removed from the mailboxes: {pluralize(done.removed, 'mail')} that the backup lacks.")
+    else:
+        app.print(f"Carried over into the restored mailboxes: {pluralize(done.carried_over, 'newer mail')}.")
+    for name in done.set_aside_names:
+        app.print(f"What was replaced is set aside for {KEPT_DAYS} days. To get a user's mail from it:")
+        app.print(f"  hamailctl restore USER --backup {name}")
     if done.queue_on_hold:
         app.print("The restored queue is on hold. See it with mailq, and release a mail with postsuper -H ID.")
 
 
 def _print_next_steps(app: App, done: RestoreAllDocument, secret: Path) -> None:
-    app.print(f"This machine is restored. The old /etc and other files are in {done.unpacked}.", "bold green")
+    app.warn(done.warnings)
+    if _shortfalls(done):
+        app.print("This machine is restored, but not everything could be brought back.", "bold red")
+    else:
+        app.print("This machine is restored.", "bold green")
+    app.print(f"The old /etc is in {done.unpacked}, without its private files.")
     if not done.commands:
         app.print("It is ready for hamailctl init or join.")
         return

@@ -1,9 +1,13 @@
 """A pair with mail, a queue, databases and backups, and the changes that a restore has to undo."""
 
+import hashlib
 import os
+import re
 import shutil
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +15,7 @@ from tests.cluster.backups import Backups, serving
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab import ordinary, profile
 from tests.lab.clients import Folder, message
+from tests.lab.image import SOURCE
 from tests.lab.lab import Lab, Missing
 from tests.lab.node import Node
 from tests.lab.ordinary import until
@@ -45,6 +50,7 @@ class Site(Backups):
     """A pair that was an ordinary server, with what its users see."""
 
     profile: Profile
+    newer: list[str]  # The digests of the mails that are newer than the backup, and that a restore must carry over.
 
     def folders(self) -> dict[str, Folder]:
         return ordinary.clients(self.lab, self.profile, floating=True)[0].folders(self.profile.users[0])
@@ -100,6 +106,7 @@ def machines(lab: Lab, chosen: Profile, folder: Path, storage: str = "lun") -> I
         with serving(lab, folder) as server:
             site = Site(lab, server)
             site.profile = chosen
+            site.newer = []
             yield site
     except Missing as error:
         missing(error)
@@ -137,14 +144,74 @@ def damage(site: Site) -> int:
     site.active.run(["doveadm", "expunge", "-u", site.profile.users[0], "mailbox", "Sent", "all"])
     site.sql("webmail", "DELETE FROM contacts")
     site.sql("mail", f"DELETE FROM users WHERE email = '{site.profile.users[1]}'")
+    site.newer.append(site.folders()["INBOX"].mails[uid].digest)
     return uid
 
 
 def check(site: Site, mails: dict, contacts: str, seen_uid: int) -> None:
-    assert mails_of(site.folders()) == mails
+    now = site.folders()
+    inbox = now["INBOX"].mails
+    newer = [inbox.pop(uid).digest for uid in inbox.keys() - mails["INBOX"][2].keys()]
+    assert mails_of(now) == mails
+    assert sorted(newer) == sorted(site.newer)
     assert site.contacts() == contacts
     assert site.folders()["INBOX"].uidnext > seen_uid
     assert ordinary.clients(site.lab, site.profile, floating=True)[0].folders(site.profile.users[1])
+
+
+@contextmanager
+def sending(site: Site) -> Iterator[None]:
+    """Send mail during the block, until the first is acknowledged after it. Then wait until all of it is delivered."""
+    client = ordinary.clients(site.lab, site.profile, floating=True)[0]
+    recipient = address(site.profile.users[0])
+    acknowledged = []
+    ended = threading.Event()
+
+    def send() -> None:
+        while not ended.wait(0.5):
+            subject = f"sent-{os.urandom(6).hex()}"
+            with suppress(OSError):  # This includes the errors of SMTP.
+                client.send(25, "friend@client.lab", recipient, message("friend@client.lab", recipient, subject))
+                acknowledged.append(subject)
+
+    def delivered() -> dict[str, list[str]]:
+        with client.imap(site.profile.users[0]) as imap:
+            imap.select("INBOX", readonly=True)
+            texts = [part[1] for part in imap.uid("FETCH", "1:*", "BODY.PEEK[]")[1] if isinstance(part, tuple)]
+        found = {}
+        for text in texts:
+            for subject in re.findall(r"Subject: (sent-\w+)", text.decode(errors="replace")):
+                found.setdefault(subject, []).append(hashlib.sha256(text).hexdigest())
+        return found
+
+    def has_all() -> bool:
+        site.active.run("postqueue -f", check=False)
+        return delivered().keys() >= set(acknowledged)
+
+    with ThreadPoolExecutor(1) as pool:
+        sender = pool.submit(send)
+        try:
+            yield
+            count = len(acknowledged)
+            until(lambda: len(acknowledged) > count, "mail is accepted")
+        finally:
+            ended.set()
+            sender.result()
+    until(has_all, "all acknowledged mail is delivered")
+    found = delivered()
+    print(f"{len(acknowledged)} mails were acknowledged")
+    assert all(len(digests) == 1 for digests in found.values())
+    site.newer += [digest for (digest,) in found.values() if digest not in site.newer]
+
+
+def follow(node: Node, heading: str) -> None:
+    """Run the commands of a section of the manual's page about recovery."""
+    section = (SOURCE / "docs/recovery.md").read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+    commands = re.findall(r"(?m)^n\d# (.*)", section)
+    assert commands
+    for shown in commands:
+        command = shown.replace("/dev/mapper/mail", "/dev/lun").replace("mkfs.ext4", "mkfs.ext4 -F -i 4096")
+        print(node.run(command + " --yes" * command.startswith("hamailctl"), timeout_s=300).stdout)
 
 
 def begin_restore(node: Node) -> None:

@@ -18,9 +18,11 @@ from tests.cluster.backup.restored_pair import (
     check,
     damage,
     first_advice,
+    follow,
     machines,
     mails_of,
     pair,
+    sending,
 )
 from tests.cluster.conftest import SAY
 from tests.lab import ordinary
@@ -57,11 +59,27 @@ def test_a_running_pair_goes_back_to_its_backup(name: str, storage: str, tmp_pat
         assert site.until_whole()["epoch"] == epoch
         assert ordinary.waiting(site.active, site.profile) == [(ordinary.DEFERRED, "deferred")]
         site.active.run(f"grep -rq 'Subject: newer' {done['set_aside'][0]} && test -f {done['unpacked']}/etc/passwd")
+        assert site.active.run("find /var/backups/hamail-restore -name shadow -o -name secrets").stdout == ""
         site.ctl("backup run")
         assert ".hamail-restore" not in site.restic("ls latest /srv --recursive")
         site.switch_over()
         check(site, mails, contacts, uid)
         assert site.deliver("afterwards") > uid
+
+
+def test_drbd_and_a_database_are_restored_onto_a_new_file_system(tmp_path: Path) -> None:
+    with pair("postgresql", tmp_path, "drbd-empty") as site:
+        mails, contacts, node = mails_of(site.folders()), site.contacts(), site.active
+        uid = damage(site)
+        site.sql("mail", "INSERT INTO users (email) VALUES ('newer@example.test')")
+        site.ctl("stop mail --yes")
+        site.newer.clear()
+        with sending(site):
+            follow(node, "A new file system on DRBD")
+        check(site, mails, contacts, uid)
+        site.switch_over()
+        check(site, mails, contacts, uid)
+        assert "newer@" in site.active.run("cd /; runuser -u postgres -- psql mail -c 'SELECT * FROM users'").stdout
 
 
 def test_a_restore_with_a_database_is_finished_after_a_kill(tmp_path: Path) -> None:
@@ -76,7 +94,7 @@ def test_a_restore_with_a_database_is_finished_after_a_kill(tmp_path: Path) -> N
         assert ordinary.waiting(node, site.profile) == [(ordinary.DEFERRED, "hold")]
 
 
-def test_without_room_the_present_mail_goes_only_with_consent(tmp_path: Path) -> None:
+def test_without_room_present_files_go_only_with_consent(tmp_path: Path) -> None:
     with pair("maildir", tmp_path) as site:
         node = site.active
         attachment = "0" * 32  # With such a name, the snapshot links the file instead of copying it.
@@ -162,6 +180,7 @@ def test_three_new_machines_become_the_lost_pair(name: str, tmp_path: Path) -> N
         follow_the_manual(site)
         print(f"a healthy pair with {MAILS} more mails after {time.monotonic() - began_s:.0f} s")
         check(site, mails, contacts, uid)
+        assert site.active.run("find /var/backups/hamail-restore -name shadow -o -name secrets").stdout == ""
         assert old < {one["id"] for one in json.loads(site.restic("snapshots --json"))}
         site.switch_over()
         check(site, mails, contacts, uid)

@@ -29,7 +29,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def restores_done(node: Node) -> int:
-    return len(node.run("ls -d /srv/mail/.hamail-restore/2*").stdout.split())
+    return len(node.run("ls -d /srv/mail/.hamail-set-aside/2*").stdout.split())
 
 
 def test_a_command_that_comes_too_late_to_follow_begins_no_second_restore(site: Site) -> None:
@@ -83,7 +83,7 @@ def test_of_two_restores_at_once_one_is_refused(site: Site) -> None:
     assert sorted(run.result().returncode for run in runs) == [DONE, REFUSED], [run.result() for run in runs]
     site.until_whole()
     assert [node.generation for node in nodes] == boots
-    assert mails_of(site.folders()) == site.saved
+    check(site, site.saved, "", 0)
 
 
 def test_after_a_takeover_the_advice_still_leads_to_the_mail(site: Site) -> None:

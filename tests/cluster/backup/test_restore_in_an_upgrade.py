@@ -23,7 +23,7 @@ rename = pathlib.Path.rename
 
 def rename_and_die(path, target):
     done = rename(path, target)
-    if "storage" in done.parts and any(done.rglob("cur")):
+    if {"storage", ".hamail-set-aside"} & set(done.parts) and any(done.rglob("cur")):
         os.kill(os.getpid(), signal.SIGKILL)
     return done
 

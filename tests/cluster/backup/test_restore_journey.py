@@ -25,12 +25,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield made
 
 
-def set_aside(site: Site) -> int:
-    """Return how many mails that were newer than the backup are kept on the storage."""
-    found = site.active.run("grep -rl --exclude='dovecot*' 'Subject: newer' /srv/mail/.hamail-restore/2*")
-    return len(found.stdout.splitlines())
-
-
 def is_heard(site: Site, name: str, *, by: str) -> bool:
     return any(view["alive"] for view in site.lab.status(by)["nodes"] if view["name"] == name)
 
@@ -41,6 +35,8 @@ def test_a_user_gets_deleted_mail_back(site: Site) -> None:
     site.active.run(["doveadm", "expunge", "-u", user, "mailbox", "Sent", "all"])
     assert site.ctl_json(f"restore {user} --yes")["restored"] == sent > 0
     assert sum(len(folder.mails) for name, folder in site.folders().items() if "Sent" in name) == sent
+    site.ctl("restore --all --exact --yes")
+    check(site, site.saved, "", 0)
 
 
 def test_a_full_restore_outlives_its_login_session(site: Site) -> None:
@@ -55,7 +51,6 @@ def test_a_full_restore_outlives_its_login_session(site: Site) -> None:
     assert site.lab.status(node.name)["unfinished"] == []
     check(site, site.saved, "", uid)
     assert ordinary.waiting(node, site.profile) == [(ordinary.DEFERRED, "deferred")]
-    assert set_aside(site) == 1
     assert site.until_whole()["owner"] == node.name
 
 
@@ -70,7 +65,6 @@ def test_after_a_power_cut_the_first_advice_finishes_it_on_the_other_node(site: 
     if not node.powered:
         site.lab.on(node.name)
     site.until_whole()
-    assert set_aside(site) == 2
     until(lambda: site.lab.status(node.name)["unfinished"] == [], "the returned node has no unfinished work")
 
 
@@ -91,7 +85,6 @@ def test_nothing_starts_the_services_on_a_half_replaced_store(site: Site) -> Non
     site.ctl(f"unban mail {site.spare.name}", code=3, node=node)
     node.run(f"{first_advice(site, node)} --yes", timeout_s=300)
     check(site, site.saved, "", uid)
-    assert set_aside(site) == 3
 
 
 def test_a_stopped_group_is_restored(site: Site) -> None:

@@ -7,21 +7,25 @@ from types import SimpleNamespace
 import msgspec
 
 from hamail.admin.backup import whole_backup
+from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
 from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store import store as mail_store
 from hamail.admin.mail_store.users import User
-from hamail.admin.restore import bare, pair, preparation
+from hamail.admin.restore import bare, carry_over, making_room, new_disk, node_files, pair, preparation
 from hamail.admin.restore.journal import WORK, Journal
 from hamail.admin.restore.request import RestoreRequest
 from hamail.admin.restore.storage import StorageSwap
+from hamail.admin.set_aside import entries
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.state import TimedSetting
 from hamail.core.model.unfinished_work import RESTORE_REASON_OF_0_3_0
+from hamail.services.backup import settings as backup_settings
 from hamail.services.drbd import state as notes
 from hamail.services.filesystem import restore_detection
 from hamail.system import holds
+from hamail.system.errors import SetupError
 from hamail.system.programs import Result
 from tests.unit.admin.backup.room import CLUSTER
 from tests.unit.admin.setup.kit import Bench, layout, make_bench
@@ -29,7 +33,9 @@ from tests.unit.procedures.held_cluster import HeldCluster, mail_group
 from tests.unit.procedures.kit import Scene, files_in, in_another_process, kill_point
 
 SAVED = {"anna/cur/1": b"saved for anna", "bert/cur/2": b"saved for bert"}
-PRESENT = {"anna/cur/3": b"newer for anna", "bert/cur/4": b"newer for bert"}
+NEWER = {"anna/cur/3": b"newer for anna", "bert/cur/4": b"newer for bert"}
+NEWER_USER = {"dave/cur/7": b"newer user", "dave/dovecot-uidvalidity": b"1"}
+PRESENT = {"bert/cur/2": b"saved for bert"} | NEWER | NEWER_USER
 QUEUED = {"queue/deferred/WAITING": b"acknowledged"}
 SAVED_QUEUE = {"queue/deferred/SENT": b"sent since the backup"}
 MAIL_SERVERS = {"postfix", "dovecot"}
@@ -46,16 +52,25 @@ def backup(digit: str, **more) -> Backup:
     return Backup(id=digit * 64, at_ms=int(digit) * 1000, **fields)
 
 
+def user_in(home: Path) -> User:
+    space = {"mail_driver": "maildir", "mail_path": str(home), "separator": "/"}
+    return User(uid=5000, gid=5000, home=str(home), paths=[str(home)], namespaces=[space])
+
+
 class MemoryRepository(Repository):
     """`trees` has the mail of each backup. `choose` is the real one."""
 
     address = "memory"
 
     def __init__(self, mount: Path):
-        anna = User(uid=5000, gid=5000, home=str(mount / "anna"), paths=[])
+        users = {name: user_in(mount / name) for name in ("anna", "bert")}
         self.saved = Manifest(
-            cluster="mail-pair", group="mail", mounts=[str(mount)], users={"anna": anna}, queues=[f"{mount}/queue"]
+            cluster="mail-pair", group="mail", mounts=[str(mount)], users=users, queues=[f"{mount}/queue"]
         )
+        self.unreadable = []
+        self.has_met_damage = False
+        self.lost = []  # The names in `trees` that are damaged.
+        self.configuration = CLUSTER
         self.listed = [backup("1")]
         self.trees = {"1" * 64: SAVED | SAVED_QUEUE}
         self.dump = b"saved rows"
@@ -76,16 +91,26 @@ class MemoryRepository(Repository):
     def totals(self, _backup):
         return self.size, 0
 
-    def check(self, _turn):
+    def files(self, chosen, _paths):
+        return {str(self._own / TREE / name): len(content) for name, content in self.trees.get(chosen.id, {}).items()}
+
+    def find_damage(self, _turn):
         if self.error:
             raise self.error
+        return Damage(lost={each.id: [self._own / TREE / name for name in self.lost] for each in self.listed})
 
     def restore(self, chosen, paths, target):
         own = target / self._own.relative_to("/")
-        write(own, {f"{DUMPS}/db.sql": self.dump, CONFIGURATION: CLUSTER.encode()})
-        if self._own in paths:
-            self.check(None)
-            write(own / TREE, self.trees[chosen.id])
+        write(own, {f"{DUMPS}/db.sql": self.dump, CONFIGURATION: self.configuration.encode()})
+        if self._own not in paths:
+            write(target, {"etc/hosts": b"public", "etc/shadow": b"canary"})
+            (target / "etc/shadow").chmod(0o600)
+            return []
+        lost = self.find_damage(None).lost_in(chosen)
+        write(own / TREE, self.trees[chosen.id])
+        for name in self.lost:
+            (own / TREE / name).unlink()
+        return lost
 
 
 class Database:
@@ -100,6 +125,15 @@ class Database:
         if not self.can_dump:
             raise RepositoryError("other", "the dump has failed")
         yield self.rows
+
+    def rows_script(self):
+        return self.script()
+
+    def add_rows(self, file):
+        self._scene.require_mail_stopped()
+        kill_point()
+        if not self.rows.endswith(file.read_bytes()):
+            self.rows += b" + " + file.read_bytes()
 
     def load(self, file):
         self._scene.require_database()
@@ -121,11 +155,14 @@ class RestoreScene(Scene):
         self.free_bytes = 1 << 30
         patch.setattr(notes, "PERSISTENT_FOLDER", folder / "notes")
         patch.setattr(whole_backup, "FILES", folder / "files")
+        patch.setattr(node_files, "IN_MEMORY", folder / "memory")
+        patch.setattr(mail_store, "RUN", folder / "run")
         patch.setattr(whole_backup, "spare_bytes", lambda _: self.free_bytes)
         patch.setattr(sql_scripts, "server", lambda *_: self.database)
         patch.setattr(databases, "live_folders", lambda _: [])
-        for name in ("swap", "discard"):
-            patch.setattr(StorageSwap, name, self._only_with_mail_stopped(getattr(StorageSwap, name)))
+        patch.setattr(StorageSwap, "swap", self._only_with_mail_stopped(StorageSwap.swap))
+        for name in ("delete_twins", "discard"):
+            patch.setattr(making_room, name, self._only_with_mail_stopped(getattr(making_room, name)))
 
     def _only_with_mail_stopped(self, change):
         def checked(*arguments):
@@ -148,7 +185,12 @@ class RestoreScene(Scene):
         return {f"queue/{name}": content for name, content in files_in(self.mount / "queue").items()}
 
     def set_aside(self):
-        return set(files_in(self.mount / WORK, ignoring=("unpacked",)).values())
+        found = [files_in(self.mount / name, ignoring=("unpacked",)) for name in (WORK, entries.FOLDER)]
+        return {content for files in found for content in files.values()}
+
+    def secrets_left(self):
+        found = files_in(whole_backup.FILES) | files_in(node_files.IN_MEMORY)
+        return [name for name, content in found.items() if content == b"canary"]
 
 
 class OnAPair(RestoreScene):
@@ -166,16 +208,38 @@ class OnAPair(RestoreScene):
         self.machine = Bench(folder / "machine")
         self.machine.said[("postconf",)] = (0, f"queue_directory = {self.mount}/queue\n")
         self.machine.said[("postsuper",)] = (0, "")
-        patch.setattr(mail_store, "RUN", folder / "run")
         patch.setattr(mail_store, "trusted_path", lambda _: None)
         patch.setattr(mail_store, "join_group", lambda _: None)
         patch.setattr(mail_store, "mounted_at", lambda _: SimpleNamespace(fstype="ext4", device=0, source="disk"))
         patch.setattr(pair, "ETC", folder / "etc")
+        self.disk = "ext4"
+        patch.setattr(new_disk, "resolve_device", lambda device: (device, ""))
+        patch.setattr(new_disk, "uuid_and_fstype", lambda _: ("", self.disk))
+        self.accounts = {}  # What Dovecot lists.
+        for module in (pair, carry_over):
+            patch.setattr(module, "present_users", lambda _: self.accounts)
+        patch.setattr(carry_over.CarryOver, "_carry_from", lambda _, *arguments: self.carry_from(*arguments))
         for module in (pair, preparation):
             patch.setattr(module, "open_repository", lambda *_: self.repository)
 
     def make(self, context):
         return self.procedure(context, self.request)
+
+    def carry_from(self, entry, _candidate, carried, losses):
+        """Do what Dovecot does: it adds one mail after the other."""
+        if "dovecot" not in self.cluster.running:
+            raise SetupError("Dovecot does not run")
+        for name, content in files_in(entry.tree(self.mount) / carried.name).items():
+            if not (self.mount / carried.name / name).exists() and not self.request.exact:
+                kill_point()
+                with in_another_process():
+                    write(self.mount / carried.name, {name: content})
+                carried.added += 1
+        return losses
+
+    @property
+    def expected(self):
+        return SAVED if self.request.exact else SAVED | PRESENT
 
     def require_mail_stopped(self):
         super().require_mail_stopped()
@@ -187,7 +251,7 @@ class OnAPair(RestoreScene):
             self.require_whole_store()
 
     def require_whole_store(self):
-        if self.mail() == SAVED:
+        if self.mail().items() >= SAVED.items():
             assert restore_detection.needs_uid_raise(str(self.mount))
         else:
             assert self.mail() == PRESENT
@@ -200,7 +264,7 @@ class OnAPair(RestoreScene):
         self.cluster.react()
         if self.cluster.running & MAIL_SERVERS:
             self.require_whole_store()
-        else:
+        if not self.cluster.running & MAIL_SERVERS or self.mail() not in (PRESENT, self.expected):
             assert self.cluster.unfinished, "status must name the work"
         self.disturb()
         self.cluster.react()
@@ -211,11 +275,21 @@ class OnAPair(RestoreScene):
 
     def verify(self):
         assert self.cluster.is_free
-        assert self.mail() == SAVED
+        assert self.mail() == self.expected
+        assert self.secrets_left() == []
         assert self.queue() == QUEUED
         assert not (self.mount / holds.RESTORE_JOURNAL).exists()
         assert not (self.mount / WORK / "unpacked").exists()
         self.verify_former_mail()
+
+    def verify_former_mail(self):
+        assert self.set_aside() >= {*NEWER.values(), PRESENT["bert/cur/2"]}
+
+
+class Exact(OnAPair):
+    """The newer mail and the newer user are set aside."""
+
+    request = RestoreRequest(group="mail", exact=True)
 
     def verify_former_mail(self):
         assert self.set_aside() >= set(PRESENT.values())
@@ -235,17 +309,14 @@ class FinishedOnTheOtherNode(OnAPair):
 
 
 class Overwriting(OnAPair):
-    """There is no room for both, so the present mail is deleted first."""
+    """There is no room for both, so the present mail that the backup has too is deleted first."""
 
     request = RestoreRequest(group="mail", overwrite=True)
 
     def __init__(self, folder, patch):
         super().__init__(folder, patch)
         self.repository.size = 5000
-        patch.setattr(whole_backup, "spare_bytes", lambda _: 10_000 - 4096 * len(self.mail()))
-
-    def verify_former_mail(self):
-        pass
+        patch.setattr(whole_backup, "spare_bytes", lambda _: 4096 * (len(PRESENT) + 1 - len(self.mail())))
 
 
 class WithADatabaseAndTheQueue(OnAPair):
@@ -266,7 +337,7 @@ class WithADatabaseAndTheQueue(OnAPair):
 
     def require_whole_store(self):
         super().require_whole_store()
-        assert self.database.rows == (b"saved rows" if self.mail() == SAVED else b"newer rows")
+        assert self.database.rows == (b"newer rows" if self.mail() == PRESENT else b"saved rows + newer rows")
 
     def queue(self):
         found = super().queue()
@@ -275,7 +346,7 @@ class WithADatabaseAndTheQueue(OnAPair):
 
     def verify_former_mail(self):
         super().verify_former_mail()
-        assert self.database.rows == b"saved rows"
+        assert self.database.rows == b"saved rows + newer rows"
         assert (self.mount / "db/table").read_bytes() == b"live table"
 
 
@@ -307,14 +378,18 @@ def leave_as_0_3_0_would(scene: OnAPair) -> None:
         unpacked=True,
     )
     stored = msgspec.to_builtins(journal)
-    del stored["uses_mark"], stored["overwrite"]
+    released = ("backup", "manifest", "repository", "stamp", "untouched", "unpacked")
+    stored = {key: stored[key] for key in released}
+    write(whole_backup.FILES / journal.stamp, {"etc/shadow": b"canary"})
+    (whole_backup.FILES / journal.stamp / "etc/shadow").chmod(0o600)
     swap = StorageSwap(journal)
     swap.make_folders()
     write(scene.mount, {holds.RESTORE_JOURNAL: msgspec.json.encode(stored), holds.OLDER_DATA_MARK: b""})
     tree = swap.unpacked(scene.mount) / TREE
     write(tree, SAVED)
-    (swap.aside(scene.mount) / "storage").mkdir(parents=True)
-    (scene.mount / "anna").rename(swap.aside(scene.mount) / "storage/anna")
+    aside = scene.mount / WORK / journal.stamp / "storage"
+    aside.mkdir(parents=True)
+    (scene.mount / "anna").rename(aside / "anna")
     (tree / "anna").rename(scene.mount / "anna")
     scene.repository.listed.append(backup("2"))
     scene.repository.trees["2" * 64] = SAVED
@@ -353,6 +428,7 @@ class Cancelled(OnAPair):
         assert self.cluster.is_free
         assert self.mail() == self._before
         assert PRESENT["anna/cur/3"] in self.set_aside()
+        assert self.secrets_left() == []
 
 
 class OnABareMachine(RestoreScene):
@@ -369,7 +445,8 @@ class OnABareMachine(RestoreScene):
         self.done = set()
         self.repository.add_dump("replicated")
         patch.setattr(bare, "FileLayout", lambda: layout(folder / "machine"))
-        patch.setattr(bare, "read_secret", lambda _: {})
+        patch.setattr(bare, "read_secret", lambda _: {"RESTIC_PASSWORD": "given"})
+        patch.setattr(backup_settings, "SECRETS", folder / "secrets")
         patch.setattr(bare, "Repository", lambda *_: self.repository)
         patch.setattr(bare, "installed_packages", lambda: {"postfix"})
         patch.setattr(bare, "OldMachine", lambda *_: self._old_machine())
@@ -414,6 +491,8 @@ class OnABareMachine(RestoreScene):
     def verify(self):
         assert self.mail() == SAVED
         assert self.queue() == {}
+        assert self.secrets_left() == []
+        assert not (self.mount / holds.RESTORE_JOURNAL).exists()
         assert (self.mount / "queue/hold").is_dir()
         assert self.done == {"stop", "accounts", "settings", "links", "uids"}
         assert self.database.rows == b"saved rows"

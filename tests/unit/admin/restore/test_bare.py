@@ -12,18 +12,20 @@ from msgspec.structs import replace
 
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.mail_store.users import User
-from hamail.admin.restore import new_cluster, old_machine
+from hamail.admin.restore import bare, new_cluster, old_machine
 from hamail.admin.restore.old_machine import OldMachine
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.services.backup.settings import secret_file
 from hamail.services.filesystem import claim_file
 from hamail.services.filesystem.setup import Storage
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.programs import Result
+from tests.unit.admin.backup.pair import backup_resource
 from tests.unit.admin.restore.test_pair import assert_refused
 from tests.unit.admin.setup.kit import Bench
 from tests.unit.api.fake import SPEC
 from tests.unit.procedures.kit import files_in
-from tests.unit.procedures.restore_scenes import PRESENT, OnABareMachine, backup, write
+from tests.unit.procedures.restore_scenes import PRESENT, SAVED, OnABareMachine, backup, write
 
 
 @pytest.fixture
@@ -68,11 +70,35 @@ def test_a_shared_repository_needs_a_choice(scene):
     assert_refused(scene)
 
 
-def test_a_damaged_dump_is_noticed_before_mail_is_stopped(scene):
+def test_a_damaged_dump_is_named_and_costs_no_mail(scene):
     scene.repository.dump = b"damaged"
+    assert len(scene.run().problems) == 1
+    assert (scene.mail(), scene.database.rows) == (SAVED, b"newer rows")
+
+
+def test_a_backup_after_a_sharp_drop_is_refused(scene):
+    scene.repository.listed = [backup("1", mails=100, is_protected=True), backup("2", mails=1)]
+    assert_refused(scene)
+
+
+def test_a_backup_without_mailboxes_is_refused(scene, monkeypatch):
+    monkeypatch.setattr(bare, "installed_packages", lambda: {"dovecot-core"})
+    scene.repository.saved.packages.append("dovecot-core")
+    scene.repository.saved.users.clear()
+    assert_refused(scene)
+
+
+def test_a_failure_leaves_no_secrets(scene):
+    scene.repository.error = SetupError("unreachable")
     with pytest.raises(HamailError):
         scene.run()
-    assert scene.done == set()
+    assert scene.secrets_left() == []
+
+
+def test_the_given_secret_becomes_that_of_the_repository(scene):
+    scene.repository.configuration += backup_resource()
+    scene.run()
+    assert "given" in secret_file("backup").read_text()
 
 
 def test_the_present_databases_are_kept(scene):
@@ -154,6 +180,6 @@ def test_settings_and_secrets_are_installed_and_the_replaced_files_are_kept(old,
     saved = {"main.cf": b"old", "fstab": b"old", "hamail/secrets/pdu": b"old", "hamail/secrets/drbd.mail": b"old"}
     write(old.root / inside / "etc", saved)
     write(new, {"etc/main.cf": b"new"})
-    assert old.install_settings(Bench(tmp_path)) == [str(new / "etc/lost")]
+    assert old.install_settings(Bench(tmp_path), old.root / "replaced") == [str(new / "etc/lost")]
     assert files_in(new / "etc") == {"main.cf": b"old", "hamail/secrets/pdu": b"old"}
     assert files_in(old.root / "replaced" / inside) == {"etc/main.cf": b"new"}

@@ -6,10 +6,12 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
+from hamail.admin.backup import whole_backup
 from hamail.admin.backup.repository import RepositoryError
 from hamail.admin.mail_store import databases
+from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
-from hamail.admin.restore import pair
+from hamail.admin.restore import carry_over, mending, pair
 from hamail.admin.restore.journal import WORK
 from hamail.core.model.state import Maintenance, NodeState, Phase, TimedSetting
 from hamail.core.model.unfinished_work import as_reason
@@ -17,7 +19,7 @@ from hamail.system import holds
 from hamail.system.errors import HamailError
 from tests.unit.procedures import restore_scenes as scenes
 from tests.unit.procedures.kit import Console, Killed, files_in
-from tests.unit.procedures.restore_scenes import PRESENT, SAVED, backup, write
+from tests.unit.procedures.restore_scenes import NEWER, PRESENT, SAVED, backup, write
 
 BY_HAND = TimedSetting(since=1, since_ms=1, actor="root", reason="new disk")
 OTHER_MAIL = {"anna/cur/9": b"other", "bert/cur/9": b"other"}
@@ -96,7 +98,7 @@ def test_a_disk_that_fills_up_while_unpacking_is_no_consent(scene):
     def restore(chosen, paths, target):
         if target.name == "unpacked":
             raise RepositoryError("full", "no room")
-        scene.repository.restore_everything(chosen, paths, target)
+        return scene.repository.restore_everything(chosen, paths, target)
 
     scene.repository.restore = restore
     assert_refused(scene)
@@ -141,8 +143,7 @@ def test_another_backup_takes_the_place_of_an_unfinished_restore(scene, choice, 
     scene.repository.trees["2" * 64] = OTHER_MAIL
     scene.require_whole_store = lambda: None
     assert code_of(scene, **choice) == ExitCode.DONE
-    assert scene.mail() == OTHER_MAIL
-    assert scene.set_aside() >= set(PRESENT.values())
+    assert scene.mail().items() >= (OTHER_MAIL | PRESENT).items()
 
 
 def test_mail_that_arrives_after_the_start_survives_the_repetition(scene):
@@ -150,7 +151,7 @@ def test_mail_that_arrives_after_the_start_survives_the_repetition(scene):
     write(scene.mount, {"anna/cur/5": b"arrived"})
     scene.cluster.failing = {"postfix"}
     scene.run()
-    assert scene.mail() == SAVED | {"anna/cur/5": b"arrived"}
+    assert scene.mail() == scene.expected | {"anna/cur/5": b"arrived"}
     assert scene.cluster.is_free
 
 
@@ -162,8 +163,128 @@ def test_a_service_that_does_not_stop_keeps_the_mail_in_place(scene):
 
 def test_a_service_that_does_not_start_is_reported(scene):
     kill_before(scene, "_start_services")
+    scene.cluster.failing = {"postfix"}
+    assert scene.run().failures == ["postfix"]
+
+
+def test_without_dovecot_the_restore_stays_unfinished_until_the_mail_is_carried_over(scene):
+    kill_before(scene, "_start_services")
     scene.cluster.failing = {"dovecot"}
-    assert scene.run().failures == ["dovecot"]
+    assert code_of(scene) == ExitCode.FAILED
+    assert scene.cluster.unfinished
+    scene.cluster.failing = set()
+    scene.run()
+    scene.verify()
+
+
+def test_the_plan_counts_the_newer_mail(scene):
+    procedure = scene.make(scene.context())
+    runner.dry_run(procedure)
+    assert procedure.planned().newer_mails == len(NEWER) + 1
+
+
+def test_one_users_problem_is_named_and_does_not_stop_the_others(scene):
+    carry_from = scene.carry_from
+
+    def fail_for_anna(entry, candidate, carried, losses):
+        if carried.name == "anna":
+            raise OSError("broken")
+        return carry_from(entry, candidate, carried, losses)
+
+    scene.carry_from = fail_for_anna
+    (problem,) = scene.run().problems
+    assert "anna" in problem
+    assert scene.expected.keys() - scene.mail().keys() == {"anna/cur/3"}
+    assert NEWER["anna/cur/3"] in scene.set_aside()
+
+
+def test_a_mail_that_is_deleted_after_it_was_carried_over_stays_deleted(scene):
+    carry_from = scene.carry_from
+
+    def die_at_bert(entry, candidate, carried, losses):
+        if carried.name == "bert":
+            raise Killed
+        return carry_from(entry, candidate, carried, losses)
+
+    scene.carry_from = die_at_bert
+    with suppress(Killed):
+        scene.run()
+    (scene.mount / "anna/cur/3").unlink()
+    scene.carry_from = carry_from
+    assert scene.run().carried_over == 2
+    assert scene.expected.keys() - scene.mail().keys() == {"anna/cur/3"}
+
+
+def test_newer_mail_of_a_mailbox_that_nobody_owns_is_named(scene):
+    write(scene.mount, {"gone/cur/8": b"newer", "gone/dovecot-uidvalidity": b"1"})
+    scene.repository.trees["1" * 64] |= {"gone/dovecot-uidvalidity": b"1"}
+    (problem,) = scene.run().problems
+    assert str(scene.mount / "gone") in problem
+
+
+def test_an_account_that_the_restore_has_removed_is_named(scene, monkeypatch):
+    monkeypatch.setattr(pair, "present_users", lambda _: {"dave": scenes.user_in(scene.mount / "dave")})
+    monkeypatch.setattr(carry_over, "find_user", lambda *_: None)
+    (problem,) = scene.run().problems
+    assert "dave" in problem
+
+
+def test_a_backup_after_a_sharp_drop_must_be_named(scene):
+    scene.repository.listed = [backup("1", mails=100, is_protected=True), backup("2", mails=1)]
+    scene.repository.trees["2" * 64] = SAVED
+    assert_refused(scene)
+    assert code_of(scene, name="2" * 8) == ExitCode.DONE
+
+
+def test_a_drop_between_backups_without_counts_is_noticed(scene):
+    scene.repository.listed += [backup("2"), backup("3")]
+    scene.repository.trees = {"1" * 64: {f"anna/cur/{number}": b"mail" for number in range(20)}}
+    scene.repository.trees |= {digit * 64: {"anna/cur/new": b"mail"} for digit in "23"}
+    assert_refused(scene)
+
+
+def test_newer_backups_that_are_passed_over_are_named(scene):
+    scene.repository.listed += [backup("2", good=False), backup("3", is_in_future=True)]
+    done = scene.run()
+    assert done.backup == backup("1")
+    assert all(any(digit * 8 in warning for warning in done.warnings) for digit in "23")
+
+
+def test_a_disk_without_a_file_system_is_refused_before_anything_starts(build):
+    scene = build(scenes.OnAStoppedGroup)
+    scene.disk = ""
+    assert_refused(scene)
+    assert scene.cluster.orders == []
+
+
+def test_overwriting_spares_the_files_that_the_backup_has_lost(build, monkeypatch):
+    scene = build(scenes.Overwriting)
+    monkeypatch.setattr(mending, "mend", lambda *_: None)
+    scene.repository.lost = ["bert/cur/2"]
+    scene.require_whole_store = lambda: None
+    scene.run()
+    assert scene.mail() == scene.expected
+
+
+def test_overwriting_counts_the_newer_mail_that_it_has_to_give_up(build):
+    scene = build(scenes.Overwriting)
+    restore = scene.repository.restore
+
+    def restore_only_onto_an_empty_disk(chosen, paths, target):
+        if target.name == "unpacked" and scene.mail():
+            raise RepositoryError("full", "no room")
+        return restore(chosen, paths, target)
+
+    scene.repository.restore = restore_only_onto_an_empty_disk
+    assert scene.run().given_up == len(NEWER) + 1
+    assert scene.mail() == SAVED
+
+
+def test_a_restore_that_fails_leaves_no_secrets(scene):
+    scene.cluster.failing = {"dovecot"}
+    assert code_of(scene) == ExitCode.FAILED
+    assert scene.secrets_left() == []
+    assert b"public" in files_in(whole_backup.FILES).values()
 
 
 def test_the_queue_stays_even_if_the_backup_names_none(build):
@@ -201,6 +322,7 @@ def test_the_newest_state_of_a_database_is_kept_before_it_is_replaced(build):
     scene = build(scenes.WithADatabaseAndTheQueue)
     kill_before(scene, "_replace_mail")
     scene.database.rows = b"written while unpacking"
+    scene.require_whole_store = lambda: None
     scene.run()
     assert b"written while unpacking" in scene.set_aside()
 
@@ -223,14 +345,18 @@ def test_a_half_loaded_database_does_not_replace_the_dump_of_the_former_one(buil
 def test_a_database_that_cannot_be_kept_is_replaced_only_with_consent(build):
     scene = build(scenes.WithADatabaseAndTheQueue)
     scene.database.can_dump = False
+    scene.require_whole_store = lambda: None
     assert_refused(scene)
     assert code_of(scene, overwrite=True) == ExitCode.DONE
 
 
-def test_a_damaged_dump_changes_nothing(build):
+def test_a_damaged_dump_is_named_and_costs_no_mail(build):
     scene = build(scenes.WithADatabaseAndTheQueue)
     scene.repository.dump = b"damaged"
-    assert_refused(scene)
+    scene.require_whole_store = lambda: None
+    done = scene.run()
+    assert (done.databases, len(done.problems)) == ([], 1)
+    assert (scene.mail(), scene.database.rows) == (scene.expected, b"newer rows")
 
 
 def test_a_database_that_each_node_has_for_itself_is_left_alone(scene):
@@ -307,7 +433,7 @@ def test_the_plain_command_continues_with_the_backup_that_was_chosen(build, step
     kill_before(scene, step)
     scene.cluster.cut_power()
     assert code_of(scene, name="") == ExitCode.DONE
-    assert scene.mail() == SAVED
+    assert scene.mail() == scene.expected
 
 
 def rival_on_n2(scene, since):
@@ -336,7 +462,7 @@ def test_of_two_restores_that_begin_together_the_first_in_the_log_goes_on(build,
     scene.cluster.send_order = send_at_the_same_time
     assert code_of(scene) == code
     assert set(scene.cluster.group.bans) == (set() if code == ExitCode.DONE else {"n1"})
-    assert scene.mail() == (SAVED if code == ExitCode.DONE else PRESENT)
+    assert scene.mail() == (scene.expected if code == ExitCode.DONE else PRESENT)
 
 
 def test_a_group_that_has_failed_everywhere_is_restored(scene):

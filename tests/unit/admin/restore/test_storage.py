@@ -1,7 +1,6 @@
 """The files' part of `restore --all`, and the dumps' guards. tests/cluster/backup/test_restore_all.py has the rest."""
 
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,13 +8,16 @@ from types import SimpleNamespace
 import pytest
 
 from hamail.admin.backup import databases, whole_backup
-from hamail.admin.backup.manifest import FOLDER, TREE, Dump, Manifest
+from hamail.admin.backup.manifest import TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, RepositoryError
 from hamail.admin.backup.whole_backup import RoomGuard
-from hamail.admin.mail_store import sql_scripts
-from hamail.admin.restore import storage
+from hamail.admin.mail_store import room, sql_scripts
+from hamail.admin.mail_store.users import User
+from hamail.admin.restore import making_room, storage
 from hamail.admin.restore.journal import WORK, Journal, read_journal
+from hamail.admin.restore.newer_mail import SavedFiles
 from hamail.admin.restore.storage import StorageSwap
+from hamail.admin.set_aside import entries
 from hamail.services.dovecot import uid_reuse_guard
 from hamail.services.drbd import state
 from hamail.services.filesystem import restore_detection
@@ -34,7 +36,7 @@ def write(top: Path, files: dict[str, str]) -> None:
 
 def read(top: Path) -> dict[str, str]:
     names = (str(file.relative_to(top)) for file in top.rglob("*") if file.is_file())
-    left_out = (WORK, restore_detection.OLDER_DATA_MARK)
+    left_out = (WORK, entries.FOLDER, restore_detection.OLDER_DATA_MARK)
     return {name: (top / name).read_text() for name in names if not name.startswith(left_out)}
 
 
@@ -45,7 +47,7 @@ def prepared(mount: Path) -> StorageSwap:
     restore = StorageSwap(
         Journal(backup=backup, manifest=manifest, repository="backup", stamp="1", untouched=untouched)
     )
-    write(mount, STAYING | PRESENT | {f"{FOLDER}/{TREE}/x": "new"})
+    write(mount, STAYING | PRESENT)
     write(restore.unpacked(mount.resolve()) / TREE, SAVED | dict.fromkeys(STAYING, "old"))
     return restore
 
@@ -61,16 +63,16 @@ def test_the_swap_keeps_the_present_mail_and_leaves_the_rest_alone(tmp_path: Pat
     (tmp_path / "link").symlink_to("disk")
     mount, restore = tmp_path / "disk", prepared(tmp_path / "link")
     (mount / "home/dave/Maildir").chmod(0o750)
-    restore.swap([str(mount / "home/dave/Maildir")])
+    restore.swap()
+    restore.recreate([str(mount / "home/dave/Maildir")])
     storage.remove_unpacked([mount])
     assert read(mount) == STAYING | SAVED
-    assert read(restore.aside(mount) / "storage") == PRESENT
+    assert read(restore.entries()[0].tree(mount)) == PRESENT
     assert (mount / "home/dave/Maildir").stat().st_mode & 0o777 == 0o750
     assert restore_detection.needs_uid_raise(str(mount))
-    assert os.listdir(mount / WORK) == ["1"]
 
 
-@pytest.mark.parametrize("renames", range(7))
+@pytest.mark.parametrize("renames", range(6))
 def test_an_interrupted_swap_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int) -> None:
     mount, rename, left = tmp_path / "disk", Path.rename, iter(range(renames))
     restore = prepared(mount)
@@ -83,13 +85,14 @@ def test_an_interrupted_swap_is_completed(tmp_path: Path, monkeypatch: pytest.Mo
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(Path, "rename", interrupting)
-        restore.swap([])
+        restore.swap()
     write(mount, {"home/anna/cur/3": "meanwhile"})
-    StorageSwap(read_journal(mount)).swap([])
-    now, aside = read(mount), read(restore.aside(mount) / "storage")
+    StorageSwap(read_journal(mount)).swap()
+    now = read(mount)
+    aside = {item for entry in restore.entries() for item in read(entry.tree(mount)).items()}
     assert now.items() >= (STAYING | SAVED).items() and "new" not in now.values()
-    assert aside.items() >= PRESENT.items()
-    assert "meanwhile" in [*now.values(), *aside.values()]
+    assert aside >= PRESENT.items()
+    assert "meanwhile" in [*now.values(), *dict(aside).values()]
 
 
 def test_discarding_spares_the_queue_databases_and_folders(tmp_path: Path) -> None:
@@ -97,9 +100,30 @@ def test_discarding_spares_the_queue_databases_and_folders(tmp_path: Path) -> No
     restore = prepared(mount)
     write(outside, {"file": "other"})
     (mount / "home/anna/link").symlink_to(outside)
-    restore.discard()
+    making_room.discard(restore, SavedFiles({}, 0), ())
     assert read(mount) == STAYING and read(outside) == {"file": "other"}
     assert (mount / "home/dave/Maildir/cur").is_dir()
+
+
+def test_newer_files_stay_unless_they_are_empty_or_in_a_restored_mailbox(tmp_path: Path) -> None:
+    mount = tmp_path / "disk"
+    restore = prepared(mount)
+    space = {"mail_driver": "mdbox", "mail_path": f"{mount}/home/anna", "mail_alt_path": f"{mount}/home/alt/anna"}
+    settings = {"mail_ext_attachment_path": f"{mount}/home/shared"}
+    restore.journal.manifest.users["anna"] = User(
+        uid=1, gid=1, home="", paths=[], namespaces=[space], settings=settings
+    )
+    kept = ("anna/sieve/main.sieve", "anna/.dovecot.sieve", "tables/users", "alt/dave/storage/m.1", "shared/ab/1")
+    replaced = ("anna/subscriptions", "index/data")
+    saved = dict.fromkeys((*kept[:3], *replaced, "tables/aliases", "index/log"), "old")
+    write(restore.unpacked(mount) / TREE / "home", saved)
+    for file in restore.unpacked(mount).rglob("*"):
+        os.utime(file, (1, 1))
+    newer = dict.fromkeys((*kept, "dave/Maildir/cur/1", "dave/Maildir/dovecot-uidvalidity"), "new")
+    write(mount / "home", newer | dict.fromkeys((*replaced, "alt/anna/storage/m.9"), "new") | {"tables/aliases": ""})
+    restore.swap()
+    restore.keep_newer_files()
+    assert read(mount / "home") == saved | newer | {"anna/cur/2": "old"}
 
 
 def test_unpacking_ends_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,7 +146,7 @@ def dump_with(command: str, file: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 def test_a_dump_that_is_short_failed_or_too_large_is_not_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=20_000, free=2000))
+    monkeypatch.setattr(room.Allowance, "covers", lambda _, size: size < 1000)
     with pytest.raises(SetupError):
         dump_with(command, tmp_path / "dumps/a.sql", monkeypatch)
     assert not os.listdir(tmp_path / "dumps")

@@ -1,0 +1,263 @@
+"""Adds the mail that a full restore has set aside, and that the restored mailboxes lack. Mail is running meanwhile.
+
+A mail is recognised by its GUID, which stays when it is moved or flagged. So unchanged mail is never read, and a
+garbled copy of a restored mail does not count as new. Each finished mailbox is noted, and any other can be repeated.
+"""
+
+import shlex
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from hamail.admin.backup.mail_reader import Mail, Mailbox
+from hamail.admin.backup.mailboxes import live_secrets
+from hamail.admin.backup.missing_mail import LostMail, MissingMail
+from hamail.admin.backup.public_folders import live_folders, saved_owner
+from hamail.admin.mail_store.census import Census, is_mail_file
+from hamail.admin.mail_store.expunges import read_deletions
+from hamail.admin.mail_store.store import Progress, Store
+from hamail.admin.mail_store.user_list import users_of
+from hamail.admin.mail_store.users import Dovecot, User, find_user, mail_places, public_folders
+from hamail.admin.restore.journal import UNPACKED, WORK, Carried, Loss
+from hamail.admin.restore.kept_files import attachment_folders, mail_roots, mailbox_places
+from hamail.admin.restore.mending import indexed_mails
+from hamail.admin.restore.newer_mail import SavedFiles, StoredFile, files_below
+from hamail.admin.restore.storage import StorageSwap
+from hamail.admin.set_aside import reading
+from hamail.admin.set_aside.entries import KEPT_DAYS, Entry
+from hamail.system.errors import HamailError, SetupError
+
+NOTES = "carried-over.jsonl"
+FILE_FOR_EACH_MAIL = ("maildir", "sdbox")
+
+
+class UnknownUserError(SetupError):
+    """Dovecot answers, but has no such account."""
+
+
+class Candidate(NamedTuple):
+    user: User  # It describes the mail as it is read from a set-aside entry.
+    open_live: Callable[[], Mailbox]
+    reader: str  # The user whose secrets decrypt the mail.
+
+
+class Pairing(NamedTuple):
+    paired: set[Mail]  # The mails of both sides that have a counterpart on the other.
+    lacking: set[Mail]
+
+
+def present_users(store: Store) -> dict[str, User]:
+    """Return the users whom the running Dovecot knows. If it does not run, or cannot list them, there are none."""
+    users: dict[str, User] = {}
+    for config in store.configs("dovecot"):
+        with suppress(HamailError, OSError):
+            users |= users_of(Dovecot(config))
+    return users
+
+
+def pair_by_guid(former: Mapping[Mail, bytes], live: Mapping[Mail, bytes]) -> Pairing:
+    """Each live mail stands for one former mail: the one with its UID, else one in its folder, else any."""
+    unchanged = {mail for mail, guid in former.items() if mail in live and guid in (live[mail], b"")}
+    paired = set(unchanged)
+    lacking = former.keys() - unchanged
+    for is_same_folder in (True, False):
+        free: dict[tuple[bytes, str], list[Mail]] = {}
+        for mail in live.keys() - paired:
+            free.setdefault((live[mail], mail.folder if is_same_folder else ""), []).append(mail)
+        for mail in sorted(lacking):
+            copies = free.get((former[mail], mail.folder if is_same_folder else ""))
+            if copies and former[mail]:
+                paired |= {mail, copies.pop()}
+                lacking.remove(mail)
+    return Pairing(paired - lacking, lacking)
+
+
+class CarryOver:
+    def __init__(self, store: Store, swap: StorageSwap, progress: Progress) -> None:
+        self._store = store
+        self._swap = swap
+        self._journal = swap.journal
+        self._progress = progress
+        self._entries = swap.entries()
+        self._notes = swap.mounts[0] / WORK / UNPACKED / NOTES
+
+    def run(self) -> Carried:
+        """A mailbox that fails is named in the result, and does not stop the others."""
+        users = present_users(self._store)
+        candidates = self._candidates(users)
+        done = self._read_notes()
+        for number, (name, candidate) in enumerate(candidates.items()):
+            if name not in done:
+                self._progress(f"Carrying over newer mail: mailbox {number + 1:,} of {len(candidates):,}")
+                done[name] = self._carry(name, candidate)
+                self._note(done[name])
+        total = Carried(problems=[*self._lost_accounts(users), *self._mail_without_owner(candidates.values())])
+        for carried in done.values():
+            total.added += carried.added
+            total.left_aside += carried.left_aside
+            total.lost += carried.lost
+            total.problems += carried.problems
+        return total
+
+    def _candidates(self, live_users: Mapping[str, User]) -> dict[str, Candidate]:
+        users = dict(self._journal.manifest.users)
+        for entry in self._entries:
+            users |= entry.users
+        users |= live_users
+        found = {name: Candidate(user, partial(self._open_user, name), name) for name, user in users.items()}
+        for name, folders in (self._journal.manifest.public | public_folders(users)).items():
+            open_live = partial(live_folders, self._store.configs("dovecot"), folders, self._progress)
+            found[name] = Candidate(saved_owner(folders), open_live, folders.reader)
+        return found
+
+    def _open_user(self, name: str) -> Mailbox:
+        known = find_user(self._store.configs("dovecot"), name)
+        if known is None:
+            raise UnknownUserError("Dovecot does not know this user")
+        return Mailbox.live(known, self._progress)
+
+    def _read_notes(self) -> dict[str, Carried]:
+        done = {}
+        for line in self._notes.read_bytes().splitlines() if self._notes.exists() else ():
+            with suppress(msgspec.DecodeError):  # A power cut may have cut a line short.
+                carried = msgspec.json.decode(line, type=Carried)
+                done[carried.name] = carried
+        return done
+
+    def _note(self, carried: Carried) -> None:
+        if carried.problems:
+            return
+        if carried.added:
+            self._swap.flush()  # Dovecot may be set not to sync.
+        self._notes.parent.mkdir(0o700, exist_ok=True)
+        with self._notes.open("ab") as notes:
+            notes.write(b"\n" + msgspec.json.encode(carried))
+
+    def _carry(self, name: str, candidate: Candidate) -> Carried:
+        carried = Carried(name=name)
+        losses = [loss for loss in self._journal.losses or () if loss.mail.user == name]
+        for entry in self._entries:
+            try:
+                if self._may_have_more(entry, candidate.user, is_damaged=bool(losses)):
+                    losses = self._carry_from(entry, candidate, carried, losses)
+            except (HamailError, OSError) as error:
+                if self._journal.exact and not losses:
+                    carried.left_aside += self._count_newer(entry, mail_places(candidate.user))
+                elif not isinstance(error, UnknownUserError) or self._count_newer(entry, mail_places(candidate.user)):
+                    what = "--public" if name != candidate.reader else shlex.quote(name)
+                    command = f"hamailctl restore {what} --backup {entry.name} --in-place"
+                    problem = f"The newer mail of {name} is not carried over: {error}"
+                    carried.problems.append(f"{problem}. Fix that within {KEPT_DAYS} days, and run: {command}")
+        carried.lost += [loss.mail for loss in losses]
+        return carried
+
+    def _former_files(self, entry: Entry, places: Collection[Path]) -> Iterator[StoredFile]:
+        for place in places:
+            if former := self._swap.in_entry(entry, place):
+                yield from files_below(str(former), str(place))
+
+    def _count_newer(self, entry: Entry, places: Collection[Path]) -> int:
+        live = {file.path: file.status.st_size for place in places for file in files_below(str(place), str(place))}
+        return SavedFiles(live, self._journal.backup.at_ms).count_newer(self._former_files(entry, places))
+
+    def _may_have_more(self, entry: Entry, user: User, *, is_damaged: bool) -> bool:
+        """A look at the files spares most mailboxes the comparison by Dovecot."""
+        formers = [self._swap.in_entry(entry, place) for place in mail_places(user)]
+        if not any(former and former.exists() for former in formers):
+            return False
+        if is_damaged or any(space["mail_driver"] not in FILE_FOR_EACH_MAIL for space in user.namespaces):
+            return True
+        places = [Path(path) for path in user.paths]
+        live = {_identity(file) for place in places for file in files_below(str(place), str(place))}
+        return any(_identity(file) not in live for file in self._former_files(entry, places) if _is_mail(file))
+
+    def _carry_from(self, entry: Entry, candidate: Candidate, carried: Carried, losses: list[Loss]) -> list[Loss]:
+        """Return the losses of the backup that this entry does not make up for."""
+        live = candidate.open_live()
+        secrets = live_secrets(self._store, candidate.reader)
+        with (
+            reading.unpack(self._store, entry, [candidate.user], self._progress) as unpacked,
+            unpacked.mailbox(carried.name, candidate.user, secrets) as former,
+        ):
+            listed = dict.fromkeys(indexed_mails(former), b"") | former.all_guids()
+            if former.error and not self._journal.exact:
+                reason = f"the mailbox was damaged before the restore, so newer mail may be missing: {former.error}"
+                carried.lost.append(LostMail(user=carried.name, reason=reason))
+            if not listed and not former.error and Census(unpacked.find).count_user(candidate.user).mails:
+                raise SetupError("Dovecot does not list the mail that was set aside")
+            pairing = pair_by_guid(listed, live.guids())
+            if live.error:
+                raise SetupError(f"Dovecot cannot list the restored mailbox: {live.error}")
+            wanted = self._wanted(live, listed, pairing.lacking, losses)
+            if self._journal.exact:
+                carried.left_aside += len(pairing.lacking - wanted)
+            unreadable = {mail for mail in wanted if not listed[mail]}
+            for mail in sorted(unreadable):
+                reason = "it was already damaged before the restore"
+                carried.lost.append(LostMail(user=carried.name, folder=mail.folder, uid=mail.uid, reason=reason))
+            wanted -= unreadable
+            if wanted:
+                missing = MissingMail(live, ignored=pairing.paired)
+                missing.compare(former, wanted=wanted)
+                missing.check_room()
+                carried.added += missing.add()
+                carried.lost += missing.lost()
+        return _still_lost(losses, listed, set(live.guids().values())) if losses else []
+
+    def _wanted(self, live: Mailbox, listed: Mapping[Mail, bytes], lacking: set[Mail], losses: list[Loss]) -> set[Mail]:
+        if self._journal.exact:
+            if not all(loss.guid or loss.mail.uid for loss in losses):
+                return lacking  # Any of these may be one that the backup has lost.
+            guids = {_guid_of(loss, listed) for loss in losses}
+            return {mail for mail in lacking if listed[mail] in guids}
+        if losses or not lacking:
+            return lacking
+        deletions = read_deletions(live)  # Clients have been at work since the services started.
+        texts = {mail: listed[mail].decode(errors="replace") for mail in lacking}
+        return {mail for mail, guid in texts.items() if not deletions.is_expunged(mail.folder_id, mail.uid, guid)}
+
+    def _lost_accounts(self, live_users: Collection[str]) -> Iterator[str]:
+        for name in self._journal.accounts if not self._journal.exact else ():
+            try:
+                is_known = name in live_users or find_user(self._store.configs("dovecot"), name)
+            except HamailError:
+                is_known = False
+            if not is_known:
+                yield f"Dovecot no longer knows {name}. The mail is kept, so create the account again."
+
+    def _mail_without_owner(self, candidates: Collection[Candidate]) -> Iterator[str]:
+        """Name the newer mail that belongs to no mailbox which Dovecot lists."""
+        manifest = self._journal.manifest
+        known = {Path(path) for candidate in candidates for path in candidate.user.paths}
+        known |= mailbox_places(manifest) | attachment_folders(manifest)
+        for entry in self._entries if not self._journal.exact else ():
+            skipped = list(filter(None, (self._swap.in_entry(entry, path) for path in known)))
+            for mount in self._swap.mounts:
+                for root in mail_roots(entry.tree(mount), skipped):
+                    place = mount / root.relative_to(entry.tree(mount))
+                    if self._count_newer(entry, [place]):
+                        yield f"The newer mail of {place} belongs to no known user. It is set aside in {root}"
+
+
+def _is_mail(file: StoredFile) -> bool:
+    return is_mail_file(Path(file.path))
+
+
+def _identity(file: StoredFile) -> tuple[str, int, int]:
+    """An emptied sdbox uses the names of its files again."""
+    return file.path, file.status.st_size, int(file.status.st_mtime)
+
+
+def _guid_of(loss: Loss, listed: Mapping[Mail, bytes]) -> bytes | None:
+    if loss.guid:
+        return loss.guid.encode()
+    place = (loss.mail.folder, loss.mail.uid)
+    return next((guid for mail, guid in listed.items() if (mail.folder, mail.uid) == place), None)
+
+
+def _still_lost(losses: list[Loss], listed: Mapping[Mail, bytes], live_guids: set[bytes]) -> list[Loss]:
+    return [loss for loss in losses if _guid_of(loss, listed) not in live_guids - {b""}]

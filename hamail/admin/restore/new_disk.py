@@ -1,0 +1,36 @@
+"""Refuses a restore onto a disk that cannot be mounted, and names the command that prepares it.
+
+hamail never makes the file system itself, because a disk with a damaged superblock may still hold all the mail.
+"""
+
+import shlex
+from pathlib import Path
+
+from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts, is_own_file_system
+from hamail.services.filesystem.settings import resolve_device, uuid_and_fstype
+from hamail.system.errors import SetupError
+
+BY_UUID = Path("/dev/disk/by-uuid")
+CAUTION = "If the old disk is only damaged, try to repair it first, because mkfs erases all mail on it"
+
+
+def require_file_systems(group: GroupSpec) -> None:
+    """Check the disks that no other resource has to set up first. DRBD, for one, can only be read on its primary."""
+    for disk in GroupParts(group).file_systems:
+        if disk.resource.after or not is_own_file_system(disk.resource):
+            continue
+        fstype = disk.resource.parameters.get("fstype", "ext4")
+        path, problem = resolve_device(disk.device)
+        if not path and Path(disk.device).parent == BY_UUID:
+            uuid = Path(disk.device).name
+            option = f"-m uuid={uuid}" if fstype == "xfs" else f"-U {uuid}"
+            hint = f"Give the new disk the old UUID: mkfs.{fstype} {option} DISK\n{CAUTION}"
+            raise SetupError(f"no disk has the file system {disk.device}", hint)
+        if not path:
+            hint = "Connect the disk. If a new one has another name, change `device`: hamailctl config edit"
+            raise SetupError(f"the mail disk is missing: {problem}", hint)
+        _, found = uuid_and_fstype(path)
+        if found != fstype:
+            hint = f"On a new disk, run: mkfs.{fstype} {shlex.quote(disk.device)}\n{CAUTION}"
+            raise SetupError(f"{disk.device} has no {fstype} file system", hint)

@@ -1,0 +1,103 @@
+"""Estimates from the files alone how much mail a store has that a backup lacks. It works while Dovecot is down."""
+
+import os
+import re
+import stat
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from hamail.admin.backup.mail_files import ATTACHMENT
+from hamail.system import safe_walk
+from hamail.system.open_files import open_descriptor
+
+READ_BYTES_MAX = 256 << 20
+BLOCK_BYTES = 512
+# In dbox, these lines follow each mail. R is the time of arrival, and G is the GUID.
+_DBOX_METADATA = re.compile(rb"\n\x01\x03\n((?:[A-Z].*\n)+)")
+_ARRIVAL = re.compile(rb"(?m)^R([0-9a-f]{1,8})$")
+_GUID_TIME = re.compile(rb"(?m)^G[0-9a-f]{8}([0-9a-f]{8})")
+_MBOX_MAIL = re.compile(rb"(?m)^From \S+ +\w{3} \w{3} ")
+
+
+class StoredFile(NamedTuple):
+    path: str  # Its real path on the storage, even if it has been set aside.
+    folder: int  # A descriptor, which is open until the next file.
+    name: str
+    status: os.stat_result
+
+    @property
+    def used_bytes(self) -> int:
+        return self.status.st_blocks * BLOCK_BYTES
+
+
+def maildir_name(path: str) -> str:
+    """Return the part of a Maildir mail's name that stays when it is moved or flagged, or "" for any other file."""
+    *_, parent, name = path.split("/")
+    return name.partition(":")[0] if parent in ("cur", "new") and not name.startswith(".") else ""
+
+
+def files_below(top: str, real_path: str) -> Iterator[StoredFile]:
+    """Yield the regular files below `top`, which holds what belongs at `real_path`. No link is followed."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        for where, _, names, folder in os.fwalk(top):
+            for name in names:
+                status = safe_walk.stat_entry(folder, name)
+                if status and stat.S_ISREG(status.st_mode):
+                    yield StoredFile(f"{real_path}{where.removeprefix(top)}/{name}", folder, name, status)
+
+
+class SavedFiles:
+    """The files of a backup, as sizes by their real paths."""
+
+    def __init__(self, sizes: Mapping[str, int], at_ms: int) -> None:
+        self._sizes = sizes
+        self._at_s = at_ms // 1000
+        self._by_maildir_name = {maildir_name(path): path for path in sizes}
+
+    def twin_of(self, file: StoredFile) -> str:
+        """Return the path of the saved file that has all the mail of this one, or ""."""
+        if name := maildir_name(file.path):
+            twin = self._by_maildir_name.get(name, "")
+            return twin if twin and file.status.st_size <= self._sizes[twin] else ""
+        if self._sizes.get(file.path) != file.status.st_size:
+            return ""
+        # An emptied dbox uses the names of its files again.
+        is_old_dbox_file = safe_walk.DBOX_MAIL.fullmatch(file.name) and file.status.st_mtime < self._at_s
+        return file.path if is_old_dbox_file or ATTACHMENT.match(file.name) else ""
+
+    def count_newer(self, files: Iterable[StoredFile]) -> int:
+        """Mail that has been deleted from an mdbox counts until it is purged."""
+        unmatched = Counter(filter(None, map(maildir_name, self._sizes)))
+        count = 0
+        for file in files:
+            if name := maildir_name(file.path):
+                unmatched[name] -= 1
+                count += unmatched[name] < 0
+            elif stat.S_ISREG(file.status.st_mode) and not self.twin_of(file):
+                with suppress(OSError):  # A file may be deleted meanwhile, or be unreadable.
+                    count += self._newer_mails_in(file)
+        return count
+
+    def _newer_mails_in(self, file: StoredFile) -> int:
+        saved_bytes = self._sizes.get(file.path, 0)
+        is_dbox = safe_walk.DBOX_MAIL.fullmatch(file.name)
+        if not is_dbox and file.status.st_size <= saved_bytes:
+            return 0
+        with open_descriptor(file.name, safe_walk.FILE, dir_fd=file.folder) as handle:
+            if not is_dbox and os.pread(handle, len(b"From "), 0) != b"From ":
+                return 0
+            start = saved_bytes if saved_bytes < file.status.st_size else 0
+            data = os.pread(handle, min(file.status.st_size - start, READ_BYTES_MAX), start)
+        if not is_dbox:
+            return len(_MBOX_MAIL.findall(data))
+        records = _DBOX_METADATA.findall(data)
+        return len(records) if start else sum(map(self._is_newer, records))
+
+    def _is_newer(self, metadata: bytes) -> bool:
+        """A moved or purged mail is in a new file too. An uploaded one has an old date, but a new GUID."""
+        times = [int(digits, 16) for digits in _ARRIVAL.findall(metadata)]
+        times += [int.from_bytes(bytes.fromhex(digits.decode()), "little") for digits in _GUID_TIME.findall(metadata)]
+        return any(self._at_s <= time_s <= time.time() for time_s in times)

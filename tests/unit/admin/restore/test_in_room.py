@@ -1,0 +1,169 @@
+"""`hamailctl restore --all` with a real Dovecot and a real restic."""
+
+import json
+import os
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from hamail.admin.backup import whole_backup
+from hamail.admin.backup.manifest import FOLDER, TREE
+from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
+from tests.unit.admin.backup.room_commands import RoomNode
+from tests.unit.admin.backup.spoil import spoil
+
+FORMS = ("maildir", "mdbox", "sdbox")
+PUBLIC = "namespace public {{\n type = public\n prefix = Public/\n separator = /\n {}\n}}\n"
+LOG = Path("/var/log/dovecot.log")
+
+
+def node_with_backup(form: str, size: int = 0, each: int = 5) -> tuple[Room, RoomNode]:
+    place = f"mail_driver = {form}\n mail_path = {MOUNT}/public" if is_2_4() else f"location = {form}:{MOUNT}/public"
+    (MOUNT / "public").mkdir()
+    os.chown(MOUNT / "public", UID, UID)
+    room = Room(form, extra=PUBLIC.format(place))
+    room.fill(each, size)
+    append(room, "ann", "Public/News", "public")
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room)
+    time.sleep(1.1)  # The plan's count compares whole seconds.
+    node.hamailctl("backup", "run").check()
+    return room, node
+
+
+def append(room: Room, user: str, folder: str, token: str) -> None:
+    with room.imap(user) as client:
+        client.create(folder)
+        assert client.append(folder, "\\Flagged", time.time(), mail(token))[0] == "OK"
+
+
+def restore(node: RoomNode, *options: str, code: int = 0) -> dict:
+    done = node.hamailctl("restore", "--all", "--yes", "--json", *options)
+    assert done.code == code, " ".join(done.text.split())
+    return json.loads(done.output)
+
+
+def errors_in_log() -> list[str]:
+    return [line for line in LOG.read_text().splitlines() if "Error" in line]
+
+
+def all_tokens(room: Room) -> dict[str, list[str]]:
+    return {user: room.tokens(user) for user in room.users}
+
+
+def change_mail(room: Room) -> list[str]:
+    """Add five mails, move and flag others, and return the tokens of the deleted ones."""
+    with USERS.open("a") as users:
+        users.write(f"dave::{UID}:{UID}::{room.home('dave')}::\n")
+    room.users.append("dave")
+    room.stop()
+    room.start()
+    for user, folder, token in (("ann", "INBOX", "n1"), ("ann", "Neu", "n2"), ("dave", "INBOX", "n3")):
+        append(room, user, folder, token)
+    append(room, "ann", "Public/News", "n4")
+    append(room, "bob", "Sent", "n5")
+    room.doveadm("move", "-u", "ann", "Archive", "mailbox", "Sent", "all")
+    room.doveadm("flags", "add", "-u", "ann", "\\Answered", "mailbox", "INBOX", "all")
+    (room.home("ann") / "new.sieve").write_text("keep;")
+    deleted = room.tokens("bob", "mailbox", "INBOX")
+    room.doveadm("expunge", "-u", "bob", "mailbox", "INBOX", "all")
+    return deleted
+
+
+def carrying_over(form: str) -> None:
+    room, node = node_with_backup(form)
+    saved = all_tokens(room)
+    deleted = change_mail(room)
+    expected = all_tokens(room)
+    expected["bob"] = sorted(expected["bob"] + deleted)
+    assert restore(node, "--dry-run")["newer_mails"] == 5
+    done = restore(node)
+    assert done["carried_over"] == 4, done
+    assert room.tokens("bob", "mailbox", "Public/News") == ["n4", "public"]
+    assert all_tokens(room) == expected
+    assert room.tokens("ann", "mailbox", "Neu", "flagged") == ["n2"]
+    assert room.tokens("ann", "mailbox", "INBOX", "uid", "1000000:*") == ["n1"]
+    assert (room.home("ann") / "new.sieve").exists()
+
+    done = restore(node, "--exact")
+    assert done["removed"] == 5, done
+    assert all_tokens(room) == saved | {"dave": []}
+    assert room.tokens("bob", "mailbox", "Public/News") == ["public"]
+    assert not (room.home("ann") / "new.sieve").exists()
+    assert errors_in_log() == [], errors_in_log()
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_newer_mail_is_carried_over_once_unless_the_restore_is_exact(form):
+    inside(carrying_over, form, disk_mb=32)
+
+
+def spoil_file_with(room: Room, user: str, token: str) -> None:
+    files = (file for file in room.home(user).rglob("*") if file.is_file() and not file.name.startswith("dovecot"))
+    spoil_file(room, next(file for file in files if f"TOKEN-{token}".encode() in file.read_bytes()))
+
+
+def spoil_file(room: Room, file: Path) -> None:
+    repository = room.repository()
+    spoil(repository, repository.backups()[0], MOUNT / FOLDER / TREE / file.relative_to(MOUNT))
+
+
+def damaged_backup(form: str) -> None:
+    room, node = node_with_backup(form)
+    saved = all_tokens(room)
+    victims = {user: room.tokens(user, "mailbox", "Sent")[0] for user in room.users}
+    for user, token in victims.items():
+        spoil_file_with(room, user, token)
+    spoil_file(room, next(path for path in (MOUNT / "public").rglob("dovecot.index.log") if "News" in str(path)))
+    append(room, "ann", "INBOX", "newer")
+    shutil.rmtree(room.home("bob"))
+    done = restore(node, "--exact", code=1)
+    lost_folders = {(mail["user"], mail["folder"]) for mail in done["lost"]}
+    assert ("bob", "Sent") in lost_folders, done
+    assert {user for user, _ in lost_folders} == {"bob"}, done
+    now = all_tokens(room)
+    assert now["ann"] == saved["ann"], (now, done)
+    assert victims["bob"] not in now["bob"]
+    assert len(now["bob"]) == len(saved["bob"]) - len(done["lost"])
+    for user in room.users:
+        with room.imap(user) as client:
+            for folder in ("INBOX", "Sent", "Public/News"):
+                if client.select(folder)[1] != [b"0"]:
+                    assert b"TOKEN" in client.fetch("1:*", "BODY.PEEK[]")[1][0][1]
+    assert errors_in_log() == [], errors_in_log()
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_what_a_backup_has_lost_comes_from_the_present_store_or_is_named(form):
+    inside(damaged_backup, form, disk_mb=32)
+
+
+def damaged_present_store() -> None:
+    room, node = node_with_backup("mdbox")
+    saved = all_tokens(room)
+    for user in room.users:
+        append(room, user, "INBOX", "newer")
+    (room.home("ann") / "mail/storage/m.1").unlink()
+    done = restore(node, code=1)
+    assert [(mail["user"], mail["folder"], mail["uid"]) for mail in done["lost"]] == [("ann", "INBOX", 2)], done
+    assert all_tokens(room) == saved | {"bob": [*saved["bob"], "newer"]}
+
+
+def test_newer_mail_that_is_damaged_is_named_and_stops_nothing():
+    inside(damaged_present_store, disk_mb=32)
+
+
+def without_room(form: str) -> None:
+    room, node = node_with_backup(form, size=1_300_000)
+    append(room, "ann", "INBOX", "newer")
+    expected = all_tokens(room)
+    assert node.hamailctl("restore", "--all", "--yes").code == 3
+    assert restore(node, "--overwrite")["carried_over"] == 1
+    assert all_tokens(room) == expected
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_overwriting_keeps_the_newer_mail(form):
+    inside(without_room, form, disk_mb=32)
