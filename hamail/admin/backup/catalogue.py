@@ -183,7 +183,7 @@ class Catalogue:
             group=group,
             good=was_complete and not is_damaged,
             name=unquote(names[0]) if was_complete and names else "",
-            paths=snapshot["paths"],
+            paths=sorted(snapshot["paths"]),
             users=_number(snapshot, USERS),
             mails=_number(snapshot, MAILS),
             size_bytes=_number(snapshot, SIZE),

@@ -7,11 +7,15 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 from hamail.admin.backup import restic
 from hamail.admin.backup.cache import CACHE
 from hamail.admin.backup.restic_errors import Outcome, RepositoryError, explain, without_password
+from hamail.admin.backup.salvage import snapshot_files
+from hamail.admin.backup.salvage.backends import Backend, open_backend
 from hamail.admin.backup.salvage.reader import Reader, Source
+from hamail.admin.backup.salvage.sealing import Key
 from hamail.admin.mail_store.store import Progress
 from hamail.services.backup import secret_format
 from hamail.system.programs import CLEAN_ENVIRONMENT
@@ -81,14 +85,21 @@ class Connection:
         shutil.rmtree(folder, ignore_errors=True)
         return was_there
 
+    def backend(self) -> Backend:
+        return open_backend(self._environment, self.folder)
+
+    def _ask(self, *words: str) -> bytes:
+        return self.restic(*words, "--no-lock", "--no-cache").output
+
+    def _corrected_snapshots(self, beginnings: Sequence[str]) -> dict[str, dict[str, Any]]:
+        """Return those of the snapshots that restic cannot load whose damage can be corrected."""
+        ids = [name for name in self._ask("list", "snapshots").decode().split() if name.startswith(tuple(beginnings))]
+        return snapshot_files.all_corrected(self.backend, Key(self._ask("cat", "masterkey")), ids)
+
     @contextmanager
     def reader(self) -> Iterator[Reader]:
         """Read the repository with hamail's own code, which is slower than restic but goes on after damage."""
-
-        def ask(*words: str) -> bytes:
-            return self.restic(*words, "--no-lock", "--no-cache").output
-
-        with closing(Reader(Source(ask, self.folder, self._cache, self._progress))) as reader:
+        with closing(Reader(Source(self._ask, self.backend, self.folder, self._cache, self._progress))) as reader:
             yield reader
             self.has_met_damage = self.has_met_damage or reader.has_met_damage
 

@@ -12,7 +12,7 @@ from hamail.admin.backup.choices import choose_group, choose_resource, command_l
 from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
 from hamail.admin.backup.repository import PATHS_AT_ONCE, RepositoryError, first_and_more
-from hamail.admin.backup.salvage.backends import RemovalRefused, open_backend
+from hamail.admin.backup.salvage.backends import RemovalRefused
 from hamail.admin.backup.salvage.live_files import LiveSearch
 from hamail.admin.backup.salvage.mending import REMAINS, Mending
 from hamail.admin.backup.salvage.survey import Survey
@@ -91,7 +91,7 @@ class BackupRepair(Procedure[RepairResult]):
             hint = "Check its disk and its permissions. If the file is beyond help, move it out of the repository"
             raise RepositoryError("damaged", reason, hint)
         self._survey = survey
-        self._backend = open_backend(self._repository.environment, self._repository.folder)
+        self._backend = self._repository.backend()
         actions = [
             "save the intact parts of the damaged files again, and take what they have lost from the live mail",
             "then remove the damaged files from the repository",
@@ -176,7 +176,6 @@ class BackupRepair(Procedure[RepairResult]):
             mending = self._mending(survey)
             own = self._own_snapshots(survey)
             try:
-                mending.correct_snapshots()
                 mending.close_gaps(own)
             except RemovalRefused:
                 self._is_append_only = True

@@ -160,8 +160,11 @@ class Repository(Connection):
         outcome = self.restic(*words)
         if _UNREADABLE_SNAPSHOT.search(outcome.errors) and self.drop_cache():
             outcome = self.restic(*words)
-        self.unreadable = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
-        self._catalogue = Catalogue(_last_json(outcome) or [], round(time.time() * 1000))
+        failed = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
+        corrected = self._corrected_snapshots(failed) if failed else {}
+        self.has_met_damage = self.has_met_damage or bool(corrected)
+        self.unreadable = sorted(set(failed) - {snapshot_id[:ID_CHARACTERS] for snapshot_id in corrected})
+        self._catalogue = Catalogue([*(_last_json(outcome) or []), *corrected.values()], round(time.time() * 1000))
         self.listed = []
         for backup in self._catalogue.backups:
             if cluster in ("", backup.cluster) and group in ("", backup.group):

@@ -7,12 +7,12 @@ from typing import Any
 from urllib.parse import quote
 
 from hamail.admin.backup import catalogue
-from hamail.admin.backup.salvage import formats
+from hamail.admin.backup.restic_errors import RepositoryError
+from hamail.admin.backup.salvage import formats, snapshot_files
 from hamail.admin.backup.salvage.backends import INDEXES, PACKS, SNAPSHOTS
 from hamail.admin.backup.salvage.backup_reader import BackupReader
 from hamail.admin.backup.salvage.formats import DATA, TREE, Blob, Pack
 from hamail.admin.backup.salvage.live_files import LiveSearch
-from hamail.admin.backup.salvage.sealing import decompress_file
 from hamail.admin.backup.salvage.survey import Flaw, Survey
 from hamail.admin.backup.salvage.writer import Writer, now_text
 
@@ -85,13 +85,8 @@ class Mending:
 
     def correct_snapshots(self) -> None:
         """Replace each unreadable snapshot whose damage can be corrected."""
-        for snapshot_id in sorted(self._reader.bad_snapshots):
-            sealed = self._writer.backend.get(SNAPSHOTS, snapshot_id)
-            plain = self._reader.key.original_of(sealed, snapshot_id)
-            text = plain and decompress_file(plain)
-            if text:
-                self._replace_snapshot(snapshot_id, json.loads(text), [])
-                self._reader.bad_snapshots.remove(snapshot_id)
+        for snapshot_id, snapshot in self._reader.corrected.items():
+            self._replace_snapshot(snapshot_id, snapshot, [])
 
     def _replace_snapshot(self, old_id: str, new: Json, more_tags: Sequence[str]) -> None:
         formerly = catalogue.FORMERLY + old_id
@@ -109,6 +104,8 @@ class Mending:
                 tags = [catalogue.LOST + quote(bytes(path)) for path in _few(lost)]
                 self._replace_snapshot(snapshot_id, {**snapshot, "tree": self._without_gaps(snapshot["tree"])}, tags)
         for snapshot_id in sorted(self._reader.bad_snapshots):
+            if snapshot_files.corrected(self._writer.backend, self._reader.key, snapshot_id):
+                raise RepositoryError("other", f"the snapshot {snapshot_id} can be read only at times")
             self._writer.remove(SNAPSHOTS, snapshot_id)
 
     def _without_gaps(self, tree_id: str) -> str:

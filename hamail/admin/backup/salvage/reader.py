@@ -11,7 +11,8 @@ from typing import IO, Any, NamedTuple
 import msgspec
 
 from hamail.admin.backup.restic_errors import MAY_BE_DAMAGE, RepositoryError
-from hamail.admin.backup.salvage import formats
+from hamail.admin.backup.salvage import formats, snapshot_files
+from hamail.admin.backup.salvage.backends import Backend
 from hamail.admin.backup.salvage.formats import TREE, Blob, Entry, Index, Node
 from hamail.admin.backup.salvage.sealing import Key, decompress
 from hamail.admin.mail_store.store import Progress
@@ -22,6 +23,7 @@ TREES_IN_MEMORY = 64
 
 class Source(NamedTuple):
     ask: Callable[..., bytes]  # This runs restic without a lock and without the cache, and returns its output.
+    backend: Callable[[], Backend]
     folder: Path | None  # The folder of a local repository, whose packs are read directly.
     cache: Path  # Packs of trees are needed again and again, so they are kept in a nameless file in this folder.
     progress: Progress
@@ -51,6 +53,8 @@ class Reader:
         snapshot_ids = self._list("snapshots")
         listed = json.loads(source.ask("snapshots", "--json").strip().rpartition(b"\n")[2] or "null") or []
         self.snapshots: dict[str, dict[str, Any]] = {snapshot["id"]: snapshot for snapshot in listed}
+        self.corrected = snapshot_files.all_corrected(source.backend, self.key, snapshot_ids - self.snapshots.keys())
+        self.snapshots.update(self.corrected)
         self.bad_snapshots = snapshot_ids - self.snapshots.keys()
         self.indexes: dict[str, list[str]] = {}  # The packs that each intact index file lists.
         self.bad_indexes: set[str] = set()
@@ -76,7 +80,7 @@ class Reader:
 
     @property
     def has_met_damage(self) -> bool:
-        return bool(self.bad_indexes or self.missing_packs or self.bad_packs or self.unavailable_packs)
+        return any((self.corrected, self.bad_indexes, self.missing_packs, self.bad_packs, self.unavailable_packs))
 
     def _list(self, kind: str) -> set[str]:
         return set(self._source.ask("list", kind).decode().split())

@@ -91,13 +91,13 @@ class Survey:
 
     def damage(self) -> Damage:
         reader = self.reader
-        touched = [backup for backup in self.backups if backup.id in self.flaws]
+        touched = [backup for backup in self.backups if backup.id in self.flaws or backup.id in reader.corrected]
         lost = {backup.id: paths for backup in touched if (paths := self._lost_in(backup))}
         amounts = {
             "damaged packs": len(reader.bad_packs | reader.unavailable_packs),
             "missing packs": len(reader.missing_packs),
             "damaged index files": len(reader.bad_indexes),
-            "unreadable snapshots": len(reader.bad_snapshots),
+            "damaged snapshots": len(reader.bad_snapshots) + len(reader.corrected),
             "affected backups": len(touched),
             "lost files and folders": len({path for paths in lost.values() for path in paths}),
         }

@@ -198,7 +198,11 @@ def test_an_unreadable_snapshot_is_listed_and_corrected_or_removed(pair, damaged
     backup = pair.back_up().backup
     flip(only_file(pair, "snapshots"), 40, damaged_bytes)
     repository = pair.repository
-    assert (repository.backups(), repository.unreadable) == ([], [backup.short_id])
+    if damaged_bytes == 1:
+        assert (repository.backups(), repository.unreadable) == ([backup], [])
+        assert pair.restored(backup) == (pair.live_files(), []) and repository.manifest(backup).users
+    else:
+        assert (repository.backups(), repository.unreadable) == ([], [backup.short_id])
     newer = pair.back_up().backup
     result = pair.repair()
     assert_sound(pair)
