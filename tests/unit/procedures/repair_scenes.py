@@ -24,6 +24,7 @@ class DamagedRepository(Scene):
         self.intact, _ = self.pair.restored(backup)
         deleted.unlink()
         self.lost = self.pair.in_backup(deleted)
+        self.lost.unlink()  # The snapshot has a link to it.
         self.live_files = self.pair.live_files()
 
     def make(self, context):
