@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections import Counter
 
 import pytest
 
@@ -13,13 +13,31 @@ from hamail.admin.far import two_way
 from hamail.admin.far.unmerged import unmerged_users
 from hamail.admin.set_aside.entries import list_entries
 from hamail.admin.set_aside.reading import open_mailbox
+from hamail.services.far.agent import FAR_PLAN
 from tests.unit.admin.backup.room import MOUNT, inside, mail, quiet, tokens_in
 from tests.unit.admin.far.two_rooms import TwoRooms
 
 
+SENDER = """for number in $(seq 60); do
+    [ ! -e {closed} ] || exit 0
+    printf 'Subject: {name}%s\\n\\nTOKEN-{name}%s\\n' $number $number | {enter} doveadm save -u ann && echo {name}$number
+    sleep 0.4
+done"""
+
+
+def entering(sites, side):
+    return ["nsenter", "--target", str(sites.far.pid), "--mount", "--net"] if side is sites.far else []
+
+
 def save(sites, side, user, token, folder="INBOX"):
-    enter = ["nsenter", "--target", str(sites.far.pid), "--mount", "--net"] if side is sites.far else []
-    subprocess.run([*enter, "doveadm", "save", "-u", user, "-m", folder], input=mail(token), check=True)
+    subprocess.run([*entering(sites, side), "doveadm", "save", "-u", user, "-m", folder], input=mail(token), check=True)
+
+
+def start_sender(sites, side, name):
+    """It prints the token of each mail that it has delivered, and ends when the far server closes."""
+    closed = sites.far.path(FAR_PLAN.with_name("closed"))
+    script = SENDER.format(closed=closed, name=name, enter=" ".join(entering(sites, side)))
+    return subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True)
 
 
 def only(token):
@@ -259,22 +277,12 @@ def folders_in_conflict(form):
         for folder in (kept, "Both", "Again"):
             save(sites, side, "ann", f"{name}{folder}", folder)
     seen = names_of_uids(main, "ann"), names_of_uids(far, "ann")
-    sent = []
-    closed = far.path("/var/lib/hamail-far/closed")
-
-    def send(side):
-        while not closed.exists() and len(sent) < 100:
-            token = f"busy{os.urandom(4).hex()}"
-            save(sites, side, "ann", token)
-            sent.append(token)
-            time.sleep(0.3)
-
-    with ThreadPoolExecutor() as pool:
-        senders = [pool.submit(send, side) for side in (main, far)]
-        code, result = merge(sites, "--yes")
-    assert code == 0 and not any(sender.exception() for sender in senders), result
+    senders = [start_sender(sites, side, name) for side, name in ((main, "here"), (far, "there"))]
+    code, result = merge(sites, "--yes")
+    sent = [token for sender in senders for token in sender.communicate()[0].split()]
+    assert code == 0 and len(sent) > 2, result
     wanted = sorted(["hereAgain", "hereB", "hereBoth", "thereA", "thereAgain", "thereBoth", *sent])
-    assert main.tokens("ann") == wanted, (set(wanted) - set(main.tokens("ann")), far.tokens("ann"), sent)
+    assert main.tokens("ann") == wanted, (Counter(wanted) - Counter(main.tokens("ann")), main.tokens("ann"))
     assert set_aside(sites, "ann") == ["oldA", "oldAgain", "oldB"]
     assert main.tokens("bob") == far.tokens("bob") == ["first", "second"]
     after = names_of_uids(main, "ann")
