@@ -16,7 +16,7 @@ from hamail.admin.far.heartbeat import SharedSession
 from hamail.admin.far.protocol import FileDigests, SurveyedUser
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import Dovecot, User
-from hamail.admin.ssh.session import UnknownRequest
+from hamail.admin.ssh.session import Refusal, UnknownRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.services.far.agent import PARALLEL
 from hamail.system.errors import HamailError, SetupError
@@ -36,6 +36,7 @@ class Forecast(NamedTuple):
     counts: dict[str, Counts]
     problems: dict[str, str]  # The users who cannot be compared, with the reason.
     is_far_server_old: bool  # hamail 0.3.0 cannot tell who has deleted a mail.
+    failure: str = ""  # Why nothing could be counted.
 
 
 def find_new_user(dovecot: Dovecot, store: Store, name: str) -> User | None:
@@ -137,6 +138,8 @@ class MailboxMerge:
         except UnknownRequest:
             is_far_server_old = True
             names = list(self._local_users)
+        except Refusal as refusal:  # Its Dovecot may be stopped until the merge begins.
+            return Forecast({}, {}, is_far_server_old, failure=str(refusal))
         problems = self._look_up(names)
         counts = {}
         known = [name for name in names if name in self._local_users]
@@ -169,7 +172,6 @@ class MailboxMerge:
     def _note_outcome(self, name: str, outcome: two_way.Outcome) -> None:
         self._merged[name] = self._surveyed[name].digests
         self.unmerged.pop(name, None)
-        self.unreadable.pop(name, None)
         if outcome.unreadable_there:
             mails = _some_of(outcome.unreadable_there)
             self.unmerged[name] = f"all is merged but mail that the far server cannot read: {mails}"

@@ -106,6 +106,8 @@ class MergeFarCopy(Procedure[MergeResult]):
                 f"A full restore has changed the mail here, and {server} has not followed it. The restored mail stays, "
                 f"unless a user has deleted it there since the takeover. Newer mail comes back from {server}."
             )
+        if self._forecast.failure:
+            warnings.append(f"The mail cannot be counted: {self._forecast.failure}")
         if self._forecast.is_far_server_old:
             warnings.append(
                 f"The hamail on {server} is too old to tell a deleted mail from a lost one. "
@@ -153,13 +155,17 @@ class MergeFarCopy(Procedure[MergeResult]):
             self._session.close()  # That is how 0.3.0 learns of it.
         return True
 
+    @property
+    def _counts(self) -> Counts | None:
+        return None if self._forecast.failure else _total(self._forecast)
+
     def document(self) -> FarDocument:
         """Return what the command reports before it has moved anything."""
         return FarDocument(
             group=self.group,
             server=self._session.server,
             warnings=self._plan_warnings(),
-            mails=_total(self._forecast),
+            mails=self._counts,
             unmerged=self._forecast.problems,
         )
 
@@ -167,13 +173,15 @@ class MergeFarCopy(Procedure[MergeResult]):
         mailboxes = self._mailboxes
         fate = "is given up" if self._force else "is left for later"
         problems = [f"The far mail of {name} {fate}: {reason}" for name, reason in mailboxes.unmerged.items()]
-        problems += [f"Mail of {name} cannot be read here: {mails}" for name, mails in mailboxes.unreadable.items()]
+        problems += [
+            f"Mail of {name} is unreadable or lost here: {mails}" for name, mails in mailboxes.unreadable.items()
+        ]
         document = FarDocument(
             group=self.group,
             server=self._session.server,
             names=self._names,
             warnings=[*self._queue.warnings(), *problems],
-            mails=_total(self._forecast),
+            mails=self._counts,
             unmerged={} if self._force else mailboxes.unmerged,
         )
         return MergeResult(
@@ -194,6 +202,8 @@ def _mails(count: int) -> str:
 
 
 def _describe_mail(forecast: Forecast, server: str) -> list[str]:
+    if forecast.failure:
+        return ["merge the mailboxes; mail that a user has deleted on one side is set aside, and deleted on both"]
     total = _total(forecast)
     deleted = sorted(
         ((counts.deleted, name) for name, counts in forecast.counts.items() if counts.deleted), reverse=True

@@ -17,6 +17,7 @@ from hamail.admin.far.heartbeat import SharedSession
 from hamail.admin.far.merge_side import Side, working_prefix
 from hamail.admin.far.protocol import MailId
 from hamail.admin.far.user_comparison import UserComparison, ids_of, without_working_folders
+from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.admin.set_aside.keeping import keep_mails
@@ -51,7 +52,7 @@ class Job(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The mails that cannot be read, each with its folder and UID. All others are merged."""
+    """The mails that cannot be read, or have vanished here meanwhile, by UID and folder. All others are merged."""
 
     unreadable_here: list[str]
     unreadable_there: list[str]
@@ -98,6 +99,7 @@ class UserMerge:
         self._attempts = 0
         self._is_first_listing = True
         self._before_sync: Listing | None = None
+        self._lost: list[str] = []
 
     def run(self) -> Outcome:
         try:
@@ -111,6 +113,7 @@ class UserMerge:
         self._attempts += 1
         self._empty_net()
         decision = self._decide()
+        self._note_losses(decision.here.mails | decision.there.mails)
         self._note_origins(decision)
         self._delete_here(decision)
         self._delete_there(decision)
@@ -211,10 +214,22 @@ class UserMerge:
         for mail in safety_net.empty_net(self._here, self._before_sync):
             self._comparison.former_ids.setdefault((mail.folder, mail.guid), mail)
 
+    def _note_losses(self, present: Collection[MailId]) -> None:
+        """If a file vanishes here just before dsync looks, the far server's copy goes too."""
+        before = self._before_sync
+        self._before_sync = None
+        if before is None:
+            return
+        guids = {mail.guid for mail in present}
+        deletions = read_deletions(self._job.live)
+        lost = [mail for mail in before.mails if mail.guid not in guids and not deletions.covers(*mail)]
+        self._lost += _named(lost, before)
+
     def _verify(self, decision: Decision) -> None:
         """The exit code of dsync proves nothing."""
         theirs = self._sides.their_mails()
         ours = self._sides.our_mails()
+        self._note_losses(ids_of(ours | theirs))
         # A double goes only if both sides agree on both mails. Otherwise each side might drop another one.
         shared = ids_of(theirs) & ids_of(ours)
         doubled = doubles.twins(theirs & ours, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
@@ -236,11 +251,12 @@ class UserMerge:
         """The parked mails are back in their folders now, and have new UIDs."""
         comparison = self._comparison
         if not comparison.has_parked_here and not comparison.has_parked_there:
-            return Outcome([], [])
+            return Outcome(self._lost, [])
         decision = dsync.with_retries(LISTING_TRIES, comparison.decide)
         parked = comparison.spared
         return Outcome(
-            unreadable_here=_named({mail for mail in decision.to_send if mail.guid in parked}, decision.here),
+            unreadable_here=self._lost
+            + _named([mail for mail in decision.to_send if mail.guid in parked], decision.here),
             unreadable_there=_named({mail for mail in decision.to_fetch if mail.guid in parked}, decision.there),
         )
 

@@ -83,6 +83,7 @@ class UserComparison:
     def _deleted_by_far(self, mails: set[MailId]) -> Deleted:
         known_as = {self.former_ids.get((mail.folder, mail.guid), mail): mail for mail in mails}
         answer = FarDeletions()
+        asked_s = time.time()  # A slow answer must not make the copy seem newer.
         try:
             answer = self._session.ask(protocol.DELETIONS, self._sides.name, list(known_as), self._was_left_for_later)
         except UnknownRequest:
@@ -92,7 +93,7 @@ class UserComparison:
         deleted = {known_as[mail] for mail in answer.mails if mail in known_as}
         folders = set(answer.folders)
         if answer.copy_age_ms is not None:
-            copied_s = time.time() - answer.copy_age_ms / 1000
+            copied_s = asked_s - answer.copy_age_ms / 1000
             deleted |= self._saved_before(copied_s, {mail for mail in mails if mail.folder in folders})
         return Deleted(deleted, folders)
 

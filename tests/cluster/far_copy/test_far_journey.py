@@ -1,5 +1,10 @@
-"""A far copy, two takeovers and two merges. Each command loses its terminal or its machine while mail is stopped."""
+"""A far copy, three takeovers and three merges.
 
+In the first two, each command loses its terminal or its machine while mail is stopped. In the last, the main site is
+lost and returns, and meanwhile files are lost on the far server.
+"""
+
+import imaplib
 import json
 import shlex
 from collections.abc import Iterator
@@ -7,7 +12,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.cluster.far_copy.test_far_copy import USERS, Sites, command, two_sites
+from tests.cluster.far_copy.test_far_copy import BOX, USERS, Sites, command, two_sites
+from tests.lab.clients import ok
+from tests.lab.instruments import netns
+from tests.lab.kernel import in_netns
 from tests.lab.node import Node
 from tests.lab.ordinary import until
 from tests.profiles.administrator import witness
@@ -137,3 +145,44 @@ def test_after_a_power_cut_in_a_merge_the_far_server_reopens_and_status_leads_ho
     assert program == "hamailctl"
     command(sites.lab.nodes[advice["node"]], f"{shlex.join(words)} --yes")
     assert_merged(sites)
+
+
+def delete_as_client(sites: Sites, host: str, user: str, subject: str) -> None:
+    with in_netns(netns(sites.lab, "client")):
+        imap = imaplib.IMAP4(host, timeout=60)
+    with imap:
+        imap.login(user, "any")
+        ok(imap.select("INBOX"))
+        uid = next(uid for (owner, uid), known in reversed(sites.known.items()) if (owner, known) == (user, subject))
+        ok(imap.uid("STORE", str(uid), "+FLAGS", "\\Deleted"))
+        ok(imap.expunge())
+
+
+def test_a_lost_site_returns_and_gets_only_the_deletion_that_a_client_has_made(sites: Sites) -> None:
+    lab = sites.lab
+    user = FEW_USERS[0]
+    *lost, deleted, _last = (sites.send(sites.main_address, user) for _ in range(4))
+    assert_all_mail(sites, sites.main_address)
+    sites.until_copied()
+    for name in ("n1", "n2", "n3"):
+        if lab.nodes[name].powered:
+            lab.cut(name)
+    for subject in lost:
+        sites.far.run(f"rm $(grep -lE '^Subject: {subject}\\s*$' {BOX}/{user}/[nc][eu][wr]/*)")
+    command(sites.far, "takeover --yes")
+    with sites.sending(FEW_USERS, 3, sites.far_address):
+        assert not set(lost) & set(sites.read(sites.far_address, user))
+        delete_as_client(sites, sites.far_address, user, deleted)
+        lab.all_on()
+        until(lambda: lab.status("n3") and "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
+        until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
+        plan = json.loads(sites.active.run("hamailctl copies merge --dry-run --json").stdout)["mails"]
+        assert (plan["deleted"], plan["added_there"]) == (1, len(lost)) and plan["added"] > 0
+        with sites.sending(FEW_USERS, 3, sites.main_address):
+            command(sites.active, "copies merge --yes")
+    acknowledgement = sites.acknowledged.pop(deleted)
+    assert_merged(sites)
+
+    command(sites.active, f"restore {user} --since 1d --in-place --yes")
+    sites.acknowledged[deleted] = acknowledgement
+    assert_all_mail(sites, sites.main_address)

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.far import (
+    changes,
     dsync,
     link,
     mailbox_merge,
@@ -199,6 +200,19 @@ def test_the_plan_adds_up_the_users_and_warns_of_a_restore(apart, monkeypatch):
     assert apart.snapshot() == before
     restores.note_restore(apart.store, exact=False)
     assert planned().warnings
+
+
+def test_a_far_server_that_cannot_list_its_users_before_the_merge_is_still_merged(apart, monkeypatch):
+    list_users = changes.list_users
+
+    def only_during_a_merge(store):
+        if not apart.state.merge_file.exists():
+            raise HamailError("Dovecot is not running")
+        return list_users(store)
+
+    monkeypatch.setattr(changes, "list_users", only_during_a_merge)
+    assert apart.merge().document.mails is None
+    assert_merged(apart)
 
 
 def test_a_restore_after_an_unfinished_merge_is_noticed(apart):

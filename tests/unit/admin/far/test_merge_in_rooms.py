@@ -17,7 +17,6 @@ from hamail.services.far.agent import FAR_PLAN
 from tests.unit.admin.backup.room import MOUNT, inside, mail, quiet, tokens_in
 from tests.unit.admin.far.two_rooms import TwoRooms
 
-
 SENDER = """for number in $(seq 60); do
     [ ! -e {closed} ] || exit 0
     printf 'Subject: {name}%s\\n\\nTOKEN-{name}%s\\n' $number $number | {enter} doveadm save -u ann && echo {name}$number
@@ -246,8 +245,9 @@ def vanishing_meanwhile(form):
     two_way.UserMerge._prepare_folders = change_just_before_the_sync
     code, result = merge(sites, "--yes")
     assert code == 0 and once.exists(), result
-    assert sites.main.tokens("ann") == sorted(set(tokens["ann"]) - {inbox[1]}), sites.main.tokens("ann")
-    assert set_aside(sites, "ann") == [inbox[1]]
+    deleted = [] if form == "mdbox" else [inbox[1]]  # mdbox rebuilds all indexes after a loss, and their logs go.
+    assert sites.main.tokens("ann") == sorted(set(tokens["ann"]) - set(deleted)), sites.main.tokens("ann")
+    assert set_aside(sites, "ann") == deleted
     assert folders(sites.main, "ann") == folders(sites.far, "ann")
 
 

@@ -42,7 +42,9 @@ class World:
         patch.setattr(far_mail, "FarMail", lambda *_: self.calls.far_mail)
         patch.setattr(safety_net, "settings_for", lambda _: ["the-net"])
         patch.setattr(safety_net, "empty_net", lambda *_: [])
-        patch.setattr(user_comparison, "read_deletions", lambda _: logs)
+        logs.covers = logs.is_expunged
+        for module in (two_way, user_comparison):
+            patch.setattr(module, "read_deletions", lambda _: logs)
         patch.setattr(dsync, "run", lambda words: f"heading\nINBOX\t{self.far_guid if 'ssh' in words else GUID}\n")
         self.job = two_way.Job(sites.store, Mock(ask=self._ask), None, "ann", user_at("/srv/ann"), False)
 
@@ -57,7 +59,7 @@ class World:
         return self.deletions if request is protocol.DELETIONS else []
 
     def merge(self):
-        two_way.UserMerge(self.job, self.calls.sides, self.calls.forget, lambda _: None).run()
+        return two_way.UserMerge(self.job, self.calls.sides, self.calls.forget, lambda _: None).run()
 
     def order(self, *names):
         """Try a merge, and return those of the calls that were given any mail."""
@@ -125,6 +127,14 @@ def test_only_a_twin_that_both_sides_have_is_expunged(world, is_also_there, is_e
     world.here = {A, twin}
     world.there = {A, twin} if is_also_there else {A}
     assert bool(world.order("side.delete")) == is_expunged
+
+
+@pytest.mark.parametrize("by_client", [False, True])
+def test_a_mail_that_vanishes_here_during_the_sync_is_named_unless_a_client_has_deleted_it(world, by_client):
+    world.here = world.there = {A, B}
+    world.expunged_here = {A} if by_client else set()
+    world.calls.sides.sync.side_effect = lambda *_: world.here.remove(A)
+    assert len(world.merge().unreadable_here) == (not by_client)
 
 
 def test_deletions_of_folders_are_forgotten_if_the_folders_differ(world):
