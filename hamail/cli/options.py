@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from hamail.cli.app import App, Decorator, json_command, stack_decorators, yes_option
 from hamail.system.text.durations import parse_duration
+from hamail.system.text.past_times import parse_past
 from hamail.system.text.times import parse_time
 
 MOVE_TIMEOUT_MS = 120_000
@@ -36,6 +37,27 @@ class TimestampMs(click.ParamType):  # type: ignore[type-arg]  # ParamType is ge
             return round(parse_time(value, datetime.now(UTC), future=self._future).timestamp() * 1000)
         except ValueError as error:
             raise click.BadParameter(str(error), ctx, param) from error
+
+
+class PastTimeMs(click.ParamType):  # type: ignore[type-arg]
+    """This converts a time that has passed, such as "last Friday", to Unix time in milliseconds.
+
+    A day or a week stands for its start, or with `end` for its end. See `parse_past`.
+    """
+
+    name = "time"
+
+    def __init__(self, *, end: bool) -> None:
+        self._end = end
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if isinstance(value, int):
+            return value
+        try:
+            period = parse_past(value, datetime.now(UTC))
+        except ValueError as error:
+            raise click.BadParameter(str(error), ctx, param) from error
+        return round((period.end if self._end else period.start).timestamp() * 1000)
 
 
 def default_to_only_group(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:

@@ -74,17 +74,20 @@ class Mailbox:
     contents: dict[Mail, Content] = field(default_factory=dict)  # The mails that have been read without an error.
     error: str = ""  # Dovecot's first error in the latest listing or reading.
     has_crashed: bool = False  # True if a signal has ended the latest listing or reading.
+    has_real_uids: bool = True  # False if only some files were unpacked, so that Dovecot has numbered them again.
     options: Sequence[str] = ()  # Settings that override the configuration, as KEY=VALUE.
 
     @classmethod
     def live(cls, known: KnownUser, progress: Progress) -> "Mailbox":
         return cls(known.name, known.user, known.dovecot.file, progress)
 
-    @property
-    def _all_folders(self) -> str:
-        """The pattern for the folders of this mailbox."""
-        prefix = self.user.settings.get(PUBLIC, "")
-        return prefix.removesuffix(self.user.namespaces[0]["separator"]) + "*"
+    def _folder_patterns(self) -> list[str]:
+        """Return the patterns that match this mailbox's folders. A star does not reach into another namespace."""
+        patterns = [] if PUBLIC in self.user.settings else ["*"]
+        for space in self.user.namespaces:
+            if prefix := space.get("prefix"):
+                patterns += [prefix.removesuffix(space["separator"]), f"{prefix}*"]
+        return patterns
 
     def run(self, command: str, *arguments: str) -> programs.Result:
         return programs.run(self._words(command, *arguments), None, env=self._environment(), cwd="/")
@@ -97,7 +100,7 @@ class Mailbox:
     def guids(self, *query: str) -> dict[Mail, bytes]:
         """List the mails that match a search, with their GUIDs. If `error` is set afterwards, some may be missing."""
         for _ in range(TRIES):
-            found = dict(self._fetch("guid", *query))
+            found = dict(self.fetch("guid", *query))
             if not self.error:
                 break
         return found
@@ -105,7 +108,7 @@ class Mailbox:
     def all_guids(self) -> dict[Mail, bytes]:
         """Like `guids`, but keep the damaged mails that Dovecot drops from its index as soon as it notices them."""
         self.ignore_sizes_in_names()
-        found = dict(self._fetch("guid"))
+        found = dict(self.fetch("guid"))
         if self.error:
             found |= self.guids()
         return found
@@ -114,20 +117,22 @@ class Mailbox:
         """Dovecot's cache may still have the subject of a mail that cannot be read."""
         found = {}
         for query in queries_for(mails):
-            for mail, subject in self._fetch("hdr.subject.utf8", *query):
+            for mail, subject in self.fetch("hdr.subject.utf8", *query):
                 found[mail] = " ".join(subject.decode(errors="replace").split())
         return found
 
     def folders(self) -> dict[str, Folder]:
         """Return the folders that can be opened, including the empty ones."""
         folders = {}
-        for line in _STATUS.finditer(self.run("mailbox status", "uidnext guid", self._all_folders).stdout):
+        for line in _STATUS.finditer(self.run("mailbox status", "uidnext guid", *self._folder_patterns()).stdout):
             if self._has_folder(line["name"]):
                 folders[line["name"]] = Folder(line["id"], int(line["next_uid"]))
         return folders
 
     def subscriptions(self) -> set[str]:
-        return set(self.run("mailbox list -s", self._all_folders).stdout.splitlines())
+        """Return the subscribed folders. A user's include shared and public ones."""
+        patterns = [*self._folder_patterns(), *(f"{prefix}*" for prefix in self.user.ignored)]
+        return set(self.run("mailbox list -s", *patterns).stdout.splitlines())
 
     def read_each(self, guids: Mapping[Mail, bytes], *, are_most: bool = False) -> None:
         """Read these mails, and go on after one at which Dovecot gives up. With `are_most`, begin by reading all.
@@ -162,7 +167,7 @@ class Mailbox:
 
     def read(self, *query: str) -> None:
         """Read the mails that match a search to their ends, and add them to `contents`."""
-        for mail, text in self._fetch("text", *query):
+        for mail, text in self.fetch("text", *query):
             self.contents[mail] = Content(digest_of(text), len(text), text.endswith(b"\n"))
             if len(self.contents) % 1000 == 0:
                 self.progress(f"Reading the mail of {self.name}: {len(self.contents):,}")
@@ -180,7 +185,7 @@ class Mailbox:
     def _environment(self) -> dict[str, str]:
         return {**programs.CLEAN_ENVIRONMENT, **self.environment}
 
-    def _fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
+    def fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
         words = self._words("fetch", _FIELDS.format(what), "all", *self._without_foreign_folders(query), *query)
         with os.fdopen(os.memfd_create("errors"), "w+", errors="replace") as log:
             with subprocess.Popen(
@@ -211,7 +216,7 @@ class Mailbox:
         if query and query[0] == "mailbox":
             return []
         if PUBLIC in self.user.settings:
-            return ["mailbox", self._all_folders]
+            return ["mailbox", f"{self.user.settings[PUBLIC]}*"]
         words = []
         for prefix in self.user.ignored:
             words += ["not", "mailbox", f"{prefix}*"]

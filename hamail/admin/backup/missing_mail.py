@@ -4,6 +4,7 @@ Mails are compared by their content. GUIDs would not do: mbox has no stable ones
 gets a new one, and a damaged mail keeps its old one.
 """
 
+import copy
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -22,17 +23,19 @@ from hamail.system.errors import SetupError
 RESTORE_LESS = "or restore less with --folder or --search"
 # If this many single mails in a row fail, and none of their folder has arrived, the folder itself is the cause.
 FAILURES_MAX = 20
+FEW_FOLDERS = 5  # Reading chosen mails takes one call of doveadm for each folder.
 SUBJECT_CHARACTERS = 80
 
 Copies: TypeAlias = defaultdict[bytes, Counter[str]]  # For each digest, the number of such mails by folder.
 
 
 class LostMail(Struct, frozen=True, kw_only=True):
-    """A mail that cannot be brought back. Without a UID, it stands for an unknown number of mails."""
+    """A mail that cannot be brought back. Without a folder, it stands for an unknown number of mails."""
 
     user: str
     folder: str = ""
     uid: int = 0
+    guid: str = ""  # In a Maildir, this is the name of the mail's file, which begins with the time of its arrival.
     subject: str = ""
     reason: str
 
@@ -42,6 +45,8 @@ class LostMail(Struct, frozen=True, kw_only=True):
             parts.append(f"folder {self.folder!r}")
         if self.uid:
             parts.append(f"UID {self.uid}")
+        elif self.guid:
+            parts.append(f"GUID {self.guid!r}")
         if self.subject:
             parts.append(f"subject {self.subject[:SUBJECT_CHARACTERS]!r}")
         return f"{', '.join(parts)}: {self.reason}"
@@ -145,6 +150,14 @@ class MissingMail:
         comparison.expect_in(copies)
         return comparison
 
+    def trial(self) -> "MissingMail":
+        """Return a comparison that goes on from this one, to see what more there is without adding it."""
+        trial = copy.copy(self)
+        trial.comparisons = []
+        trial._copies = copy.deepcopy(self.live_copies())
+        trial.live_guids = self.live_guids
+        return trial
+
     def live_copies(self) -> Copies:
         """Read the live mailbox, unless that has been done. A mail that cannot be read counts as missing."""
         if self._copies is None:
@@ -174,7 +187,8 @@ class MissingMail:
 
     def _read(self, mailbox: Mailbox, listed: dict[Mail, bytes]) -> None:
         unread = {mail: guid for mail, guid in listed.items() if mail not in mailbox.contents}
-        mailbox.read_each(unread, are_most=not self._ignored and 2 * len(unread) > len(listed))
+        are_most = 2 * len(unread) > len(listed) and not self._ignored
+        mailbox.read_each(unread, are_most=are_most and len({mail.folder for mail in unread}) > FEW_FOLDERS)
 
     @property
     def sizes(self) -> list[int]:
@@ -274,8 +288,17 @@ class MissingMail:
         comparison.subjects |= dict.fromkeys(unnamed, "") | comparison.saved.subjects(unnamed)
         for mail, reason in sorted(reasons.items()):
             subject = comparison.subjects[mail]
-            named = LostMail(user=user, folder=mail.folder, uid=mail.uid, subject=subject, reason=reason)
-            yield (comparison.guids[mail] or mail, mail.folder), named
+            guid = comparison.guids[mail]
+            uid = mail.uid if comparison.saved.has_real_uids else 0
+            named = LostMail(
+                user=user,
+                folder=mail.folder,
+                uid=uid,
+                guid=guid.decode(errors="replace"),
+                subject=subject,
+                reason=reason,
+            )
+            yield (guid or mail, mail.folder), named
         if comparison.listing_error and all(comparison.guids.values()):
             reason = f"not all saved mail can be listed: {comparison.listing_error}"
             yield user, LostMail(user=user, reason=reason)

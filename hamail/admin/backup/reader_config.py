@@ -12,6 +12,7 @@ from hamail.system.errors import SetupError
 
 OUTBOX = "hamail-outbox/"  # A namespace through which mails leave the backup, decrypted and with their attachments.
 ATTACHMENT_MIN_SIZE = "512M"  # This keeps the attachments inside the mails that are copied to the outbox.
+_NAMESPACE_SETTINGS_2_3 = ("prefix", "separator", "inbox", "list", "subscriptions")
 
 
 class ReaderConfig:
@@ -136,7 +137,19 @@ class ReaderConfig:
             "mail_driver": "mdbox",  # The other formats would link to a mail's file instead of decoding it.
             "mail_path": f"{self._home}/{OUTBOX}",
         }
-        return [*lines, *_namespace("outbox", outbox)]
+        return [*lines, *self._foreign_namespaces(), *_namespace("outbox", outbox)]
+
+    def _foreign_namespaces(self) -> list[str]:
+        """These stay empty. Without them, Dovecot would drop the subscriptions to shared and public folders."""
+        lines = []
+        taken = tuple(filter(None, ("INBOX", *(space.get("prefix") for space in self._user.namespaces))))
+        for number, prefix in enumerate(sorted(set(self._user.ignored))):
+            separator = self._user.namespaces[0]["separator"]
+            if prefix.endswith(separator) and not prefix.startswith(taken):
+                space = {"prefix": prefix, "separator": separator, "list": "no", "subscriptions": "no"}
+                space |= {"mail_driver": "mdbox", "mail_path": f"{self._home}/foreign{number}"}
+                lines += _namespace(f"foreign{number}", space)
+        return lines
 
 
 def _block(heading: str, lines: list[str]) -> list[str]:
@@ -157,7 +170,9 @@ def _quoted(settings: Mapping[str, str]) -> list[str]:
 def _namespace(name: str, space: Mapping[str, str]) -> list[str]:
     settings = dict(space)
     if is_2_3():
-        settings = {key: space[key] for key in ("prefix", "separator", "inbox", "list") if key in space}
+        settings = {
+            key: space[key] for key in ("prefix", "separator", "inbox", "list", "subscriptions") if key in space
+        }
         settings["location"] = _location_2_3(space)
     return _block(f"namespace {name}", _quoted(settings))
 

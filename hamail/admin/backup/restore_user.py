@@ -1,232 +1,247 @@
-"""The procedure `restore USER`, which adds the mails that a mailbox has lost, and never removes one."""
+"""The procedures of `restore USER`, which add the mails that mailboxes have lost, and never remove one.
+
+They take the store's lock only after the question, so an unanswered question holds up nothing else.
+"""
 
 import shlex
-from collections.abc import Callable, Sequence
+from abc import ABC
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec.structs import replace
 
+from hamail.admin.backup import turns
 from hamail.admin.backup.audit import audited
-from hamail.admin.backup.choices import choose_group, command_line, open_repository
-from hamail.admin.backup.folder_names import restored_parent
-from hamail.admin.backup.mail_import import BATCH_BYTES, quota_shortage
-from hamail.admin.backup.mail_reader import Mailbox
-from hamail.admin.backup.mailboxes import live_secrets
-from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.missing_mail import RESTORE_LESS, MissingMail
-from hamail.admin.backup.repository import Backup, Repository
-from hamail.admin.backup.scratch import scratch_folder, space_for
-from hamail.admin.backup.selection import Selection
-from hamail.admin.backup.unpacked import Unpacked, paths_to_fetch
+from hamail.admin.backup.choices import choose_group, open_repository
+from hamail.admin.backup.mailbox_restore import MailboxRestore, NothingSaved
+from hamail.admin.backup.restore_request import Failure, RestoreDocument, SeveralDocument
+from hamail.admin.backup.restore_request import Request as Request  # noqa: PLC0414 - Callers use it.
+from hamail.admin.backup.restore_sources import Sources
+from hamail.admin.backup.restore_targets import Targets
 from hamail.admin.mail_store.store import join_store
-from hamail.admin.mail_store.users import KnownUser, User, find_user, mail_places
-from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
+from hamail.admin.procedure.model import Context, Plan, Procedure, Result, Step
 from hamail.system.errors import HamailError, SetupError
-from hamail.system.text.names import did_you_mean
 
-OLDER = "See the other backups with hamailctl backup list, and choose one with --at TIME"
-
-
-class FolderPlan(Struct, kw_only=True):
-    folder: str
-    mails: int = 0  # The mails in the backup that were asked for.
-    missing: int = 0
-    missing_bytes: int = 0
-    moved: dict[str, int] = {}  # The mails that are now in other folders, by folder.
-    unreadable: int = 0  # The mails that are damaged in the backup.
+AGAIN = "Fix the cause, and run the restore again. It adds no mail twice"
 
 
-class Request(Struct, frozen=True, kw_only=True):
-    user: str
-    to: str = ""  # The user who gets the mail, if that is another one.
-    folder: str = ""
-    search: Sequence[str] = ()
-    group: str = ""
-    resource: str = ""
-    at_ms: int | None = None
-    backup_name: str = ""
+class Unfinished(CommandFailed):
+    """Something that is intact in the backup has not arrived. The reasons name each loss."""
+
+    def __init__(self, document: RestoreDocument) -> None:
+        reason = f"{document.restored:,} of {document.missing:,} mails of {document.user} have arrived"
+        super().__init__(ExitCode.FAILED, reason, AGAIN, tuple(map(str, document.lost)))
 
 
-class RestoreDocument(Struct, frozen=True, kw_only=True):
-    user: str
-    to: str
-    backup: Backup
-    folders: list[FolderPlan]
-    missing: int
-    restored: int  # This is 0 with --dry-run.
-    into: str  # The folder that holds the restored mails.
-    damage: str  # Why some mails cannot be read from the backup, or "". The exit code is then 1.
-
-
-class SavedUser(NamedTuple):
-    name: str
-    user: User
-
-
-class RestoreUser(Procedure[RestoreDocument]):
-    """The check unpacks the user's mail into a scratch folder, and passes the comparison to `show`.
-
-    It takes only the store's lock, and only after the question, so an unanswered question holds up no backup.
-    """
+class _Restore(Procedure[Result], ABC):
+    """The check passes its comparison to `show`."""
 
     name = "restore"
 
-    def __init__(self, context: Context, request: Request, show: Callable[[RestoreDocument], None]) -> None:
+    def __init__(self, context: Context, request: Request, show: Callable[[Result], None]) -> None:
         super().__init__(context)
         self._request = request
         self._show = show
-        self._backup_id = ""
-        self._restored = 0
+        self._step = ""
 
     @property
     def command(self) -> str:
-        """This names the backup that was chosen, because a newer one may no longer have the mail."""
-        request = self._request
-        return command_line(
-            "restore",
-            request.user,
-            to=request.to,
-            folder=request.folder,
-            search=shlex.join(request.search),
-            group=request.group,
-            repository=request.resource,
-            backup=self._backup_id or request.backup_name,
-        )
+        return self._request.command
 
     @property
     def lock_name(self) -> str:
         return ""
 
-    def check(self) -> Plan:
+    def _open_sources(self) -> None:
         request = self._request
         self._store = join_store(self.cluster, choose_group(self.cluster.state(), request.group))
-        repository = open_repository(request.resource, self.console.progress, self._store.group)
-        self._backup = repository.choose(
-            self._store.cluster, self._store.group.name, request.at_ms, request.backup_name
-        )
-        self._backup_id = self._backup.short_id
-        self._mail = self._compare(repository)
-        self._folders = self._by_folder()
-        self._damage = "; ".join(map(str, self._mail.lost()))
+        self._sources = Sources(self._store, request)
+        self._targets = Targets(self._sources, request, self._progress)
+        if self._sources.needs_repository:
+            self.resources.enter_context(turns.reading_backups())
+            try:
+                self._sources.choose_backups(open_repository(request.resource, self._fetching, self._store.group))
+            except HamailError as error:
+                self._sources.do_without_backups(error)
+        if not self._sources.is_search:  # A newer backup may no longer have the mail when the command is repeated.
+            self._request = replace(request, at_ms=None, backup_name=self._sources.origins[0].name)
+
+    def _progress(self, text: str) -> None:
+        self._step = text
+        self.console.progress(text)
+
+    def _fetching(self, text: str) -> None:
+        """A search runs restic many times, so its own progress is more useful than that of one call."""
+        is_counted = self._sources.is_search and ":" in self._step
+        self.console.progress(self._step if is_counted else text)
+
+    def _lock(self) -> None:
+        self.resources.enter_context(self._store.locked(self.console.progress))
+
+    def _add(self, work: MailboxRestore) -> None:
+        """Raises Unfinished, after which `work.document` has the result too."""
+        request = self._request
+        origins = [sighting.origin for plan in work.document.folders for sighting in plan.last_seen]
+        with audited(
+            self.cluster,
+            self.console,
+            backup=max(origins, key=lambda origin: origin.at_ms, default=self._sources.origins[0]).name,
+            group=self._store.group.name,
+            user=work.owner.name,
+            to=request.to,
+            folder=request.folder,
+            search=shlex.join(request.search),
+            mails=work.document.missing,
+        ):
+            document = work.add()
+            if not work.is_finished:
+                raise Unfinished(document)
+
+
+def _count(number: int, one: str, many: str) -> str:
+    return f"1 {one}" if number == 1 else f"{number:,} {many}"
+
+
+class RestoreUser(_Restore[RestoreDocument]):
+    def check(self) -> Plan:
+        self._open_sources()
+        self._work = self._targets.of_user(self._request.user)
+        self.resources.enter_context(self._work.resources)
+        try:
+            document = self._work.prepare()
+        except NothingSaved as error:
+            if error.is_about_folder:
+                raise
+            reason = error.reason + self._targets.user_hint(self._work.owner.name)
+            raise SetupError(reason, error.hint, error.reasons) from None
         self.console.progress("")
-        self._show(self.result())
-        missing = self._missing_count()
-        if not missing:
+        self._show(document)
+        if not document.has_work:
             return Plan(steps=[])
-        self._check_room()
-        mails = "1 mail" if missing == 1 else f"{missing} mails"
+        if not document.into:
+            self._request = replace(self._request, in_place=True)
+        place = f'"{document.into}"' if document.into else "the original folders"
+        question = f"Add {_count(document.missing, 'mail', 'mails')} to {place} in the mailbox of {document.to}?"
         return Plan(
-            question=f'Add {mails} to "{self._mail.parent}" in the mailbox of {self._mail.live.name}?',
+            question=question if document.missing else f"Add this to the mailbox of {document.to}?",
             steps=[
                 Step("Comparing the mail once more", self._lock_and_compare, changes=False),
-                Step("Restoring mail", self._add),
+                Step("Restoring mail", partial(self._add, self._work)),
             ],
         )
 
     def result(self) -> RestoreDocument:
-        return RestoreDocument(
-            user=self._mail.comparisons[0].saved.name,
-            to=self._mail.live.name,
-            backup=self._backup,
-            folders=self._folders,
-            missing=self._missing_count(),
-            restored=self._restored,
-            into=self._mail.parent,
-            damage=self._damage,
-        )
-
-    def _missing_count(self) -> int:
-        return sum(folder.missing for folder in self._folders)
-
-    def _compare(self, repository: Repository) -> MissingMail:
-        manifest = repository.manifest(self._backup)
-        configs = self._store.configs("dovecot")
-        if not configs:
-            raise SetupError(f"{self._store.group.name} has no Dovecot, which a restore of one user needs")
-        owner = find_user(configs, self._request.user)
-        saved_user = self._saved_user(manifest, owner)
-        receiver = find_user(configs, self._request.to) if self._request.to else owner
-        live = self._live_mailbox(manifest, receiver)
-        saved = self._unpack(repository, manifest, saved_user)
-        mail = MissingMail(live, parent=restored_parent(live.user), obey_limits=True)
-        listed = saved.all_guids()
-        selection = Selection(folder=self._request.folder, search=self._request.search)
-        if not any(selection.has_folder(saved.user, one.folder) for one in listed):
-            raise SetupError(f"this backup has no such mail of {saved.name}", OLDER)
-        mail.compare(saved, selection.wanted(saved, listed), guids=listed)
-        return mail
-
-    def _by_folder(self) -> list[FolderPlan]:
-        (found,) = self._mail.comparisons
-        plans = {name: FolderPlan(folder=name) for name in sorted({mail.folder for mail in found.wanted})}
-        for mail in sorted(found.wanted):
-            plan = plans[mail.folder]
-            plan.mails += 1
-            if mail not in found.saved.contents:
-                plan.unreadable += 1
-            elif mail in found.missing:
-                plan.missing += 1
-                plan.missing_bytes += found.saved.contents[mail].size
-            elif mail in found.moved:
-                plan.moved[found.moved[mail]] = plan.moved.get(found.moved[mail], 0) + 1
-        return list(plans.values())
-
-    def _check_room(self) -> None:
-        shortage = quota_shortage(self._mail.live, self._mail.sizes)
-        if shortage:
-            raise SetupError(shortage, f"Raise the quota, {RESTORE_LESS}")
-        self._mail.check_room()
-
-    def _saved_user(self, manifest: Manifest, owner: KnownUser | None) -> SavedUser:
-        name = owner.name if owner else self._request.user
-        if name in manifest.users:
-            return SavedUser(name, manifest.users[name])
-        if owner:  # If the user database cannot be listed, the backup may have mail of a user whom the manifest lacks.
-            return SavedUser(name, owner.user)
-        similar = did_you_mean(name, list(manifest.users))
-        raise SetupError(f"neither Dovecot nor this backup knows a user {name!r}{similar}", OLDER)
-
-    def _live_mailbox(self, manifest: Manifest, receiver: KnownUser | None) -> Mailbox:
-        if receiver is None and self._request.to:
-            raise SetupError(f"Dovecot does not know a user {self._request.to!r}")
-        if receiver is None:
-            hint = "Create the account again, or restore into another mailbox with --to USER"
-            raise SetupError(f"Dovecot does not know a user {self._request.user!r}", hint)
-        places = mail_places(receiver.user)
-        if not places or not manifest.in_tree(places[0]):
-            raise SetupError(f"the mailbox of {receiver.name} is not on the storage of {self._store.group.name}")
-        return Mailbox.live(receiver, self.console.progress)
-
-    def _unpack(self, repository: Repository, manifest: Manifest, saved: SavedUser) -> Mailbox:
-        paths = paths_to_fetch(manifest, saved.user)
-        sizes = repository.files(self._backup, paths).values()
-        if not sizes:
-            raise SetupError(f"this backup has no mail of {saved.name}", OLDER)
-        unpacked_bytes = space_for(sizes)
-        outbox_bytes = min(BATCH_BYTES, unpacked_bytes)
-        root = self.resources.enter_context(scratch_folder(self._store.mounts, unpacked_bytes + outbox_bytes))
-        repository.restore(self._backup, paths, root)
-        unpacked = Unpacked(manifest, root, self.console.progress)
-        secrets = live_secrets(self._store, saved.name)
-        return self.resources.enter_context(unpacked.mailbox(saved.name, saved.user, secrets))
+        return self._work.document
 
     def _lock_and_compare(self) -> None:
-        self.resources.enter_context(self._store.locked(self.console.progress))
-        self._mail.compare_again()
-        self._check_room()
+        self._lock()
+        self._work.compare_again()
 
-    def _add(self) -> None:
-        with audited(
-            self.cluster,
-            self.console,
-            backup=self._backup.short_id,
-            group=self._store.group.name,
-            user=self._mail.comparisons[0].saved.name,
-            to=self._request.to,
-            folder=self._request.folder,
-            search=shlex.join(self._request.search),
-            mails=self._missing_count(),
-        ):
-            self._restored = self._mail.add()
-            if self._mail.sizes:
-                raise HamailError("; ".join(map(str, self._mail.lost())))
+
+class _Mailbox(NamedTuple):
+    name: str
+    make: Callable[[], MailboxRestore]
+    is_named: bool  # False for a member of a domain or a public namespace, which may well have no saved mail.
+
+
+class RestoreSeveral(_Restore[SeveralDocument]):
+    """Restores lists of users, domains and public folders. One mailbox's problem never stops the others.
+
+    Only one mailbox is unpacked at a time. So those that lack something are unpacked again after the question.
+    """
+
+    def check(self) -> Plan:
+        self._open_sources()
+        self._documents: dict[str, RestoreDocument] = {}
+        self._failures: list[Failure] = []
+        self._due: list[tuple[_Mailbox, set[bytes]]] = []
+        self._empty: list[NothingSaved] = []
+        mailboxes = list(self._mailboxes())
+        for number, mailbox in enumerate(mailboxes, start=1):
+            self._progress(f"Comparing the mailboxes: {number:,} of {len(mailboxes):,}")
+            self._try(mailbox, self._plan)
+        self.console.progress("")
+        if not self._documents:
+            raise self._refusal()
+        self._show(self.result())
+        if not self._due:
+            return Plan(steps=[])
+        mails = _count(self.result().missing, "mail", "mails")
+        return Plan(
+            question=f"Add {mails} to {_count(len(self._due), 'mailbox', 'mailboxes')}?",
+            steps=[
+                Step("Waiting for other restores", self._lock, changes=False),
+                Step("Restoring mail", self._add_all),
+            ],
+        )
+
+    def result(self) -> SeveralDocument:
+        documents = list(self._documents.values())
+        missing = sum(document.missing for document in documents)
+        return SeveralDocument(
+            mailboxes=documents,
+            failures=self._failures,
+            missing=missing,
+            restored=sum(document.restored for document in documents),
+            search_command="" if missing else self._sources.search_command(self._request),
+        )
+
+    def _mailboxes(self) -> Iterator[_Mailbox]:
+        targets = self._targets
+        is_named: dict[str, bool] = {}
+        for typed in self._request.users:
+            if not typed.startswith("@"):
+                is_named[typed] = True
+                continue
+            try:
+                is_named = dict.fromkeys(targets.in_domain(typed), False) | is_named
+            except SetupError as error:
+                self._failures.append(Failure(user=typed, error=error.reason))
+        for name in sorted(is_named):
+            yield _Mailbox(name, partial(targets.of_user, name), is_named[name])
+        if self._request.public:
+            for name, folders in targets.public_namespaces().items():
+                yield _Mailbox(name, partial(targets.of_public, name, folders), is_named=False)
+
+    def _try(self, mailbox: _Mailbox, use: Callable[[_Mailbox, MailboxRestore], None]) -> None:
+        try:
+            work = mailbox.make()
+            with work.resources:
+                work.prepare()
+                use(mailbox, work)
+        except (HamailError, OSError) as error:
+            if isinstance(error, NothingSaved) and not mailbox.is_named and work.owner.name not in self._documents:
+                self._empty.append(error)
+            else:
+                self._failures.append(Failure(user=mailbox.name, error=str(error), hint=getattr(error, "hint", "")))
+
+    def _plan(self, mailbox: _Mailbox, work: MailboxRestore) -> None:
+        if work.owner.name in self._documents:  # It has been named in two ways.
+            return
+        self._documents[work.owner.name] = work.document
+        if work.document.has_work:
+            self._due.append((mailbox, work.digests))
+
+    def _refusal(self) -> SetupError:
+        if not self._failures and len(self._empty) == 1:
+            return self._empty[0]
+        reasons = [f"{failure.user}: {failure.error}" for failure in self._failures]
+        reasons += [error.reason for error in self._empty]
+        command = self._sources.search_command(self._request)
+        hint = f"To search the older backups and the set-aside mail, run: {command}" if command else ""
+        return SetupError("none of these mailboxes can be restored", hint, tuple(reasons))
+
+    def _add_all(self) -> None:
+        for number, (mailbox, digests) in enumerate(self._due, start=1):
+            self._progress(f"Restoring the mailboxes: {number:,} of {len(self._due):,}")
+            self._try(mailbox, partial(self._add_planned, digests))
+
+    def _add_planned(self, digests: set[bytes], _mailbox: _Mailbox, work: MailboxRestore) -> None:
+        work.limit_to(digests)
+        with suppress(Unfinished):
+            self._add(work)
+        planned = self._documents[work.owner.name]
+        self._documents[work.owner.name] = replace(work.document, missing=planned.missing, folders=planned.folders)

@@ -1,7 +1,7 @@
 """Chooses the saved mails that --folder and --search ask for."""
 
 import unicodedata
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
@@ -30,15 +30,18 @@ class Selection(Struct, frozen=True, kw_only=True):
         normal = unicodedata.normalize("NFC", folder)
         return normal == name or (has_subfolders and normal.startswith(below))
 
-    def wanted(self, saved: Mailbox, listed: Collection[Mail]) -> set[Mail]:
-        """Return the chosen ones of the `listed` mails. Raises SetupError if the search is not valid."""
-        folders = {folder for folder in {mail.folder for mail in listed} if self.has_folder(saved.user, folder)}
-        mails = {mail for mail in listed if mail.folder in folders}
-        if not self.search:
-            return mails
-        listing_error = saved.error
+    def wanted(self, saved: Mailbox, guids: Mapping[Mail, bytes]) -> set[Mail]:
+        """Return the chosen ones of these mails. Raises SetupError if the search is not valid.
+
+        A damaged mail counts as a match, because it might have been one.
+        """
+        folders = {folder for folder in {mail.folder for mail in guids} if self.has_folder(saved.user, folder)}
+        chosen = {mail: guid for mail, guid in guids.items() if mail.folder in folders}
+        if not self.search or not chosen:
+            return set(chosen)
+        saved.read_each(chosen)
+        damaged = chosen.keys() - saved.contents.keys()
         matching = saved.guids("(", *self.search, ")")  # Without the brackets, an OR would match every mail.
-        if saved.error and not matching and not listing_error:
+        if saved.error and not matching and not damaged:
             raise SetupError(f"the search cannot be used: {saved.error}", "See: man doveadm-search-query")
-        saved.error = listing_error
-        return mails & matching.keys()
+        return damaged | (chosen.keys() & matching.keys())

@@ -30,6 +30,7 @@ class Unpacked:
         self._root = root.resolve()
         self._progress = progress
         self.removed_links: set[str] = set()  # The names of the symbolic links that led out of the backup.
+        self._link_targets: dict[Path, str] = {}
         root.chmod(0o700)
         self._remove_outward_links()
         self._open_way_to_trees()
@@ -38,7 +39,10 @@ class Unpacked:
         for parent, folders, files in os.walk(self._root):
             for name in (*folders, *files):
                 path = Path(parent, name)
-                if path.is_symlink() and not self._leads_into_backup(path):
+                if not path.is_symlink():
+                    continue
+                self._link_targets[path] = str(path.readlink())
+                if not self._leads_into_backup(path):
                     self.removed_links.add(name.lstrip("."))
                     path.unlink()
 
@@ -60,6 +64,10 @@ class Unpacked:
     def find(self, real_path: str) -> Path | None:
         unpacked = self.path(self._manifest.in_backup(real_path))
         return unpacked if unpacked.exists() else None
+
+    def link_target(self, real_path: str) -> str:
+        """Return where a symbolic link has led, even if it has been removed. Return "" for any other path."""
+        return self._link_targets.get(self.path(self._manifest.in_backup(real_path)), "")
 
     @contextmanager
     def mailbox(self, name: str, user: User, secrets: Mapping[str, str]) -> Iterator[Mailbox]:

@@ -67,7 +67,7 @@ def count(job: Job) -> Counts:
 def notice_lost_files(job: Job) -> None:
     """mdbox and sdbox keep listing a mail whose file is lost, until they try to read it."""
     if any(space["mail_driver"].endswith("dbox") for space in job.user.namespaces):
-        for _ in job.live._fetch("hdr"):
+        for _ in job.live.fetch("hdr"):
             pass
 
 

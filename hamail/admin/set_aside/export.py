@@ -29,7 +29,7 @@ def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> No
     (maildir / "dovecot-keywords").write_text("".join(lines))
     letters = FLAG_LETTERS | keyword_letters
     for query in queries_for(mails):
-        for mail, text in source._fetch("text", *query):
+        for mail, text in source.fetch("text", *query):
             suffix = "".join(sorted(letters.get(flag, "") for flag in flags.get(mail.uid, ())))
             file = maildir / "cur" / f"{mail.uid}.{mail.folder_id}.hamail:2,{suffix}"
             file.write_bytes(text)

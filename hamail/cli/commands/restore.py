@@ -1,40 +1,57 @@
-"""`hamailctl restore` gives a user's missing mail back. With --all, it hands over to `restore_all`."""
+"""`hamailctl restore` gives users their missing mail back. With --all, it hands over to `restore_all`."""
 
+import re
 import shlex
+from collections.abc import Sequence
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
-from hamail.admin.backup.restore_user import OLDER, FolderPlan, Request, RestoreDocument, RestoreUser
+from hamail.admin.backup.restore_request import Request, RestoreDocument, SeveralDocument
+from hamail.admin.backup.restore_user import RestoreSeveral, RestoreUser
 from hamail.admin.procedure.model import Context
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_and_repository_options
 from hamail.cli.commands.restore_all import restore_all, restore_all_options
-from hamail.cli.options import TimestampMs
+from hamail.cli.options import PastTimeMs
 from hamail.cli.procedures import run_procedure, show_plan
-from hamail.cli.views.layout import Table, Text
+from hamail.cli.views import restored_mail
 from hamail.cli.views.text_formatting import pluralize
-from hamail.core.wording.render import format_bytes
-from hamail.system.text.times import format_time
 
-ONE_USER_ONLY = ("user", "folder", "search", "to")
+FOR_USERS_ONLY = ("users", "public", "since_ms", "folder", "search", "to", "in_place")
 FOR_BOTH = ("group", "resource", "at_ms", "name", "dry_run", "yes")
+SEVERAL_SCHEMA = "restore-several"
 
 
 @click.command(
     epilog=format_examples(
         "hamailctl restore alice@example.com",
-        'hamailctl restore alice@example.com --at "yesterday 18:00" --folder Projects',
+        'hamailctl restore alice@example.com --folder Projects --since "last week"',
+        'hamailctl restore @example.com --at "yesterday 18:00" --in-place',
         "hamailctl restore --all",
     )
 )
-@click.argument("user", required=False)
-@click.option("--at", "at_ms", type=TimestampMs(future=False), help="Use the newest good backup up to this time.")
+@click.argument("users", metavar="[USER|@DOMAIN]...", nargs=-1)
+@click.option("--public", is_flag=True, help="Restore the public folders.")
+@click.option(
+    "--at", "at_ms", type=PastTimeMs(end=True), help="Use the newest good backup up to this time, or up to a day's end."
+)
+@click.option(
+    "--since",
+    "since_ms",
+    type=PastTimeMs(end=False),
+    help="Search the backups and the set-aside mail for what has been lost since this time.",
+)
 @click.option("--backup", "name", metavar="NAME", default="", help="Use the backup with this name or ID.")
 @click.option("--folder", metavar="FOLDER", help="Only this folder, with its subfolders.")
 @click.option("--search", metavar="QUERY", help="Only mails that match a doveadm search, such as 'from bob'.")
 @click.option("--to", metavar="USER", help="Restore into this user's mailbox instead.")
+@click.option(
+    "--in-place/--no-in-place",
+    default=None,
+    help="Put the mail back into its own folders. This is the default only for a mailbox that was lost as a whole.",
+)
 @click.option("--all", "everything", is_flag=True, help="Replace all mail and databases with the backup's.")
 @restore_all_options
 @group_and_repository_options
@@ -42,94 +59,123 @@ FOR_BOTH = ("group", "resource", "at_ms", "name", "dry_run", "yes")
 @yes_option
 @json_command
 def restore(app: App, /, everything: bool, **options: Any) -> None:
-    """Get a user's mail back from a backup. Run it as root on the active node.
+    """Get lost mail back from the backups. Run it as root on the active node.
 
-    It shows what is missing, asks, and adds only those mails to the folder "Restored DATE". It never removes or
-    duplicates mail. With --all, it replaces the whole store instead.
+    It shows what is missing, asks, and adds only those mails to the folder "Restored DATE". A mailbox that was lost as
+    a whole comes back in place, with its Sieve scripts. It never removes or duplicates mail. With --all, it restores
+    the whole store instead.
     """
-    own = {key: options.pop(key) for key in ONE_USER_ONLY}
     if options["at_ms"] is not None and options["name"]:
         raise click.UsageError("give either --at or --backup")
     if everything:
-        if any(value is not None for value in own.values()):
-            raise click.UsageError("--all cannot be combined with a user, --folder, --search or --to")
-        return restore_all(app, **options)
-    _refuse_options_of_all(options.keys() - set(FOR_BOTH))
-    return _restore_user(app, _request(own, options), dry_run=options["dry_run"], yes=options["yes"])
+        _refuse(set(FOR_USERS_ONLY), "--all cannot be combined with {}")
+        return restore_all(app, **{key: value for key, value in options.items() if key not in FOR_USERS_ONLY})
+    _refuse(options.keys() - {*FOR_USERS_ONLY, *FOR_BOTH}, "{} needs --all")
+    request = _request(options)
+    work = _restore_user if request.user else _restore_several
+    return work(app, request, dry_run=options["dry_run"], yes=options["yes"])
 
 
-def _refuse_options_of_all(names: set[str]) -> None:
+def _refuse(names: set[str], message: str) -> None:
     context = click.get_current_context()
     for parameter in context.command.params:
-        if parameter.name in names and context.get_parameter_source(parameter.name) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"{parameter.opts[0]} needs --all")
+        is_given = context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE
+        if parameter.name in names and is_given and context.params[parameter.name] != ():
+            raise click.UsageError(message.format("a user" if parameter.name == "users" else parameter.opts[0]))
 
 
-def _request(own: dict[str, str | None], options: dict[str, Any]) -> Request:
-    if own["user"] is None:
-        raise click.UsageError("name the user whose mail is missing, or give --all")
-    for key, value in own.items():
-        if value is None:
+def _require_plain_text(shown: str, value: str | None) -> None:
+    """An empty value, as from a shell variable that is not set, must not widen the restore."""
+    letters = "".join((value or "").split())
+    if value is not None and (not letters or not letters.isprintable()):
+        raise click.UsageError(f"{shown} is empty or is not plain text")
+
+
+def _user_names(arguments: Sequence[str]) -> list[str]:
+    """A list that is pasted, or is read from a file, may have commas, carriage returns and a byte-order mark."""
+    names = []
+    for argument in arguments:
+        if argument == "\r":  # This is an empty line of such a file.
             continue
-        # An empty value, as from a shell variable that is not set, must not widen the restore.
-        letters = "".join(value.split())
-        if not letters or not letters.isprintable():
-            shown = "USER" if key == "user" else f"--{key}"
-            raise click.UsageError(f"{shown} is empty or is not plain text")
+        parts = re.split(r"[,;\r\n]", argument.removeprefix("\ufeff"))
+        for name in [part.strip() for part in parts if part.strip()] or [""]:
+            _require_plain_text("USER", name)
+            names.append(name)
+    return list(dict.fromkeys(names))
+
+
+def _request(options: dict[str, Any]) -> Request:
+    names = _user_names(options["users"])
+    if not names and not options["public"]:
+        raise click.UsageError("name the user whose mail is missing, or give --all")
+    for key in ("folder", "search", "to"):
+        _require_plain_text(f"--{key}", options[key])
+    is_one_user = len(names) == 1 and not names[0].startswith("@") and not options["public"]
+    if options["to"] and not is_one_user:
+        raise click.UsageError("--to takes the mail of a single user")
+    if options["public"] and options["in_place"] is False:
+        raise click.UsageError("public folders always come back in place")
+    since_ms = options["since_ms"]
+    if since_ms is not None and options["name"]:
+        raise click.UsageError("give either --since or --backup")
+    if since_ms is not None and options["at_ms"] is not None and since_ms > options["at_ms"]:
+        raise click.UsageError("--since is later than --at")
     try:
-        search = shlex.split(own["search"] or "")
+        search = shlex.split(options["search"] or "")
     except ValueError as error:
         raise click.UsageError(f"--search: {error}") from None
     return Request(
-        user=own["user"],
-        to=own["to"] or "",
-        folder=own["folder"] or "",
+        user=names[0] if is_one_user else "",
+        users=() if is_one_user else names,
+        public=options["public"],
+        to=options["to"] or "",
+        folder=options["folder"] or "",
         search=search,
         group=options["group"],
         resource=options["resource"],
         at_ms=options["at_ms"],
+        since_ms=since_ms,
         backup_name=options["name"],
+        in_place=options["in_place"],
     )
 
 
 def _restore_user(app: App, request: Request, *, dry_run: bool, yes: bool) -> None:
+    def show(comparison: RestoreDocument) -> None:
+        app.print_blocks(*restored_mail.comparison(comparison, is_search=request.since_ms is not None))
+        app.warn(comparison.warnings)
+
     def make(context: Context) -> RestoreUser:
-        return RestoreUser(context, request, show=lambda comparison: _print_comparison(app, comparison))
+        return RestoreUser(context, request, show)
 
-    if dry_run:
-        result = show_plan(app, make).result()
-    else:
-        result = run_procedure(app, make, yes=yes)
-        if result.missing:
-            mails = pluralize(result.restored, "mail")
-            app.print(f'Restored {mails} into "{result.into}" in the mailbox of {result.to}.', "green")
+    result = show_plan(app, make).result() if dry_run else run_procedure(app, make, yes=yes)
+    if result.has_work and not dry_run:
+        place = f'into "{result.into}"' if result.into else "in place"
+        app.print(f"Restored {pluralize(result.restored, 'mail')} {place} in the mailbox of {result.to}.", "green")
     app.print_json(result)
-    if result.damage:
-        app.warn([f"Some mail cannot be read from this backup: {result.damage}", f"{OLDER}."])
+    _end_with_losses(app, [str(lost) for lost in result.lost])
+
+
+def _restore_several(app: App, request: Request, *, dry_run: bool, yes: bool) -> None:
+    def show(comparison: SeveralDocument) -> None:
+        app.print_blocks(*restored_mail.several(comparison))
+        app.warn(dict.fromkeys(warning for mailbox in comparison.mailboxes for warning in mailbox.warnings))
+        app.warn(f"{failure.user} is left out: {failure.error}" for failure in comparison.failures)
+
+    def make(context: Context) -> RestoreSeveral:
+        return RestoreSeveral(context, request, show)
+
+    result = show_plan(app, make).result() if dry_run else run_procedure(app, make, yes=yes)
+    if any(mailbox.has_work for mailbox in result.mailboxes) and not dry_run:
+        app.print(f"Restored {result.restored:,} of {pluralize(result.missing, 'mail')}.", "green")
+    app.print_json(result, SEVERAL_SCHEMA)
+    losses = [str(lost) for mailbox in result.mailboxes for lost in mailbox.lost]
+    for failure in result.failures:
+        losses.append(". ".join(filter(None, (f"{failure.user}: {failure.error}", failure.hint))))
+    _end_with_losses(app, losses)
+
+
+def _end_with_losses(app: App, losses: list[str]) -> None:
+    if losses:
+        app.warn(["This cannot be restored:", *losses])
         raise SystemExit(int(ExitCode.FAILED))
-
-
-def _print_comparison(app: App, comparison: RestoreDocument) -> None:
-    backup = comparison.backup
-    app.print(f"{comparison.user} in backup {backup.short_id} of {format_time(backup.at_ms)}:")
-    if not backup.good:
-        app.warn(["This backup is incomplete."])
-    changed = [plan for plan in comparison.folders if plan.missing or plan.moved or plan.unreadable]
-    if changed:
-        app.print_blocks(_folder_table(changed))
-    if comparison.missing or comparison.damage:
-        return
-    mails = sum(plan.mails for plan in comparison.folders)
-    verdict = f"Nothing is missing: {comparison.to} has all {mails:,}." if mails else "No mail matches the search."
-    app.print_blocks(Text(verdict), Text(f"Mail that was deleted earlier is in an older backup. {OLDER}."))
-
-
-def _folder_table(plans: list[FolderPlan]) -> Table:
-    table = Table("folder", "in backup", "missing", "size", "", wrapped=(0, 4), right=(1, 2, 3), indent=2)
-    for plan in plans:
-        notes = [f"{count:,} now in {folder}" for folder, count in plan.moved.items()]
-        if plan.unreadable:
-            notes.append(f"{plan.unreadable:,} damaged in the backup")
-        size = format_bytes(plan.missing_bytes) if plan.missing else ""
-        table.add_row(plan.folder, f"{plan.mails:,}", f"{plan.missing:,}", size, ", ".join(notes))
-    return table

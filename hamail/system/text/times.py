@@ -106,7 +106,7 @@ def _expand_iso_8601(text: str) -> str:
 def _parse_absolute(form: re.Match[str], now: datetime, future: bool) -> datetime:
     if future and not form["hour"]:
         raise ValueError("the time of day is missing")
-    zone, abbreviation = _parse_zone(form["zone"] or "", now)
+    zone, abbreviation = parse_zone(form["zone"] or "", now)
     wall = datetime.combine(_parse_day(form["day"] or "today", now.astimezone(zone).date()), _time_of_day(form))
     if form["weekday"] and form["weekday"].lower() != _WEEKDAYS[wall.weekday()]:
         raise ValueError(f"{wall.date()} is a {wall:%A}")
@@ -154,7 +154,7 @@ def _time_of_day(form: re.Match[str]) -> time:
     return time(hour, minute, second, int((form["fraction"] or "").ljust(6, "0")[:6]))
 
 
-def _parse_zone(text: str, now: datetime) -> tuple[tzinfo | None, str]:
+def parse_zone(text: str, now: datetime) -> tuple[tzinfo | None, str]:
     """Parse a time zone, and return (zone, abbreviation).
 
     The zone is None for this machine's local zone. The abbreviation is "" unless `text` is an abbreviation such as CET.

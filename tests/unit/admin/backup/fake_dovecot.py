@@ -76,7 +76,7 @@ class FakeDovecot:
         patch.setattr(user_list, "list_users", lambda *_, **__: self._list())
         for module in (mail_reader, reader_config):
             patch.setattr(module, "version", lambda: "2.3.19")
-        patch.setattr(Mailbox, "_fetch", _as_method(self._fetch))
+        patch.setattr(Mailbox, "fetch", _as_method(self._fetch))
         patch.setattr(Mailbox, "run", _as_method(self._run))
 
     def _config(self):
@@ -122,6 +122,10 @@ class FakeDovecot:
     def _run(self, mailbox, command, *arguments):
         """No command that removes mail is known here."""
         harmless = ("quota get", "force-resync", "mailbox create", "flags remove", "mailbox list -s")
+        if command == "acl get":
+            return Result("doveadm", 64, b"", "Fatal: Unknown command 'acl'")
+        if command == "mailbox create" and not mailbox.environment:
+            (folder_path(self._root(mailbox), arguments[0]) / "cur").mkdir(parents=True)
         assert command in (*harmless, "copy", "import", "import -s", "mailbox status")
         if command == "mailbox status":
             return Result("doveadm", 0, self._status(self._root(mailbox)).encode())

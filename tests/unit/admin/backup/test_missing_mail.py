@@ -10,7 +10,6 @@ from hamail.admin.backup import mail_import, missing_mail, scratch
 from hamail.admin.backup.folder_names import FolderNames
 from hamail.admin.backup.missing_mail import MissingMail
 from hamail.admin.backup.restore_user import Request, RestoreUser
-from hamail.admin.mail_store import store
 from hamail.system import locks
 from tests.unit.admin.backup.fake_dovecot import UNREADABLE, folder_path, mails_in
 from tests.unit.admin.backup.pair import FAILED, REFUSED, exit_code, failure_of
@@ -156,7 +155,7 @@ def test_the_store_is_locked_for_the_import_and_not_for_the_question(pair, monke
     real_add = MissingMail.add
 
     def note_lock(_):
-        locked.append(locks.is_locked(store.RUN / "mail.lock"))
+        locked.append(locks.is_locked(pair.store.change_lock))
 
     monkeypatch.setattr(MissingMail, "add", lambda mail: note_lock(mail) or real_add(mail))
     restore(pair, show=note_lock)
@@ -196,7 +195,7 @@ def test_the_unpacked_mail_and_its_configuration_are_closed_to_other_users(pair)
     modes = []
 
     def note_modes(_):
-        (root,) = scratch.SCRATCH.iterdir()
+        (root,) = scratch.SCRATCH.glob("*/backup-*")
         (config,) = root.glob("reader-*/dovecot.conf")
         modes.extend([root.stat().st_mode & 0o777, config.stat().st_mode & 0o777])
 

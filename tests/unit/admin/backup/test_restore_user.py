@@ -51,10 +51,10 @@ def new_procedure(room, user="ann", **request):
 
 @contextmanager
 def prepared(room):
-    """Yield the comparison of a restore that has been checked."""
+    """Yield the work of a restore that has been checked."""
     with new_procedure(room) as procedure, procedure.resources:
         procedure.check()
-        yield procedure._mail
+        yield procedure._work
 
 
 def restore(room, user="ann", **request):
@@ -104,19 +104,20 @@ def losses(form):
     room.doveadm("purge", "-u", "ann")
 
     with prepared(room) as work:
-        assert {one.folder: one.missing for one in work.by_folder() if one.missing} == {
+        assert {one.folder: one.missing for one in work.document.folders if one.missing} == {
             **{"Projects": 4, "INBOX": 2, "Sent": 1},
             **{name: 1 for name in ODD if name != "ab"},
-        }, work.by_folder()
-        assert {one.folder: one.moved for one in work.by_folder() if one.moved} == {"Archive": {"Trash": 3}}
+        }, work.document.folders
+        assert {one.folder: one.moved for one in work.document.folders if one.moved} == {"Archive": {"Trash": 3}}
         untouched = files()
-        work.saved.read()
-        work.saved.run("force-resync", "*")
+        saved = work.mail.comparisons[0].saved
+        saved.read()
+        saved.run("force-resync", "*")
         assert files() == untouched
         # The first run, on another day, is interrupted after two folders.
-        work.parent, real, calls = "Restored 2020-01-31", MissingMail._import, iter(range(2))
+        work.mail.parent, real, calls = "Restored 2020-01-31", MissingMail._import, iter(range(2))
         with (
-            patch.object(MissingMail, "_import", lambda *given: (next(calls), real(*given))),
+            patch.object(MissingMail, "_import", lambda *given: (next(calls), real(*given))[1]),
             pytest.raises(StopIteration),
         ):
             work.add()
@@ -176,7 +177,7 @@ def refusals():
     for module in (scratch, missing_mail):
         with patch.object(module, "room_in", lambda _: 0), pytest.raises(SetupError):
             restore(room)
-    with patch.object(MissingMail, "_import"), pytest.raises(HamailError) as lost:
+    with patch.object(MissingMail, "_import", return_value=""), pytest.raises(HamailError) as lost:
         restore(room)
     assert lost.value.code == 1
     assert "Restored" not in room.doveadm("mailbox", "list", "-u", "ann")
@@ -350,9 +351,9 @@ def damage():
     first.unlink()
     second.write_bytes(second.read_bytes().replace(b"TOKEN", b"XXXXX"))
     with prepared(room) as work:
-        assert work.damage
-        assert [(one.missing, one.unreadable) for one in work.by_folder() if one.folder == "INBOX"] == [(1, 1)]
-        assert work.add() == 1
+        assert [(lost.folder, lost.uid) for lost in work.document.lost] == [("INBOX", 1)]
+        assert [(one.missing, one.unreadable) for one in work.document.folders if one.folder == "INBOX"] == [(1, 1)]
+        assert work.add().restored == 1
     assert Counter(tokens) - Counter(room.tokens("ann")) == {tokens[0]: 1}
 
 
@@ -368,9 +369,9 @@ def privacy():
     left = scratch.SCRATCH / "run-killed"
     (left / "mail").mkdir(parents=True)
     with prepared(room) as work:
-        (root,) = scratch.SCRATCH.iterdir()
-        assert root != left
-        assert "Linked" not in [one.folder for one in work.by_folder()]
+        (root,) = scratch.SCRATCH.glob("*/backup-*")
+        assert not left.exists()
+        assert "Linked" not in [one.folder for one in work.document.folders]
         scratch.scratch_places(room.store.mounts)
         paths = [path for path in root.rglob("*,S") if path.is_file()]
         read = subprocess.run(["cat", *paths], user=UID + 1, group=UID + 1, capture_output=True, check=False)

@@ -15,7 +15,7 @@ def live(name):
 def listed(mailbox):
     """Return what `covers` needs for each token."""
     guids = mailbox.guids()
-    texts = mailbox._fetch("text")
+    texts = mailbox.fetch("text")
     return {tokens_in(text.decode())[0]: (mail.folder_id, mail.uid, guids[mail].decode()) for mail, text in texts}
 
 

@@ -1,0 +1,130 @@
+"""Shows what mailboxes lack, when that mail was last there, and what a restore has added."""
+
+from hamail.admin.backup.restore_request import Extras, FolderPlan, RestoreDocument, SeveralDocument, Sighting
+from hamail.cli.views.layout import Block, Table, Text
+from hamail.cli.views.text_formatting import join_with_and, pluralize
+from hamail.core.wording.render import format_bytes
+from hamail.system.text.times import format_time
+
+SIGHTINGS_MAX = 4  # Of each folder, this many times are shown.
+
+
+def comparison(document: RestoreDocument, *, is_search: bool) -> list[Block]:
+    blocks: list[Block] = [Text(f"{document.user} in {_searched(document)}:")]
+    changed = [plan for plan in document.folders if plan.missing or plan.moved or plan.unreadable]
+    if changed:
+        blocks.append(_search_table(changed) if is_search else _folder_table(changed))
+    if document.is_lost_mailbox:
+        blocks.append(Text("This mailbox has been lost as a whole, so it comes back in place."))
+    if extras := _extras(document.extras):
+        blocks.append(Text(f"These come back too: {extras}."))
+    if document.has_work or document.damage:
+        return blocks
+    mails = sum(plan.mails for plan in document.folders)
+    if is_search:
+        blocks.append(Text("None of the mail that was asked for is missing."))
+    else:
+        blocks.append(
+            Text(f"Nothing is missing: {document.to} has all {mails:,}." if mails else "No mail matches the search.")
+        )
+    return blocks + search_offer(document.search_command)
+
+
+def search_offer(command: str) -> list[Block]:
+    if not command:
+        return []
+    text = "Mail that was lost earlier may be in an older backup, or may have been set aside. This searches them all:"
+    return [Text(text), Text(f"  {command}")]
+
+
+def _searched(document: RestoreDocument) -> str:
+    if len(document.searched) == 1:
+        return str(document.searched[0])
+    backups = [origin for origin in document.searched if not origin.set_aside_by]
+    places = [pluralize(len(backups), "backup")] if backups else []
+    if len(backups) < len(document.searched):
+        places.append("the set-aside mail")
+    return f"{join_with_and(places)}, back to {format_time(document.searched[-1].at_ms)}"
+
+
+def _notes(plan: FolderPlan) -> str:
+    notes = [f"{count:,} now in {folder}" for folder, count in plan.moved.items()]
+    if plan.unreadable:
+        notes.append(f"{plan.unreadable:,} damaged in the backup")
+    return ", ".join(notes)
+
+
+def _size(plan: FolderPlan) -> str:
+    return format_bytes(plan.missing_bytes) if plan.missing else ""
+
+
+def _folder_table(plans: list[FolderPlan]) -> Table:
+    table = Table("folder", "in backup", "missing", "size", "", wrapped=(0, 4), right=(1, 2, 3), indent=2)
+    for plan in plans:
+        table.add_row(plan.folder, f"{plan.mails:,}", f"{plan.missing:,}", _size(plan), _notes(plan))
+    return table
+
+
+def _search_table(plans: list[FolderPlan]) -> Table:
+    table = Table("folder", "missing", "size", "last there", wrapped=(0, 3), right=(1, 2), indent=2)
+    for plan in plans:
+        first, *more = filter(None, (*_sightings(plan.last_seen), _notes(plan)))
+        table.add_row(plan.folder, f"{plan.missing:,}", _size(plan), first)
+        for line in more:
+            table.add_row("", "", "", line)
+    return table
+
+
+def _sightings(sightings: list[Sighting]) -> list[str]:
+    """The largest losses are shown, because a user who deletes a few mails each day would otherwise hide them."""
+    largest = sorted(sightings, key=lambda sighting: -sighting.mails)[:SIGHTINGS_MAX]
+    lines = []
+    for sighting in sightings:
+        if sighting not in largest:
+            continue
+        origin = sighting.origin
+        where = f"set aside: {origin.set_aside_by}" if origin.set_aside_by else f"backup {origin.name}"
+        count = f", {pluralize(sighting.mails, 'mail')}" if len(sightings) > 1 else ""
+        lines.append(f"{format_time(origin.at_ms)} ({where}){count}")
+    others = sum(sighting.mails for sighting in sightings if sighting not in largest)
+    return [*lines, f"{pluralize(others, 'mail')} at other times"] if others else lines
+
+
+def _extras(extras: Extras) -> str:
+    counts = {
+        "folder": len(extras.folders),
+        "subscription": len(extras.subscriptions),
+        "ACL": len(extras.acls),
+        "Sieve script": len(extras.sieve_scripts),
+    }
+    parts = [pluralize(count, noun) for noun, count in counts.items() if count]
+    if extras.active_script:
+        parts.append(f"{extras.active_script} as the active script")
+    return join_with_and(parts) if parts else ""
+
+
+def several(document: SeveralDocument) -> list[Block]:
+    table = Table("mailbox", "missing", "size", "", wrapped=(0, 3), right=(1, 2), indent=2)
+    changed = [mailbox for mailbox in document.mailboxes if mailbox.has_work or mailbox.lost]
+    for mailbox in changed:
+        size = format_bytes(sum(plan.missing_bytes for plan in mailbox.folders)) if mailbox.missing else ""
+        table.add_row(mailbox.user, f"{mailbox.missing:,}", size, _summary(mailbox))
+    complete = len(document.mailboxes) - len(changed)
+    blocks: list[Block] = [Text(f"Compared with {_searched(document.mailboxes[0])}:")]
+    blocks += [table] if changed else []
+    if complete:
+        blocks.append(Text(f"Nothing is missing in {complete:,} of {len(document.mailboxes):,} mailboxes."))
+    return blocks + search_offer(document.search_command)
+
+
+def _summary(mailbox: RestoreDocument) -> str:
+    parts = []
+    times = [sighting.origin.at_ms for plan in mailbox.folders for sighting in plan.last_seen]
+    if times and len(mailbox.searched) > 1:
+        parts.append(f"last there {format_time(max(times))}")
+    if mailbox.has_work:
+        parts.append(f'into "{mailbox.into}"' if mailbox.into else "in place")
+    parts.append(_extras(mailbox.extras))
+    if mailbox.lost:
+        parts.append(f"{len(mailbox.lost):,} cannot be restored")
+    return ", ".join(filter(None, parts))
