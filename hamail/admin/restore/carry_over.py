@@ -223,7 +223,7 @@ class CarryOver:
     def _lost_accounts(self, live_users: Collection[str]) -> Iterator[str]:
         for name in self._journal.accounts if not self._journal.exact else ():
             try:
-                is_known = name in live_users or find_user(self._store.configs("dovecot"), name)
+                is_known = name in live_users or find_user(self._store.configs("dovecot"), name) is not None
             except HamailError:
                 is_known = False
             if not is_known:

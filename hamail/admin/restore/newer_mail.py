@@ -14,6 +14,7 @@ from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 
 READ_BYTES_MAX = 256 << 20
+LARGE_BYTES = 64 << 10  # Deleting a smaller file that holds no mail would free too little.
 BLOCK_BYTES = 512
 # In dbox, these lines follow each mail. R is the time of arrival, and G is the GUID.
 _DBOX_METADATA = re.compile(rb"\n\x01\x03\n((?:[A-Z].*\n)+)")
@@ -60,13 +61,13 @@ class SavedFiles:
     def twin_of(self, file: StoredFile) -> str:
         """Return the path of the saved file that has all the mail of this one, or ""."""
         if name := maildir_name(file.path):
-            twin = self._by_maildir_name.get(name, "")
-            return twin if twin and file.status.st_size <= self._sizes[twin] else ""
+            return self._by_maildir_name.get(name, "")
         if self._sizes.get(file.path) != file.status.st_size:
             return ""
-        # An emptied dbox uses the names of its files again.
-        is_old_dbox_file = safe_walk.DBOX_MAIL.fullmatch(file.name) and file.status.st_mtime < self._at_s
-        return file.path if is_old_dbox_file or ATTACHMENT.match(file.name) else ""
+        is_old = file.status.st_mtime < self._at_s  # An emptied dbox uses the names of its files again.
+        is_large = file.status.st_size >= LARGE_BYTES and not file.name.startswith("dovecot")
+        is_unchanged = is_old and (is_large or safe_walk.DBOX_MAIL.fullmatch(file.name))
+        return file.path if is_unchanged or ATTACHMENT.match(file.name) else ""
 
     def count_newer(self, files: Iterable[StoredFile]) -> int:
         """Mail that has been deleted from an mdbox counts until it is purged."""

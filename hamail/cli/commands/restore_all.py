@@ -100,6 +100,8 @@ def _print_result(app: App, done: RestoreAllDocument) -> None:
     for name in done.set_aside_names:
         app.print(f"What was replaced is set aside for {KEPT_DAYS} days. To get a user's mail from it:")
         app.print(f"  hamailctl restore USER --backup {name}")
+    if done.set_aside and not (done.exact or done.failures or _shortfalls(done)):
+        app.print(f"All its mail is in the mailboxes. If you need the space, delete {' and '.join(done.set_aside)}")
     if done.queue_on_hold:
         app.print("The restored queue is on hold. See it with mailq, and release a mail with postsuper -H ID.")
 

@@ -37,7 +37,7 @@ def test_each_restored_mail_stands_for_one_former_mail(former, live, lacking):
     ("name", "size", "age_s", "has_twin"),
     [
         ("new/1.a", 5, -9, True),
-        ("cur/1.a:2,F", 6, 9, False),
+        ("cur/2.b:2,F", 5, 9, False),
         ("storage/m.1", 5, 9, True),
         ("storage/m.1", 6, 9, False),
         ("storage/m.1", 5, -9, False),  # An emptied mailbox has used the name again.
@@ -45,7 +45,7 @@ def test_each_restored_mail_stands_for_one_former_mail(former, live, lacking):
     ],
 )
 def test_only_a_file_whose_mail_the_backup_has_may_be_deleted(tmp_path, name, size, age_s, has_twin):
-    saved = SavedFiles({f"/m/{path}": 5 for path in ("cur/1.a:2,", "storage/m.1", name)}, BACKUP_S * 1000)
+    saved = SavedFiles({f"/m/{path}": 5 for path in ("cur/1.a:2,", "storage/m.1", "storage/dovecot.map.index")}, BACKUP_S * 1000)
     (tmp_path / name).parent.mkdir()
     (tmp_path / name).write_bytes(bytes(size))
     os.utime(tmp_path / name, (0, BACKUP_S - age_s))

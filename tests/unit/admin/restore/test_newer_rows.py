@@ -62,12 +62,12 @@ def mariadb(folder: Path):
     daemon = shutil.which("mariadbd") or pytest.skip("MariaDB is missing")
     server = sql_scripts.Mariadb.__new__(sql_scripts.Mariadb)
     server.is_replicated = False
-    server._socket = folder / "socket"
+    server._socket = f"{folder}/socket"
     options = ["--no-defaults", f"--datadir={folder}/data", "--user=nobody", "--innodb-log-file-size=4M"]
     subprocess.run(["mariadb-install-db", *options, "--skip-test-db"], check=True, stdout=subprocess.DEVNULL)
     with subprocess.Popen([daemon, *options, "--skip-networking", f"--socket={server._socket}"]) as process:
         try:
-            until(server._socket.exists)
+            until(Path(server._socket).exists)
 
             def sql(statement: str) -> list[str]:
                 words = (
