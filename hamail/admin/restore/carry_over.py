@@ -95,7 +95,10 @@ class CarryOver:
                 self._progress(f"Carrying over newer mail: mailbox {number + 1:,} of {len(candidates):,}")
                 done[name] = self._carry(name, candidate)
                 self._note(done[name])
-        total = Carried(problems=[*self._lost_accounts(users), *self._mail_without_owner(candidates.values())])
+        total = Carried()
+        if not self._journal.exact:
+            total.problems += self._lost_accounts(users)
+            total.problems += self._mail_without_owner(candidates.values())
         for carried in done.values():
             total.added += carried.added
             total.left_aside += carried.left_aside
@@ -121,8 +124,10 @@ class CarryOver:
         return Mailbox.live(known, self._progress)
 
     def _read_notes(self) -> dict[str, Carried]:
+        if not self._notes.exists():
+            return {}
         done = {}
-        for line in self._notes.read_bytes().splitlines() if self._notes.exists() else ():
+        for line in self._notes.read_bytes().splitlines():
             with suppress(msgspec.DecodeError):  # A power cut may have cut a line short.
                 carried = msgspec.json.decode(line, type=Carried)
                 done[carried.name] = carried
@@ -221,7 +226,7 @@ class CarryOver:
         return {mail for mail, guid in texts.items() if not deletions.is_expunged(mail.folder_id, mail.uid, guid)}
 
     def _lost_accounts(self, live_users: Collection[str]) -> Iterator[str]:
-        for name in self._journal.accounts if not self._journal.exact else ():
+        for name in self._journal.accounts:
             try:
                 is_known = name in live_users or find_user(self._store.configs("dovecot"), name) is not None
             except HamailError:
@@ -234,7 +239,7 @@ class CarryOver:
         manifest = self._journal.manifest
         known = {Path(path) for candidate in candidates for path in candidate.user.paths}
         known |= mailbox_places(manifest) | attachment_folders(manifest)
-        for entry in self._entries if not self._journal.exact else ():
+        for entry in self._entries:
             skipped = list(filter(None, (self._swap.in_entry(entry, path) for path in known)))
             for mount in self._swap.mounts:
                 for root in mail_roots(entry.tree(mount), skipped):

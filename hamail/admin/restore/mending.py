@@ -56,8 +56,9 @@ def mend(swap: StorageSwap, progress: Progress) -> None:
         elif not BOOKKEEPING.fullmatch(path.name) and not _take_from_former_store(swap, path):
             kind = "The attachment" if ATTACHMENT.match(path.name) else "The file or folder"
             problems.append(f"{kind} {path} is damaged in the backup, and is lost")
-    for mount in swap.mounts if by_owner else ():
-        restore_detection.raise_uids(str(mount), progress)  # A repair hands out UIDs.
+    if by_owner:
+        for mount in swap.mounts:
+            restore_detection.raise_uids(str(mount), progress)  # A repair hands out UIDs.
     losses = []
     for name, paths in by_owner.items():
         progress(f"Repairing the mailbox of {name}")

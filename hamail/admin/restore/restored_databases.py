@@ -44,7 +44,9 @@ def keep_present(swap: StorageSwap, dump: Dump, progress: Progress) -> str:
 
 def replace_database(swap: StorageSwap, dump: Dump, progress: Progress) -> None:
     databases.load(dump, swap.dumps, progress)
-    for entry in swap.entries() if not swap.journal.exact else ():
+    if swap.journal.exact:
+        return
+    for entry in swap.entries():
         rows = _rows_file(entry.folder(swap.mounts[0]) / DUMPS, dump)
         if rows.exists():
             progress(f"Carrying over the newer rows of {dump.resource}")

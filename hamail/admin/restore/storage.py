@@ -270,8 +270,9 @@ class StorageSwap:
         set_aside = self.entries()
         for target in map(Path, link_targets):
             mount = self._mount_of(target)
-            for entry in set_aside if mount else ():
-                assert mount is not None
+            if mount is None:
+                continue
+            for entry in set_aside:
                 _copy_folders(entry.tree(mount), mount, target.relative_to(mount))
 
     def _make_queues(self) -> None:

@@ -5,13 +5,15 @@ import os
 import shutil
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import FOLDER, TREE
+from hamail.admin.backup.missing_mail import MissingMail
 from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
-from tests.unit.admin.backup.room_commands import RoomNode
+from tests.unit.admin.backup.room_commands import RoomNode, kill_with_children
 from tests.unit.admin.backup.spoil import spoil
 
 FORMS = ("maildir", "mdbox", "sdbox")
@@ -98,6 +100,31 @@ def carrying_over(form: str) -> None:
 @pytest.mark.parametrize("form", FORMS)
 def test_newer_mail_is_carried_over_once_unless_the_restore_is_exact(form):
     inside(carrying_over, form, disk_mb=32)
+
+
+def killed_while_carrying_over(form: str) -> None:
+    room, node = node_with_backup(form)
+    deleted = change_mail(room)
+    expected = all_tokens(room)
+    expected["bob"] = sorted(expected["bob"] + deleted)
+    add = MissingMail.add
+
+    def add_and_die(missing: MissingMail) -> int:
+        add(missing)
+        kill_with_children(os.getpid())
+
+    kills = 0
+    with patch.object(MissingMail, "add", add_and_die):
+        while node.hamailctl("restore", "--all", "--yes").code:
+            kills += 1
+            assert kills <= 3
+    assert kills == 3
+    assert all_tokens(room) == expected
+    assert room.tokens("bob", "mailbox", "Public/News") == ["n4", "public"]
+
+
+def test_a_kill_before_a_mailbox_is_noted_doubles_nothing():
+    inside(killed_while_carrying_over, "mdbox", disk_mb=32)
 
 
 def spoil_file_with(room: Room, user: str, token: str) -> None:
