@@ -197,8 +197,6 @@ class BackupRepair(Procedure[RepairResult]):
         self._repository.note_damage(self._remaining)
         with changing_record(self._store.mounts[0], self._resource) as record:
             record.damage = self._remaining.text
-            if record.test_error and not record.damage:
-                record.tested_at = 0  # The next scheduled run repeats the test.
         self._repository.backups(self._store.cluster, self._store.group.name)
 
     def result(self) -> RepairResult:

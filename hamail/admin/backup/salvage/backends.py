@@ -9,7 +9,7 @@ import re
 import ssl
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -52,7 +52,8 @@ class Backend(ABC):
 def open_backend(secret: Mapping[str, str], folder: Path | None) -> Backend:
     if folder:
         return Local(folder)
-    backend = {"sftp": Sftp, "rest": Rest, "s3": S3}.get(secret[ADDRESS].partition(":")[0])
+    backends: dict[str, Callable[[Mapping[str, str]], Backend]] = {"sftp": Sftp, "rest": Rest, "s3": S3}
+    backend = backends.get(secret[ADDRESS].partition(":")[0])
     if backend is None:
         reason = "hamail can repair only a repository in a folder, or one that is reached by SFTP, REST or S3"
         raise RepositoryError("other", reason, "Copy its files into a folder, repair that, and copy them back")

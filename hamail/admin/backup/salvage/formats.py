@@ -131,8 +131,9 @@ def entries_in(key: Key, pack: bytes) -> list[Entry]:
     if start < 0:
         return []
     header = key.open(pack[start:end])
-    for guess in [header] if header else key.guesses(pack[start:end]):
-        entries = _parse_header(guess)
+    candidates = [header] if header else key.guesses(pack[start:end])
+    for candidate in candidates:
+        entries = _parse_header(candidate)
         if sum(entry.length for entry in entries) == start:
             return entries
     return []

@@ -183,12 +183,14 @@ class Reader:
         intact = self.key.open(sealed)
         if intact is None:
             self._flawed.add(place)
-        for plain in self.key.guesses(sealed) if intact is None else [intact]:
+        candidates = self.key.guesses(sealed) if intact is None else [intact]
+        for plain in candidates:
             content = decompress(plain, entry.size) if entry.uncompressed_length else plain
             if content is not None and formats.id_of(content) == entry.id:
                 return content
         # The pack may fit its name all the same, if the blob was damaged before restic had sealed it.
-        self.bad_packs |= {place.pack} & (self.stored_packs - self.unavailable_packs)
+        if place.pack in self.stored_packs and place.pack not in self.unavailable_packs:
+            self.bad_packs.add(place.pack)
         self._flawed.add(place)
         self._unreadable.add(place)
         return None
