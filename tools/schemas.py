@@ -177,6 +177,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "storage-grow": (storage.GrowthDocument, "The file systems that were grown."),
     "restore-all": (restore_all.RestoreAllDocument, "The result of restoring all mail and databases."),
     "restore": (restore.RestoreDocument, "What a user's mailbox lacks, and what was restored."),
+    "restore-several": (restore.SeveralDocument, "What several mailboxes lack, and what was restored."),
     "storage-reclaim": (storage.ReclaimDocument, "The storages that were repaired after a restore."),
     "switchover": (order_progress.OrderDocument, "The result of a planned move."),
     "sync": (sync.SyncDocument, "The files that differ between the mail servers, and the result of copying them."),

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from hamail.admin.backup.manifest import FOLDER
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
+from hamail.admin.backup.restic_errors import MAY_BE_DAMAGE
 from hamail.admin.backup.scratch import room_in, space_for
 from hamail.admin.mail_store.store import Progress
 from hamail.core.wording.render import format_bytes
@@ -87,25 +88,38 @@ def list_files(
     repository: Repository, backups: Sequence[Backup], paths: Sequence[Path], progress: Progress
 ) -> list[Listing]:
     """Return what each backup has at and below these paths."""
-    patterns = [re.sub(r"([*?\[\\])", r"\\\1", str(path)) for path in paths]
     known: dict[File, File] = {}  # Most files are in many backups, and are kept in memory once.
     listings: list[Listing] = []
     count = FIRST_BACKUPS
     while chosen := backups[len(listings) : len(listings) + count]:
         progress(f"Looking through the backups: {len(listings)} of {len(backups)}")
-        options = [f"--snapshot={backup.id}" for backup in chosen]
-        output = repository.restic("find", "--no-lock", "--json", *options, *patterns).output
-        damaged = tuple(short_id.decode() for short_id in _UNREADABLE_TREE.findall(output))
-        document = _UNREADABLE_TREE.sub(b"", output).strip().rpartition(b"\n")[2]
-        try:
-            found = {one.snapshot: one.matches for one in msgspec.json.decode(document, type=list[_Found])}
-        except msgspec.DecodeError as error:
-            raise RepositoryError("other", f"restic's list of files cannot be read: {error}") from None
+        found, damaged = _find(repository, chosen, paths)
         for backup in chosen:
             files = frozenset(known.setdefault(file, file) for file in found.get(backup.id, ()))
             listings.append(Listing(backup, files, is_damaged=backup.id.startswith(damaged)))
         count = max(1, FILES_AT_ONCE // max(1, *(len(listing.files) for listing in listings)))
     return listings
+
+
+def _find(
+    repository: Repository, backups: Sequence[Backup], paths: Sequence[Path]
+) -> tuple[dict[str, list[File]], tuple[str, ...]]:
+    """Return the files by the IDs of their backups, and the beginnings of the IDs of the damaged backups."""
+    options = [f"--snapshot={backup.id}" for backup in backups]
+    patterns = [re.sub(r"([*?\[\\])", r"\\\1", str(path)) for path in paths]
+    try:
+        output = repository.restic("find", "--no-lock", "--json", *options, *patterns).output
+    except RepositoryError as error:
+        if error.kind not in MAY_BE_DAMAGE:
+            raise
+        return {}, tuple(backup.id for backup in backups)
+    document = _UNREADABLE_TREE.sub(b"", output).strip().rpartition(b"\n")[2]
+    try:
+        found = msgspec.json.decode(document, type=list[_Found])
+    except msgspec.DecodeError as error:
+        raise RepositoryError("other", f"restic's list of files cannot be read: {error}") from None
+    damaged = tuple(short_id.decode() for short_id in _UNREADABLE_TREE.findall(output))
+    return {one.snapshot: one.matches for one in found}, damaged
 
 
 class FileCache:

@@ -27,11 +27,14 @@ def standing(saved: SavedMail, live: Mailbox, live_guids: dict[Mail, bytes]) -> 
     places = {(mail.folder_id, mail.uid, guid) for mail, guid in saved.guids.items()}
     if any((mail.folder_id, mail.uid, guid) in places for mail, guid in live_guids.items()):
         return Standing(is_recreated=False, is_lost=False)
+    present = set(live_guids.values())
+    back = sum(guid in present for guid in saved.guids.values())
+    if back and live.user.namespaces[0]["mail_driver"] == "mbox":  # Its folders may get new IDs at any time.
+        return Standing(is_recreated=False, is_lost=False)
     saved_ids = {folder.id for folder in saved.mailbox.folders().values()}
     vanished = saved_ids - {folder.id for folder in live.folders().values()}
     is_recreated = 2 * len(vanished) > len(saved_ids)
-    present = set(live_guids.values())
-    is_mostly_back = 2 * sum(guid in present for guid in saved.guids.values()) > len(saved.guids)
+    is_mostly_back = 2 * back > len(saved.guids)
     return Standing(is_recreated=is_recreated, is_lost=is_recreated and not is_mostly_back)
 
 
@@ -61,7 +64,8 @@ class Belongings:
         subscribed = saved.subscriptions()
         for folder in sorted(folders.keys() & set(wanted)):
             name = names.in_place(folder)
-            is_new = folders[folder].id not in surviving and name not in self._in_use
+            has_survived = folders[folder].id in surviving if saved.has_real_uids else name in self._existing
+            is_new = not has_survived and name not in self._in_use
             if name in self._planned or not (is_new or is_lost):
                 continue
             self._planned.add(name)

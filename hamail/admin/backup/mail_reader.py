@@ -186,7 +186,15 @@ class Mailbox:
         return {**programs.CLEAN_ENVIRONMENT, **self.environment}
 
     def fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
-        words = self._words("fetch", _FIELDS.format(what), "all", *self._without_foreign_folders(query), *query)
+        """Yield one field of each mail that matches a search."""
+        error = ""
+        for scope in self._scopes(query):
+            yield from self._fetch_once(what, *scope, *query)
+            error = error or self.error
+        self.error = error
+
+    def _fetch_once(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
+        words = self._words("fetch", _FIELDS.format(what), "all", *query)
         with os.fdopen(os.memfd_create("errors"), "w+", errors="replace") as log:
             with subprocess.Popen(
                 words, env=self._environment(), cwd="/", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
@@ -208,19 +216,21 @@ class Mailbox:
             return path.startswith(self.user.settings[PUBLIC])
         return not path.startswith(tuple(self.user.ignored))
 
-    def _without_foreign_folders(self, query: Sequence[str]) -> list[str]:
-        """A mail in a virtual folder is reported under its real folder's name, so only the query can leave it out.
+    def _scopes(self, query: Sequence[str]) -> list[list[str]]:
+        """Return the searches that together cover this mailbox's folders.
 
+        A mail in a virtual folder is reported under its real folder's name, so only the query can leave it out.
         That makes doveadm open every folder, which is needless if the query names one.
         """
         if query and query[0] == "mailbox":
-            return []
-        if PUBLIC in self.user.settings:
-            return ["mailbox", f"{self.user.settings[PUBLIC]}*"]
+            return [[]]
+        if PUBLIC in self.user.settings:  # With an OR, doveadm would look only into the user's own namespaces.
+            top, below = self._folder_patterns()
+            return [["mailbox", top], ["mailbox", below]] if top in self.folders() else [["mailbox", below]]
         words = []
         for prefix in self.user.ignored:
             words += ["not", "mailbox", f"{prefix}*"]
-        return words
+        return [words]
 
     def _forget_damaged(self, errors: str) -> None:
         """doveadm prints as much of a damaged mail as it can read, and names the mail among its errors."""

@@ -82,6 +82,7 @@ def similar_folders(typed: str, known: Collection[str]) -> list[str]:
         or _matching(others, lambda other: last_parts[other] == name)
         or _matching(others, lambda other: name in last_parts[other].split() or last_parts[other] in name.split())
         or _matching(others, lambda other: last_parts[other] in close)
+        or _matching(others, lambda other: bool(_typos(name, _folder_path(other).split("/"))))
     )
 
 

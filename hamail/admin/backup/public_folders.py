@@ -11,6 +11,8 @@ from hamail.system.errors import SetupError
 
 def saved_owner(folders: PublicFolders) -> User:
     """Return the user as whom the folders are read in a backup, under the names that they have in the live Dovecot."""
+    if not folders.prefix:
+        return folders.owner
     return replace(folders.owner, settings={**folders.owner.settings, PUBLIC: folders.prefix})
 
 

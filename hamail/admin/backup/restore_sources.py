@@ -96,6 +96,9 @@ class Sources:
     def _choose_range(self, listed: Sequence[Backup]) -> None:
         """The last complete backup before the range shows what was there when the range began."""
         assert self._request.since_ms is not None
+        for backup in listed:
+            if backup.is_in_future:
+                self.warnings.append(f"The {Origin.of(backup)} is dated in the future, and is not searched.")
         listed = [backup for backup in listed if not backup.is_in_future]
         earlier = [backup for backup in listed if backup.at_ms < self._request.since_ms and backup.was_complete]
         first = earlier[-1:]

@@ -15,6 +15,7 @@ from hamail.admin.backup.catalogue import Backup
 from hamail.admin.backup.mail_import import BATCH_BYTES
 from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.salvage.backup_reader import overlaps
 from hamail.admin.backup.scratch import scratch_folder, space_for
 from hamail.admin.backup.unpacked import Unpacked, paths_to_fetch
 from hamail.admin.mail_store.store import Progress
@@ -88,7 +89,7 @@ class Layout:
     def taken_out(self, backup: Backup) -> list[Path]:
         """Return the paths of this mailbox that a repair had to remove from a backup."""
         paths = self.paths
-        return [lost for lost in map(Path, backup.lost) if any(map(lost.is_relative_to, paths))]
+        return [lost for lost in map(Path, backup.lost) if overlaps(lost, paths)]
 
     def scratch(self, mounts: Sequence[Path], sizes: Collection[int]) -> Path:
         """Return a folder with room for files of these sizes, and for the mails on their way out."""

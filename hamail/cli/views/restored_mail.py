@@ -16,6 +16,8 @@ def comparison(document: RestoreDocument, *, is_search: bool) -> list[Block]:
         blocks.append(_search_table(changed) if is_search else _folder_table(changed))
     if document.is_lost_mailbox:
         blocks.append(Text("This mailbox has been lost as a whole, so it comes back in place."))
+    if document.into and any(1 < plan.missing == plan.mails for plan in document.folders):
+        blocks.append(Text("To put these mails back into their own folders instead, add --in-place."))
     if extras := _extras(document.extras):
         blocks.append(Text(f"These come back too: {extras}."))
     if document.has_work or document.damage:

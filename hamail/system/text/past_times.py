@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from typing import NamedTuple
 
+from hamail.system.text.durations import parse_duration
 from hamail.system.text.times import format_time, parse_time, parse_zone
 
 _EXAMPLES = 'write it as yesterday, "Friday 17:00", "Dec 24", "last week", "3 days ago" or "2026-11-18 11:00"'
@@ -84,6 +85,9 @@ def _parse(text: str, now: datetime) -> Period:
         months = int(back["count"]) * (12 if back["unit"] == "year" else 1)
         today = now.astimezone().date()
         return _point(now - (today - _months_before(today, months)))
+    with suppress(ValueError):
+        parse_duration(re.sub(r"(?i)^-| ago$", "", text))
+        return _point(parse_time(text, now, future=False))
     clock = _CLOCK.search(text)
     if clock or re.search(r"\dT\d", text):
         with suppress(ValueError):

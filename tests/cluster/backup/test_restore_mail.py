@@ -64,6 +64,7 @@ def test_lost_mail_comes_back_once_with_its_flags(server: tuple[Backups, Client]
         f"{user} --folder Nowhere",
         f"{user} --search nonsense",
         f"{user} --at 2001-01-01",
+        f"{user} --folder sent",
     ):
         backups.ctl(f"restore {wrong} --yes", code=3)
     print(backups.ctl(f"restore {user} --dry-run").stdout)
@@ -81,3 +82,13 @@ def test_lost_mail_comes_back_once_with_its_flags(server: tuple[Backups, Client]
     entries = json.loads(backups.ctl("audit show --last 200 --json").stdout)["entries"]
     notes = [one for one in entries if one["what"].startswith("restore ") and f"user={user}" in one["what"]]
     assert len(notes) == 4  # The start and the end of two restores.
+
+    # A folder is lost, and that is noticed only after the next backup.
+    with client.imap(user) as imap:
+        ok(imap.delete("News"))
+    backups.ctl("backup run")
+    offer = backups.ctl_json(f"restore {user} --folder INBOX --at today --yes")
+    assert (offer["restored"], bool(offer["search_command"])) == (0, True)
+    found = backups.ctl_json(f"restore {user} --since yesterday --in-place --yes")
+    assert found["restored"] and all(one["last_seen"] for one in found["folders"] if one["missing"])
+    assert mails(client, user) == before

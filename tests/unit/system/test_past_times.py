@@ -52,7 +52,7 @@ def as_read(text):
         ("12-22 14:30", "12-22 14:30", "a week ago; one week ago; 7d; -7d; 1w; 7 days ago; last 7 days"),
         ("12-15 14:30", "12-15 14:30", "two weeks ago; a fortnight ago"),
         ("11-29 14:30", "11-29 14:30", "1 month ago; a month ago; -1month; 1 month"),
-        ("12-29 13:30", "12-29 13:30", "an hour ago; 1h; 60 min ago; 1H"),
+        ("12-29 13:30", "12-29 13:30", "an hour ago; 1h; 60 min ago; 1H; 1 HOUR AGO"),
         ("12-29 14:30", "12-29 14:30", "now"),
         ("10-25 00:00", "10-25 23:59", "Oct 25"),  # This day has 25 hours.
     ],

@@ -1,16 +1,26 @@
-"""Measures how long one user's mail takes to come back after all of it was deleted.
+"""Measures how long one user's mail takes to come back.
 
     python -m tests.unit.admin.backup.bench_restore 2000 maildir mdbox sdbox mbox
+    python -m tests.unit.admin.backup.bench_restore 2000 maildir mdbox --backups 90
+
+The first restores a mailbox after all of it was deleted. The second searches that many backups. Between any two of
+them, one mail arrives and one is deleted, and halfway a folder is lost.
 
 The mails have 10 kB each. The repository is local and has a key of the usual strength.
 """
 
+import argparse
 import resource
-import sys
+import shutil
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
 
-from tests.unit.admin.backup.room import Room, back_up, inside
-from tests.unit.admin.backup.test_restore_user import details, expunge, restore
+from hamail.admin.backup import restic
+from hamail.admin.procedure import runner
+from tests.unit.admin.backup.room import FOLDERS, PASSWORD, WORK, Room, back_up, inside, weaken_key
+from tests.unit.admin.backup.test_restore_user import details, expunge, new_procedure, restore, save
 
 
 def clocks() -> tuple[float, float]:
@@ -18,20 +28,63 @@ def clocks() -> tuple[float, float]:
     return time.monotonic(), sum(one.ru_utime + one.ru_stime for one in used)
 
 
-def story(form: str, mails: int) -> str:
+@contextmanager
+def measured(what: str) -> Iterator[None]:
+    began = clocks()
+    with patch.object(restic, "run", wraps=restic.run) as run:
+        yield
+    wall_s, cpu_s = (now - then for now, then in zip(clocks(), began, strict=True))
+    print(f"{what}: {wall_s:.1f} s, with {cpu_s:.1f} s of CPU time and {run.call_count} calls of restic", flush=True)
+
+
+def whole_mailbox(form: str, mails: int) -> None:
     room = Room(form, users=["ann"])
     room.fill(mails, 10_000)
     room.doveadm("flags", "add", "-u", "ann", "\\Flagged Label1", "uid", "1:50")
     before = details(room)
     back_up(room.store, room.repository(weak=False))
     expunge(room, "*")
-    began = clocks()
-    assert restore(room) == mails
-    wall_s, cpu_s = (now - then for now, then in zip(clocks(), began, strict=True))
+    with measured(f"{form}, {mails} mails"):
+        assert restore(room) == mails
     assert details(room) == before
-    return f"{form}: {mails} mails in {wall_s:.1f} s, with {cpu_s:.1f} s of CPU time"
+
+
+@contextmanager
+def with_weak_key(room: Room) -> Iterator[None]:
+    """This saves time while the backups are made."""
+    keys = WORK / "repository/keys"
+    room.secret(weak=False)
+    shutil.copytree(keys, WORK / "keys")
+    weaken_key(keys.parent, PASSWORD)
+    yield
+    shutil.rmtree(keys)
+    shutil.copytree(WORK / "keys", keys)
+
+
+def search(form: str, mails: int, backups: int) -> None:
+    room = Room(form, users=["ann"])
+    room.fill(mails, 10_000)
+    with with_weak_key(room):
+        for number in range(backups):
+            if number == backups // 2:
+                room.doveadm("mailbox", "delete", "-u", "ann", "Projects")
+            save(room, "INBOX", f"new{number}", size=10_000)
+            back_up(room.store, room.repository())
+            expunge(room, "INBOX", "uid", str(number + 1))
+    in_folder = mails // len(FOLDERS)
+    for folder, expected in (("Projects", in_folder), ("", in_folder + backups)):
+        what = f"{form}, searching {backups} backups of {mails} mails for {folder or 'everything'}"
+        with new_procedure(room, since_ms=0, folder=folder) as procedure, measured(what):
+            runner.dry_run(procedure)
+        assert procedure.result().missing == expected, procedure.result().missing
 
 
 if __name__ == "__main__":
-    for name in sys.argv[2:]:
-        print(inside(story, name, int(sys.argv[1]), disk_mb=256 + int(sys.argv[1]) // 20), flush=True)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("mails", type=int)
+    parser.add_argument("forms", nargs="+")
+    parser.add_argument("--backups", type=int)
+    given = parser.parse_args()
+    for name in given.forms:
+        story = [search, name, given.mails, given.backups] if given.backups else [whole_mailbox, name, given.mails]
+        inside(*story, disk_mb=256 + given.mails // 20, timeout_s=3600)

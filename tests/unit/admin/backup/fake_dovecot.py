@@ -39,7 +39,7 @@ def mails_in(root: Path) -> dict[Mail, Path]:
     for file in sorted([*root.glob("cur/*"), *root.glob(".*/cur/*")]):
         box = file.parent.parent
         folder = "INBOX" if box == root else box.name[1:].replace(".", "/")
-        found[Mail(folder, folder_id(folder), int(file.name.split(".")[1]))] = file
+        found[Mail(folder, folder_id(folder), int(re.match(r"(?:\d+\.)?(\d+)", file.name)[1]))] = file
     return found
 
 
@@ -111,7 +111,7 @@ class FakeDovecot:
             if query[:2] == ("(", "body") and query[2].encode() not in text:
                 continue
             if what == "guid":
-                yield mail, file.name.encode()
+                yield mail, file.name.partition(":")[0].encode()
             elif what.startswith("hdr."):
                 yield mail, b""
             elif UNREADABLE in text:

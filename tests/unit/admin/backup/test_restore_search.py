@@ -11,12 +11,12 @@ import pytest
 
 from hamail.admin.backup import restic
 from hamail.admin.backup.mail_reader import Mailbox
-from hamail.admin.backup.restore_user import RestoreUser
 from hamail.admin.mail_store.users import find_user
 from hamail.admin.procedure import runner
 from hamail.admin.set_aside.keeping import keep_mails
 from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, Room, inside, is_2_4, quiet
 from tests.unit.admin.backup.room_commands import RoomNode
+from tests.unit.admin.backup.spoil import spoil
 from tests.unit.admin.backup.test_restore_user import back_up_room, details, expunge, new_procedure, save, save_home
 
 FORMS = ("maildir", "mdbox", "sdbox")
@@ -146,7 +146,7 @@ def few_calls():
         save(room, "INBOX", f"new{number}")
         back_up_room(room)
     with new_procedure(room, since_ms=0) as procedure, patch.object(restic, "run", wraps=restic.run) as run:
-        assert isinstance(procedure, RestoreUser) and runner.carry_out(procedure, yes=True).restored == 1
+        assert runner.carry_out(procedure, yes=True).restored == 1
     assert room.tokens("ann", "mailbox", "Restored */Old") == ["large"] * 500
     return Counter(call.args[0][0] for call in run.call_args_list)
 
@@ -173,8 +173,12 @@ def lost_mailboxes(form):
     room = Room(form, users=users, extra=SHARING_2_4 if is_2_4() else SHARING_2_3)
     node = RoomNode(room)
     tokens = room.fill(5)
-    write_as_user(MOUNT / "home/public/dovecot-acl", "anyone lrwstipk\n")
+    write_as_user(MOUNT / "home/public/dovecot-acl", "anyone lrwstipek\n")
+    for part in ("cur", "new", "tmp"):
+        (MOUNT / "home/public" / part).mkdir()
+        os.chown(MOUNT / "home/public" / part, UID, UID)
     save(room, "Public/News", "news", user=ann)
+    save(room, "Public", "top", user=ann)
     room.doveadm("acl", "set", "-u", ann, "Public/News", "anyone", "lookup", "read")
     room.doveadm("mailbox", "create", "-s", "-u", ann, "Empty")
     room.doveadm("mailbox", "subscribe", "-u", ann, "Projects", "Public/News")
@@ -187,6 +191,7 @@ def lost_mailboxes(form):
     back_up_room(room)
     for folder in (room.home(ann), room.home(bob), MOUNT / "home/public/.News"):
         shutil.rmtree(folder)
+    expunge(room, "Public", user=ann)
     for user in (ann, bob):
         save_home(room, user)
         save(room, "INBOX", "newer", user=user)
@@ -199,12 +204,12 @@ def lost_mailboxes(form):
     several = restore(node, f"{bob}, nobody", eve, "--public", code=1)
     assert [failure["user"] for failure in several["failures"]] == ["nobody"]
     results = [(one["restored"], bool(one["into"])) for one in several["mailboxes"]]
-    assert results == [(5, False), (1, True), (1, False)], [results, *(one["lost"] for one in several["mailboxes"])]
+    assert results == [(5, False), (1, True), (2, False)], [results, *(one["lost"] for one in several["mailboxes"])]
     scripts = {file.name: file.read_text() for file in (room.home(bob) / "sieve").iterdir()}
     assert scripts == {"main.sieve": "discard;", "main-restored.sieve": "keep;"}
     assert (room.home(bob) / ".dovecot.sieve").read_text() == "keep;"
     assert eve in settings_of(room, bob)[0][0]
-    assert room.tokens(eve, "mailbox", "Public/News") == ["news"]
+    assert [room.tokens(eve, "mailbox", folder) for folder in ("Public", "Public/News")] == [["top"], ["news"]]
     assert "write" not in room.doveadm("acl", "get", "-u", ann, "Public/News")
 
     back_up_room(room)  # The loss is noticed only after the next backup.
@@ -240,3 +245,32 @@ def without_backups():
 
 def test_mail_that_was_set_aside_comes_back_without_any_backup():
     inside(without_backups)
+
+
+def damage(form):
+    room = Room(form, users=["ann"], extra="mdbox_rotate_size = 1")
+    node = RoomNode(room)
+    save_home(room, "ann")
+    for folder, token in (("INBOX", "one"), ("INBOX", "spoiled"), ("INBOX", "three"), ("Sent", "four")):
+        save(room, folder, token)
+    backup = back_up_room(room)
+    files = [file for file in room.home("ann").rglob("*") if file.is_file() and "index" not in file.name]
+    (file,) = [file for file in files if b"TOKEN-spoiled" in file.read_bytes()]
+    repository = room.repository()
+    spoil(repository, backup, repository.manifest(backup).in_backup(file))
+    assert restore(node, "ann")["lost"] == [], "the mailbox still has that mail"
+    expunge(room, "*")
+    room.doveadm("purge", "-u", "ann")
+    assert restore(node, "ann", "--folder", "Sent")["restored"] == 1
+    plan = restore(node, "ann", "--dry-run", code=1)
+    assert (plan["missing"], [(lost["folder"], lost["uid"]) for lost in plan["lost"]]) == (2, [("INBOX", 2)]), plan
+    back_up_room(room)
+    show(node, "ann", "--since", "1d")
+    found = restore(node, "ann", "--since", "1d", code=1)
+    assert [(lost["user"], lost["folder"]) for lost in found["lost"]] == [("ann", "INBOX")], found["lost"]
+    assert room.tokens("ann") == ["four", "one", "three"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_damaged_repository_costs_only_the_mail_that_it_has_lost(form):
+    inside(damage, form)
