@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import TypeAlias
 
 from hamail.admin import local_node
-from hamail.admin.mail_store.room import has_spare_inodes as has_spare_inodes  # noqa: PLC0414
-from hamail.admin.mail_store.room import spare_bytes as spare_bytes  # noqa: PLC0414
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec

@@ -17,8 +17,10 @@ from hamail.admin.procedure.exit_codes import CommandFailed
 from hamail.ocf.disk_space import free_space
 from hamail.services.backup import activity, snapshot_folder
 from hamail.system import locks
+from hamail.system.waiting import wait_until
 from tests.unit.admin.backup.room import MOUNT, WORK, Room, inside, is_2_4, mail, quiet, tokens_in
-from tests.unit.services.support import sh
+from tests.unit.admin.backup.room_commands import RoomNode, fork
+from tests.unit.services.support import PATIENCE_S, sh, until
 
 MB = 1 << 20
 PARTS = MOUNT / "home/parts"
@@ -99,6 +101,37 @@ def two_repositories(form):
 @pytest.mark.parametrize("form", ["maildir", "mdbox", "mbox"])
 def test_each_repository_gets_its_own_snapshot_without_waiting(form):
     inside(two_repositories, form)
+
+
+def commands_during_an_upload():
+    room = Room()
+    node = RoomNode(room)
+    for token in ("first", "second"):
+        save(room, token)
+
+    def upload_for_ever():
+        turn = Turn(room.store, "offsite", quiet)
+        with pytest.raises(CommandFailed), turn.taken(), held_snapshot(turn, []):
+            (WORK / "uploading").touch()
+            wait_until(lambda: turn.progress("uploading"), limit_s=600)
+
+    store.LOCK_WAIT_S = PATIENCE_S
+    uploader = fork(upload_for_ever)
+    until((WORK / "uploading").exists)
+    node.hamailctl("backup", "test").check()
+    delete(room, "first")
+    node.hamailctl("restore", "ann", "--yes").check()
+    node.hamailctl("restore", "--all", "--dry-run").check()
+    node.hamailctl("drill", "restore", "--yes").check()
+    assert activity.running("mail", "offsite") == "uploading"
+    sh("rm", "-r", room.home("ann") / "mail")
+    node.hamailctl("restore", "--all", "--yes").check()
+    assert node.wait_for(uploader) == 0
+    assert room.tokens("ann") == ["first", "second"]
+
+
+def test_no_command_waits_for_an_upload():
+    inside(commands_during_an_upload)
 
 
 def attachments(form):
