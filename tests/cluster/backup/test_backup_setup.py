@@ -163,7 +163,7 @@ def test_a_damaged_repository_is_repaired_while_mail_runs(lab: Lab, n1: Node) ->
     assert n1.run("hamailctl backup run", check=False, timeout_s=180).returncode == UNFINISHED
     result = json.loads(n1.run("hamailctl backup repair --yes --json", timeout_s=300).stdout)
     assert result["found"] and not result["losses"]
-    until(lambda: "backup-damaged" not in alerts(), "the end of the alert")
+    until(lambda: "backup-damaged" not in alerts(), "no alert about damage")
     backups = json.loads(n1.run("hamailctl backup list --json").stdout)["backups"]
     assert all(backup["good"] for backup in backups)
     assert n1.run(f"hamailctl backup restic dump {backups[0]['id']} /etc/services").stdout == original
