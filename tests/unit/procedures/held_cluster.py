@@ -172,4 +172,5 @@ class HeldCluster:
                 self.held.remove(service)
         if request:
             answer = holds.Answer(id=request.id, epoch=self.group.epoch, problems=tuple(problems))
-            holds.answer_file(folder, "mail").write_bytes(json.encode(answer))
+            (folder / "draft").write_bytes(json.encode(answer))  # In a room, another process reads the answer.
+            (folder / "draft").rename(holds.answer_file(folder, "mail"))

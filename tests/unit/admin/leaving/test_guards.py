@@ -478,3 +478,12 @@ def test_enabling_system_mail_after_an_interrupted_disable_keeps_the_real_sendma
     system_mail_relay.ORIGINAL_SENDMAIL.replace(system_mail_relay.SENDMAIL)
     scene.enable()
     assert system_mail_relay.ORIGINAL_SENDMAIL.read_text() == "Postfix"
+
+
+def test_an_erase_deletes_what_restores_have_unpacked(build):
+    scene = build(scenes.RemovedNodeIsErased)
+    file = scene.machine.path("/var/backups/hamail-restore/20260101-120000/etc/shadow")
+    file.parent.mkdir(parents=True)
+    file.touch()
+    scene.run()
+    assert not file.exists()

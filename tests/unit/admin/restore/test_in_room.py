@@ -15,6 +15,7 @@ from hamail.admin.backup.missing_mail import MissingMail
 from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
 from tests.unit.admin.backup.room_commands import RoomNode, kill_with_children
 from tests.unit.admin.backup.spoil import spoil
+from tests.unit.admin.backup.test_restore_user import encrypted_room
 
 FORMS = ("maildir", "mdbox", "sdbox")
 PUBLIC = "namespace public {{\n type = public\n prefix = Public/\n separator = /\n {}\n}}\n"
@@ -55,13 +56,17 @@ def all_tokens(room: Room) -> dict[str, list[str]]:
     return {user: room.tokens(user) for user in room.users}
 
 
-def change_mail(room: Room) -> list[str]:
-    """Add five mails, move and flag others, and return the tokens of the deleted ones."""
+def add_dave(room: Room) -> None:
     with USERS.open("a") as users:
         users.write(f"dave::{UID}:{UID}::{room.home('dave')}::\n")
     room.users.append("dave")
     room.stop()
     room.start()
+
+
+def change_mail(room: Room) -> list[str]:
+    """Add five mails, move and flag others, and return the tokens of the deleted ones."""
+    add_dave(room)
     for user, folder, token in (("ann", "INBOX", "n1"), ("ann", "Neu", "n2"), ("dave", "INBOX", "n3")):
         append(room, user, folder, token)
     append(room, "ann", "Public/News", "n4")
@@ -125,6 +130,37 @@ def killed_while_carrying_over(form: str) -> None:
 
 def test_a_kill_before_a_mailbox_is_noted_doubles_nothing():
     inside(killed_while_carrying_over, "mdbox", disk_mb=32)
+
+
+def in_several_places(kind: str) -> None:
+    attachments = f"mail_attachment_dir = {MOUNT}/home/parts"
+    if is_2_4():
+        attachments = f"mail_ext_attachment_path = {MOUNT}/home/parts\nmail_ext_attachment {{\n fs posix {{\n }}\n}}"
+    room = encrypted_room("maildir") if kind == "encrypted" else Room("mdbox", apart=True, extra=attachments)
+    part = b"Content-Type: application/octet-stream\nSubject: x\n\n%s\n" + b"filling\n" * 20_000
+
+    def deliver(user: str, token: str) -> None:
+        with room.imap(user) as client:
+            assert client.append("INBOX", None, time.time(), part % f"TOKEN-{token}".encode())[0] == "OK"
+
+    deliver("ann", "saved")
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room)
+    node.hamailctl("backup", "run").check()
+    saved = room.tokens("ann")
+    add_dave(room)
+    deliver("ann", "newer")
+    deliver("dave", "first")
+    assert kind == "encrypted" or any((MOUNT / "home/parts").iterdir())
+    assert restore(node)["carried_over"] == 1
+    assert all_tokens(room) == {"ann": ["newer", *saved], "bob": [], "dave": ["first"]}
+    readable = [file for file in MOUNT.rglob("*") if file.is_file() and b"TOKEN" in file.read_bytes()]
+    assert not (kind == "encrypted" and readable), readable
+
+
+@pytest.mark.parametrize("kind", ["attachments", "encrypted"])
+def test_newer_mail_keeps_its_attachments_and_its_encryption(kind):
+    inside(in_several_places, kind, disk_mb=32)
 
 
 def spoil_file_with(room: Room, user: str, token: str) -> None:
