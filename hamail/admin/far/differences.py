@@ -88,6 +88,7 @@ class Decision:
     to_delete_there: set[MailId]
     to_send: set[MailId]
     to_fetch: set[MailId]
+    expunged_here: set[MailId]  # The far mails that dsync finds as expunged in the logs here.
     deleted_folders: set[str]  # The folders here that a client of the far server has deleted.
     deleted_folders_there: set[str]
 
@@ -123,7 +124,7 @@ class Decision:
         same_folder = namesakes(self.here, self.there)
         ours = {mail._replace(folder=same_folder.get(mail.folder, mail.folder)) for mail in self.here.mails}
         highest: dict[str, int] = {}
-        for mail in (ours & self.there.mails) | self.to_delete | self.to_delete_there:
+        for mail in (ours & self.there.mails) | self.to_delete | self.to_delete_there | self.expunged_here:
             highest[mail.folder] = max(mail.uid, highest.get(mail.folder, 0))
         return {mail for mail in self.to_fetch if mail.uid <= highest.get(mail.folder, 0)}
 
@@ -133,6 +134,8 @@ class Deleted(NamedTuple):
 
     mails: set[MailId]
     folders: set[str]
+    # True if that side has lost mail or folders, so that any of these mails may only have been moved.
+    is_doubtful: bool = False
 
 
 def decide(here: Listing, there: Listing, by_far: Deleted, by_main: Deleted, spared: Collection[str]) -> Decision:
@@ -142,6 +145,10 @@ def decide(here: Listing, there: Listing, by_far: Deleted, by_main: Deleted, spa
     candidates_there = {mail for mail in only_there if mail.guid not in spared}
     to_delete = candidates_here & by_far.mails
     to_delete_there = candidates_there & by_main.mails
+    if by_far.is_doubtful:
+        to_delete = _paired(to_delete, only_there - to_delete_there)
+    if by_main.is_doubtful:
+        to_delete_there = _paired(to_delete_there, only_here - to_delete)
     # Without any record, a mail that is in different folders would be doubled. It stays in a folder that no client has
     # deleted, and otherwise where the far server's clients see it.
     arriving = only_there - to_delete_there
@@ -158,6 +165,7 @@ def decide(here: Listing, there: Listing, by_far: Deleted, by_main: Deleted, spa
         to_delete_there=to_delete_there,
         to_send=only_here - to_delete,
         to_fetch=arriving,
+        expunged_here=by_main.mails,
         deleted_folders=by_far.folders & set(here.folders.values()),
         deleted_folders_there=by_main.folders & set(there.folders.values()),
     )

@@ -79,6 +79,7 @@ class FarDeletions(Struct, frozen=True, kw_only=True):
     mails: list[MailId] = []  # Those of the mails in the request that were expunged.
     folders: list[str] = []  # Their GUIDs.
     copy_age_ms: Count | None = None  # All mail that the main site had this long ago was copied.
+    has_lost_new_mail: bool = False  # An expunged mail may then only have been moved.
 
 
 # Only the administrator's own login may send these.

@@ -47,8 +47,10 @@ def mark(state: FarState) -> list[str]:
 def deletions_since(marks: TakeoverMarks, mailbox: Reader, mails: list[MailId]) -> FarDeletions:
     deletions = read_deletions(mailbox, marks.logs)
     age_ms = max(0, int(time.time() * 1000) - marks.copied_ms)
+    expunged = [mail for mail in mails if deletions.is_expunged(*mail)]
     return FarDeletions(
-        mails=[mail for mail in mails if deletions.is_expunged(*mail)],
+        mails=expunged,
+        has_lost_new_mail=bool((expunged or deletions.folders) and deletions.lost_arrivals()),
         folders=sorted(deletions.folders),
         copy_age_ms=age_ms if marks.copied_ms > 0 else None,
     )

@@ -1,5 +1,6 @@
 """Lists one user's mail on both sides of a merge, and finds out what clients have deleted. It changes no mail."""
 
+import math
 import re
 import time
 from collections.abc import Collection
@@ -28,6 +29,11 @@ def ids_of(mails: Collection[dsync.Mail]) -> frozenset[MailId]:
     return frozenset(MailId(mail.folder, mail.uid, mail.guid) for mail in mails)
 
 
+def _creation_time(folder_guid: str) -> int:
+    """Dovecot's GUIDs have the Unix time at which their process made its first one."""
+    return int.from_bytes(bytes.fromhex(folder_guid)[4:8], "little")
+
+
 class UserComparison:
     """The methods raise HamailError. `sides` must be for the user `without_working_folders`."""
 
@@ -45,6 +51,7 @@ class UserComparison:
         self._session = session
         self._was_left_for_later = was_left_for_later
         self._follows_far_deletions = follows_far_deletions
+        self._copied_s = math.inf  # The far server has had every folder from before this Unix time.
         self.is_far_server_old = False  # True once it has turned out to have hamail 0.3.0.
         self.has_parked_here = False
         self.has_parked_there = False
@@ -59,8 +66,19 @@ class UserComparison:
         by_main = Deleted(set(), set())
         if only_here or only_there or has_other_folders:
             by_far = self._deleted_by_far(only_here)
-            by_main = self._deleted_by_main(only_there)
+            by_main = self._deleted_by_main(only_there, there)
+            if self._has_lost_a_folder(there, here, by_far):
+                by_far = by_far._replace(is_doubtful=True)
+            if self._has_lost_a_folder(here, there, by_main):
+                by_main = by_main._replace(is_doubtful=True)
+        if self.is_far_server_old:  # It cannot be asked to delete a folder.
+            expunged = {mail for mail in by_main.mails if mail.folder not in by_main.folders}
+            by_main = by_main._replace(mails=expunged, folders=set())
         return decide(here, there, by_far, by_main, self.spared)
+
+    def _has_lost_a_folder(self, side: Listing, other: Listing, deleted: Deleted) -> bool:
+        absent = set(other.folders.values()) - set(side.folders.values()) - deleted.folders
+        return any(_creation_time(folder) < self._copied_s for folder in absent)
 
     def _list(self) -> tuple[Listing, Listing]:
         sides = self._sides
@@ -93,24 +111,27 @@ class UserComparison:
         deleted = {known_as[mail] for mail in answer.mails if mail in known_as}
         folders = set(answer.folders)
         if answer.copy_age_ms is not None:
-            copied_s = asked_s - answer.copy_age_ms / 1000
-            deleted |= self._saved_before(copied_s, {mail for mail in mails if mail.folder in folders})
-        return Deleted(deleted, folders)
+            self._copied_s = asked_s - answer.copy_age_ms / 1000
+            deleted |= self._saved_before(self._copied_s, {mail for mail in mails if mail.folder in folders})
+        return Deleted(deleted, folders, is_doubtful=answer.has_lost_new_mail)
 
     def _saved_before(self, limit_s: float, mails: set[MailId]) -> set[MailId]:
         """The client that has deleted a folder has not seen the mail that never reached the far server."""
-        old = set()
+        old: set[tuple[str, int]] = set()
         for folder in {mail.folder for mail in mails}:
             listing = self._live.run("fetch", "uid date.saved.unixtime", "mailbox-guid", folder).stdout
             old.update((folder, int(uid)) for uid, saved_s in SAVED.findall(listing) if int(saved_s) + 1 <= limit_s)
         return {mail for mail in mails if (mail.folder, mail.uid) in old}
 
-    def _deleted_by_main(self, mails: set[MailId]) -> Deleted:
+    def _deleted_by_main(self, mails: set[MailId], there: Listing) -> Deleted:
         """A folder's mail from after a takeover has a high UID. The client that deleted the folder has not seen it."""
         deletions = read_deletions(self._live)
-        folders = set() if self.is_far_server_old else deletions.folders
+        folders = deletions.folders
         deleted = set()
         for mail in mails:
             if deletions.is_expunged(*mail) or (mail.folder in folders and mail.uid < UID_GAP):
                 deleted.add(mail)
-        return Deleted(deleted, folders)
+        if not deleted:
+            return Deleted(deleted, folders)
+        never_copied = deletions.lost_arrivals() - {(mail.folder, mail.uid) for mail in there.mails}
+        return Deleted(deleted, folders, is_doubtful=bool(never_copied))

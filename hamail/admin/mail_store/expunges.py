@@ -13,6 +13,7 @@ import struct
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -20,7 +21,7 @@ from msgspec import Struct
 
 from hamail.admin.mail_store.users import User
 from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
-from hamail.services.dovecot.uid_reuse_guard import BYTES_MAX, EXTERNAL, LOG
+from hamail.services.dovecot.uid_reuse_guard import APPEND, BYTES_MAX, EXTERNAL, LOG
 from hamail.system import programs, safe_walk
 from hamail.system.open_files import open_descriptor
 
@@ -30,8 +31,11 @@ ROTATED = ".2"
 HEADER = struct.Struct("=BxHIII4xI")
 RECORD_HEAD = struct.Struct("=4sI")  # The size, in four bytes with seven bits each, and the type.
 EXPUNGE = 0x2000 | 0xCD90
+APPENDED_MAIL = struct.Struct("=I4x")
 EXPUNGED_MAIL = struct.Struct("=I16s")
 NO_GUID = bytes(16)  # Dovecot leaves out a GUID that it would have to read from the mail's file.
+FIRST_NUMBER_MAX = 2  # The log of a new folder has this number, or 1.
+UNKNOWN_UID = 0
 FOLDER_RECORD = struct.Struct("=B3x16s4x")
 FOLDER_DELETED = 1
 HEX_GUID = re.compile(r"[0-9a-f]{32}")
@@ -120,7 +124,8 @@ def _start_of_news(log: Log, created_s: int, since: Marks | None) -> int:
     return since.sizes.get(_identity(log), 0 if created_s >= since.time_s else log.size)
 
 
-def _expunges_in(log: Log, header: IndexHeader, since: Marks | None) -> Iterator[tuple[int, bytes]]:
+def _records_in(log: Log, header: IndexHeader, since: Marks | None) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the body of each record."""
     first = _start_of_news(log, header.created_s, since)
     position = header.size
     while position + RECORD_HEAD.size <= len(log.data):
@@ -128,28 +133,53 @@ def _expunges_in(log: Log, header: IndexHeader, since: Marks | None) -> Iterator
         size = sum((byte & 0x7F) << shift for byte, shift in zip(size_bytes, (23, 16, 9, 2), strict=True))
         if min(size_bytes) < 0x80 or size < RECORD_HEAD.size or position + size > len(log.data):
             return
-        body = log.data[position + RECORD_HEAD.size : position + size]
-        if kind % EXTERNAL == EXPUNGE and position >= first and len(body) % EXPUNGED_MAIL.size == 0:
-            for uid, guid in EXPUNGED_MAIL.iter_unpack(body):
-                if guid != NO_GUID or not kind & EXTERNAL:
-                    yield uid, guid
+        if position >= first:
+            yield kind, log.data[position + RECORD_HEAD.size : position + size]
         position += size
 
 
-def expunges_in_index(folder: Path, since: Marks | None = None) -> set[tuple[int, bytes]]:
-    """Return the UID and the hashed GUID of each mail that a client has expunged. `folder` holds the index."""
+@dataclass
+class IndexChanges:
+    """What the logs of one folder's index show."""
+
+    expunged: set[tuple[int, bytes]] = field(default_factory=set)  # By clients. Each has its UID and hashed GUID.
+    arrived: set[int] = field(default_factory=set)
+    gone: set[int] = field(default_factory=set)  # For whatever reason.
+    is_rebuilt: bool = False  # dbox does that when it misses a file, and begins a new log.
+
+    def read(self, log: Log, header: IndexHeader, since: Marks | None) -> None:
+        for kind, body in _records_in(log, header, since):
+            if kind % EXTERNAL == APPEND and len(body) % APPENDED_MAIL.size == 0:
+                self.arrived.update(uid for (uid,) in APPENDED_MAIL.iter_unpack(body))
+            if kind % EXTERNAL == EXPUNGE and len(body) % EXPUNGED_MAIL.size == 0:
+                for uid, guid in EXPUNGED_MAIL.iter_unpack(body):
+                    self.gone.add(uid)
+                    if guid != NO_GUID or not kind & EXTERNAL:
+                        self.expunged.add((uid, guid))
+
+    @property
+    def lost_arrivals(self) -> set[int]:
+        lost = (self.arrived & self.gone) - {uid for uid, _ in self.expunged}
+        return lost | {UNKNOWN_UID} if self.is_rebuilt else lost
+
+
+def changes_in_index(folder: Path, since: Marks | None = None) -> IndexChanges:
+    """`folder` holds the index."""
+    changes = IndexChanges()
     log = _read(folder / LOG)
     header = _header(log)
     if log is None or header is None:
-        return set()
-    found = set(_expunges_in(log, header, since))
+        return changes
+    changes.read(log, header, since)
+    is_new = _start_of_news(log, header.created_s, since) == 0
+    changes.is_rebuilt = is_new and header.previous_number == 0 and header.number > FIRST_NUMBER_MAX
     older = _read(folder / (LOG + ROTATED))
     older_header = _header(older)
     if older is None or older_header is None:
-        return found
+        return changes
     if (older_header.index_id, older_header.number) == (header.index_id, header.previous_number):
-        found.update(_expunges_in(older, older_header, since))  # Otherwise its UIDs may have named other mails.
-    return found
+        changes.read(older, older_header, since)  # Otherwise its UIDs may have named other mails.
+    return changes
 
 
 def deleted_in_folder_log(file: Path, since: Marks | None = None) -> set[str]:
@@ -182,7 +212,7 @@ class Deletions:
         self._since = since
         self._names: dict[str, str] | None = None
         self._folders: set[str] | None = None
-        self._expunges: dict[str, set[tuple[int, bytes]]] = {}
+        self._changes: dict[str, IndexChanges] = {}
 
     @property
     def folders(self) -> set[str]:
@@ -196,11 +226,21 @@ class Deletions:
 
     def is_expunged(self, folder_guid: str, uid: int, mail_guid: str) -> bool:
         """True if a client has expunged this mail from a folder that still exists, or has moved it away."""
-        if folder_guid not in self._expunges:
+        return not self._changes_in(folder_guid).expunged.isdisjoint({(uid, hashed_guid(mail_guid)), (uid, NO_GUID)})
+
+    def lost_arrivals(self) -> set[tuple[str, int]]:
+        """Return the folder and UID of each mail that has arrived and was then lost, or UNKNOWN_UID in doubt.
+
+        It may have been moved there. Its expunge from its old folder was then no deletion. This reads all logs.
+        """
+        return {(folder, uid) for folder in self._folder_names() for uid in self._changes_in(folder).lost_arrivals}
+
+    def _changes_in(self, folder_guid: str) -> IndexChanges:
+        if folder_guid not in self._changes:
             name = self._folder_names().get(folder_guid)
             index = self._index_folder(name) if name is not None else None
-            self._expunges[folder_guid] = expunges_in_index(index, self._since) if index else set()
-        return not self._expunges[folder_guid].isdisjoint({(uid, hashed_guid(mail_guid)), (uid, NO_GUID)})
+            self._changes[folder_guid] = changes_in_index(index, self._since) if index else IndexChanges()
+        return self._changes[folder_guid]
 
     def covers(self, folder_guid: str, uid: int, mail_guid: str) -> bool:
         """True if a client has expunged this mail, or has deleted its folder. False if it is lost, or in doubt."""
@@ -220,7 +260,7 @@ class Deletions:
 
     def _folder_logs(self) -> Iterator[Path]:
         """Each namespace has its log at the top of its indexes, which is above the index of any folder."""
-        tops = set()
+        tops: set[Path] = set()
         for number, space in enumerate(self._mailbox.user.namespaces):
             index = self._index_folder(space.get("prefix", "") + f"hamail-{number}")
             if index is not None:

@@ -68,6 +68,15 @@ def test_one_move_explains_one_mail():
 def test_a_mail_is_not_deleted_for_an_instance_that_cannot_be_read():
     assert not decided("i1a", "t9a", by_far="i1a", spared="a").to_delete
     assert not decided("t9a", "i1a", by_main="i1a", spared="a").to_delete_there
+    assert decided("t9a", "i1a", by_main="i1a", spared="a").in_gaps == mails("i1a")
+
+
+def test_a_side_that_may_have_lost_a_moved_mail_passes_on_only_its_moves():
+    here = Listing(frozenset(mails("i1a i2b t4d")), FOLDERS)
+    there = Listing(frozenset(mails("i3c i4d t9b")), FOLDERS)
+    decision = decide(here, there, Deleted(mails("i1a i2b"), set(), True), Deleted(mails("i3c i4d"), set(), True), ())
+    assert (decision.to_delete, decision.to_delete_there) == (mails("i2b"), mails("i4d"))
+    assert decision.in_gaps == mails("i3c")
 
 
 def test_a_folder_that_was_made_again_is_compared_with_its_namesake():

@@ -19,7 +19,8 @@ from tests.unit.admin.far.two_rooms import TwoRooms
 
 SENDER = """for number in $(seq 60); do
     [ ! -e {closed} ] || exit 0
-    printf 'Subject: {name}%s\\n\\nTOKEN-{name}%s\\n' $number $number | {enter} doveadm save -u ann && echo {name}$number
+    token={name}$number
+    printf 'Subject: %s\\n\\nTOKEN-%s\\n' $token $token | {enter} doveadm save -u ann && echo $token
     sleep 0.4
 done"""
 
@@ -224,6 +225,29 @@ def older_state(form):
 
 def test_restored_mail_stays_and_lost_indexes_double_nothing():
     inside(older_state, "maildir")
+
+
+def moved_and_lost(form):
+    """The log of the old folder shows only an expunge."""
+    sites, tokens = copied(form, ("ann", "bob", "cid"))
+    main, far = sites.main, sites.far
+    sites.far_hamailctl("takeover", "--yes").check()
+    for side, user in ((far, "ann"), (main, "bob"), (far, "cid")):
+        side.doveadm("move", "-u", user, "Trash", "mailbox", "INBOX", *only(tokens[user][5]))
+    for side, user in ((far, "ann"), (main, "bob")):
+        lose(side, user, tokens[user][5])
+        for _ in range(2):
+            side.doveadm("fetch", "-u", user, "text", "all", check=False)
+    shutil.rmtree(next(far.home("cid").rglob("*Trash")))
+    code, result = merge(sites, "--yes")
+    assert code == 0, result
+    for user, wanted in tokens.items():
+        assert main.tokens(user) == sorted(wanted), (user, set(wanted) ^ set(main.tokens(user)))
+
+
+@pytest.mark.parametrize("form", ["maildir", "sdbox"])
+def test_a_mail_that_was_moved_and_then_lost_is_not_taken_for_deleted(form):
+    inside(moved_and_lost, form)
 
 
 def vanishing_meanwhile(form):

@@ -34,7 +34,7 @@ class World:
         sides.configure_mock(doveadm=["doveadm"], far=["ssh"], name="ann", user=user_at("/srv/ann"))
         sides.our_mails = lambda: self._listed(self.here)
         sides.their_mails = lambda: self._listed(self.there)
-        logs = Mock(folders=set(), is_expunged=lambda *mail: mail in self.expunged_here)
+        logs = Mock(folders=set(), lost_arrivals=set, is_expunged=lambda *mail: mail in self.expunged_here)
         patch.setattr(two_way, "MERGE_TRIES", 1)
         patch.setattr(two_way, "Side", lambda _: side)
         patch.setattr(two_way, "keep_mails", self.calls.keep_mails)

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.mail_store import expunges
-from hamail.admin.mail_store.expunges import EXPUNGE, NO_GUID, deleted_in_folder_log, expunges_in_index, mark_logs
-from hamail.services.dovecot.uid_reuse_guard import EXTERNAL, LOG
+from hamail.admin.mail_store.expunges import EXPUNGE, NO_GUID, changes_in_index, deleted_in_folder_log, mark_logs
+from hamail.services.dovecot.uid_reuse_guard import APPEND, EXTERNAL, LOG
 
 GUID = bytes(range(16))
 
@@ -21,7 +21,7 @@ def expunge(uid, guid=GUID, kind=EXPUNGE):
 
 
 def uids(folder, since=None):
-    return {uid for uid, _ in expunges_in_index(folder, since)}
+    return {uid for uid, _ in changes_in_index(folder, since).expunged}
 
 
 def test_a_vanished_file_is_no_deletion(tmp_path):
@@ -38,6 +38,22 @@ def test_a_rotated_log_counts_only_if_it_leads_to_the_present_one(tmp_path, olde
     (tmp_path / f"{LOG}.2").write_bytes(older + expunge(1))
     (tmp_path / LOG).write_bytes(header() + expunge(2))
     assert uids(tmp_path) == found
+
+
+def append(uid):
+    return b"\x80\x80\x80\x84" + struct.pack("=II4x", APPEND | EXTERNAL, uid)
+
+
+def test_a_mail_is_a_lost_arrival_if_it_has_arrived_and_vanished(tmp_path):
+    vanished = b"".join(expunge(uid, NO_GUID, EXPUNGE | EXTERNAL) for uid in (5, 6, 9))
+    (tmp_path / LOG).write_bytes(header(2, 0) + append(1) + append(5) + append(6) + expunge(5) + vanished)
+    assert changes_in_index(tmp_path).lost_arrivals == {6}
+
+
+def test_an_index_that_was_rebuilt_since_the_marks_may_have_lost_anything(tmp_path):
+    (tmp_path / LOG).write_bytes(header(3, 0))
+    assert changes_in_index(tmp_path).lost_arrivals == {expunges.UNKNOWN_UID}
+    assert not changes_in_index(tmp_path, mark_logs([tmp_path])).lost_arrivals
 
 
 def test_a_log_that_is_cut_off_marked_as_corrupt_or_a_link_raises_nothing(tmp_path):
