@@ -26,7 +26,7 @@ def describe_place(name: str, path: str) -> str:
     whose = f" of {name}" if name else ""
     return (
         f"The mail{whose} in {path} is not backed up, because it is not on the storage. "
-        "Move it with hamailctl storage adopt, or add it to the backup's parameter also."
+        "Add that path to the backup's parameter also, or move the mail. hamailctl storage adopt moves whole mailboxes."
     )
 
 
