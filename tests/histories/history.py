@@ -28,6 +28,7 @@ class History:
         self.kills = 0
         self.named_as_lost = 0
         self._has_damage = False
+        self._has_unnoticed_loss = False
         self._is_repository_damaged = False
 
     def begin(self) -> None:
@@ -86,6 +87,7 @@ class History:
         destroyed = before - damage.tokens_below(home)
         self.log.append(f"destroyed: {sorted(destroyed)}")
         self.ledger.note_damage(site, user, destroyed, hits_indexes=kind != "a file")
+        self._has_unnoticed_loss |= site == MAIN
         self._has_damage = True
 
     def flip_bits(self, pick: int, count: int) -> None:
@@ -98,6 +100,11 @@ class History:
         facts = self.world.settle(limit_s)
         if facts is None:
             self.kills += 1
+            facts = self.world.settle()
+        if self._has_unnoticed_loss:  # Dovecot notices it only when it reads the mailbox, which then changes.
+            self.users.look_at_all(MAIN)
+            self._has_unnoticed_loss = False
+            self.log.append(str(facts))
             facts = self.world.settle()
         self.log.append(str(facts))
         if self.world.far_has_taken_over():
