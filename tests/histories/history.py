@@ -45,7 +45,7 @@ class History:
 
     def _run(self, *words: str, site: str = MAIN, kill_at: Interruption = None, sending: bool = False) -> Done:
         run = self.world.hamailctl if site == MAIN else self.world.far_hamailctl
-        self.world.meanwhile = self.users.keep_sending if sending else lambda: None
+        self.world.meanwhile = self.users.sender() if sending else lambda: None
         done = run(*words, kill_at=Kill(*kill_at) if kill_at else None)
         self.world.meanwhile = lambda: None
         self.log.append(f"{site}# hamailctl {' '.join(words)} -> {done.code}\n{done.text}")
@@ -59,7 +59,7 @@ class History:
         done = self._run(*words, site=site, kill_at=kill_at, sending=sending)
         if done.code >= 0:
             return done
-        self.users.keep_sending()
+        self.users.send_any()
         return self._run(*words, site=site, sending=sending)
 
     def _require_success(self, done: Done, *, may_refuse: bool = False) -> None:

@@ -1,6 +1,7 @@
 """The steps of a history that users take."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from tests.histories.clients import FAILURES, SeenMail
@@ -18,7 +19,6 @@ class Users:
     def __init__(self, world: World, ledger: Ledger):
         self._world = world
         self._ledger = ledger
-        self._sent_s = 0.0
 
     def _site(self, *, stray: bool) -> str:
         return FAR if self._world.far_serves() and not stray else MAIN
@@ -41,12 +41,21 @@ class Users:
             self._world.mail_program(site, user).append(folder, token)
             self._ledger.places[site].add(token)
 
-    def keep_sending(self) -> None:
-        """Call this often while a command runs."""
-        site = self._site(stray=False)
-        if time.monotonic() > self._sent_s + SENDER_PAUSE_S:
-            self.send(site, USERS[len(self._ledger.owners) % len(USERS)], "INBOX")
-            self._sent_s = time.monotonic()
+    def send_any(self) -> None:
+        self.send(self._site(stray=False), USERS[len(self._ledger.owners) % len(USERS)], "INBOX")
+
+    def sender(self) -> Callable[[], None]:
+        """Return a function to be called often while a command runs. Its pauses grow, in case the machine is slow."""
+        began_s = time.monotonic()
+        due_s = began_s
+
+        def send_if_due() -> None:
+            nonlocal due_s
+            if time.monotonic() >= due_s:
+                self.send_any()
+                due_s = time.monotonic() + max(SENDER_PAUSE_S, (time.monotonic() - began_s) / 2)
+
+        return send_if_due
 
     def deliver(self, user: str, folder: str, stray: bool) -> None:
         site = self._site(stray=stray)

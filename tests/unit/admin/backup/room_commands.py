@@ -12,9 +12,9 @@ import pkgutil
 import signal
 import sys
 import tempfile
-import threading
+import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from multiprocessing import connection
 from pathlib import Path
@@ -137,38 +137,44 @@ def _machine_of(pid: int | str) -> str:
 
 
 def kill_with_children(top: int, spared_machine: str = "") -> None:
-    """Kill a process and all that it has started, as when its group stops. The caller may be one of them."""
-    own = os.getpid()
-    while True:
-        children = psutil.Process(top).children(recursive=True)
-        victims = [child.pid for child in children if _machine_of(child.pid) not in ("", spared_machine)]
-        victims = [pid for pid in victims if pid != own]
-        if not victims:
-            break
-        for pid in victims:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-    os.kill(top, signal.SIGKILL)
-    if own in (child.pid for child in children):
-        os.kill(own, signal.SIGKILL)
+    """Kill a process and all that it has started, as when its group stops. None sees that another has ended."""
+    stopped = [os.getpid()]
+    new = [top]
+    while new:
+        _signal_all(new, signal.SIGSTOP)
+        stopped += new
+        children = [child.pid for child in psutil.Process(top).children(recursive=True)]
+        new = [pid for pid in children if pid not in stopped and _machine_of(pid) not in ("", spared_machine)]
+    _signal_all(reversed(stopped[1:]), signal.SIGKILL)
+
+
+def _signal_all(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 class DeadlyTrap(kit.Trap):
     def __init__(self, kill: Kill, spared_machine: str):
         super().__init__()
         self._kill = kill
-        self._victim = (os.getpid(), spared_machine)
+        self._top = os.getpid()
+        self._spared_machine = spared_machine
 
     def point(self):
         self.passed += 1
         if self.passed != self._kill.point + 1:
             return
-        if self._kill.delay_s:
-            timer = threading.Timer(self._kill.delay_s, kill_with_children, self._victim)
-            timer.daemon = True
-            timer.start()
-        else:
-            kill_with_children(*self._victim)
+        killer = os.fork()
+        if not killer:
+            try:
+                os.closerange(3, 4096)  # It must not keep the command's locks and pipes.
+                time.sleep(self._kill.delay_s)
+                kill_with_children(self._top, self._spared_machine)
+            finally:
+                os._exit(0)
+        if not self._kill.delay_s:
+            os.waitpid(killer, 0)
 
 
 def fork(work: Callable[[], object]) -> int:
