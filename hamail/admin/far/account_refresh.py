@@ -36,7 +36,7 @@ class AccountRefresh:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._pool = ThreadPoolExecutor(1)
-        self._running: Future[Run] | None = None
+        self.running: Future[Run] | None = None
         self._settings_digest = ""
         self._next_run_s = 0.0
         self.introduced: set[str] = set()  # The users whose accounts the far server should have by now.
@@ -47,11 +47,11 @@ class AccountRefresh:
 
     def advance(self, users: Collection[str], copied_users: Collection[str]) -> None:
         self.introduced.update(copied_users)
-        if self._running is not None:
-            if not self._running.done():
+        if self.running is not None:
+            if not self.running.done():
                 return
-            run = self._running.result()
-            self._running = None
+            run = self.running.result()
+            self.running = None
             self.introduced.update(run.users)
             self.error = run.error
             self._next_run_s = run.next_run_s
@@ -59,7 +59,7 @@ class AccountRefresh:
         has_new_users = not self.introduced.issuperset(users)
         if digest != self._settings_digest or has_new_users or boottime_s() > self._next_run_s:
             self._settings_digest = digest
-            self._running = self._pool.submit(self._run, set(users))
+            self.running = self._pool.submit(self._run, set(users))
 
     def _digest_of_settings(self) -> str:
         mounts = [str(mount) for mount in self._store.other_mounts]

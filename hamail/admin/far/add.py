@@ -4,7 +4,7 @@ import shlex
 import socket
 
 from hamail.admin.configuration import Configuration, Draft
-from hamail.admin.far import accounts, link, protocol
+from hamail.admin.far import accounts, link, names, protocol
 from hamail.admin.far.document import FarDocument
 from hamail.admin.far.plan import make_plan
 from hamail.admin.far.remove import REMOVING
@@ -51,6 +51,7 @@ class AddFarCopy(Procedure[FarDocument]):
         group = self._group_name
         self._store = join_store(self.cluster, group)
         self._addresses = self._public_addresses()
+        names.refuse_private_addresses(self.cluster.state(), self._store.group, self._addresses)
         self._configuration.check(self._draft())
         if not self.machine.has_program("ssh"):
             raise SetupError("a far copy needs SSH on each mail server", "Install it: apt install openssh-client")

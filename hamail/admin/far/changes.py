@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.admin.far.protocol import FileDigests
+from hamail.admin.mail_store.census import is_mail_file
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import users_of
 from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places
@@ -24,6 +25,8 @@ from hamail.system.processes import boottime_s
 MAILDIR = ("cur", "new")
 MESSAGE_FOLDERS = ("/cur", "/new")
 SDBOX = "dbox-Mails"
+MDBOX = "storage"
+SCRIPTS = (".sieve", "/subscriptions")
 DELETION_LOGS = ("/dovecot.mailbox.log", "/dovecot.mailbox.log.2")
 # A mail passes these folders of a queue in this order.
 MOVING = ("maildrop", "incoming", "active")
@@ -42,7 +45,7 @@ class QueueSurvey(NamedTuple):
 
 
 def _walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
-    """Yield the files below `top`, and the message folders of Maildir. No folder that holds messages is listed."""
+    """Yield the files below `top`, and the folders that hold messages. Only those of mdbox are listed."""
     try:
         with os.scandir(top) as listing:
             entries = {entry.name: entry.is_dir(follow_symlinks=False) for entry in listing}
@@ -61,12 +64,15 @@ def _walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
         elif is_maildir and name in MAILDIR:
             yield path
         elif name == SDBOX:
+            yield path
             yield f"{path}/{LOG}"
         else:
+            if name == MDBOX:  # A purge or the loss of a file shows only in the folder's time.
+                yield path
             yield from _walk(path, skipped)
 
 
-def _files_of(user: User) -> Iterator[str]:
+def files_of(user: User) -> Iterator[str]:
     for top in user.paths:
         yield from _walk(top)
 
@@ -77,28 +83,58 @@ def digest(paths: Iterable[str]) -> str:
     for path in sorted(paths):
         with suppress(FileNotFoundError, NotADirectoryError):
             status = os.lstat(path)
-            is_fresh = path.endswith(MESSAGE_FOLDERS) and abs(now_ns - status.st_mtime_ns) < FRESH_NS
+            is_fresh = stat.S_ISDIR(status.st_mode) and abs(now_ns - status.st_mtime_ns) < FRESH_NS
             changed_ns = now_ns if is_fresh else status.st_mtime_ns
             found.append((path, status.st_ino, status.st_size, changed_ns))
     return hashlib.blake2b(ascii(found).encode(), digest_size=8).hexdigest()
+
+
+def is_script(path: str) -> bool:
+    """True for a Sieve script, the usual link to the active one, and the list of subscriptions."""
+    return path.endswith(SCRIPTS)
 
 
 def digests_of(user: User) -> FileDigests:
     logs = []
     files = []
     scripts = [f"{user.home}/.dovecot.sieve"]
-    for path in _files_of(user):
-        if path.endswith(LOG):
+    for path in files_of(user):
+        if path.endswith((LOG, UIDLIST)):
             logs.append(path)
-        elif path.endswith(".sieve"):
+        elif is_script(path):
             scripts.append(path)
         else:
             files.append(path)
     return FileDigests(logs=digest(logs), files=digest(files), sieve=digest(scripts))
 
 
+def with_present_logs(user: User, before: FileDigests) -> FileDigests:
+    """Return the digests, with what Dovecot has since written about a Maildir in which no mail has changed.
+
+    It may write to an empty folder's index whenever it opens that, which would make the user look changed for ever.
+    """
+    now = digests_of(user)
+    is_maildir = all(space["mail_driver"] == "maildir" for space in user.namespaces)
+    return now if is_maildir and now._replace(logs=before.logs) == before else before
+
+
+def has_mailbox(user: User) -> bool:
+    return any(map(os.path.exists, mail_places(user)))
+
+
+def mdbox_files(user: User) -> frozenset[str]:
+    """Return the names of the files that hold the user's mail in mdbox. A purge removes some of them."""
+    names: set[str] = set()
+    for space in user.namespaces:
+        if space["mail_driver"] == "mdbox":
+            for key in space.keys() & {"mail_path", "mail_alt_path"}:
+                with suppress(FileNotFoundError, NotADirectoryError):
+                    names.update(file.name for file in Path(space[key], MDBOX).glob("m.*"))
+    return frozenset(names)
+
+
 def is_empty_maildir(user: User) -> bool:
-    folders = [path for path in _files_of(user) if path.endswith(MESSAGE_FOLDERS)]
+    folders = [path for path in files_of(user) if path.endswith(MESSAGE_FOLDERS)]
     for folder in folders:
         if any(files for _, _, files in os.walk(folder)):
             return False
@@ -107,7 +143,7 @@ def is_empty_maildir(user: User) -> bool:
 
 def forget_deleted_folders(user: User) -> None:
     """Remove Dovecot's log of deleted folders. dsync would delete them on the other side, even with new mail."""
-    for path in _files_of(user):
+    for path in files_of(user):
         if path.endswith(DELETION_LOGS):
             with suppress(FileNotFoundError), safe_walk.open_folder(Path(path).parent) as folder:
                 os.unlink(Path(path).name, dir_fd=folder)
@@ -121,10 +157,14 @@ def has_place_in_store(store: Store, user: User) -> bool:
     return any(is_stored(store, place) for place in mail_places(user))
 
 
+def all_users(store: Store) -> dict[str, User]:
+    """Return the users who have a mailbox anywhere. Raises ProgramError if the list may be incomplete."""
+    return users_of(Dovecot(store.configs("dovecot")[0]), strict=True)
+
+
 def list_users(store: Store) -> dict[str, User]:
     """Return the users who have mail on the storage. Raises ProgramError if the list may be incomplete."""
-    users = users_of(Dovecot(store.configs("dovecot")[0]), strict=True)
-    return {name: user for name, user in users.items() if has_place_in_store(store, user)}
+    return {name: user for name, user in all_users(store).items() if has_place_in_store(store, user)}
 
 
 def ownerless(store: Store, users: Iterable[User], queues: Iterable[str]) -> list[str]:
@@ -140,6 +180,20 @@ def ownerless(store: Store, users: Iterable[User], queues: Iterable[str]) -> lis
     for mount in store.mounts:
         found += [path for path in _walk(str(mount), skipped) if path.endswith(signs_of_mail)]
     return sorted(found)
+
+
+def outermost_folders(signs: Iterable[str]) -> list[str]:
+    """Return the mailboxes that these results of `ownerless` belong to, without their subfolders."""
+    folders = set()
+    for sign in signs:
+        top, mark, _ = sign.partition("/mailboxes/")  # dbox keeps all of a user's folders in this one.
+        folders.add(Path(top) if mark else Path(sign).parent)
+    return sorted(str(folder) for folder in folders if folders.isdisjoint(folder.parents))
+
+
+def holds_mail(folder: str) -> bool:
+    """False for a folder that only has indexes or empty mailboxes."""
+    return any(is_mail_file(Path(parent, name)) for parent, _, names in os.walk(folder) for name in names)
 
 
 def queue_folders(store: Store, ask: Callable[..., str] = programs.output) -> list[str]:

@@ -6,19 +6,27 @@ which all of that user's mail has been copied. The earliest of these moments giv
 
 import sys
 import time
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import Future, wait
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 from msgspec.structs import replace
 
-from hamail.admin.far import changes, dsync, link, protocol
+from hamail.admin.far import changes, dsync, link, protocol, restores, unmerged
 from hamail.admin.far.account_refresh import AccountRefresh
+from hamail.admin.far.mirror.counting import StoreCount
+from hamail.admin.far.mirror.roster import Roster, some_of
+from hamail.admin.far.mirror.watch import FarWatch
 from hamail.admin.far.protocol import StoreRecord
-from hamail.admin.far.user_copies import UserCopies
+from hamail.admin.far.readiness.regular import RegularTest
+from hamail.admin.far.user_copies import Changes, UserCopies
 from hamail.admin.local_node import own_name
 from hamail.admin.mail_store.store import Store, open_store
 from hamail.admin.ssh.session import Refusal, Session
+from hamail.admin.ssh.wire import harmless
 from hamail.api.client import ControlClient
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.ocf.codes import Failure
@@ -26,19 +34,19 @@ from hamail.services.backup.readings import one_line
 from hamail.services.far.agent import CopierNote
 from hamail.services.job import scheduler
 from hamail.services.job.schedule import Job
+from hamail.services.mail import drops
+from hamail.services.mail.drops import Amount
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
 
 TURN_S = 3
 SAVE_S = 30
-LIST_USERS_S = 300
 PAUSE_FACTOR = 10  # A turn is followed by a pause that is at least this many times as long as its processor time.
-
-
-class OwnerlessMail(NamedTuple):
-    paths: list[str]
-    is_certain: bool  # False if some of it has appeared since the users were listed, and may belong to a new one.
+SETTLE_TURNS_MAX = 100
+FAILING_MAX = 50
+FAILING_CHARACTERS = 200
+EMPTIED = "emptied"  # With this file beside the key, 0.3.0 has stopped copying because most mail had vanished.
 
 
 class Copier:
@@ -47,17 +55,20 @@ class Copier:
     def __init__(self, store: Store, server: str, parallel: int) -> None:
         self.store = store
         self.facts = FarFacts(server=server)
-        self.copies = UserCopies(link.own_folder(store), parallel)
-        self.accounts = AccountRefresh(store)
-        self._parallel = parallel
         self._queues = changes.queue_folders(store)
+        self.roster = Roster(store, self._queues)
+        self.watch = FarWatch(store, server)
+        self.count = StoreCount(store, self._far_amounts)
+        self.copies = UserCopies(store, server, self.watch, parallel)
+        self.accounts = AccountRefresh(store)
+        self.test = RegularTest(store, server)
+        self._parallel = parallel
         self._saved_s = 0.0
-        self._listed_s = 0.0
-        self._ownerless_digest = ""
         self._new_since_s = 0.0  # A user who is not known yet had no mail at this time.
 
     def connect(self, session: Session) -> None:
         self._note_answer(session, session.ask(protocol.BEGIN))
+        self.watch.greet(session)
         self._dsync = dsync.connect(self.store, session.server, "copy", self._parallel)
 
     def _note_answer(self, session: Session, answer: StoreRecord) -> None:
@@ -74,68 +85,144 @@ class Copier:
 
     def turn(self, session: Session) -> None:
         copies = self.copies
-        copies.collect()
+        self._collect()
+        self._require_whole_store()
         queues = changes.survey_queues(self._queues)
         copies.settled_s = queues.settled_s
-        ownerless = self._reload_users_if_needed()
-        if ownerless.is_certain:
-            self._new_since_s = queues.settled_s
-        found = copies.find_changes()
-        facts = self._describe(found.changed, queues.resting, ownerless)
+        left_alone = unmerged.unmerged_users(self.store)
+        drop = drops.current(self.store.mounts[0])
+        self._update_users(queues.settled_s, left_alone)
+        if drop is None:
+            copies.release_held()
+        found = copies.find_changes(left_alone)
+        facts = self._describe(found, queues.resting, left_alone, drop)
         answer = session.ask(protocol.REPORT, self._in_far_time(facts), copies.record.turn)
         self._note_answer(session, answer)
         if answer.facts.taken_over:
-            self.facts = replace(self.facts, error="")
+            self.facts = replace(self.facts, error="", failing=[])
             copies.forget_sync_states()
             self.accounts.make_due()
+            self.watch.make_due()
         elif answer.turn <= copies.record.turn:  # The far store is older than the record says.
             self.facts = replace(facts, good_ms=INCOMPLETE).with_mode_of(self.facts)
             copies.start_again(answer.turn)
-            self._saved_s = 0.0
         else:
             self.facts = facts.with_mode_of(self.facts)
             copies.record.turn = answer.turn
-            self.accounts.advance(copies.users.keys(), copies.record.users.keys())
-            copies.launch(self._dsync, found, self.accounts.introduced)
-        if not self._saved_s or boottime_s() - self._saved_s > SAVE_S:
+            self._launch(found, is_dropped=drop is not None)
+        if copies.must_save or not self._saved_s or boottime_s() - self._saved_s > SAVE_S:
             copies.save()
             self._saved_s = boottime_s()
 
-    def _describe(self, changed: list[str], queued: int, ownerless: OwnerlessMail) -> FarFacts:
-        good_s = min([self._new_since_s, *self.copies.good_s.values()])
-        folders = sorted({str(Path(path).parent) for path in ownerless.paths})
-        errors = filter(None, [self.accounts.error, *self.copies.errors()])
-        return replace(
+    def settle(self, session: Session) -> FarFacts:
+        """Make every check and retry due, and take turns without pauses until nothing is left to do."""
+        self.roster.make_due()
+        self.watch.make_due()
+        self.count.make_due()
+        self.copies.retry_now()
+        self.copies.inspects_each_sync = True
+        idle_turns = 0
+        for _ in range(SETTLE_TURNS_MAX):
+            self.turn(session)
+            work = self.unfinished()
+            wait(work)
+            idle_turns = 0 if work else idle_turns + 1
+            if idle_turns == 2:
+                return self.facts
+        raise HamailError("the copy does not come to rest")
+
+    def unfinished(self) -> list[Future[Any]]:
+        """Return the work in the background whose result no turn has seen yet, but for the far server's test."""
+        others = [self.watch.running, self.count.running, self.accounts.running]
+        return [*self.copies.unfinished(), *filter(None, others)]
+
+    def _collect(self) -> None:
+        self.copies.collect()
+        self.copies.note_count(self.count.collect())
+        check = self.watch.collect()
+        if check is not None:
+            self.copies.note_check(check)
+
+    def _require_whole_store(self) -> None:
+        emptied = link.folder_path(self.store) / EMPTIED
+        if emptied.exists():
+            drops.observe(self.store.mounts[0], drops.FAR_COPY, {})  # So removing the file accepts that drop.
+            raise SetupError(f"most mail files have vanished here. To copy even that, remove {emptied}")
+        if restores.is_restore_unfinished(self.store):
+            raise SetupError("nothing is copied until the full restore has ended")
+
+    def _update_users(self, settled_s: float, left_alone: Collection[str]) -> None:
+        """After a restore, the far server may have mail of users who have no mailbox here."""
+        copies = self.copies
+        note = restores.pending_restore(self.store)
+        overview = self.watch.overview
+        self.roster.refresh()
+        brings_home = note is not None and not note.exact
+        self.roster.expect({*copies.record.users, *(overview.users if overview else ())} if brings_home else ())
+        copies.set_users(self.roster.users, self._new_since_s)
+        if self.roster.is_certain:
+            self._new_since_s = settled_s
+        awaiting = copies.follow_restore(note, left_alone)
+        if note is not None and not awaiting and (overview or self.watch.is_old):
+            copies.save()
+            restores.forget_restore(self.store, note)
+
+    def _launch(self, found: Changes, *, is_dropped: bool) -> None:
+        copies = self.copies
+        self.accounts.advance(copies.users.keys(), copies.record.users.keys())
+        self.test.advance(copies.users, self.accounts.introduced)
+        self.count.launch(copies.users, copies.awaiting_count, is_dropped=is_dropped)
+        self.watch.launch(copies.users, copies.far_stamps(found.unchanged))
+        copies.launch(self._dsync, found, self.accounts.introduced)
+
+    def _far_amounts(self) -> Mapping[str, Amount]:
+        """This runs in the thread that counts. Without an answer, the record shows what the far server should have."""
+        with suppress(Refusal):
+            return self.watch.far_amounts()
+        recorded = dict(self.copies.record.users)
+        return {name: Amount(recorded[name].mails) for name in recorded.keys() & self.copies.users.keys()}
+
+    def _describe(self, found: Changes, queued: int, left_alone: Collection[str], drop: drops.Drop | None) -> FarFacts:
+        copies = self.copies
+        good_s = min([self._new_since_s, *copies.good_s.values()])
+        errors = filter(None, [self.accounts.error, *copies.errors(), self.count.error, self.watch.error])
+        failing = [one_line(f"{name}: {cause}")[:FAILING_CHARACTERS] for name, cause in copies.problems().items()]
+        if len(failing) > FAILING_MAX:
+            failing[FAILING_MAX:] = [f"{len(failing) - FAILING_MAX:,} more users, whom the journal names"]
+        facts = replace(
             self.facts,
             good_ms=int(good_s * 1000) if good_s > 0 else int(good_s),
-            users=len(self.copies.users),
-            waiting=len({*changed, *self.copies.running}),
-            syncs=self.copies.syncs,
+            users=len(copies.users),
+            waiting=len({*found.changed, *copies.running}),
+            syncs=copies.syncs,
             queued=queued,
-            ownerless=one_line(", ".join(folders)),
+            ownerless=one_line(", ".join(self.roster.ownerless)),
             error=one_line("; ".join(errors)),
+            failing=failing,
+            lacking=one_line("; ".join(self._lacking(left_alone))),
+            drop=one_line(drop.describe()) if drop else "",
+            left_over=one_line(self._left_over(left_alone)),
         )
+        return self.test.added_to(facts)
+
+    def _lacking(self, left_alone: Collection[str]) -> Iterator[str]:
+        if left_alone:
+            yield f"new mail of {some_of(left_alone)}, who must first be merged with hamailctl copies merge"
+        yield from self.roster.lacking()
+        yield from self.copies.lacking()
+
+    def _left_over(self, left_alone: Collection[str]) -> str:
+        overview = self.watch.overview
+        if overview is None:
+            return ""
+        users = overview.users.keys() - self.copies.users.keys() - set(left_alone)
+        places = {*overview.ownerless, *(f"the mailbox of {name}" for name in users)}
+        return some_of(list(map(harmless, places)))
 
     def _in_far_time(self, facts: FarFacts) -> FarFacts:
         if facts.good_ms <= 0:
             return facts
         return replace(facts, good_ms=facts.good_ms + self._far_offset_ms)
-
-    def _reload_users_if_needed(self) -> OwnerlessMail:
-        """Ask Dovecot for its users regularly, and when the mail that belongs to no known user has changed."""
-        before = changes.ownerless(self.store, self.copies.users.values(), self._queues)
-        digest = changes.digest(before)
-        if digest == self._ownerless_digest and boottime_s() - self._listed_s < LIST_USERS_S:
-            return OwnerlessMail(before, is_certain=True)
-        users = changes.list_users(self.store)
-        self.copies.set_users(users, self._new_since_s)
-        left = changes.ownerless(self.store, users.values(), self._queues)
-        if left and not users:
-            self._ownerless_digest = ""
-            raise SetupError(f"Dovecot knows no user for the mail in {Path(left[0]).parent}")
-        self._ownerless_digest = digest
-        self._listed_s = boottime_s()
-        return OwnerlessMail(left, is_certain=set(left) <= set(before))
 
 
 def facts_after_error(facts: FarFacts, error: Exception) -> FarFacts:

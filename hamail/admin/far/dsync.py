@@ -1,20 +1,21 @@
-"""Runs `doveadm sync` for one user, and compares both sides afterwards, because its exit code 0 proves nothing.
+"""Runs dsync for one user, and lists both sides for the comparison that must follow: its exit code 0 proves nothing.
 
 doveadm starts ssh as root, and then reads the far server's stream with the rights of that user's mail.
 """
 
-import base64
 import queue
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from hamail.admin.backup import mail_reader
+from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far.link import ssh_command
 from hamail.admin.mail_store.store import Store
-from hamail.admin.mail_store.users import User
+from hamail.admin.mail_store.users import User, mail_places
 from hamail.admin.ssh.wire import harmless
 from hamail.services.dovecot.settings import CONFIG
 from hamail.system import programs
@@ -26,19 +27,24 @@ SESSIONS_MAX = 8  # By default, sshd allows ten sessions in one connection.
 STALL_S = "120"
 OPEN_S = 120.0
 LISTING_S = 3600.0
-COPY_TRIES = 3
+LOCK_S = "60"
 CHANGED_MEANWHILE = 2  # An exit code of dsync.
 ERROR_CHARACTERS = 250
 FOLDERS = ("guid", "*")
-LISTING = ("mailbox mailbox-guid guid uid flags", "all")
+STATUS_FIELDS = "messages uidnext uidvalidity highestmodseq guid"
+MAIL_FIELDS = "mailbox mailbox-guid guid uid flags"
+LISTING = (MAIL_FIELDS, "all")
 # With that setting, the name of a folder in the far server's stream could be any path.
 ONLY_MAILBOXES = ("-o", "mail_full_filesystem_access=no")
+# dsync ignores quotas, but not these limits. Each version of Dovecot ignores the settings of the other.
+NO_LIMITS = (
+    *("-o", "plugin/quota_max_mail_size=0"),
+    *("-o", "quota_mail_size=unlimited"),
+    *("-o", "quota_mailbox_count=unlimited"),
+    *("-o", "quota_mailbox_message_count=unlimited"),
+)
 FOLDER_GUID = re.compile(r"[0-9a-f]{32}")
 UID = re.compile(r"[0-9]{1,10}")
-# A state of dsync has a header and a checksum. Between them, each folder has a record that ends with its mail count.
-STATE_FRAME_BYTES = 4
-STATE_RECORD_BYTES = 44
-STATE_COUNT_BYTES = 4
 
 Outcome = TypeVar("Outcome")
 
@@ -65,15 +71,6 @@ def doveadm(config: str) -> list[str]:
     return ["doveadm", "-c", config]
 
 
-def mails_in(state: str) -> int:
-    """Return the number of mails in a state of dsync."""
-    records = base64.b64decode(state)[STATE_FRAME_BYTES:-STATE_FRAME_BYTES]
-    total = 0
-    for end in range(STATE_RECORD_BYTES, len(records) + 1, STATE_RECORD_BYTES):
-        total += int.from_bytes(records[end - STATE_COUNT_BYTES : end], "little")
-    return total
-
-
 def connect(store: Store, server: str, purpose: str, parallel: int) -> "Dsync":
     """Several workers share each SSH connection, which saves a login for each user."""
     RUN.mkdir(0o700, exist_ok=True)
@@ -87,24 +84,28 @@ def connect(store: Store, server: str, purpose: str, parallel: int) -> "Dsync":
 
 
 def run(words: Sequence[str], limit_s: float | None = LISTING_S) -> str:
-    done = programs.run(words, limit_s, env=programs.CLEAN_ENVIRONMENT, cwd="/")
+    return output_of(programs.run(words, limit_s, env=programs.CLEAN_ENVIRONMENT, cwd="/"))
+
+
+def output_of(done: programs.Result) -> str:
+    """Return what a program has printed, or raise its first error."""
     if not done.code:
         return done.stdout
-    lines = done.stderr.strip().splitlines() or [f"{words[0]} ended with {done.code}"]
+    lines = done.stderr.strip().splitlines() or [f"{done.program} ended with {done.code}"]
     errors = [line for line in lines if "Warning: " not in line] or lines
     cause = re.sub(r"\(\S*\)(<\S*>)?: (Error|Fatal)", "", errors[0][: 4 * ERROR_CHARACTERS])
     kind = ChangedMeanwhile if done.code == CHANGED_MEANWHILE else ProgramError
     raise kind(harmless(cause, ERROR_CHARACTERS))
 
 
-def _rows(table: str) -> list[str]:
+def rows(table: str) -> list[str]:
     """The first line is the heading."""
     return table.split("\n")[1:-1]
 
 
 def parse_mails(table: str, user: User) -> set[Mail]:
     mails = set()
-    for row in _rows(table):
+    for row in rows(table):
         columns = row.rsplit("\t", 4)
         if len(columns) != 5 or not UID.fullmatch(columns[3]):
             raise ProgramError("a list of mails cannot be read")
@@ -118,7 +119,7 @@ def parse_mails(table: str, user: User) -> set[Mail]:
 def parse_folders(table: str) -> dict[str, str]:
     """Return the GUID of each folder by its name."""
     folders = {}
-    for row in _rows(table):
+    for row in rows(table):
         name, _, guid = row.rpartition("\t")
         if not FOLDER_GUID.fullmatch(guid):
             raise ProgramError("a list of folders cannot be read")
@@ -138,35 +139,47 @@ class UserSync:
     """One user's mail on both sides. `far` is the SSH command that reaches the far server's gate."""
 
     def __init__(self, config: str, far: list[str], name: str, user: User) -> None:
+        self.config = config
         self.doveadm = doveadm(config)
         self.far = far
         self.name = name
         self.user = user
 
-    def sync(self, verb: str, *options: str) -> str:
-        words = [*self.doveadm, *ONLY_MAILBOXES, "sync", "-u", self.name, "-T", STALL_S]
-        for namespace in self.user.namespaces:  # Without -n, dsync would leave out one that has a place of its own.
-            words += ["-n", namespace.get("prefix", "")]
-        return run([*words, *options, *self.far, verb, self.name], limit_s=None).strip()
+    def sync(self, verb: str, *options: str, command: str = "sync") -> str:
+        """`verb` is for the far server's gate. Return the new state, if one was asked for."""
+        words = [*self.doveadm, *ONLY_MAILBOXES, *NO_LIMITS, command, "-u", self.name, "-T", STALL_S]
+        if self._can_lock_home():
+            words += ["-l", LOCK_S]
+        return run([*words, *_namespaces(self.user), *options, *self.far, verb, self.name], limit_s=None).strip()
+
+    def _can_lock_home(self) -> bool:
+        """dsync's lock keeps out an administrator's own sync. It needs a home into which the user can write."""
+        home = Path(self.user.home)
+        with suppress(OSError, IndexError):
+            return mail_places(self.user)[0].is_relative_to(home) and home.stat().st_uid == self.user.uid
+        return False
+
+    def fetch_folder(self, verb: str, box: Mailbox, folder_guid: str, *options: str) -> None:
+        """Copy a far folder into a mailbox that has a configuration of its own. The far side is only read."""
+        self._sync_box(verb, box, ["sync", "-1", "-R", "-g", folder_guid, *options])
+
+    def send_folder(self, box: Mailbox, folder_guid: str, *options: str, command: str) -> None:
+        """Copy a folder to the far server from a mailbox that has a configuration of its own."""
+        one_way = ["-1"] if command == "sync" else []
+        self._sync_box("copy", box, [command, *one_way, "-g", folder_guid, *options])
+
+    def _sync_box(self, verb: str, box: Mailbox, arguments: list[str]) -> None:
+        words = ["doveadm", "-c", box.config, *ONLY_MAILBOXES, *arguments, "-f", "-T", STALL_S, *_namespaces(box.user)]
+        if not mail_reader.is_2_3():
+            words.append("--no-userdb-lookup")
+        environment = {**programs.CLEAN_ENVIRONMENT, **box.environment}
+        output_of(programs.run([*words, *self.far, verb, self.name], None, env=environment, cwd="/"))
 
     def our_mails(self) -> set[Mail]:
         return parse_mails(run([*self.doveadm, "-f", "tab", "fetch", "-u", self.name, *LISTING]), self.user)
 
     def their_mails(self) -> set[Mail]:
         return parse_mails(run([*self.far, "list", self.name]), self.user)
-
-    def copy_changes(self, state: str) -> str:
-        return self.sync("copy", "-1", "-s", state)
-
-    def copy_all(self) -> str:
-        before = self.our_mails()
-        state = self.sync("copy", "-f", "-1", "-s", "")
-        theirs = self.their_mails()
-        absent = lacking(before, theirs)
-        if absent:  # Mail may come and go meanwhile, so only what was here before and afterwards must be there too.
-            absent &= lacking(self.our_mails(), theirs)
-        require_no_difference(len(absent))
-        return state
 
 
 class Dsync:
@@ -186,13 +199,20 @@ class Dsync:
         finally:
             self._free.put(command)
 
-    def copy(self, name: str, user: User, state: str) -> str:
-        """Copy what has changed since `state`, or everything, and return the new state. This side is only read."""
-        with self.user_sync(name, user) as sync:
-            if state:
-                with suppress(HamailError):  # A state can go stale.
-                    return sync.copy_changes(state)
-            return with_retries(COPY_TRIES, sync.copy_all)
+
+def _namespaces(user: User) -> list[str]:
+    """Without these options, dsync would leave out a namespace that has a place of its own."""
+    return [word for space in user.namespaces for word in ("-n", space.get("prefix", ""))]
+
+
+def readable_mails(mailbox: Mailbox, mails: Collection[mail_reader.Mail]) -> set[mail_reader.Mail]:
+    """Return the mails that Dovecot can read with its usual settings, as dsync must."""
+    for _ in range(2):  # A failure corrects a wrong size in Dovecot's cache.
+        for query in mail_reader.queries_for(set(mails) - mailbox.contents.keys()):
+            mailbox.read(*query)
+            if mailbox.has_crashed:
+                mailbox.read_each(dict.fromkeys(mails, b""))
+    return {mail for mail in mails if mail in mailbox.contents and mailbox.contents[mail].size}
 
 
 def lacking(ours: set[Mail], theirs: set[Mail]) -> Counter[tuple[str, str]]:

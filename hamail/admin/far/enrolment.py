@@ -19,27 +19,34 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.services.dovecot import mailbox_paths
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.mail.setup import FolderMove
-from hamail.system import safe_walk
+from hamail.system import locks, safe_walk
 from hamail.system.errors import SetupError
+from hamail.system.programs import read_head
 
 KEY_COMMENT = "hamail-far"
 KEY_PATTERN = f" {KEY_COMMENT}$"
+GATE_LOCK_S = 60.0
 USUAL_PLACES = ("/var/mail", "/var/vmail", "/home")
 SYNC_FINISH_UNIT = "hamail-sync-finish.service"
 DROPPED_IN_UNITS = ("postfix.service", "postfix@.service", "dovecot.socket", "dovecot.service")
 # sshd runs this for each user, so it must start quickly. It opens the file `sessions` before it reads the mode, so that
-# a takeover finds every sync.
+# a takeover finds every sync. For `status` and `mails`, further arguments follow the user's name, each on its own line.
 GATE = """verb=${{SSH_ORIGINAL_COMMAND%% *}} user=${{SSH_ORIGINAL_COMMAND#* }}
 [ "$verb" != {ask} ] || exec {server}
 refuse() {{ echo "$1" >&2; exit 75; }}
 exec {descriptor}>>{sessions}
 for file in {records}; do [ -e "$file" ] || refuse "the far server's store is empty or not mounted"; done
 [ -e {serving} ] || [ -e {closed} ] && allowed=merge || allowed=copy
-case $verb in
-open) ;;
-folders) exec {doveadm} -f tab mailbox status -u "$user" {folders} ;;
-list) exec {doveadm} -f tab fetch -u "$user" {listing} ;;
-"$allowed") exec {doveadm} dsync-server -T {stall} -u "${{user% dsync-server}}" ;;
+set -f; IFS='
+'; set -- $user
+case $verb/$allowed in
+status/*) user=$1; shift; exec {doveadm} -f tab mailbox status -u "$user" -- {status_fields} "$@" ;;
+mails/*) user=$1; shift; exec {doveadm} -f tab fetch -u "$user" -- {mail_fields} "$@" ;;
+{repair}/copy) exec {repairs} ;;
+open/*) ;;
+folders/*) exec {doveadm} -f tab mailbox status -u "$user" {folders} ;;
+list/*) exec {doveadm} -f tab fetch -u "$user" {listing} ;;
+copy/copy | merge/merge) exec {doveadm} {no_limits} dsync-server -T {stall} -u "${{user% dsync-server}}" ;;
 *) refuse "the far server now allows only a $allowed" ;;
 esac
 """
@@ -130,9 +137,15 @@ class Enrolment:
     def prepare(self, plan: FarPlan) -> None:
         """Follow a plan that may have changed."""
         with self._state.locked_as_copy():
+            if plan.owner != self._state.plan.owner:
+                raise SetupError(f"it is the far copy of {self._state.plan.owner}")
             self._make_folders(plan)
             self._state.save_plan(plan)
             self._write_gate(plan)
+
+    def renew_gate(self) -> None:
+        """An earlier version may have written it."""
+        self._write_gate(self._state.plan)
 
     def _write_gate(self, plan: FarPlan) -> None:
         state = self._state
@@ -147,9 +160,17 @@ class Enrolment:
             doveadm=shlex.join(dsync.doveadm(state.store.configs("dovecot")[0])),
             folders=shlex.join(dsync.FOLDERS),
             listing=shlex.join(dsync.LISTING),
+            status_fields=shlex.quote(dsync.STATUS_FIELDS),
+            mail_fields=shlex.quote(dsync.MAIL_FIELDS),
+            repair=protocol.REPAIR,
+            repairs=shlex.join(commands.module_command(protocol.REPAIR_MODULE)),
+            no_limits=shlex.join(dsync.NO_LIMITS),
             stall=dsync.STALL_S,
         )
-        write_file(state.folder / "gate", text.encode())
+        gate = state.folder / "gate"
+        with locks.locked(state.folder / "gate.lock", wait_s=GATE_LOCK_S):
+            if read_head(gate) != text:
+                write_file(gate, text.encode())
 
     def _make_folders(self, plan: FarPlan) -> None:
         for server in GroupParts(plan.group).postfix:

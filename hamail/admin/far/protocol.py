@@ -4,6 +4,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
+from hamail.admin.far.mirror.messages import Folder, Inspection, Overview, Script
 from hamail.admin.far.readiness.messages import Expectation, Readiness
 from hamail.admin.mail_store.users import User
 from hamail.admin.setup.databases import Database
@@ -16,6 +17,8 @@ from hamail.pki.enrolment.messages import MailFolders
 MODULE = "hamail.admin.far.server"  # It answers the requests.
 PREFIX = b"hamail-far:"
 ASK = "ask"  # The word with which the cluster's key reaches that module.
+REPAIR_MODULE = "hamail.admin.far.mirror.repairs"
+REPAIR = "repair"  # The word for that module, which only a copy runs.
 CHUNK_BYTES = 4 << 20
 SHORT_BYTES = 1 << 20
 LONG_S = 6 * 3600.0  # For requests that read the whole store, or load or dump a database.
@@ -95,6 +98,18 @@ WRITE_DUMP = Request[[int, bytes, Database | None], None]("write_dump", limit_s=
 SYNC = Request[[bytes], bytes]("sync")
 STAND_BY = Request[[], None]("stand_by", answer_bytes_max=SHORT_BYTES)
 LEAVE = Request[[], None]("leave", answer_bytes_max=SHORT_BYTES)
+
+# These check the far server's files. 0.3.0 knows none of them.
+RENEW_GATE = Request[[], None]("renew_gate", answer_bytes_max=SHORT_BYTES)
+INSPECT = Request[[dict[str, User]], dict[str, Inspection]]("inspect", limit_s=3600.0, answer_bytes_max=SHORT_BYTES)
+OVERVIEW = Request[[bool], Overview]("overview", limit_s=LONG_S)
+
+# REPAIR_MODULE answers these. Each begins with a user's name.
+CLEAR_FOLDERS = Request[[str, list[str], Folder], None]("clear_folders", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+DISCARD_DAMAGED = Request[[str], None]("discard_damaged", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+MARK_WANTED = Request[[str, Folder, list[int]], list[int]]("mark_wanted", limit_s=LONG_S)
+RAISE_MODSEQS = Request[[str, dict[str, int]], None]("raise_modseqs", answer_bytes_max=SHORT_BYTES)
+REPLACE_SCRIPTS = Request[[str, dict[str, Script]], None]("replace_scripts", answer_bytes_max=SHORT_BYTES)
 
 # This tests whether the far server would serve. It is unknown to 0.3.0.
 TEST = Request[[Expectation], Readiness]("test", answer_bytes_max=16 * SHORT_BYTES)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from hamail.admin.far import far_files
 from hamail.admin.far.dumps import Dumps
 from hamail.admin.far.mail_services import MailServices
+from hamail.admin.far.mirror import inventory
 from hamail.admin.far.protocol import StoreRecord
 from hamail.admin.far.state import FarState, write_file
 from hamail.admin.setup.databases import Database
@@ -19,7 +20,7 @@ def _now_ms() -> int:
 
 
 class Receiver:
-    """The methods raise HamailError or OSError. None of them changes a server that has taken over."""
+    """The methods raise HamailError or OSError. None of them changes the mail of a server that has taken over."""
 
     def __init__(self, state: FarState) -> None:
         self._state = state
@@ -36,6 +37,8 @@ class Receiver:
         old = self._state.store_record()
         new = replace(old, heard_ms=_now_ms())
         if old.facts.taken_over:
+            if not old.facts.takeover_unfinished:
+                inventory.forget_all(self._state)
             return new
         if old.turn >= turn:
             new = replace(new, turn=old.turn + 1, facts=facts.after(old.facts).with_mode_of(old.facts))

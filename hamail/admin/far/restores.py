@@ -73,5 +73,6 @@ def is_restore_unfinished(store: Store) -> bool:
     return (store.mounts[0] / RESTORE_JOURNAL).exists()
 
 
-def forget_restore(store: Store) -> None:
-    _note_file(store).unlink(missing_ok=True)
+def forget_restore(store: Store, followed: RestoreNote) -> None:
+    if pending_restore(store) == followed:
+        _note_file(store).unlink(missing_ok=True)

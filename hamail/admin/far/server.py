@@ -9,6 +9,7 @@ from typing import NoReturn
 from hamail.admin.far import leave, protocol
 from hamail.admin.far.enrolment import Enrolment
 from hamail.admin.far.merge_session import MergeSession
+from hamail.admin.far.mirror import inventory
 from hamail.admin.far.readiness import examination
 from hamail.admin.far.receiver import Receiver
 from hamail.admin.far.state import FarState
@@ -42,6 +43,9 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
     return [
         *set_up,
         protocol.PREPARE.answered_by(enrolment.prepare),
+        protocol.RENEW_GATE.answered_by(enrolment.renew_gate),
+        protocol.INSPECT.answered_by(partial(inventory.inspect, state)),
+        protocol.OVERVIEW.answered_by(partial(inventory.overview, state)),
         protocol.BEGIN.answered_by(receiver.begin),
         protocol.REPORT.answered_by(receiver.report),
         protocol.WRITE_DUMP.answered_by(receiver.write_dump),

@@ -1,32 +1,53 @@
 """Copies the users whose mail has changed, and knows for each user a moment before which all their mail is copied."""
 
+import sys
+import threading
 import time
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
 
-from hamail.admin.far import changes, dsync
+from hamail.admin.far import changes, dsync, link, restores
+from hamail.admin.far.mirror.roster import some_of
+from hamail.admin.far.mirror.sides import Sides
+from hamail.admin.far.mirror.user_mirror import CountFirst, Interrupted, Memory, Outcome, Task, UserMirror
+from hamail.admin.far.mirror.watch import Check, FarWatch
 from hamail.admin.far.protocol import FileDigests
+from hamail.admin.far.restores import RestoreNote
+from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
+from hamail.admin.ssh.wire import harmless
 from hamail.core.model.jobs import INCOMPLETE
 from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import HamailError, SetupError
+from hamail.system.errors import HamailError
 from hamail.system.processes import boottime_s
 
 FIRST_RETRY_S = 15
 LATER_RETRY_S = 60
 COMPARE_S = 86_400
+COMPARE_DAMAGED_S = 300  # This is for a user with a mail that cannot be read, because it may have been repaired.
 UNREADABLE = FileDigests(logs="?")
 
 
+def log(text: str) -> None:
+    sys.stderr.write(f"{harmless(text)}\n")
+
+
 class CopiedUser(Struct, array_like=True):
+    """New fields go to the end, where 0.3.0 ignores them."""
+
     digests: FileDigests = FileDigests()  # The user's files just before the last good sync.
     mails: int = 0
     compared_at: float = 0  # The Unix time of the last full sync and comparison.
+    far_stamp: str = ""  # The far server's files just after the last sync, if they were checked then.
+    restore: str = ""  # The stamp of the last full restore that the far copy has followed.
+    skipped: list[str] = []  # The mails that cannot be read.
+    is_held: bool = False  # True if a sharp drop keeps deletions from being followed.
 
 
 class Record(Struct):
@@ -39,8 +60,8 @@ class Record(Struct):
 class GoodCopy(NamedTuple):
     digests: FileDigests
     good_s: float
-    dsync_state: str
-    is_full: bool
+    outcome: Outcome
+    restore: str
 
 
 class FailedCopy(NamedTuple):
@@ -56,12 +77,20 @@ class Changes(NamedTuple):
 class UserCopies:
     """Times ending in _s are boot times. A value in `good_s` may also be 0 or INCOMPLETE, as `good_ms` in FarFacts."""
 
-    def __init__(self, folder: Path, parallel: int) -> None:
-        self._record_file = folder / "record.json"
-        self._emptied_file = folder / "emptied"
+    def __init__(self, store: Store, server: str, watch: FarWatch, parallel: int) -> None:
+        self._store = store
+        self._server = server
+        self._watch = watch
+        self._record_file = link.own_folder(store) / "record.json"
         self._parallel = parallel
         self._pool = ThreadPoolExecutor(parallel)
-        self._dsync_states: dict[str, str] = {}  # They are not saved, so each user's first sync is a full one.
+        self._memories = defaultdict[str, Memory](Memory)  # They are not saved, so each first sync is a full one.
+        self._is_cancelled = threading.Event()
+        self._abandoned: dict[str, Future[GoodCopy]] = {}
+        self._counted: set[str] = set()
+        self._remarks: dict[str, str] = {}
+        self._restore: RestoreNote | None = None
+        self._awaiting_restore: set[str] = set()
         self.began_at = time.time()
         self.record = Record()
         with suppress(FileNotFoundError, ValueError):
@@ -71,126 +100,269 @@ class UserCopies:
         self.good_s: dict[str, float] = {}
         self.failed: dict[str, FailedCopy] = {}
         self.running: dict[str, Future[GoodCopy]] = {}
+        self.awaiting_count: set[str] = set()
+        self.inspects_each_sync = False
+        self.must_save = False  # True if a later copier would take an incomplete copy for a good one.
         self.syncs = 0
 
     def save(self) -> None:
         write_atomically(RealDisk(), self._record_file, msgspec.json.encode(self.record))
+        self.must_save = False
 
     def set_users(self, users: dict[str, User], new_since_s: float) -> None:
         """`new_since_s` is a time at which the users who are not known yet had no mail."""
         self.users = users
         self.good_s = {name: self.good_s.get(name, new_since_s) for name in users}
         self.failed = {name: failure for name, failure in self.failed.items() if name in users}
+        self.awaiting_count &= users.keys()
 
     def cancel(self) -> None:
-        for future in self.running.values():
-            future.cancel()
+        """Work that has begun stops before its next change, and its user is not copied again until then."""
+        self._is_cancelled.set()
+        self._is_cancelled = threading.Event()
+        for name, future in self.running.items():
+            if not future.cancel():
+                self._abandoned[name] = future
+                self._note_incomplete(name)
+                self._memories.pop(name, None)
         self.running = {}
+
+    def unfinished(self) -> list[Future[GoodCopy]]:
+        return [*self.running.values(), *self._abandoned.values()]
 
     def forget_sync_states(self) -> None:
         """Make each user's next sync a full one."""
-        self._dsync_states = {}
+        self.cancel()
+        self._memories.clear()
+        self._counted.clear()
         self.failed = {}
 
     def start_again(self, turn: int) -> None:
         """Regard nobody as copied."""
-        self.record = Record(turn)
-        self._dsync_states = {}
+        self.forget_sync_states()
+        self.record.turn = turn
+        for name in self.record.users:
+            self._make_due(name)
         self.good_s = dict.fromkeys(self.users, INCOMPLETE)
-        self.cancel()
+        self.must_save = True
+
+    def retry_now(self) -> None:
+        self.failed = {name: failure._replace(retry_at_s=0) for name, failure in self.failed.items()}
+        for copied in self.record.users.values():
+            if copied.skipped:
+                copied.compared_at = 0
 
     def _copied(self, name: str) -> CopiedUser:
         return self.record.users.get(name, CopiedUser())
 
-    def find_changes(self) -> Changes:
-        """Raises SetupError if most mail has vanished."""
+    def _make_due(self, name: str) -> None:
+        """The user counts as changed until a full comparison has succeeded."""
+        copied = self._copied(name)
+        copied.digests = copied.digests._replace(files="")
+        self._memories[name].state = ""
+        self._memories[name].is_held = False
+
+    def follow_restore(self, note: RestoreNote | None, left_alone: Collection[str]) -> set[str]:
+        """After a full restore, a user is not known to be copied until both sides are compared. Return such users."""
+        if note is not None and note != self._restore:
+            self.forget_sync_states()
+        self._restore = note
+        self._awaiting_restore = set()
+        for name, user in self.users.items():
+            is_followed = note is None or self._copied(name).restore == note.stamp
+            if is_followed or (note is not None and note.exact and not changes.has_mailbox(user)):
+                continue
+            self._awaiting_restore.add(name)
+            if name not in self.running and name not in left_alone:
+                self.good_s[name] = INCOMPLETE
+                self._make_due(name)
+        return self._awaiting_restore
+
+    def release_held(self) -> None:
+        """There is no sharp drop any more."""
+        for name, copied in self.record.users.items():
+            if copied.is_held and name not in self.running:
+                copied.is_held = False
+                self._make_due(name)
+
+    def note_count(self, names: Collection[str]) -> None:
+        self._counted.update(names)
+        self.awaiting_count.difference_update(names)
+
+    def far_stamps(self, names: Collection[str]) -> dict[str, str]:
+        """Return what the far files of these users should be like, as far as they are copied and at rest."""
+        at_rest = [name for name in names if name not in self.running and self._copied(name).digests.files]
+        return {name: self._copied(name).far_stamp for name in at_rest if self._copied(name).far_stamp}
+
+    def note_check(self, check: Check) -> None:
+        """A user who has been copied during the check is checked next time."""
+        present = self.far_stamps(check.inspections.keys() & self.users.keys())
+        for name, stamp in present.items():
+            if stamp == check.stamps[name] and stamp != check.inspections[name].stamp:
+                self._make_due(name)
+                self.must_save = True
+
+    def find_changes(self, left_alone: Collection[str]) -> Changes:
+        """A user whose mailbox is gone is left alone too, because Dovecot would create an empty one."""
         changed = []
         unchanged = []
-        vanished = []
         for name, user in self.users.items():
-            copied = self._copied(name)
             try:
                 digests = changes.digests_of(user)
             except OSError:  # The sync fails too, and names the cause.
                 digests = UNREADABLE
-            if digests == copied.digests:
+            if name in left_alone or not (changes.has_mailbox(user) or self._brings_home(name)):
+                self.failed.pop(name, None)
+                self.good_s[name] = self.settled_s
+            elif digests == self._copied(name).digests:
                 unchanged.append(name)
-            elif copied.mails and digests.logs == copied.digests.logs and changes.is_empty_maildir(user):
-                vanished.append(name)  # Dovecot has not deleted that mail, so the far server keeps it.
+                self.good_s[name] = self.settled_s
             else:
                 changed.append(name)
-        for name in (*unchanged, *vanished):
-            self.good_s[name] = self.settled_s
-        self._stop_if_most_vanished(vanished)
         return Changes(changed, unchanged)
 
-    def _stop_if_most_vanished(self, vanished: list[str]) -> None:
-        with_mail = [name for name in self.users if self._copied(name).mails]
-        if 2 * len(vanished) > len(with_mail):
-            self._emptied_file.touch()
-            for name in vanished:
-                del self.record.users[name]
-        if self._emptied_file.exists():
-            raise SetupError(f"most mail files have vanished here. To copy even that, remove {self._emptied_file}")
+    def _brings_home(self, name: str) -> bool:
+        return self._restore is not None and not self._restore.exact and name in self._awaiting_restore
 
     def launch(self, syncer: dsync.Dsync, found: Changes, introduced: set[str]) -> None:
         """Queue the changed users. If workers are left over, add one whose turn has come for a full comparison."""
-        for name in found.changed:
+        self._abandoned = {name: future for name, future in self._abandoned.items() if not future.done()}
+
+        def is_free(name: str) -> bool:
             is_waiting = name in self.failed and boottime_s() <= self.failed[name].retry_at_s
-            if name in introduced and name not in self.running and not is_waiting:
-                self._submit(syncer, name, self._dsync_states.pop(name, ""))
-        idle = [name for name in found.unchanged if name not in self.running]
-        if not idle or len(self.running) >= self._parallel:
-            return
-        longest_ago = min(idle, key=lambda name: self._copied(name).compared_at)
-        if self._copied(longest_ago).compared_at < max(self.began_at, time.time() - COMPARE_S):
-            self._submit(syncer, longest_ago, "")
+            is_busy = name in self.running or name in self._abandoned or name in self.awaiting_count
+            return name in introduced and not is_waiting and not is_busy
 
-    def _submit(self, syncer: dsync.Dsync, name: str, dsync_state: str) -> None:
-        self.running[name] = self._pool.submit(self._copy, syncer, name, self.users[name], dsync_state)
+        for name in (*found.changed, *filter(self._is_inspection_due, found.unchanged)):
+            if is_free(name):
+                self._submit(syncer, name)
+        overdue = [name for name in found.unchanged if is_free(name) and self._is_comparison_due(name)]
+        if overdue and len(self.running) < self._parallel:
+            self._submit(syncer, min(overdue, key=lambda name: self._copied(name).compared_at))
 
-    def _copy(self, syncer: dsync.Dsync, name: str, user: User, dsync_state: str) -> GoodCopy:
+    def _may_inspect(self, name: str) -> bool:
+        return self.inspects_each_sync or boottime_s() > self._memories[name].inspect_at_s
+
+    def _is_inspection_due(self, name: str) -> bool:
+        return not self._watch.is_old and not self._copied(name).far_stamp and self._may_inspect(name)
+
+    def _is_comparison_due(self, name: str) -> bool:
+        copied = self._copied(name)
+        every_s = COMPARE_DAMAGED_S if copied.skipped else COMPARE_S
+        return not copied.is_held and copied.compared_at < max(self.began_at, time.time() - every_s)
+
+    def _submit(self, syncer: dsync.Dsync, name: str) -> None:
+        memory = self._memories[name]
+        if self._is_comparison_due(name):
+            memory.state = ""
+        is_cancelled = self._is_cancelled
+        note = self._restore
+
+        def require_current() -> None:
+            is_restored = restores.pending_restore(self._store) not in (note, None)
+            if is_cancelled.is_set() or is_restored or restores.is_restore_unfinished(self._store):
+                raise Interrupted("the copy was interrupted")
+
+        task = Task(
+            copied_mails=self._copied(name).mails,
+            far_stamp=self._copied(name).far_stamp,
+            have_scripts_changed=False,
+            may_inspect=self._may_inspect(name),
+            has_counted=name in self._counted,
+            bring_home=self._brings_home(name),
+            inspect=self._watch.inspect,
+            require_current=require_current,
+            log=lambda text: log(f"{name}: {text}"),
+        )
+        self._counted.discard(name)
+        restore = note.stamp if note else ""
+        self.running[name] = self._pool.submit(self._copy, syncer, name, self.users[name], memory, task, restore)
+
+    def _copy(self, syncer: dsync.Dsync, name: str, user: User, memory: Memory, task: Task, restore: str) -> GoodCopy:
         good_s = self.settled_s
+        task.require_current()
         digests = changes.digests_of(user)
-        if digests.sieve != self._copied(name).digests.sieve:
-            dsync_state = ""  # With a state, dsync would miss a script that was edited as a file.
-        new_state = syncer.copy(name, user, dsync_state)
-        return GoodCopy(digests=digests, good_s=good_s, dsync_state=new_state, is_full=not dsync_state)
+        task = task._replace(have_scripts_changed=digests.sieve != self._copied(name).digests.sieve)
+        with syncer.user_sync(name, user) as sync:
+            sides = Sides(sync, self._server, is_old=self._watch.is_old)
+            outcome = UserMirror(self._store, sides, memory, task).run()
+        if outcome.is_idle:
+            digests = changes.with_present_logs(user, digests)
+        return GoodCopy(digests=digests, good_s=good_s, outcome=outcome, restore=restore)
 
     def collect(self) -> None:
-        """Note the outcome of the syncs that have ended."""
-        ended = [name for name, future in self.running.items() if future.done()]
-        for name in ended:
-            self.syncs += 1
+        """Note the outcome of the syncs that have ended, and what the others have found so far."""
+        for name, future in list(self.running.items()):
+            is_done = future.done()
+            self._note_incomplete(name)
+            if not is_done:
+                continue
+            del self.running[name]
             try:
-                copy = self.running.pop(name).result()
-            except (HamailError, OSError) as error:
+                self._note_success(name, future.result())
+            except CountFirst:
+                self.awaiting_count.add(name)
+                self._copied(name).digests = self._copied(name).digests._replace(files="")
+            except Interrupted:
+                self._make_due(name)
+            except Exception as error:  # noqa: BLE001 - No fault with one user may end the copying of the others.
                 self._note_failure(name, error)
-            else:
-                self._note_success(name, copy)
+
+    def _note_incomplete(self, name: str) -> None:
+        if self._memories[name].is_incomplete and self.good_s.get(name, INCOMPLETE) != INCOMPLETE:
+            self.good_s[name] = INCOMPLETE
+            self._copied(name).digests = self._copied(name).digests._replace(files="")
+            self.must_save = True
 
     def _note_failure(self, name: str, error: Exception) -> None:
-        delay_s = LATER_RETRY_S if name in self.failed else FIRST_RETRY_S
-        self.failed[name] = FailedCopy(error=str(error), retry_at_s=boottime_s() + delay_s)
-        copied = self._copied(name)
-        copied.digests = copied.digests._replace(files="")  # The user counts as changed until a sync succeeds.
-        if isinstance(error, dsync.SidesDiffer) and name in self.users:
-            self.good_s[name] = INCOMPLETE
+        self.syncs += 1
+        cause = str(error) if isinstance(error, HamailError | OSError) else repr(error)
+        earlier = self.failed.get(name)
+        if earlier is None or earlier.error != cause:
+            log(f"{name} cannot be copied: {cause}")
+        self.failed[name] = FailedCopy(cause, retry_at_s=boottime_s() + (LATER_RETRY_S if earlier else FIRST_RETRY_S))
+        self._make_due(name)
+        if isinstance(error, dsync.SidesDiffer):
+            self._memories[name].is_incomplete = True
+            self._note_incomplete(name)
 
     def _note_success(self, name: str, copy: GoodCopy) -> None:
-        compared_at = time.time() if copy.is_full else self._copied(name).compared_at
-        self.record.users[name] = CopiedUser(copy.digests, dsync.mails_in(copy.dsync_state), compared_at)
-        self._dsync_states[name] = copy.dsync_state
+        self.syncs += 1
+        old = self._copied(name)
+        outcome = copy.outcome
+        skipped = old.skipped if outcome.skipped is None else outcome.skipped
+        if skipped and skipped != old.skipped:
+            log(f"{name}: these mails cannot be read, and are not copied: {', '.join(skipped)}")
+        self.record.users[name] = CopiedUser(
+            digests=copy.digests,
+            mails=outcome.mails,
+            compared_at=time.time() if outcome.is_full else old.compared_at,
+            far_stamp=outcome.far_stamp,
+            restore=copy.restore,
+            skipped=skipped,
+            is_held=outcome.is_held,
+        )
+        self._memories[name].is_incomplete = False
+        self._remarks[name] = outcome.remark
         self.failed.pop(name, None)
         if name in self.users:
             self.good_s[name] = max(copy.good_s, self.good_s[name])
 
-    def errors(self) -> list[str]:
-        """Name the first user who cannot be copied, and count the others."""
-        if not self.failed:
-            return []
-        first = min(self.failed)
-        errors = [f"{first}: {self.failed[first].error}"]
-        if len(self.failed) > 1:
-            errors.append(f"{len(self.failed) - 1} more users cannot be copied")
-        return errors
+    def problems(self) -> dict[str, str]:
+        """Return the cause for each user whose far mailbox cannot be made equal."""
+        remarks = {name: remark for name, remark in self._remarks.items() if remark and name in self.users}
+        return dict(sorted((remarks | {name: failure.error for name, failure in self.failed.items()}).items()))
+
+    def errors(self) -> Iterator[str]:
+        """Give the cause for the first such user, and name the others."""
+        problems = self.problems()
+        if problems:
+            first, *others = problems
+            yield f"{first}: {problems[first]}"
+            if others:
+                yield f"there are also problems with {some_of(others)}"
+
+    def lacking(self) -> Iterator[str]:
+        for name in sorted(self.users):
+            if self._copied(name).skipped:
+                yield f"unreadable mail of {name} ({', '.join(self._copied(name).skipped)})"

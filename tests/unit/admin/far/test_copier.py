@@ -1,258 +1,307 @@
-"""The copier with a real Dovecot. The far side is a second folder, and a script stands in for SSH."""
+"""The copier with two real Dovecots. Setting them up takes seconds, so each story has several cases."""
 
+import os
 import shutil
 import subprocess
-import time
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from hamail.admin.far import changes, dsync, two_way
-from hamail.admin.far.copier import Copier
-from hamail.admin.far.protocol import StoreRecord
-from hamail.core.model.jobs import INCOMPLETE, FarFacts
+from hamail.admin.far import dsync, restores
+from hamail.admin.set_aside import entries, reading
+from hamail.core.model.jobs import FarFacts
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
-from hamail.system.errors import HamailError, SetupError
-from hamail.system.processes import boottime_s
-from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, WORK, Room, inside, mail, quiet, tokens_in
+from hamail.services.mail import drops
+from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, USERS, WORK, Room, inside, is_2_4, mail, quiet, tokens_in
+from tests.unit.admin.far.two_rooms import FAR_DISK, TwoRooms
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot")]
-FAR, SCRIPT, FAR_CONFIG = WORK / "far", WORK / "ssh", WORK / "far.conf"
-SSH = f"""far="env -i PATH=/usr/bin doveadm -c {FAR_CONFIG}"
-[ "$1" = list ] && exec $far -f tab fetch -u "$2" "mailbox mailbox-guid guid uid flags" all
-[ "$1" = folders ] && exec $far -f tab mailbox status -u "$2" guid '*'
-exec $far dsync-server -u "$2"
-"""
+FORMS = pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
+LIMIT_2_3 = "mail_plugins = quota\nplugin {\n quota = count:all\n quota_vsizes = yes\n quota_max_mail_size = 1k\n}"
+LIMIT_2_4 = "mail_plugins {\n quota = yes\n}\nquota all {\n}\nquota_mail_size = 1k"
+NO_LIMIT = ("-o", "plugin/quota_max_mail_size=0", "-o", "quota_mail_size=unlimited")
 
 
-class Sides(Room):
-    def __init__(self, form: str = "maildir") -> None:
-        super().__init__(form, postfix=True)
-        sh("install", "-d", "-o", str(UID), FAR)
-        FAR_CONFIG.write_text(CONFIG.read_text().replace("~/mail", f"{FAR}/%{{user}}"))
-        SCRIPT.write_text(SSH)
-        changes.FRESH_NS = 0
-        self.answer = StoreRecord(facts=FarFacts(taken_over=False, closed=False))
-        self.copier = Copier(self.store, "far", 2)
-        self.dsync = dsync.Dsync(str(CONFIG), [["/bin/sh", str(SCRIPT)]] * 2)
-        self.copier._dsync = self.dsync
-        self.copier._far_offset_ms = 0
-        self.copier.accounts.advance = lambda *_: None
-        self.copier.accounts.introduced = set(self.users)
-        for user in self.users:
-            self.save(user, f"first{user}")
+class Mirror(TwoRooms):
+    def save(self, user: str, token: str, folder: str = "INBOX", size: int = 0) -> None:
+        subprocess.run(["doveadm", *NO_LIMIT, "save", "-u", user, "-m", folder], input=mail(token, size), check=True)
 
-    def ask(self, _request: object, _facts: FarFacts, turn: int) -> StoreRecord:
-        self.answer = replace(self.answer, turn=self.answer.turn + (self.answer.turn >= turn))
-        return self.answer
+    def do(self, user: str, command: str, *arguments: str) -> None:
+        self.main.doveadm(*command.split(), "-u", user, *arguments)
 
-    def save(self, user: str, token: str, far: bool = False, folder: str = "INBOX") -> None:
-        command = ["doveadm", *("-c", FAR_CONFIG) * far, "save", "-u", user, "-m", folder]
-        subprocess.run(command, input=mail(token), check=True)
+    @staticmethod
+    def contents(side, user: str) -> list[str]:
+        """Return all that a client can see."""
+        folders = side.doveadm("-f", "flow", "mailbox", "status", "-u", user, "uidvalidity uidnext", "*", "INBOX.*")
+        mails = side.doveadm("-f", "tab", "fetch", "-u", user, "mailbox uid flags guid", "all").replace("\\Recent", "")
+        subscribed = side.doveadm("mailbox", "list", "-s", "-u", user)
+        return [
+            *sorted(" ".join(line.split()) for line in (folders + mails + subscribed).splitlines()),
+            *side.tokens(user),
+        ]
 
-    def merge(self, name: str) -> None:
-        user = self.copier.copies.users[name]
+    def expect_mirror(self, *users: str) -> FarFacts:
+        facts = self.settle()
+        assert facts.good_ms > 0 and not (facts.error or facts.drop or facts.waiting), facts
+        for user in users:
+            here, there = self.contents(self.main, user), self.contents(self.far, user)
+            assert here == there, (here, there)
+        return facts
 
-        def forget() -> None:
-            changes.forget_deleted_folders(replace(user, paths=[*user.paths, str(FAR / name)]))
-
-        two_way.merge(self.dsync, name, user, forget)
-
-    def tokens(self, user: str, far: bool = True) -> list[str]:
-        return sorted(tokens_in(self.doveadm(*("-c", FAR_CONFIG) * far, "fetch", "-u", user, "body", "all")))
-
-    def settle(self) -> FarFacts:
-        """Take turns until one has nothing to do."""
-        for _ in range(8):
-            self.copier.turn(self)
-            if not self.copier.copies.running and self.copier.facts.good_ms != INCOMPLETE:
-                break
-            wait(self.copier.copies.running.values())
-        return self.copier.facts
+    def set_aside(self, user: str) -> list[str]:
+        tokens = []
+        for entry in entries.list_entries([MOUNT]):
+            if user in entry.users:
+                with reading.open_mailbox(self.main.store, entry, user, quiet) as mailbox:
+                    tokens += tokens_in(mailbox.run("fetch", "body", "all").stdout)
+        return sorted(tokens)
 
 
-def only_changes(form: str) -> None:
-    sides = Sides(form)
-    before = sides.settle()
-    assert sides.tokens("ann") == ["firstann"] and before.good_ms > 0, before
-    assert sides.settle().syncs == before.syncs, "idle users are left alone"
-    bob = sides.copier.copies.record.users["bob"]
-    sides.doveadm("mailbox", "create", "-u", "ann", "Work")
-    sides.save("ann", "second")
-    sides.doveadm("move", "-u", "ann", "Work", "mailbox", "INBOX", "uid", "1")
-    saved_ms = boottime_s() * 1000
-    sides.copier.turn(sides)
-    assert sides.copier.facts.good_ms < saved_ms < sides.settle().good_ms
-    assert sides.tokens("ann") == ["firstann", "second"] and sides.copier.copies.record.users["bob"] is bob
-    assert sides.copier.copies.record.users["ann"].mails == 2
-
-    # Both sides get mail after a takeover.
-    raise_next_uids(str(FAR), quiet)
-    sides.save("ann", "there", far=True)
-    sides.save("ann", "here")
-    sides.merge("ann")
-    assert sides.tokens("ann") == sides.tokens("ann", far=False) == ["firstann", "here", "second", "there"]
+def mail_files(home: Path, token: str = "") -> list[Path]:
+    files = [file for pattern in ("cur/*", "new/*", "u.*", "m.*") for file in home.rglob(pattern)]
+    return sorted(file for file in files if f"TOKEN-{token}".encode() in file.read_bytes())
 
 
-@pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
-def test_only_changed_users_are_copied_and_a_merge_keeps_both_sides(form: str) -> None:
-    inside(only_changes, form, timeout_s=120)
-
-
-def busy_merge(form: str) -> None:
-    sides = Sides(form)
-    sides.settle()
-    raise_next_uids(str(FAR), quiet)
-    here, there = ([f"{side}{number}" for number in range(40)] for side in ("here", "there"))
-
-    def send(tokens: list[str]) -> None:
-        for token in tokens:
-            sides.save("ann", token, far=tokens is there)
-            time.sleep(0.1)
-
-    with ThreadPoolExecutor() as pool:
-        senders = [pool.submit(send, tokens) for tokens in (here, there)]
-        while not all(sender.done() for sender in senders):
-            with suppress(HamailError):
-                sides.merge("ann")
-    sides.merge("ann")
-    wanted = sorted(["firstann", *here, *there])
-    assert sides.tokens("ann") == sides.tokens("ann", far=False) == wanted, sides.tokens("ann", far=False)
-
-
-@pytest.mark.parametrize("form", ["maildir", "mdbox"])
-def test_mail_that_arrives_on_both_sides_during_a_merge_is_there_once(form: str) -> None:
-    inside(busy_merge, form, timeout_s=300)
-
-
-def folders_in_conflict(form: str) -> None:
-    sides = Sides(form)
-
-    def change(verb: str, folder: str, far: bool) -> None:
-        sides.doveadm(*("-c", FAR_CONFIG) * far, "mailbox", verb, "-u", "ann", folder)
-
-    def uids(far: bool) -> dict[tuple[str, ...], str]:
-        """Return each mail's GUID by its folder, UIDVALIDITY and UID."""
-
-        def rows(*words: str) -> list[list[str]]:
-            return [
-                row.split("\t")
-                for row in sides.doveadm(*("-c", FAR_CONFIG) * far, "-f", "tab", *words).splitlines()[1:]
-            ]
-
-        validity = dict(rows("mailbox", "status", "-u", "ann", "uidvalidity", "*"))
-        return {
-            (box, validity[box], uid): guid for box, uid, guid in rows("fetch", "-u", "ann", "mailbox uid guid", "all")
-        }
-
-    for folder in ("A", "B", "Again", "hamail-alerts"):
-        change("create", folder, False)
-        sides.save("ann", "old", folder=folder)
-    sides.settle()
-    sides.save("ann", "alert", folder="hamail-alerts")
-    sides.settle()
-    assert sides.tokens("ann") == ["alert", "firstann", *["old"] * 4]
-    raise_next_uids(str(FAR), quiet)
-    shutil.rmtree(FAR / "bob")
-    sides.save("bob", "second", far=True)
-    change("delete", "Again", True)
-    change("create", "Again", True)
-    for far, deleted, kept in ((False, "A", "B"), (True, "B", "A")):
-        change("delete", deleted, far)
-        change("create", "Both", far)
-        change("create", "Empty", far)
-        for folder in (kept, "Both", "Again"):
-            sides.save("ann", f"{folder.lower()}{far:d}", far, folder)
-    before = uids(False), uids(True)
-    sides.merge("ann")
-    sides.merge("bob")
-    wanted = ["a1", "again0", "again1", "alert", "b0", "both0", "both1", "firstann", *["old"] * 4]
-    assert sides.tokens("ann") == sides.tokens("ann", far=False) == wanted, sides.tokens("ann")
-    assert sides.tokens("bob") == sides.tokens("bob", far=False) == ["firstbob", "second"]
-    after = uids(False)
-    assert all(after.get(uid, guid) == guid for seen in before for uid, guid in seen.items()), (before, after)
-    assert not sides.settle().error
-
-
-@pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
-def test_a_merge_keeps_the_mail_of_folders_that_were_deleted_or_created_twice(form: str) -> None:
-    inside(folders_in_conflict, form, timeout_s=300)
-
-
-def losses() -> None:
-    sides = Sides()
-    sides.settle()
-    sides.doveadm("-c", FAR_CONFIG, "expunge", "-u", "ann", "mailbox", "INBOX", "all")
-    sides.copier.copies.began_at = time.time()  # The daily comparison is due.
-    facts = sides.settle()
-    assert sides.tokens("ann", far=False) == ["firstann"], "the far side cannot delete mail here"
-    assert facts.good_ms == INCOMPLETE and "ann" in facts.error and "bob" not in facts.error
-
-    shutil.rmtree(FAR / "ann")
-    sides.copier.copies.failed.clear()
-    assert sides.settle().good_ms > 0 and sides.tokens("ann") == ["firstann"]
-
-    shutil.rmtree(FAR / "bob")
-    sides.answer = replace(sides.answer, turn=0)
-    assert sides.settle().good_ms > 0 and sides.tokens("bob") == ["firstbob"], "a store that was set back is filled"
-
-    shutil.rmtree(sides.home("bob"))
-    sides.save("bob", "anew")
-    assert not sides.settle().error and sides.tokens("bob") == ["anew", "firstbob"]
-
-    for file in MOUNT.glob("home/*/mail/[nc][eu][wr]/*"):
+def remove_indexes(home: Path) -> None:
+    for file in list(home.rglob("dovecot*")):
         file.unlink()
-    with pytest.raises(SetupError):
-        sides.settle()
-    sides.save("ann", "later")
-    with pytest.raises(SetupError):
-        sides.settle()
-    assert sides.tokens("ann") == ["firstann"]
 
 
-def test_a_loss_on_one_side_never_empties_the_other() -> None:
-    inside(losses, timeout_s=120)
+def everyday(form: str) -> None:
+    sites = Mirror(form)
+    sites.main.fill(15)
+    first = sites.settle()
+    assert sites.expect_mirror("ann", "bob").syncs == first.syncs, "idle users are left alone"
+
+    sites.save("ann", "large", size=200_000)
+    sites.do("ann", "flags add", "\\Flagged work", "mailbox", "Sent")
+    sites.do("ann", "move", "Trash", "mailbox", "INBOX", "uid", "1")
+    sites.do("ann", "mailbox subscribe", "Sent")
+    sites.do("ann", "mailbox rename", "Projects", "Work")
+    sites.expect_mirror("ann")
+
+    sites.do("ann", "mailbox delete", "Work")
+    sites.do("ann", "mailbox create", "Work")
+    sites.save("ann", "again", "Work")
+    sites.do("ann", "expunge", "mailbox", "INBOX", "larger", "100k")
+    sites.do("ann", "mailbox unsubscribe", "Sent")
+    sites.expect_mirror("ann")
+    sites.do("ann", "purge")
+    sites.settle()
+    assert not mail_files(sites.far.home("ann"), "large")
+
+    script, link = Path("mail/filter.sieve"), Path(".dovecot.sieve")
+    (sites.main.home("bob") / link).symlink_to(script)
+    for text in ("keep;", "discard;"):
+        (sites.main.home("bob") / script).write_text(text)
+        sites.settle()
+        assert (sites.far.home("bob") / link).read_text() == text
+    (sites.main.home("bob") / script).unlink()
+    sites.settle()
+    assert not (sites.far.home("bob") / script).exists()
+    assert not entries.list_entries([MOUNT]), "what clients delete is not set aside"
+
+    shutil.rmtree(sites.main.home("bob"))
+    drops.accept(MOUNT, {})
+    facts = sites.settle()
+    assert "bob" in facts.left_over and len(sites.far.tokens("bob")) == 15 and not sites.main.home("bob").exists()
+
+
+@FORMS
+def test_all_that_clients_do_is_mirrored(form: str) -> None:
+    inside(everyday, form)
+
+
+def losses_there(form: str) -> None:
+    sites = Mirror(form)
+    sites.main.fill(10, users=["ann"])
+    sites.settle()
+    wanted = sites.main.tokens("ann")
+    home = sites.far.home("ann")
+
+    mail_files(home, wanted[0])[0].unlink()
+    sites.expect_mirror("ann")
+
+    file = mail_files(home, wanted[1])[0]
+    os.truncate(file, file.stat().st_size - 60)
+    sites.save("ann", "masking")
+    sites.expect_mirror("ann")
+
+    remove_indexes(home)
+    sites.expect_mirror("ann")
+
+    sites.far.doveadm("flags", "add", "-u", "ann", "\\Deleted", "mailbox", "Sent")
+    sites.far.doveadm("mailbox", "rename", "-u", "ann", "Archive", "Other")
+    sites.far.doveadm("expunge", "-u", "ann", "mailbox", "Trash", "all")
+    sites.expect_mirror("ann")
+
+    shutil.rmtree(home)
+    sites.kill_copier()
+    sites.expect_mirror("ann")
+    assert sites.main.tokens("ann") == sorted([*wanted, "masking"]) and not sites.set_aside("ann")
+
+
+@FORMS
+def test_loss_on_the_far_server_is_noticed_and_repaired(form: str) -> None:
+    inside(losses_there, form)
+
+
+def lose_mail(sites: Mirror, user: str, token: str) -> None:
+    """With mdbox, that takes the other mails in its file too."""
+    mail_files(sites.main.home(user), token)[0].unlink()
+    sites.do(user, "force-resync", "*")
+
+
+def losses_here(form: str) -> None:
+    sites = Mirror(form, extra="mdbox_rotate_size = 100")
+    tokens = sites.main.fill(20)
+    sites.settle()
+
+    lose_mail(sites, "ann", tokens["ann"][0])
+    sites.expect_mirror("ann")
+    assert sites.set_aside("ann") == [tokens["ann"][0]]
+
+    remove_indexes(sites.main.home("bob") / "mail" / ("mailboxes/Sent" if "dbox" in form else ""))
+    sites.do("bob", "force-resync", "*")
+    sites.expect_mirror("bob")
+    assert not sites.set_aside("bob")
+
+    before = {user: sites.far.tokens(user) for user in tokens}
+    for user in tokens:
+        sh("cp", "-a", sites.main.home(user), WORK / user)
+        for file in mail_files(sites.main.home(user))[1:]:
+            file.unlink()
+    sites.do("ann", "force-resync", "*")
+    sites.save("ann", "meanwhile")
+    facts = sites.settle()
+    assert facts.drop and not facts.error, facts
+    assert sites.far.tokens("ann") == sorted([*before["ann"], "meanwhile"]) and sites.far.tokens("bob") == before["bob"]
+
+    sites.hamailctl("storage", "accept-drop", "--yes").check()
+    sites.expect_mirror("ann")
+    assert sorted(sites.set_aside("ann") + sites.main.tokens("ann")) == sorted([*tokens["ann"], "meanwhile"])
+
+
+@FORMS
+def test_mail_that_the_main_site_loses_is_set_aside_and_a_sharp_drop_is_not_followed(form: str) -> None:
+    inside(losses_here, form)
+
+
+def restored(form: str) -> None:
+    sites = Mirror(form)
+    old = sites.main.fill(10, users=["ann"])["ann"]
+    sh("cp", "-a", MOUNT / "home", WORK / "backup")
+    sites.do("ann", "expunge", "mailbox", "INBOX", "uid", "1")
+    sites.do("ann", "mailbox create", "New")
+    for user, folder in (("ann", "INBOX"), ("ann", "New"), ("bob", "INBOX")):
+        sites.save(user, f"newer{folder}", folder)
+    sites.settle()
+
+    def restore(exact: bool) -> None:
+        restores.note_restore(sites.main.store, exact=exact)
+        shutil.rmtree(MOUNT / "home")
+        sh("cp", "-a", WORK / "backup", MOUNT / "home")
+        raise_next_uids(str(MOUNT), quiet)
+
+    restore(exact=False)
+    sites.expect_mirror("ann", "bob")
+    assert sites.main.tokens("ann") == sorted([*old, "newerINBOX", "newerNew"]) and not sites.set_aside("ann")
+    assert sites.main.tokens("ann", "mailbox", "New") == ["newerNew"] and sites.main.tokens("bob") == ["newerINBOX"]
+    assert restores.pending_restore(sites.main.store) is None
+
+    restore(exact=True)
+    sites.expect_mirror("ann")
+    assert sites.far.tokens("ann") == sorted(old) and sites.set_aside("ann") == ["newerINBOX", "newerNew"]
+
+
+@FORMS
+def test_newer_far_mail_comes_home_after_a_restore_unless_it_was_exact(form: str) -> None:
+    inside(restored, form)
+
+
+def bad_mail(form: str) -> None:
+    sites = Mirror(form, extra=(LIMIT_2_4 if is_2_4() else LIMIT_2_3) + "\nmdbox_rotate_size = 100")
+    for token in ("before", "bad", "after"):
+        sites.save("ann", token, size=3000)
+    (bad,) = mail_files(sites.main.home("ann"), "bad")
+    bad.chmod(0)
+    facts = sites.settle()
+    assert sites.far.tokens("ann") == ["after", "before"] and facts.good_ms > 0 and not facts.error, facts
+    sites.save("ann", "later")
+    sites.do("ann", "expunge", "mailbox", "INBOX", "uid", "1")
+    sites.kill_copier()
+    assert "ann" in sites.settle().lacking and sites.far.tokens("ann") == ["after", "later"]
+
+    next(sites.main.home("ann").rglob(f"{bad.name.partition(':')[0]}*")).chmod(0o600)
+    assert not sites.expect_mirror("ann").lacking
+
+    if form == "maildir":
+        for token in ("short", "behind"):
+            sites.save("bob", token, size=3000)
+        os.truncate(mail_files(sites.main.home("bob"), "short")[0], 500)
+        assert "bob" in sites.settle().lacking and sites.far.tokens("bob") == ["behind"]
+
+    # The far server has the only good copy of a mail in a folder that must be built again.
+    mail_files(sites.main.home("ann"), "later")[0].chmod(0)
+    sites.far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", "uid", "2")
+    assert "ann" in sites.settle().lacking
+    assert sites.far.tokens("ann") == ["after", "bad"] and sites.set_aside("ann") == ["later"]
+
+
+@FORMS
+def test_one_bad_mail_costs_only_that_mail(form: str) -> None:
+    inside(bad_mail, form)
+
+
+def not_copied() -> None:
+    place = "mail_driver = maildir\n mail_path = {}" if is_2_4() else "location = maildir:{}"
+    public = f"namespace news {{\n type = public\n prefix = News/\n separator = /\n {place.format(MOUNT / 'news')}\n}}"
+    sites = Mirror(extra=public)
+    sh("install", "-d", "-o", str(UID), MOUNT / "news", WORK / "outside")
+    sites.save("ann", "own")
+    assert not sites.expect_mirror().lacking
+
+    sites.do("ann", "mailbox create", "News/All")
+    sites.save("ann", "public", "News/All")
+    USERS.write_text(f"{USERS.read_text()}carol::{UID}:{UID}::{WORK}/outside::\n")
+    sh("cp", "-a", sites.main.home("ann"), MOUNT / "home/former")
+    sh("cp", "-a", sites.main.home("ann"), FAR_DISK / "mail/home/renamed")
+    sh("cp", "-a", sites.main.home("ann") / "mail", WORK / "outside")
+    sites.main.stop()
+    sites.main.start()
+    facts = sites.expect_mirror()
+    assert all(name in facts.lacking for name in ("News/", "carol", "former")) and "renamed" in facts.left_over, facts
+
+
+def test_what_is_not_copied_is_named() -> None:
+    inside(not_copied)
+
+
+def busy(form: str) -> None:
+    sites = Mirror(form)
+    sites.main.fill(40)
+    sites.settle()
+    with sites.main.busy() as clients:
+        while clients.changes < 60:
+            sites.settle(limit_s=3)
+    sites.expect_mirror("ann", "bob")
+
+
+@FORMS
+def test_the_copy_is_a_mirror_after_clients_have_worked_and_the_copier_was_killed(form: str) -> None:
+    inside(busy, form)
 
 
 def paths_as_folders() -> None:
-    sides = Sides("sdbox")
-    sides.settle()
-    for config in (CONFIG, FAR_CONFIG):
-        config.write_text(config.read_text() + "mail_full_filesystem_access = yes\n")
+    room = Room("sdbox", extra="mail_full_filesystem_access = yes")
+    room.fill(1)
     words = ["doveadm", "-c", CONFIG, *dsync.ONLY_MAILBOXES, "mailbox", "create", "-u", "ann"]
     assert subprocess.run([*words, "../../../elsewhere"], check=False).returncode
     assert not (MOUNT / "home/elsewhere").exists()
-    sides.doveadm("-c", CONFIG, "mailbox", "create", "-u", "ann", "../../../elsewhere")
+    room.doveadm("-c", CONFIG, "mailbox", "create", "-u", "ann", "../../../elsewhere")
     assert (MOUNT / "home/elsewhere").exists(), "without the option, it would be a path"
 
 
 def test_with_the_options_of_a_sync_dovecot_takes_no_folder_name_for_a_path() -> None:
     inside(paths_as_folders, timeout_s=120)
-
-
-def not_copied() -> None:
-    sides = Sides()
-    sides.settle()
-    (direct := sides.home("ann") / "mail/new/1.direct").write_bytes(mail("direct"))  # As Postfix delivers by itself.
-    shutil.chown(direct, UID)
-    for name in ("public/cur", "public/new"):
-        (MOUNT / name).mkdir(parents=True)
-    (MOUNT / "queue/hold/A").touch(0o700)
-    (MOUNT / "queue/active/B").touch(0o700)
-    arrived_ms = boottime_s() * 1000
-    facts = sides.settle()
-    assert facts.good_ms <= arrived_ms and facts.queued == 1 and Path(facts.ownerless) == MOUNT / "public"
-    (MOUNT / "queue/active/B").unlink()
-    assert sides.settle().good_ms > arrived_ms and "direct" in sides.tokens("ann")
-
-    sides.answer = replace(sides.answer, facts=FarFacts(taken_over=True, closed=False))
-    sides.save("ann", "late")
-    assert sides.settle().taken_over and "late" not in sides.tokens("ann")
-
-
-def test_what_is_not_copied_is_never_hidden() -> None:
-    inside(not_copied, timeout_s=120)

@@ -1,28 +1,28 @@
-"""The copier against the far server's real code. dsync is a fake, and `test_copier.py` has the real one."""
+"""The copier against the far server's real code. The work on one user is a fake, unlike in `test_copier.py`."""
 
-import base64
 import os
 import shutil
 import time
 from concurrent.futures import wait
 from contextlib import nullcontext
 from types import SimpleNamespace
-from unittest.mock import Mock
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
-from hamail.admin.far import account_refresh, accounts, changes, copier, dsync, protocol, user_copies
+from hamail.admin.far import account_refresh, changes, copier, dsync, link, protocol, restores, unmerged, user_copies
+from hamail.admin.far.mirror import inventory, roster
+from hamail.admin.far.mirror.user_mirror import CountFirst, Interrupted, Outcome
 from hamail.admin.far.protocol import StoreRecord
 from hamail.admin.ssh.session import Refusal
-from hamail.admin.sync.transfer import Transfer
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
+from hamail.services.mail import drops
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.processes import boottime_s
 from hamail.system.programs import Result
-from tests.unit.admin.far.sites import write
-
-ONE_MAIL = base64.b64encode(bytes(44) + b"\1\0\0\0" + bytes(4)).decode()
-first_refresh = accounts.first_refresh
+from tests.unit.admin.far.sites import list_users, user_at, write
 
 
 class Copying:
@@ -31,15 +31,26 @@ class Copying:
         self.sites = sites
         self.errors = {}
         self.copied = []
+        self.tasks = {}
+        self.during = lambda _memory, _task: None
+        self.outcome = Outcome(mails=1)
         self.accounts = Result("accounts", 0)
         self.refreshes = 0
         patch.setattr(changes, "FRESH_NS", 0)
         patch.setattr(changes, "digest", self._digest)
         patch.setattr(changes, "queue_folders", lambda *_: [str(sites.main.queue)])
+        patch.setattr(changes, "all_users", list_users)
         patch.setattr(account_refresh, "FILE_FINDERS", {})
         patch.setattr(account_refresh, "programs", SimpleNamespace(run=self._refresh))
-        sites.dsync.copy = self._copy
+        patch.setattr(user_copies, "Sides", lambda name, *_, **__: name)
+        patch.setattr(user_copies, "UserMirror", lambda _, *work: SimpleNamespace(run=lambda: self._copy(*work)))
+        scan = inventory._scan
+        patch.setattr(inventory, "_scan", lambda user: scan(self._on_far_server(user)))
+        sites.dsync.user_sync = lambda name, _: nullcontext(name)
         self.start()
+
+    def _on_far_server(self, user):
+        return replace(user_at(self.sites.far.path(user.home)), uid=os.getuid())
 
     @staticmethod
     def _digest(paths):
@@ -55,21 +66,29 @@ class Copying:
         self.refreshes += 1
         return self.accounts
 
-    def _copy(self, name, _user, state):
+    def _copy(self, name, memory, task):
         assert name in self.copier.accounts.introduced
-        self.copied.append((name, bool(state)))
+        self.copied.append((name, bool(memory.state)))
+        self.tasks[name] = task
+        self.during(memory, task)
         if name in self.errors:
             raise self.errors[name]
-        for mail in self.sites.main.mails():
+        for mail in self.sites.main.mails() - self.sites.far.mails():
             if mail.startswith(f"{name}/"):
                 self.sites.far.deliver(*mail.split("/"))
-        return ONE_MAIL
+        is_full = not memory.state
+        memory.state = "state"
+        stamp = task.inspect(name, self.copier.copies.users[name]).stamp
+        return self.outcome._replace(far_stamp=stamp, is_full=is_full)
 
     def turns(self, count=6):
         for _ in range(count):
             self.copier.turn(self.session)
-            wait([*self.copier.copies.running.values(), *filter(None, [self.copier.accounts._running])])
+            wait(self.copier.unfinished())
         return self.copier.facts
+
+    def settle(self):
+        return self.copier.settle(self.session)
 
 
 @pytest.fixture
@@ -143,22 +162,149 @@ def test_a_store_that_was_set_back_is_incomplete_and_filled_again(copying):
     assert copying.turns().good_ms > 0 and copying.sites.far.mails() == copying.sites.main.mails()
 
 
-def test_vanished_mail_is_not_copied_and_stops_everything_if_it_is_most(copying):
-    (copying.sites.main.mount / "box/ann/cur/old").unlink()
-    copying.turns()
-    (copying.sites.main.mount / "box/bob/cur/old").unlink()
-    for _ in range(2):
-        with pytest.raises(SetupError):
-            copying.turns(1)
+def test_every_failing_user_is_named_whatever_the_fault(copying, capsys):
+    for user, error in (("ann", HamailError("full")), ("bob", KeyError("a bug")), ("carol", OSError("broken"))):
+        copying.errors[user] = error
+        copying.sites.main.deliver(user, "new")
+    facts = copying.turns()
+    journal = capsys.readouterr().err
+    assert [line.partition(":")[0] for line in facts.failing] == ["ann", "bob", "carol"]
+    assert all(user in text for user in copying.errors for text in (facts.error, journal))
+
+
+def test_loss_on_the_far_server_leads_to_a_full_comparison_of_that_user(copying):
+    copying.settle()
     assert not copying.copied
+    (copying.sites.far.mount / "box/bob/cur/old").unlink()
+    copying.settle()
+    assert copying.copied == [("bob", False)] and "bob/old" in copying.sites.far.mails()
+
+
+def test_a_loss_that_a_sync_finds_is_reported_at_once_and_outlasts_the_copier(copying):
+    def find_loss(memory, _task):
+        memory.is_incomplete = True
+
+    copying.during = find_loss
+    copying.errors["ann"] = HamailError("the line is down")
+    (copying.sites.far.mount / "box/ann/cur/old").unlink()
+    assert copying.settle().good_ms == INCOMPLETE and not copying.sites.facts().good_ms
+    copying.during = lambda *_: None
+    copying.start()
+    assert copying.turns(1).good_ms <= 0
+
+
+def test_a_far_server_that_cannot_check_its_files_is_named(copying):
+    copying.sites.forged["inspect"] = lambda _: {}
+    assert copying.settle().error
+
+
+def test_a_large_deletion_waits_for_a_count_that_began_later(copying):
+    def ask_for_count(_memory, task):
+        if not task.has_counted:
+            raise CountFirst("wait")
+
+    copying.during = ask_for_count
+    for number in range(20):
+        copying.sites.main.deliver("ann", f"new{number}")
+    assert not copying.turns().error and len(copying.copied) == 2
+    copying.during = lambda _memory, task: copying.errors.update({} if not task.has_counted else {"bob": OSError()})
+    copying.sites.main.deliver("bob", "new")
+    assert not copying.turns().error, "a count is good for one user, and once"
+
+
+def test_a_sharp_drop_is_reported_and_held_users_are_compared_when_it_ends(copying):
+    for number in range(20):
+        copying.sites.main.deliver("ann", f"new{number}")
+    copying.settle()
+    copying.outcome = Outcome(mails=1, is_held=True)
+    for file in copying.sites.main.mount.glob("box/ann/cur/new*"):
+        file.unlink()
+    assert copying.settle().drop
+    copying.outcome = Outcome(mails=1)
+    copying.copied.clear()
+    drops.accept(copying.sites.main.mount, {})
+    assert not copying.settle().drop and copying.copied == [("ann", False)]
+
+
+def test_on_a_new_disk_the_far_server_s_mail_is_what_a_drop_is_measured_by(sites, monkeypatch):
+    copying = Copying(sites, monkeypatch)
+    for number in range(20):
+        sites.far.deliver("ann", f"new{number}")
+    assert copying.settle().drop
+
+
+def test_the_marker_of_0_3_0_stops_everything_and_its_removal_accepts_the_drop(sites, monkeypatch):
+    copying = Copying(sites, monkeypatch)
+    for number in range(20):
+        sites.far.deliver("ann", f"new{number}")
+    write(link.folder_path(sites.store) / "emptied", "")
+    with pytest.raises(SetupError):
+        copying.settle()
+    assert not copying.copied
+    (link.folder_path(sites.store) / "emptied").unlink()
+    assert not copying.settle().drop and copying.copied
+
+
+def test_a_user_whose_mailbox_is_gone_is_left_alone_and_named(copying):
+    shutil.rmtree(copying.sites.main.mount / "box/bob")
+    copying.turns()
+    assert "bob" in copying.settle().left_over and not copying.copied
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_a_restore_pauses_the_copy_and_then_everybody_is_compared(copying, monkeypatch, exact):
+    sites = copying.sites
+    monkeypatch.setattr(roster, "Dovecot", lambda _: None)
+    monkeypatch.setattr(roster, "find_new_user", lambda *found: user_at(sites.main.mount / "box" / found[-1]))
+    write(sites.main.mount / RESTORE_JOURNAL, "{}")
+    with pytest.raises(Interrupted):
+        copying.tasks["ann"].require_current()
+    with pytest.raises(SetupError):
+        copying.turns(1)
+    restores.note_restore(sites.store, exact=exact)
+    (sites.main.mount / RESTORE_JOURNAL).unlink()
+    shutil.rmtree(sites.main.mount / "box/bob")
+    with pytest.raises(Interrupted):
+        copying.tasks["ann"].require_current()
+    assert copying.turns(1).good_ms == INCOMPLETE and copying.settle().good_ms > 0
+    assert sorted(copying.copied) == [("ann", False)] + [("bob", False)] * (not exact)
+    assert copying.tasks["ann"].bring_home != exact and restores.pending_restore(sites.store) is None
+
+
+def test_an_unmerged_user_is_left_alone_and_counts_as_lacking(copying):
+    unmerged.save_unmerged_users(copying.sites.store, {"ann": "no space"})
+    copying.sites.main.deliver("ann", "new")
+    assert "ann" in copying.settle().lacking and not copying.copied
+    unmerged.save_unmerged_users(copying.sites.store, {})
+    assert not copying.settle().lacking and "ann/new" in copying.sites.far.mails()
+
+
+def test_skipped_mail_is_named_even_by_the_next_copier(copying):
+    copying.outcome = Outcome(mails=1, skipped=["UID 7 in 'INBOX'"])
+    copying.sites.main.deliver("ann", "bad")
+    copying.turns()
+    copying.copier.copies.save()
+    copying.start()
+    assert "UID 7" in copying.turns(1).lacking
+
+
+def test_the_record_passes_between_this_version_and_0_3_0(copying):
+    class Released(msgspec.Struct, array_like=True):
+        digests: protocol.FileDigests
+        mails: int
+        compared_at: float
+
+    released = msgspec.json.decode(msgspec.json.encode(copying.copier.copies.record.users["ann"]), type=Released)
+    assert msgspec.json.decode(msgspec.json.encode(released), type=user_copies.CopiedUser).mails == 1
 
 
 def test_mail_without_any_user_is_an_error_and_mail_without_its_user_is_named(copying, monkeypatch):
     users = changes.list_users(copying.sites.store)
-    monkeypatch.setattr(changes, "list_users", lambda _: {"ann": users["ann"]})
+    monkeypatch.setattr(changes, "all_users", lambda _: {"ann": users["ann"]})
     copying.start()
-    assert copying.turns().ownerless.endswith("box/bob")
-    monkeypatch.setattr(changes, "list_users", lambda _: {})
+    facts = copying.turns()
+    assert facts.ownerless.endswith("box/bob") and facts.ownerless in facts.lacking
+    monkeypatch.setattr(changes, "all_users", lambda _: {})
     copying.start()
     with pytest.raises(SetupError):
         copying.turns(1)
@@ -181,7 +327,7 @@ def test_nothing_is_copied_after_a_takeover_and_the_state_of_a_merge_is_reported
     assert facts.merge_unfinished and not (facts.closed or facts.merge_running)
     sites.merge()
     facts = copying.turns()
-    assert not (facts.taken_over or facts.merge_unfinished) and copying.copied == [("ann", False)]
+    assert not (facts.taken_over or facts.merge_unfinished) and ("ann", False) in copying.copied
 
 
 @pytest.mark.parametrize("is_serving", [False, True])
@@ -207,22 +353,10 @@ def test_a_refusal_makes_the_copy_incomplete_and_a_broken_line_does_not():
     assert copier.facts_after_error(facts, OSError("down")) == FarFacts(good_ms=5, error="down")
 
 
-def test_only_the_set_up_replaces_files_that_may_be_newer_on_the_far_server(sites, monkeypatch):
-    pair = Mock(transfer=Transfer(source="n1", target="oslo", groups=["mail"], changes=["a file"]))
-    monkeypatch.setattr(accounts, "far_pair", lambda *_: nullcontext(pair))
-    monkeypatch.setattr(accounts, "Server", Mock())
-    monkeypatch.setattr(accounts, "_send_databases", Mock())
-    accounts.refresh(sites.cluster, sites.store, Mock(), settings=False)
-    accounts.refresh(sites.cluster, sites.store, Mock(), settings=True)
-    first_refresh(sites.cluster, sites.store, Mock())
-    assert [call.kwargs["force"] for call in pair.copy.call_args_list] == [False, True]
-    assert pair.require_all_compared.call_count == 2
-
-
-def test_a_changed_sieve_script_needs_a_full_sync(copying):
+def test_a_changed_sieve_script_is_noticed(copying):
     write(copying.sites.main.mount / "box/ann/filter.sieve", "keep;")
     copying.turns()
-    assert copying.copied == [("ann", False)]
+    assert copying.tasks["ann"].have_scripts_changed and len(copying.copied) == 1
 
 
 def test_each_user_is_compared_again_after_a_day(copying):

@@ -136,13 +136,18 @@ def through_gate(sites, words):
     return done.stdout.decode().splitlines() if done.returncode == 0 else None
 
 
-def test_the_gate_lets_in_copies_until_a_takeover_and_only_merges_afterwards(sites):
+def test_the_gate_lets_in_copies_until_a_takeover_and_only_merges_afterwards(sites, monkeypatch):
+    monkeypatch.setattr("hamail.admin.ssh.commands.module_command", lambda module: ["doveadm", module])
     sites.as_copy()
-    assert through_gate(sites, "copy a b; id dsync-server") == ["dsync-server", "-T", "120", "-u", "a b; id"]
+    assert through_gate(sites, "repair") == [protocol.REPAIR_MODULE]
+    assert through_gate(sites, "copy a b; id dsync-server")[-5:] == ["dsync-server", "-T", "120", "-u", "a b; id"]
+    asked = through_gate(sites, "status a b\n/*\n$(id) -A")
+    assert asked[4:7] == ["-u", "a b", "--"] and asked[-2:] == ["/*", "$(id) -A"]
     assert through_gate(sites, "merge ann dsync-server") is None and through_gate(sites, "id") is None
     for mode in (Mode.CLOSED, Mode.SERVING):
         sites.state.set_mode(mode)
         assert through_gate(sites, "merge ann dsync-server") and through_gate(sites, "copy ann dsync-server") is None
+        assert through_gate(sites, "repair") is None
     (sites.far.mount / ".hamail-far.json").unlink()
     assert through_gate(sites, "merge ann dsync-server") is None
 

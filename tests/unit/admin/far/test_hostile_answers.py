@@ -188,16 +188,14 @@ class Programs:
 
     def __init__(self, patch):
         self.calls = []
-        self.limits = []
         self.far = {"list": "", "folders": f"INBOX\t{GUID}\n"}
         self.here = {"fetch": "", "status": f"INBOX\t{GUID}\n"}
         self.error = ""
         patch.setattr(dsync.programs, "run", self._run)
         self.sync = dsync.UserSync("/etc/dovecot/dovecot.conf", ["ssh"], "ann", user_at("/srv/ann"))
 
-    def _run(self, words, limit_s, **_):
+    def _run(self, words, _limit_s=None, **_):
         self.calls.append(words)
-        self.limits.append(limit_s)
         if self.error:
             return programs.Result(words[0], 75, stderr=self.error)
         tables = self.far if words[0] == "ssh" else self.here
@@ -238,15 +236,6 @@ def test_the_error_of_a_sync_cannot_control_a_terminal(fake):
     assert failure.value.reason.isprintable() and len(failure.value.reason) < 400
 
 
-def test_a_copy_goes_one_way_and_every_call_has_a_limit(fake):
-    fake.sync.copy_all()
-    fake.sync.copy_changes("state")
-    assert all("-1" in words for words in fake.called("sync"))
-    for words, limit_s in zip(fake.calls, fake.limits, strict=True):
-        assert limit_s or {"-T", "-u", "mail_full_filesystem_access=no"} <= set(words)
-
-
-def test_a_copy_does_not_believe_the_exit_code(fake):
-    fake.here["fetch"] = row("a", 1)
-    with pytest.raises(dsync.SidesDiffer):
-        fake.sync.copy_all()
+def test_a_sync_has_a_time_limit_and_takes_no_folder_name_for_a_path(fake):
+    fake.sync.sync("copy")
+    assert {"-T", "-u", "mail_full_filesystem_access=no"} <= set(fake.called("sync")[0])

@@ -12,6 +12,7 @@ import pytest
 
 from hamail.admin.far import plan, protocol
 from hamail.admin.far.protocol import FileDigests, StoreRecord, SurveyedUser
+from hamail.admin.mail_store.users import User
 from hamail.admin.setup.databases import Database
 from hamail.admin.ssh.session import Request, Session, UnknownRequest
 from hamail.core.model.jobs import FarFacts
@@ -34,7 +35,8 @@ def answering(request):
 serve([answering(handler.request) for handler in server.handlers(Mock(), Mock(), {})], prefix=protocol.PREFIX)
 """
 RELEASED_FACTS = {"server", "expected_ms", "good_ms", "users", "waiting", "syncs", "queued", "ownerless", "error"}
-NEW_FIELDS = {*FarFacts.__struct_fields__, "public"} - {*RELEASED_FACTS, "taken_over"}
+RELEASED_USER = {"uid", "gid", "home", "paths", "namespaces", "ignored", "keys", "settings"}
+NEW_FIELDS = {*FarFacts.__struct_fields__, *User.__struct_fields__} - {*RELEASED_FACTS, *RELEASED_USER, "taken_over"}
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import wait
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -42,7 +41,6 @@ parameters = {{ server = "{SERVER}", public_address = "203.0.113.9", parallel = 
 """
 FAR_DISK = WORK / "far"
 UNREACHABLE = Path("/run/far-is-unreachable")  # While this file exists, ssh fails.
-TURNS_MAX = 12
 HOST_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIFarServerFarServerFarServerFarServerFarServe"
 
 FAR_SETUP = """
@@ -163,22 +161,6 @@ class FarServer:
             return Room.imap(user)
 
 
-def _jobs_of(mirror: copier.Copier) -> list:
-    return list(mirror.copies.running.values())
-
-
-def _settle(mirror: copier.Copier, session) -> None:
-    """Take turns without pauses, until two in a row have found nothing to do."""
-    idle_turns = 0
-    for _ in range(TURNS_MAX):
-        mirror.turn(session)
-        jobs = _jobs_of(mirror)
-        wait([*jobs, *filter(None, [mirror.accounts._running])])
-        idle_turns = 0 if jobs or mirror.facts.waiting else idle_turns + 1
-        if idle_turns == 2:
-            return
-
-
 def _run_copier(store, orders) -> None:
     """Copy whenever the test asks for it, and answer with the facts. Between those times, the copier stands still."""
     changes.FRESH_NS = 0  # The test does not change a mailbox while it is being copied.
@@ -191,7 +173,7 @@ def _run_copier(store, orders) -> None:
             if session is None:
                 session = link.connect(store, SERVER)
                 mirror.connect(session)
-            _settle(mirror, session)
+            mirror.settle(session)
             mirror.copies.save()
             orders.send(mirror.facts)
         except (HamailError, Failure, OSError) as error:

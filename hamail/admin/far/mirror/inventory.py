@@ -1,0 +1,195 @@
+"""Notices on a far server that a user's files have been lost, cut short or changed. It reads no mail.
+
+A file of mail never shrinks, so the largest size that each has had is kept. That shows damage even if the user has been
+copied again since. Any other change shows in the stamp, which the copier compares with that from after its last sync.
+"""
+
+import hashlib
+import os
+import re
+import shutil
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from hamail.admin.far import changes
+from hamail.admin.far.mirror import scripts
+from hamail.admin.far.mirror.messages import Inspection, Overview
+from hamail.admin.far.state import FarState
+from hamail.admin.mail_store.census import Census
+from hamail.admin.mail_store.users import User, mail_places
+from hamail.services.mail.drops import Amount
+from hamail.system import safe_walk
+from hamail.system.disk import RealDisk, write_atomically
+
+BATCH_S = 1.0  # An answer has as many users as can be checked in this time, and at least one.
+TAKEOVER_S = 20.0
+NAMES_SHOWN = 5
+OWNERLESS_MAX = 100
+_REBUILT_BY_DOVECOT = re.compile(r"dovecot\.(list\..*|index\.cache)|maildirsize|.*\.(lock|svbin)")
+
+
+class Inventory(Struct, kw_only=True):
+    name: str
+    user: User
+    stamp: str = ""
+    sizes: dict[bytes, int] = {}  # The largest size that each file of mail has had.
+    is_damaged: bool = False
+
+
+class MailFile(NamedTuple):
+    path: str
+    size: int  # 0 if the user cannot read it.
+
+
+class Scan(NamedTuple):
+    stamp: str
+    mail: dict[bytes, MailFile]  # A key stays the same if its mail gets other flags.
+
+
+def _folder(state: FarState) -> Path:
+    return state.folder / "inventory"
+
+
+def _file(state: FarState, name: str) -> Path:
+    return _folder(state) / hashlib.sha256(name.encode()).hexdigest()[:32]
+
+
+def _load(file: Path) -> Inventory | None:
+    with suppress(FileNotFoundError, ValueError):
+        return msgspec.msgpack.decode(file.read_bytes(), type=Inventory)
+    return None
+
+
+def _files_below(top: str) -> Iterator[tuple[str, str, os.stat_result]]:
+    """Yield the folder, the name and the status of each file. No link is followed."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        for folder, folders, files, descriptor in os.fwalk(top):
+            if "cur" in folders and "tmp" in folders:
+                folders.remove("tmp")
+            for name in files:
+                status = safe_walk.stat_entry(descriptor, name)
+                if status is not None:
+                    yield folder, name, status
+
+
+def _scan(user: User) -> Scan:
+    lines = []
+    mail = {}
+    for top in user.paths:
+        for folder, name, status in _files_below(top):
+            path = f"{folder}/{name}"
+            size = status.st_size if status.st_uid == user.uid and status.st_mode & stat.S_IRUSR else 0
+            if folder.endswith(changes.MESSAGE_FOLDERS):
+                key = f"{folder.rpartition('/')[0]}/{name.partition(':')[0]}"
+                mail[os.fsencode(key)] = MailFile(path, size)
+            elif safe_walk.DBOX_MAIL.fullmatch(name):
+                mail[os.fsencode(path)] = MailFile(path, size)
+            elif _REBUILT_BY_DOVECOT.fullmatch(name):
+                continue
+            lines.append(f"{path} {size} {status.st_mtime_ns}")
+    stamp = hashlib.blake2b(os.fsencode("\n".join(sorted(lines))), digest_size=16).hexdigest()
+    return Scan(stamp, mail)
+
+
+def _shrunken(scan: Scan, inventory: Inventory) -> list[str]:
+    return [file.path for key, file in scan.mail.items() if file.size < inventory.sizes.get(key, 0)]
+
+
+def _lacks_indexed_mail(user: User) -> bool:
+    """With Maildir, Dovecot itself notices a missing file."""
+    if all(space["mail_driver"] == "maildir" for space in user.namespaces):
+        return False
+    count = Census().count_user(user)
+    return count.mails < count.indexed
+
+
+def _inspect(state: FarState, name: str, user: User) -> Inspection:
+    file = _file(state, name)
+    inventory = _load(file) or Inventory(name=name, user=user)
+    scan = _scan(user)
+    if scan.stamp != inventory.stamp:
+        inventory = Inventory(
+            name=name,
+            user=user,
+            stamp=scan.stamp,
+            sizes={key: max(mail.size, inventory.sizes.get(key, 0)) for key, mail in scan.mail.items()},
+            is_damaged=bool(_shrunken(scan, inventory)) or _lacks_indexed_mail(user),
+        )
+        file.parent.mkdir(0o700, exist_ok=True)
+        write_atomically(RealDisk(), file, msgspec.msgpack.encode(inventory), durable=False)
+    return Inspection(
+        stamp=scan.stamp,
+        scripts=scripts.digest(scripts.read_all(state.store, user)),
+        is_empty=not any(place.exists() for place in mail_places(user)),
+        is_damaged=inventory.is_damaged,
+    )
+
+
+def inspect(state: FarState, users: dict[str, User]) -> dict[str, Inspection]:
+    """Check the first of these users. One whose files cannot even be listed counts as damaged."""
+    state.store_record()  # This raises if the store is gone.
+    end_s = time.monotonic() + BATCH_S
+    inspections = {}
+    for name, user in users.items():
+        try:
+            inspections[name] = _inspect(state, name, user)
+        except OSError:
+            if len(users) == 1:
+                raise
+            inspections[name] = Inspection(stamp="", scripts="", is_empty=False, is_damaged=True)
+        if time.monotonic() > end_s:
+            break
+    return inspections
+
+
+def overview(state: FarState, with_amounts: bool) -> Overview:
+    store = state.store
+    users = changes.list_users(store)
+    census = Census()
+    amounts = {name: census.count_user(user).amount if with_amounts else Amount() for name, user in users.items()}
+    paths = changes.ownerless(store, users.values(), changes.queue_folders(store, state.machine.ask))
+    return Overview(users=amounts, ownerless=changes.outermost_folders(paths)[:OWNERLESS_MAX])
+
+
+def shrunken_files(state: FarState, name: str, user: User) -> list[str]:
+    inventory = _load(_file(state, name))
+    return _shrunken(_scan(user), inventory) if inventory else []
+
+
+def forget(state: FarState, name: str) -> None:
+    _file(state, name).unlink(missing_ok=True)
+
+
+def forget_all(state: FarState) -> None:
+    """After a takeover, the files change for good reasons."""
+    shutil.rmtree(_folder(state), ignore_errors=True)
+
+
+def losses(state: FarState) -> list[str]:
+    """Return warnings for a takeover about mail that was here at the last check. This takes a limited time."""
+    end_s = time.monotonic() + TAKEOVER_S
+    names = []
+    for inventory in filter(None, map(_load, _folder(state).glob("*"))):
+        if time.monotonic() > end_s:
+            break
+        if _has_lost_mail(inventory):
+            names.append(inventory.name)
+    if not names:
+        return []
+    shown = ", ".join(sorted(names)[:NAMES_SHOWN]) + (" and others" if len(names) > NAMES_SHOWN else "")
+    return [f"Files of mail have vanished or shrunk here since they were copied. Older mail of {shown} may be missing."]
+
+
+def _has_lost_mail(inventory: Inventory) -> bool:
+    try:
+        scan = _scan(inventory.user)
+    except OSError:
+        return True
+    return inventory.is_damaged or bool(_shrunken(scan, inventory) or inventory.sizes.keys() - scan.mail.keys())

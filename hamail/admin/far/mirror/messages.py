@@ -1,0 +1,49 @@
+"""What the two sides tell each other about a user's mailbox."""
+
+from msgspec import Struct
+
+from hamail.services.mail.drops import Amount
+
+# These keywords tell dsync which mails to leave out, and which to fetch.
+DAMAGED = "hamail-damaged"
+WANTED = "hamail-wanted"
+
+
+class Folder(Struct, frozen=True, kw_only=True):
+    """A far server with 0.3.0 reports only the name and the GUID."""
+
+    name: str
+    guid: str
+    validity: int = 0
+    next_uid: int = 0
+    mails: int = 0
+    modseq: int = 0
+    aliases: tuple[str, ...] = ()  # Further names, by way of symbolic links. They are not copied.
+
+    def has_name(self, name: str) -> bool:
+        return name == self.name or name in self.aliases
+
+
+class Inspection(Struct, frozen=True, kw_only=True):
+    """A user's files on the far server."""
+
+    stamp: str  # It changes whenever one of them does.
+    scripts: str  # A digest of the Sieve scripts and the subscriptions.
+    is_empty: bool  # True if the user has no mailbox there.
+    is_damaged: bool  # True if a file of mail has shrunk, or if an index lists mail whose file is gone.
+
+
+class Overview(Struct, frozen=True, kw_only=True):
+    """All mail on the far server."""
+
+    users: dict[str, Amount]  # The amounts are 0 unless they were asked for.
+    ownerless: list[str]  # The folders with mail that belongs to no user.
+
+
+class Script(Struct, frozen=True, kw_only=True):
+    """A Sieve script, the link to the active one, or the list of subscriptions."""
+
+    content: bytes
+    is_link: bool = False
+    is_users: bool = True  # False if it belongs to somebody else, such as root.
+    mode: int = 0o600

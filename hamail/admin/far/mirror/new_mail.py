@@ -1,0 +1,44 @@
+"""Copies only a user's new mail, for the time in which the far copy must not follow any deletion.
+
+dsync has no option for that. It takes deletions from the part of a folder's log that is newer than its state, so it is
+given a state in which the far server has seen the whole log, but not the newest UIDs.
+"""
+
+import base64
+import struct
+import zlib
+
+from hamail.admin.far import protocol
+from hamail.admin.far.mirror.comparison import Differences, Listing, can_follow
+from hamail.admin.far.mirror.messages import DAMAGED, Folder
+from hamail.admin.far.mirror.sides import Sides
+
+STATE_HEADER = b"\1\0\0\0"
+# The GUID, UIDVALIDITY, the last common UID, the last common modseq, the same for private flags, and the mails.
+STATE_RECORD = struct.Struct("<16sIIQQI")
+
+
+def state_without_deletions(ours: Folder, theirs: Folder) -> str:
+    record = STATE_RECORD.pack(bytes.fromhex(ours.guid), ours.validity, theirs.next_uid - 1, ours.modseq, 0, 0)
+    state = STATE_HEADER + record
+    return base64.b64encode(state + struct.pack("<I", zlib.crc32(state))).decode()
+
+
+def copy_new_mail(sides: Sides, ours: Listing, theirs: Listing, differences: Differences) -> None:
+    """Raises HamailError. A folder that the main site has replaced, as after the loss of its index, gets nothing."""
+    far_names = {folder.name for folder in theirs.folders.values()}
+    states = {}
+    modseqs = {}
+    for guid in {mail.folder for mail in differences.lacking}:
+        folder = ours.folders[guid]
+        far_folder = theirs.folders.get(guid)
+        if far_folder is None:
+            if folder.name not in far_names:
+                states[guid] = ""
+        elif can_follow(far_folder, folder) and far_folder.next_uid < folder.next_uid:
+            states[guid] = state_without_deletions(folder, far_folder)
+            modseqs[far_folder.name] = folder.modseq
+    if modseqs:
+        sides.repair(protocol.RAISE_MODSEQS, sides.name, modseqs)
+    for guid, state in states.items():
+        sides.sync.sync("copy", "-1", "-g", guid, "-O", f"-{DAMAGED}", "-s", state)

@@ -1,0 +1,120 @@
+"""Changes a user's far mailbox where dsync cannot. The gate runs this module for the copier, like a sync.
+
+So it runs only while the server is a copy, and a takeover kills it together with the programs that it has started.
+"""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from hamail.admin.backup.mail_reader import Mail, Mailbox, first_error, queries_for
+from hamail.admin.far import changes, dsync, protocol
+from hamail.admin.far.mirror import inventory, scripts
+from hamail.admin.far.mirror.messages import WANTED, Folder, Script
+from hamail.admin.far.state import SYNC_DESCRIPTOR, FarState
+from hamail.admin.mail_store.users import KnownUser, find_user
+from hamail.admin.ssh.session import Handler, serve
+from hamail.services.base.setup_host import Machine
+from hamail.services.dovecot.uid_reuse_guard import INDEX, UIDLIST
+from hamail.system import programs, safe_walk
+from hamail.system.errors import SetupError
+
+INBOX = "INBOX"
+SILENCE_S = 120.0
+
+
+class Repairs:
+    """The methods raise HamailError or OSError. Each of them can be repeated after an interruption."""
+
+    def __init__(self, state: FarState) -> None:
+        self._state = state
+
+    def _find(self, name: str) -> KnownUser:
+        known = find_user(self._state.store.configs("dovecot"), name)
+        if known is None:
+            raise SetupError(f"Dovecot does not know {name}")
+        return known
+
+    def _doveadm(self, known: KnownUser, command: str, *arguments: str, options: Sequence[str] = ()) -> str:
+        words = [*dsync.doveadm(known.dovecot.file), *command.split(), "-u", known.name, *options, "--", *arguments]
+        done = programs.run(words, None, env=programs.CLEAN_ENVIRONMENT, cwd="/", pass_fds=[SYNC_DESCRIPTOR])
+        if done.code:
+            raise SetupError(f"doveadm {command} has failed: {first_error(done.stderr, done.code)}")
+        return done.stdout.removesuffix("\n")
+
+    def clear_folders(self, name: str, folders: list[str], inbox: Folder) -> None:
+        """Delete these folders. INBOX always exists, so it gets the identity of the main site's instead."""
+        known = self._find(name)
+        inventory.forget(self._state, name)
+        for folder in sorted(folders, reverse=True):  # Subfolders go first.
+            if folder == INBOX:
+                self._clear_inbox(known, inbox)
+            else:
+                self._doveadm(known, "mailbox delete", folder)
+        changes.forget_deleted_folders(known.user)  # Otherwise dsync would not create them again.
+
+    def _clear_inbox(self, known: KnownUser, inbox: Folder) -> None:
+        """With Maildir, Dovecot cannot delete INBOX, and only a new index takes the same UIDs again."""
+        if known.user.namespaces[0]["mail_driver"] == "maildir":
+            self._doveadm(known, "expunge", "mailbox", INBOX, "all")
+            for kind, start in (("index", INDEX), ("control", UIDLIST)):
+                self._remove_files(self._doveadm(known, "mailbox path", INBOX, options=["-t", kind]), start)
+        else:
+            self._doveadm(known, "mailbox delete", INBOX)
+        identity = ["--mailbox-guid", inbox.guid, "--uid-validity", str(inbox.validity)]
+        self._doveadm(known, "mailbox update", INBOX, options=identity)
+
+    @staticmethod
+    def _remove_files(path: str, start: str) -> None:
+        if not path.startswith("/"):  # The index is kept in memory.
+            return
+        with safe_walk.open_folder(Path(path)) as folder:
+            for name in os.listdir(folder):  # noqa: PTH208 - It is a descriptor.
+                if name.startswith(start):
+                    safe_walk.remove(folder, name)
+
+    def discard_damaged(self, name: str) -> None:
+        """Remove the files that have shrunk, and let Dovecot forget all mail without a file."""
+        known = self._find(name)
+        for file in map(Path, inventory.shrunken_files(self._state, name, known.user)):
+            with safe_walk.open_folder(file.parent) as folder:
+                safe_walk.remove(folder, file.name)
+        self._doveadm(known, "force-resync", "*")
+        inventory.forget(self._state, name)
+
+    def mark_wanted(self, name: str, folder: Folder, uids: list[int]) -> list[int]:
+        """Give these mails the keyword by which dsync fetches only them. Return those that cannot be read."""
+        known = self._find(name)
+        mailbox = Mailbox.live(known, lambda _: None)
+        mails = {Mail(folder.name, folder.guid, uid) for uid in uids}
+        readable = dsync.readable_mails(mailbox, mails)
+        for query in queries_for(readable):
+            self._doveadm(known, "flags add", WANTED, *query)
+        return sorted(mail.uid for mail in mails - readable)
+
+    def raise_modseqs(self, name: str, modseqs: dict[str, int]) -> None:
+        known = self._find(name)
+        for folder, modseq in modseqs.items():
+            self._doveadm(known, "mailbox update", folder, options=["--min-highest-modseq", str(modseq)])
+
+    def replace_scripts(self, name: str, wanted: dict[str, Script]) -> None:
+        scripts.replace_all(self._state.store, self._find(name).user, wanted)
+
+    def handlers(self) -> list[Handler]:
+        return [
+            protocol.CLEAR_FOLDERS.answered_by(self.clear_folders),
+            protocol.DISCARD_DAMAGED.answered_by(self.discard_damaged),
+            protocol.MARK_WANTED.answered_by(self.mark_wanted),
+            protocol.RAISE_MODSEQS.answered_by(self.raise_modseqs),
+            protocol.REPLACE_SCRIPTS.answered_by(self.replace_scripts),
+        ]
+
+
+def main() -> None:
+    os.umask(0o022)
+    os.environ["PATH"] = programs.SYSTEM_PATH
+    serve(Repairs(FarState(Machine())).handlers(), prefix=protocol.PREFIX, silence_s=lambda: SILENCE_S)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,435 @@
+"""Makes one user's far mailbox equal to that on the main site.
+
+dsync takes a lost file for a deletion, and `doveadm backup` deletes whatever is in its way. So before either runs, each
+far mail that the main site lacks must be accounted for: a client has deleted it, or it has been fetched.
+
+`doveadm sync -1` does the everyday work, because it deletes only what Dovecot's logs show. It cannot repair a side that
+has drifted. For that, diverged folders are cleared and copied again, and `doveadm backup` removes what is left over.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from hamail.admin.far import changes, dsync, protocol
+from hamail.admin.far.dsync import Mail
+from hamail.admin.far.mirror import comparison, damaged_mail, scripts
+from hamail.admin.far.mirror.comparison import Differences, Folders, Listing, compare, count_mails, place_of
+from hamail.admin.far.mirror.messages import DAMAGED, Inspection
+from hamail.admin.far.mirror.new_mail import copy_new_mail
+from hamail.admin.far.mirror.rescue import rescue
+from hamail.admin.far.mirror.sides import Sides, in_mailbox
+from hamail.admin.mail_store.expunges import UNKNOWN_UID, read_deletions
+from hamail.admin.mail_store.store import Store
+from hamail.admin.mail_store.users import User
+from hamail.services.mail import drops
+from hamail.system.errors import HamailError
+from hamail.system.processes import boottime_s
+from hamail.system.programs import ProgramError
+
+ROUNDS = 8
+FAILURES_MAX = 3
+USUAL_SHARE = 0.1  # Deletions of up to this share of a user's mail are followed without counting the whole store.
+INSPECTION_PAUSE_FACTOR = 30
+SKIPPED_NAMED = 10
+OLD_SERVER = "its hamail is too old to repair that"
+
+
+class CountFirst(HamailError):
+    """Much of this user's mail is gone. Before that is followed, it must be known whether others have lost mail too."""
+
+
+class Interrupted(HamailError):
+    """What the copier knew when it began this work no longer holds."""
+
+
+class _MustNotRemove(Exception):
+    """There is a sharp drop."""
+
+
+@dataclass
+class Memory:
+    """What is known of a user between two syncs. Without a state, the next one is a full comparison."""
+
+    state: str = ""
+    ours: Folders = field(default_factory=dict)  # From just before the last sync.
+    theirs: Folders = field(default_factory=dict)  # From just after it, with the skipped mails counted in.
+    skipped: Counter[str] = field(default_factory=Counter)  # The number of damaged mails in each folder.
+    is_held: bool = False  # True if a sharp drop has let only new mail be copied. Only `ours` is valid then.
+    mdbox_files: frozenset[str] = frozenset()
+    rescued: set[tuple[str, str]] = field(default_factory=set)  # The folder and GUID of far mails that are safe.
+    inspect_at_s: float = 0
+    is_incomplete: bool = False  # The copier reads this while the work goes on.
+
+
+class Task(NamedTuple):
+    copied_mails: int  # How many mails the far server had after the last sync.
+    far_stamp: str
+    have_scripts_changed: bool
+    may_inspect: bool  # False if checking the far files after each sync would take too much time.
+    has_counted: bool  # True if the store was counted after this user's last CountFirst.
+    bring_home: bool  # True after a full restore that was not exact.
+    inspect: Callable[[str, User], Inspection]
+    require_current: Callable[[], None]  # It raises Interrupted.
+    log: Callable[[str], None]
+
+
+class Outcome(NamedTuple):
+    mails: int
+    far_stamp: str = ""  # Empty if the far files have not been checked.
+    is_idle: bool = False  # True if no mail had changed.
+    is_full: bool = False
+    is_held: bool = False  # True if only new mail was copied, because of a sharp drop.
+    skipped: list[str] | None = None  # The damaged mails. None if that has not changed.
+    remark: str = ""  # A difference that is left, although the far server lacks no mail.
+
+
+class UserMirror:
+    """One piece of work. `run` raises HamailError or OSError."""
+
+    def __init__(self, store: Store, sides: Sides, memory: Memory, task: Task) -> None:
+        self._store = store
+        self._sides = sides
+        self._memory = memory
+        self._task = task
+        self._needs_backup = False
+
+    def run(self) -> Outcome:
+        memory = self._memory
+        if memory.is_held and self._is_dropped() and self._sides.our_folders() == memory.ours:
+            return Outcome(self._task.copied_mails, self._task.far_stamp, is_idle=True, is_held=True)
+        memory.is_held = False
+        mdbox_files = changes.mdbox_files(self._sides.user)
+        is_purged = not memory.mdbox_files <= mdbox_files
+        outcome = self._copy_changes() if memory.state and not is_purged else None
+        if outcome is None:
+            memory.state = ""
+            outcome = self._compare_in_full()
+        memory.mdbox_files = mdbox_files
+        return outcome
+
+    def _sync(self, *options: str, command: str = "sync") -> str:
+        self._task.require_current()
+        one_way = ["-1"] if command == "sync" else []
+        return self._sides.sync.sync("copy", *one_way, "-O", f"-{DAMAGED}", *options, command=command)
+
+    def _copy_changes(self) -> Outcome | None:
+        """Return None if a full comparison is needed."""
+        memory = self._memory
+        task = self._task
+        ours = self._sides.our_folders()
+        has_changed = ours != memory.ours
+        if not (has_changed or task.have_scripts_changed) and task.far_stamp:
+            return Outcome(task.copied_mails, task.far_stamp, is_idle=True)
+        if has_changed:
+            if not self._are_only_deletions_missing(ours):
+                return None
+            try:
+                memory.state = self._sync("-s", memory.state)
+            except (ProgramError, dsync.ChangedMeanwhile):  # A state can go stale, and a mail can be damaged.
+                return None
+        if not self._note_folders(ours):
+            return None
+        mails = count_mails(memory.theirs) - memory.skipped.total()
+        if not (task.have_scripts_changed or task.may_inspect):
+            return Outcome(mails)
+        inspection = self._finish()
+        return None if inspection.is_damaged else Outcome(mails, far_stamp=inspection.stamp)
+
+    def _are_only_deletions_missing(self, ours: Folders) -> bool:
+        """True if clients have deleted all far mail that the main site lacks, and the far copy may follow that."""
+        known = self._memory.theirs
+        shrunk = [folder for guid, folder in known.items() if not comparison.has_only_grown(folder, ours.get(guid))]
+        if not shrunk:
+            return True
+        if self._sides.is_old or self._is_dropped():
+            return False
+        gone: set[Mail] = set()
+        arrived = Counter({guid: folder.mails for guid, folder in ours.items()})
+        arrived.subtract({guid: folder.mails for guid, folder in known.items()})
+        for folder in shrunk:
+            if not comparison.can_follow(folder, ours.get(folder.guid)):
+                return False  # dsync would mix a deleted folder's mail into a new one of the same name.
+            uids = self._sides.our_uids(ours[folder.guid])
+            gone_here = self._sides.their_mails_without(folder, uids)
+            if folder.mails - len(gone_here) != sum(uid < folder.next_uid for uid in uids):
+                return False
+            gone |= gone_here
+            arrived[folder.guid] += len(gone_here)
+        if self._not_deleted(gone, ours, known, arrived):
+            return False
+        self._require_count(len(gone) > USUAL_SHARE * count_mails(known))
+        return True
+
+    def _note_folders(self, ours: Folders) -> bool:
+        """Remember both sides after a sync. Return False if they differ in a folder that has not changed meanwhile."""
+        memory = self._memory
+        memory.ours = ours
+        if self._sides.is_old:
+            memory.theirs = ours
+            return True
+        memory.theirs = self._with_skipped(self._sides.their_folders())
+        guids = ours.keys() | memory.theirs.keys()
+        differing = [guid for guid in guids if not comparison.is_equal(memory.theirs.get(guid), ours.get(guid))]
+        if not differing:
+            return True
+        later = self._sides.our_folders()
+        return all(later.get(guid) != ours.get(guid) for guid in differing)
+
+    def _with_skipped(self, theirs: Folders) -> Folders:
+        skipped = self._memory.skipped
+        return {guid: replace(folder, mails=folder.mails + skipped[guid]) for guid, folder in theirs.items()}
+
+    def _not_deleted(self, gone: set[Mail], ours: Folders, theirs: Folders, arrived: Counter[str]) -> set[Mail]:
+        """`arrived` counts the mails in each of our folders that are newer than the far folder.
+
+        A move looks like a deletion in the old folder. So if something is lost that may have been moved, none counts.
+        """
+        deletions = read_deletions(self._sides.our_mailbox())
+        if gone and not self._task.bring_home:
+            firsts = {guid: theirs[guid].next_uid if guid in theirs else 1 for guid in ours}
+            gaps = {guid for guid, first in firsts.items() if first + arrived[guid] != ours[guid].next_uid}
+            replaced = {guid for guid in theirs if not comparison.can_follow(theirs[guid], ours.get(guid))}
+            if replaced and not replaced <= deletions.folders:
+                return gone
+            for guid, uid in deletions.lost_arrivals() if gaps else ():
+                if guid in gaps and (uid == UNKNOWN_UID or uid >= firsts[guid]):
+                    return gone
+        return {mail for mail in gone if not deletions.covers(mail.folder, mail.uid, mail.guid)}
+
+    def _is_dropped(self) -> bool:
+        return drops.current(self._store.mounts[0]) is not None
+
+    def _require_count(self, is_needed: bool) -> None:
+        if is_needed and not self._task.has_counted:
+            raise CountFirst("the mail store is being counted")
+
+    def _inspect(self) -> Inspection:
+        if self._sides.is_old:
+            return Inspection(stamp="", scripts="", is_empty=False, is_damaged=False)
+        began_s = boottime_s()
+        inspection = self._task.inspect(self._sides.name, self._sides.user)
+        self._memory.inspect_at_s = began_s + INSPECTION_PAUSE_FACTOR * (boottime_s() - began_s)
+        return inspection
+
+    def _finish(self) -> Inspection:
+        """Mirror the scripts, and note the far files as they are then."""
+        inspection = self._inspect()
+        if self._sides.is_old or self._is_dropped():
+            return inspection
+        ours = scripts.read_all(self._store, self._sides.user)
+        if inspection.scripts == scripts.digest(ours):
+            return inspection
+        self._task.require_current()
+        self._sides.repair(protocol.REPLACE_SCRIPTS, self._sides.name, ours)
+        return self._inspect()
+
+    def _compare_in_full(self) -> Outcome:
+        sides = self._sides
+        inspection = self._inspect()
+        theirs = Listing({}, set()) if inspection.is_empty else self._list_far_side(inspection)
+        ours = sides.our_listing()
+        if damaged_mail.unmark_repaired(sides, ours):
+            ours = sides.our_listing()
+        if len(theirs.mails) < min(self._task.copied_mails, len(ours.mails)):
+            self._memory.is_incomplete = True
+        try:
+            if inspection.is_damaged:
+                theirs = self._discard_damaged(ours, theirs)
+            return self._make_equal(ours, theirs)
+        except _MustNotRemove:
+            return self._copy_only_new_mail()
+
+    def _list_far_side(self, inspection: Inspection) -> Listing:
+        if inspection.is_damaged:
+            self._memory.is_incomplete = True
+            with suppress(ProgramError):
+                return self._sides.their_listing()
+            self._sides.repair(protocol.DISCARD_DAMAGED, self._sides.name)
+        return self._sides.their_listing()
+
+    def _discard_damaged(self, ours: Listing, theirs: Listing) -> Listing:
+        """A damaged file of mdbox also holds intact mails, which may be the only copies."""
+        self._secure(ours, theirs, compare(ours, theirs))
+        self._task.log("files on the far server are damaged, so their mail is copied again")
+        self._sides.repair(protocol.DISCARD_DAMAGED, self._sides.name)
+        return self._sides.their_listing()
+
+    def _make_equal(self, ours: Listing, theirs: Listing) -> Outcome:
+        """Clients go on working, so a difference counts only if it is there both before and after a sync."""
+        sides = self._sides
+        failures = 0
+        lasting: set[tuple[str, object]] | None = None
+        for _ in range(ROUNDS):
+            found = compare(ours, theirs)
+            if self._secure(ours, theirs, found):  # That has taken time, in which more may have been lost.
+                theirs = sides.their_listing()
+                ours = sides.our_listing()
+                continue
+            before = ours
+            error = self._repair(ours, theirs, found)
+            if not (error or sides.is_old or found.all()) and _are_equal(sides.their_folders(), theirs.folders):
+                return self._conclude(ours, theirs, differences=0)
+            theirs = sides.their_listing()
+            ours = sides.our_listing()
+            if error is None:
+                lasting = compare(before, theirs).all() & compare(ours, theirs).all()
+                if sides.is_old:
+                    lasting = {difference for difference in lasting if difference[0] != "folder"}
+                if not lasting or sides.is_old:
+                    return self._conclude(before, theirs, len(lasting), later=ours)
+                self._needs_backup = True
+                continue
+            lasting = None
+            if damaged_mail.mark_damaged(sides, ours, compare(ours, theirs).lacking):
+                ours = sides.our_listing()
+                continue
+            failures += 1
+            if failures == FAILURES_MAX:
+                raise error
+        if lasting is None:
+            raise dsync.ChangedMeanwhile("the mailbox keeps changing while it is compared")
+        return self._conclude(before, theirs, len(lasting), later=ours)
+
+    def _secure(self, ours: Listing, theirs: Listing, found: Differences) -> bool:
+        """Fetch the far mail whose only good copy a repair would remove. Return True if there was any."""
+        next_uids = Counter({guid: folder.next_uid for guid, folder in theirs.folders.items()})
+        arrived = Counter(mail.folder for mail in ours.mails if mail.uid >= next_uids[mail.folder])
+        not_deleted = self._not_deleted(found.surplus, ours.folders, theirs.folders, arrived)
+        self._needs_backup |= bool(not_deleted)
+        staying = theirs.mails - (found.surplus - not_deleted)
+        lost = comparison.without_twin(not_deleted, ours.mails, staying)
+        lost |= self._unreadable_here(ours, {mail for mail in staying - lost if mail.folder in found.diverged})
+        lost = {mail for mail in lost if (mail.folder, mail.guid) not in self._memory.rescued}
+        if lost and self._task.bring_home:  # This only adds mail, and may be what ends a drop.
+            self._rescue(ours, theirs, lost)
+            return True
+        if found.surplus or found.diverged:
+            if self._is_dropped():
+                raise _MustNotRemove
+            self._require_count(bool(lost) or len(found.surplus) > USUAL_SHARE * len(theirs.mails))
+        if lost:
+            self._rescue(ours, theirs, lost)
+        return bool(lost)
+
+    def _unreadable_here(self, ours: Listing, far_mails: set[Mail]) -> set[Mail]:
+        """Return those of the far mails that could not be copied again."""
+        if self._sides.is_old:
+            return set()
+        guids = {mail.guid for mail in far_mails}
+        instances = {mail for mail in ours.mails if mail.guid in guids}
+        readable = {mail.guid for mail in instances - self._sides.unreadable_here(instances, ours.folders)}
+        return {mail for mail in far_mails if mail.guid not in readable}
+
+    def _rescue(self, ours: Listing, theirs: Listing, lost: set[Mail]) -> None:
+        task = self._task
+        task.require_current()
+        same = {(place_of(mail), mail.guid) for mail in theirs.mails - lost}
+        on_both_sides = [in_mailbox(mail, ours.folders) for mail in ours.mails if (place_of(mail), mail.guid) in same]
+        done = rescue(
+            self._store, self._sides, lost, theirs.folders, bring_home=task.bring_home, on_both_sides=on_both_sides
+        )
+        self._memory.rescued.update((mail.folder, mail.guid) for mail in lost)
+        if done.brought_home:
+            task.log(f"mails that only the far copy had, and that are back in the mailbox: {done.brought_home}")
+        if done.set_aside:
+            command = f"hamailctl restore {self._sides.name} --since 30d"
+            task.log(f"mails that were lost here, and are set aside from the far copy: {done.set_aside}; see {command}")
+        for mail in done.unreadable:
+            task.log(
+                f"UID {mail.uid} in {theirs.folders[mail.folder].name!r} is lost here, and damaged in the far copy"
+            )
+
+    def _repair(self, ours: Listing, theirs: Listing, found: Differences) -> HamailError | None:
+        """Return the error of the sync, if it has failed."""
+        sides = self._sides
+        if found.diverged and not sides.is_old:
+            self._clear(ours, theirs, found.diverged)
+        is_left_over = any(mail.folder not in found.diverged for mail in found.surplus)
+        may_backup = self._needs_backup and not sides.is_old and not self._is_dropped()
+        command = "backup" if may_backup and (is_left_over or found.other_flags or found.other_names) else "sync"
+        viewed = {place.folder for place in ours.without_guid}
+        excluded = [word for guid in viewed for word in ("-x", ours.folders[guid].name)]
+        try:
+            self._memory.state = self._sync("-f", "-P", *excluded, "-s", "", command=command)
+            for guid in viewed:
+                with damaged_mail.healthy_view(self._store, sides, ours, guid) as view:
+                    sides.sync.send_folder(view, guid, "-O", f"-{DAMAGED}", command=command)
+        except (ProgramError, dsync.ChangedMeanwhile) as error:
+            return error
+        return None
+
+    def _clear(self, ours: Listing, theirs: Listing, diverged: set[str]) -> None:
+        guids = {mail.guid for mail in ours.mails}
+        has_holes = any(mail.folder in diverged for mail in ours.mails)
+        if has_holes or any(mail.folder in diverged and mail.guid in guids for mail in theirs.mails):
+            self._memory.is_incomplete = True
+        names = sorted(theirs.folders[guid].name for guid in diverged)
+        inbox = next((folder for folder in ours.folders.values() if folder.has_name("INBOX")), None)
+        if inbox is None:
+            raise ProgramError("Dovecot lists no INBOX")
+        self._task.require_current()
+        self._task.log(f"these far folders differ, and are built again: {', '.join(map(repr, names))}")
+        self._sides.repair(protocol.CLEAR_FOLDERS, self._sides.name, names, inbox)
+
+    def _conclude(self, ours: Listing, theirs: Listing, differences: int, later: Listing | None = None) -> Outcome:
+        """`ours` is from before the last sync, and `theirs` and `later` are from after it."""
+        memory = self._memory
+        now = later or ours
+        dsync.require_no_difference(len(_lacking(ours, theirs) & _lacking(now, theirs)))
+        skipped = {*map(place_of, compare(now, theirs).skipped), *now.without_guid}
+        memory.skipped = Counter(place.folder for place in skipped)
+        memory.ours = ours.folders
+        memory.theirs = ours.folders if self._sides.is_old else self._with_skipped(theirs.folders)
+        remark = ""
+        if differences:
+            remark = f"the far copy has all mail, but differs in {differences} of the UIDs, flags, deletions or folders"
+            remark += f"; {OLD_SERVER}" if self._sides.is_old else ""
+            memory.state = ""
+        else:
+            memory.rescued.clear()
+        inspection = self._finish()
+        if inspection.is_damaged:
+            raise dsync.SidesDiffer("files on the far server are damaged")
+        lines = _describe_skipped(skipped, now.folders)
+        return Outcome(len(theirs.mails), far_stamp=inspection.stamp, is_full=True, skipped=lines, remark=remark)
+
+    def _copy_only_new_mail(self) -> Outcome:
+        sides = self._sides
+        self._memory.state = ""
+        theirs = sides.their_listing()
+        ours = sides.our_listing()
+        if _lacking(ours, theirs) and not sides.is_old:
+            self._task.require_current()
+            try:
+                copy_new_mail(sides, ours, theirs, compare(ours, theirs))
+            except ProgramError:
+                damaged_mail.mark_damaged(sides, ours, compare(ours, theirs).lacking)  # For the next attempt.
+                raise
+            theirs = sides.their_listing()
+        far_guids = {mail.guid for mail in theirs.mails}
+        if any(guid not in far_guids for _, guid in _lacking(ours, theirs)):
+            raise HamailError("its new mail cannot be copied during the sharp drop")
+        far_stamp = self._inspect().stamp
+        self._memory.ours = ours.folders
+        self._memory.is_held = True
+        return Outcome(len(theirs.mails), far_stamp, is_held=True)
+
+
+def _are_equal(theirs: Folders, others: Folders) -> bool:
+    return all(comparison.is_equal(theirs.get(guid), others.get(guid)) for guid in theirs.keys() | others.keys())
+
+
+def _lacking(ours: Listing, theirs: Listing) -> Counter[tuple[str, str]]:
+    return dsync.lacking({mail for mail in ours.mails if not comparison.is_marked_damaged(mail)}, theirs.mails)
+
+
+def _describe_skipped(skipped: Collection[comparison.Place], folders: Folders) -> list[str]:
+    lines = sorted(f"UID {place.uid} in {folders[place.folder].name!r}" for place in skipped)
+    if len(lines) > SKIPPED_NAMED:
+        return [*lines[:SKIPPED_NAMED], f"{len(lines) - SKIPPED_NAMED} more"]
+    return lines

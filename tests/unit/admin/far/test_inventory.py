@@ -1,0 +1,80 @@
+"""The far server's check of its files, and the scripts that it takes from the main site."""
+
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.admin.far import protocol
+from hamail.admin.far.mirror import inventory, scripts
+from hamail.admin.far.mirror.messages import Script
+from hamail.system.errors import HamailError, SetupError
+from tests.unit.admin.far.sites import user_at, write
+
+
+@pytest.fixture
+def home(sites):
+    sites.as_copy()
+    return sites.far.mount / "box/ann"
+
+
+@pytest.fixture
+def user(home):
+    return replace(user_at(home), uid=os.getuid(), gid=os.getgid())
+
+
+def inspect(sites, user):
+    return inventory.inspect(sites.state, {"ann": user})["ann"]
+
+
+@pytest.mark.parametrize("name", ["cur/old", "dovecot-uidlist"])
+def test_a_lost_file_changes_the_stamp_and_a_cache_does_not(sites, home, user, name):
+    before = inspect(sites, user)
+    write(home / "dovecot.index.cache", "new")
+    assert inspect(sites, user) == before
+    (home / name).unlink()
+    assert inspect(sites, user).stamp != before.stamp
+
+
+def test_a_file_that_was_cut_short_stays_damaged_through_later_syncs(sites, home, user):
+    assert not inspect(sites, user).is_damaged
+    os.truncate(home / "cur/old", 1)
+    for name in ("new", "newer"):
+        sites.far.deliver("ann", name)
+        assert inspect(sites, user).is_damaged
+    (home / "cur/old").rename(home / "cur/old:2,S")
+    assert inventory.shrunken_files(sites.state, "ann", user) == [str(home / "cur/old:2,S")]
+
+
+def test_a_takeover_learns_of_a_loss_that_the_copier_has_not_seen(sites, home, user):
+    inspect(sites, user)
+    sites.far.deliver("ann", "new")
+    (home / "cur/old").rename(home / "cur/old:2,S")
+    assert not inventory.losses(sites.state)
+    (home / "cur/old:2,S").unlink()
+    assert "ann" in inventory.losses(sites.state)[0]
+
+
+def test_scripts_are_replaced_and_no_link_is_followed(sites, home, user, tmp_path):
+    secret = tmp_path / "secret"
+    write(secret, "secret")
+    write(home / "sieve/gone.sieve", "keep;")
+    (home / "sieve/new.sieve").symlink_to(secret)
+    assert scripts.read_all(sites.state.store, user)[f"{home}/sieve/new.sieve"].content == os.fsencode(secret)
+    wanted = {
+        f"{home}/sieve/new.sieve": Script(content=b"discard;"),
+        f"{home}/.dovecot.sieve": Script(content=b"sieve/new.sieve", is_link=True),
+    }
+    scripts.replace_all(sites.state.store, user, wanted)
+    assert scripts.read_all(sites.state.store, user) == wanted and secret.read_text() == "secret"
+
+
+@pytest.mark.parametrize("path", ["../bob/a.sieve", "cur/old", "/etc/dovecot/a.sieve"])
+def test_only_the_user_s_own_scripts_are_written(sites, home, user, path):
+    with pytest.raises(SetupError):
+        scripts.replace_all(sites.state.store, user, {str(home / path): Script(content=b"discard;")})
+
+
+def test_the_key_cannot_give_the_server_to_another_group(sites, home):
+    with pytest.raises(HamailError), sites.connect() as session:
+        session.ask(protocol.PREPARE, replace(sites.state.plan, cluster="other"))
