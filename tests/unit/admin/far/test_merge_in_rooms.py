@@ -14,8 +14,9 @@ from hamail.admin.far.unmerged import unmerged_users
 from hamail.admin.set_aside.entries import list_entries
 from hamail.admin.set_aside.reading import open_mailbox
 from hamail.services.far.agent import FAR_PLAN
-from tests.unit.admin.backup.room import MOUNT, inside, mail, quiet, tokens_in
+from tests.unit.admin.backup.room import MOUNT, inside, is_2_4, mail, quiet, tokens_in
 from tests.unit.admin.far.two_rooms import TwoRooms
+from tests.unit.admin.set_aside.test_in_room import GLOBAL_KEY_2_3, GLOBAL_KEY_2_4, files_in, make_global_key
 
 SENDER = """for number in $(seq 60); do
     [ ! -e {closed} ] || exit 0
@@ -316,3 +317,52 @@ def folders_in_conflict(form):
 @pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
 def test_new_mail_survives_deleted_and_doubled_folders_and_arrives_once(form):
     inside(folders_in_conflict, form)
+
+
+QUOTA_2_3 = """
+mail_plugins = $mail_plugins quota
+plugin {
+  quota = maildir
+  quota_rule = *:messages=12
+  quota_max_mail_size = 10k
+}"""
+QUOTA_2_4 = """
+mail_plugins {
+  quota = yes
+}
+quota user {
+  quota_message_count = 12
+}
+quota_mail_size = 10k"""
+
+
+def other_settings(form):
+    """The Maildirs are encrypted, and have a quota that is nearly full and a size limit that a far mail exceeds."""
+    make_global_key()
+    extra = GLOBAL_KEY_2_4 + QUOTA_2_4 if is_2_4() else GLOBAL_KEY_2_3 + QUOTA_2_3
+    sites = TwoRooms(form, ["ann"], extra=extra if form == "maildir" else "")
+    main, far = sites.main, sites.far
+    tokens = [f"old{number}" for number in range(11)]
+    for token in tokens:
+        save(sites, main, "ann", token)
+    sites.settle()
+    sites.far_hamailctl("takeover", "--yes").check()
+    expunge(main, "ann", "old1")
+    save(sites, main, "ann", "stranded")
+    expunge(far, "ann", "old2")
+    unlimited = ["-o", "quota_mail_size=unlimited" if is_2_4() else "plugin/quota_max_mail_size=0"]
+    words = [*entering(sites, far), "doveadm", *unlimited * (form == "maildir"), "save", "-u", "ann"]
+    subprocess.run(words, input=mail("large", 30_000), check=True)
+    save(sites, main, "ann", "new1")
+    code, result = merge(sites, "--yes")
+    assert code == 0, result
+    wanted = sorted({*tokens, "stranded", "large", "new1"} - {"old1", "old2"})
+    assert main.tokens("ann") == wanted, main.tokens("ann")
+    assert set_aside(sites, "ann") == ["old1", "old2"]
+    if form == "maildir":
+        assert not any(b"TOKEN" in content for content in files_in(MOUNT).values())
+
+
+@pytest.mark.parametrize("form", ["maildir", "mbox"])
+def test_neither_encryption_nor_limits_nor_mbox_stop_a_merge(form):
+    inside(other_settings, form)

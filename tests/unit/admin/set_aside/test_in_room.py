@@ -87,9 +87,13 @@ def test_an_unreadable_mail_is_returned_and_the_others_are_kept():
     inside(unreadable)
 
 
-def encrypted(keys):
+def make_global_key():
     sh("openssl", "genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256", "-out", "/etc/dovecot/mail.key")
     sh("openssl", "pkey", "-in", "/etc/dovecot/mail.key", "-pubout", "-out", "/etc/dovecot/mail.pub")
+
+
+def encrypted(keys):
+    make_global_key()
     settings = {"global": (GLOBAL_KEY_2_3, GLOBAL_KEY_2_4), "user": (USER_KEYS_2_3, USER_KEYS_2_4)}
     room = Room("sdbox", ["ann"], extra=settings[keys][is_2_4()])
     tokens = room.fill(2)["ann"]
