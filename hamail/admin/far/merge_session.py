@@ -16,7 +16,7 @@ import msgspec
 from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far import changes, modes, protocol, recovery, takeover_marks
 from hamail.admin.far.mail_services import MailServices
-from hamail.admin.far.merge_side import Side
+from hamail.admin.far.merge_side import Side, list_folders
 from hamail.admin.far.protocol import FarDeletions, MailId, SurveyedUser
 from hamail.admin.far.state import FarState, MergeRecord, Mode, remove_file
 from hamail.admin.mail_store.users import User, find_user
@@ -68,6 +68,9 @@ class MergeSession:
         if known is None:
             raise SetupError("it has no such user")
         return Mailbox.live(known, lambda _: None)
+
+    def list_folders(self, name: str) -> dict[str, str]:
+        return list_folders(self._mailbox(name))
 
     @cached_property
     def _marks(self) -> takeover_marks.TakeoverMarks | None:

@@ -9,8 +9,9 @@ from dataclasses import replace
 
 from hamail.admin.backup.mail_import import without_limits
 from hamail.admin.backup.mail_reader import Mail, Mailbox, queries_for
+from hamail.admin.far import dsync
 from hamail.admin.far.protocol import MailId
-from hamail.admin.mail_store.expunges import read_deletions
+from hamail.admin.mail_store.expunges import folder_patterns, read_deletions
 from hamail.admin.mail_store.users import User
 
 WORKING = "hamail-merge-"  # The names of a merge's own folders begin like this. A parking folder's ends with a GUID.
@@ -25,6 +26,12 @@ def working_prefix(user: User) -> str:
 def parking_folders(user: User, names: Iterable[str]) -> list[str]:
     pattern = re.compile(re.escape(working_prefix(user)) + "[0-9a-f]{32}")
     return [name for name in names if pattern.fullmatch(name)]
+
+
+def list_folders(mailbox: Mailbox) -> dict[str, str]:
+    """Return the GUID of each folder by its name. A folder that cannot be opened is an error."""
+    status = [*dsync.doveadm(mailbox.config), "-f", "tab", "mailbox", "status", "-u", mailbox.name, "guid"]
+    return dsync.parse_folders(dsync.run([*status, *folder_patterns(mailbox.user)]))
 
 
 class Side:
@@ -60,7 +67,12 @@ class Side:
 
     def renumber(self, mails: Collection[MailId]) -> None:
         """Give mails new UIDs in their folders."""
-        for query in queries_for(self.locate(mails)):
+        located = self.locate(mails)
+        if located and any(space["mail_driver"] == "mbox" for space in self.mailbox.user.namespaces):
+            self._park(located)  # mbox cannot move a mail within one folder.
+            self.unpark()
+            return
+        for query in queries_for(located):
             self.mailbox.change("move", query[1], *query)
 
     def delete(self, mails: Collection[MailId], folders: Collection[str]) -> None:
@@ -85,11 +97,14 @@ class Side:
         unread = located.keys() - self.read(located).contents.keys()
         deletions = read_deletions(self.mailbox)
         unreadable = [mail for mail in unread if not deletions.covers(*located[mail])]
-        for folder_id in {mail.folder_id for mail in unreadable}:
+        self._park(unreadable)
+        return sorted(located[mail] for mail in unreadable)
+
+    def _park(self, mails: Collection[Mail]) -> None:
+        for folder_id in {mail.folder_id for mail in mails}:
             parking = working_prefix(self.mailbox.user) + folder_id
             self.mailbox.run("mailbox create", parking)  # It may exist already.
-            self.move((mail for mail in unreadable if mail.folder_id == folder_id), parking)
-        return sorted(located[mail] for mail in unreadable)
+            self.move((mail for mail in mails if mail.folder_id == folder_id), parking)
 
     def unpark(self) -> None:
         """Return the parked mails to their folders, including those that an interrupted merge has left."""

@@ -123,8 +123,9 @@ GIVE_QUEUE = Request[[], dict[str, bytes]]("give_queue", answer_bytes_max=512 <<
 DROP_QUEUE = Request[[list[str]], None]("drop_queue", answer_bytes_max=SHORT_BYTES)
 RESUME = Request[[], None]("resume", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
-# A merge sends these for one user at a time. 0.3.0 knows none of them. The first two change nothing.
+# A merge sends these for one user at a time. 0.3.0 knows none of them. The first three change nothing.
 LIST_USERS = Request[[], list[str]]("list_users", limit_s=LONG_S)
+LIST_FOLDERS = Request[[str], dict[str, str]]("list_folders", limit_s=LONG_S)
 DELETIONS = Request[[str, list[MailId], bool], FarDeletions]("deletions", limit_s=LONG_S)
 DELETE = Request[[str, list[MailId], list[str]], None]("delete", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 TAG = Request[[str, list[MailId]], None]("tag", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)

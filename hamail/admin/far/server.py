@@ -58,6 +58,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.ABANDON_MERGE.answered_by(merge.abandon),
         protocol.FORGET_DELETED_FOLDERS.answered_by(merge.forget_deleted_folders),
         protocol.LIST_USERS.answered_by(merge.list_users),
+        protocol.LIST_FOLDERS.answered_by(merge.list_folders),
         protocol.DELETIONS.answered_by(merge.deletions),
         protocol.DELETE.answered_by(merge.delete),
         protocol.TAG.answered_by(merge.tag),

@@ -205,8 +205,12 @@ class UserMerge:
         without_quota = [setting for setting in self._here.mailbox.options if "quota" in setting]
         for setting in (*without_quota, *safety_net.settings_for(self._job.live)):
             guarded.doveadm += ["-o", setting]
+        user = self._job.user
+        left_out = ["-x", f"{working_prefix(user)}*"]
+        for prefix in user.ignored:
+            left_out += ["-x", prefix.removesuffix(user.namespaces[0]["separator"]), "-x", f"{prefix}*"]
         try:
-            guarded.sync("merge", "-f", "-x", f"{working_prefix(self._job.user)}*")
+            guarded.sync("merge", "-f", *left_out)
         finally:
             self._empty_net()
 
@@ -227,8 +231,9 @@ class UserMerge:
 
     def _verify(self, decision: Decision) -> None:
         """The exit code of dsync proves nothing."""
-        theirs = self._sides.their_mails()
-        ours = self._sides.our_mails()
+        foreign = self._comparison.foreign_folders
+        theirs = {mail for mail in self._sides.their_mails() if mail.folder not in foreign}
+        ours = {mail for mail in self._sides.our_mails() if mail.folder not in foreign}
         self._note_losses(ids_of(ours | theirs))
         # A double goes only if both sides agree on both mails. Otherwise each side might drop another one.
         shared = ids_of(theirs) & ids_of(ours)

@@ -11,13 +11,15 @@ from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far import dsync, protocol
 from hamail.admin.far.differences import Decision, Deleted, Listing, decide, one_sided
 from hamail.admin.far.heartbeat import SharedSession
-from hamail.admin.far.merge_side import parking_folders, working_prefix
+from hamail.admin.far.merge_side import list_folders, parking_folders, working_prefix
 from hamail.admin.far.protocol import FarDeletions, MailId
 from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.users import User
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.services.dovecot.uid_reuse_guard import UID_GAP
+from hamail.system.errors import HamailError
 
+FOLDER_OF_MAIL = re.compile(r"(?m)^([^\t\n]+)\t([0-9a-f]{32})\t")
 SAVED = re.compile(r"(?m)^uid=(\d+) date\.saved\.unixtime=(\d+)$")
 
 
@@ -55,6 +57,7 @@ class UserComparison:
         self.is_far_server_old = False  # True once it has turned out to have hamail 0.3.0.
         self.has_parked_here = False
         self.has_parked_there = False
+        self.foreign_folders: set[str] = set()  # The GUIDs of the folders that are not merged, such as lazy_expunge's.
         self.spared: set[str] = set()
         self.former_ids: dict[tuple[str, str], MailId] = {}  # Of the mails that were put back, by folder and GUID.
 
@@ -84,19 +87,37 @@ class UserComparison:
         sides = self._sides
         our_mails = ids_of(sides.our_mails())
         their_mails = ids_of(sides.their_mails())
-        status = [*sides.doveadm, "-f", "tab", "mailbox", "status", "-u", sides.name, *dsync.FOLDERS]
-        ours = dsync.parse_folders(dsync.run(status))
-        theirs = dsync.parse_folders(dsync.run([*sides.far, "folders", sides.name]))
+        ours = list_folders(self._live)
+        theirs = self._far_folders()
         self.has_parked_here |= bool(parking_folders(sides.user, ours))
         self.has_parked_there |= bool(parking_folders(sides.user, theirs))
         return self._listing(our_mails, ours), self._listing(their_mails, theirs)
 
+    def _far_folders(self) -> dict[str, str]:
+        """The gate's list ends at a namespace with a prefix. There, 0.3.0 only shows the folders that have mail."""
+        sides = self._sides
+        folders = dsync.parse_folders(dsync.run([*sides.far, "folders", sides.name]))
+        if not any(space.get("prefix") for space in sides.user.namespaces):
+            return folders
+        try:
+            listed = self._session.ask(protocol.LIST_FOLDERS, sides.name)
+        except UnknownRequest:
+            listed = dict(FOLDER_OF_MAIL.findall(dsync.run([*sides.far, "list", sides.name])))
+        if not all(map(dsync.FOLDER_GUID.fullmatch, listed.values())):
+            raise HamailError("a list of folders cannot be read")
+        return folders | listed
+
     def _listing(self, mails: frozenset[MailId], folders: dict[str, str]) -> Listing:
-        ignored = tuple(self._sides.user.ignored)
-        own = {name: guid for name, guid in folders.items() if not name.startswith(ignored)}
         if not {mail.folder for mail in mails} <= set(folders.values()):
             raise dsync.ChangedMeanwhile("a folder was deleted or replaced while it was listed")
-        return Listing(mails, own)
+        user = self._sides.user
+        own = {}
+        for name, guid in folders.items():
+            if (name + user.namespaces[0].get("separator", "/")).startswith(tuple(user.ignored)):
+                self.foreign_folders.add(guid)
+            else:
+                own[name] = guid
+        return Listing(frozenset(mail for mail in mails if mail.folder not in self.foreign_folders), own)
 
     def _deleted_by_far(self, mails: set[MailId]) -> Deleted:
         known_as = {self.former_ids.get((mail.folder, mail.guid), mail): mail for mail in mails}

@@ -204,6 +204,12 @@ def hashed_guid(guid: str) -> bytes:
     return hashlib.sha1(guid.encode(errors="surrogateescape"), usedforsecurity=False).digest()[-16:]
 
 
+def folder_patterns(user: User) -> list[str]:
+    """Return the patterns for all of a user's own folders. A star stays within one namespace."""
+    prefixes = [space["prefix"] for space in user.namespaces if space.get("prefix")]
+    return ["*", "INBOX", *(f"{prefix}*" for prefix in prefixes)]
+
+
 class Deletions:
     """What clients have deleted in one user's mailbox. Each log is read once, when it is first needed."""
 
@@ -250,7 +256,7 @@ class Deletions:
 
     def _folder_names(self) -> dict[str, str]:
         if self._names is None:
-            listing = self._mailbox.run("mailbox status", "guid", "*").stdout
+            listing = self._mailbox.run("mailbox status", "guid", *folder_patterns(self._mailbox.user)).stdout
             self._names = {guid: name for name, guid in re.findall(r"(?m)^(.*) guid=([0-9a-f]{32})$", listing)}
         return self._names
 

@@ -103,7 +103,7 @@ def make_far_server_old(sites):
     """Let it answer like 0.3.0, which does not know the requests for single users."""
     python = sites.far.path("/usr/lib/hamail/bin/python")
     program = """from hamail.admin.far import server as s; h = s.handlers
-new = 'list_users deletions delete tag park_unreadable unpark abandon_merge'.split()
+new = 'list_users list_folders deletions delete tag park_unreadable unpark abandon_merge'.split()
 s.handlers = lambda *a: [one for one in h(*a) if one.request.name not in new]; s.main()"""
     lines = python.read_text().splitlines()
     old = lines[1].replace('"$@"', f'-c "{program}"')
@@ -366,3 +366,30 @@ def other_settings(form):
 @pytest.mark.parametrize("form", ["maildir", "mbox"])
 def test_neither_encryption_nor_limits_nor_mbox_stop_a_merge(form):
     inside(other_settings, form)
+
+
+PREFIX = "namespace inbox {\n  prefix = INBOX.\n  separator = .\n}\n"
+LAZY_2_3 = "mail_plugins = lazy_expunge\nplugin {\n  lazy_expunge = INBOX.Expunged\n}"
+LAZY_2_4 = "mail_plugins = lazy_expunge\nlazy_expunge_mailbox = INBOX.Expunged"
+
+
+def below_the_inbox():
+    sites = TwoRooms("maildir", ["ann"], extra=PREFIX + (LAZY_2_4 if is_2_4() else LAZY_2_3))
+    main, far = sites.main, sites.far
+    main.doveadm("mailbox", "create", "-u", "ann", "INBOX.Work")
+    for token in ("lostthere", "losthere", "deleted", "kept"):
+        save(sites, main, "ann", token, "INBOX.Work")
+    sites.settle()
+    sites.far_hamailctl("takeover", "--yes").check()
+    far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX.Work", *only("deleted"))
+    lose(far, "ann", "lostthere")
+    lose(main, "ann", "losthere")
+    save(sites, far, "ann", "new")
+    code, result = merge(sites, "--yes")
+    assert code == 0, result
+    assert main.tokens("ann", "mailbox", "INBOX.Work") == ["kept", "losthere", "lostthere"]
+    assert main.tokens("ann", "mailbox", "INBOX") == ["new"] and set_aside(sites, "ann") == ["deleted"]
+
+
+def test_folders_below_the_inbox_are_merged_beside_lazy_expunge():
+    inside(below_the_inbox)
