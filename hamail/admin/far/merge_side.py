@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from hamail.admin.backup.mail_import import without_limits
-from hamail.admin.backup.mail_reader import Mail, Mailbox, queries_for
+from hamail.admin.backup.mail_reader import Mail, Mailbox, is_2_3, queries_for
 from hamail.admin.far import dsync
 from hamail.admin.far.protocol import MailId
 from hamail.admin.mail_store.expunges import folder_patterns, read_deletions
@@ -16,6 +16,9 @@ from hamail.admin.mail_store.users import User
 
 WORKING = "hamail-merge-"  # The names of a merge's own folders begin like this. A parking folder's ends with a GUID.
 TAG = "HamailMerge"  # A keyword, by which dsync fetches only the mails that are about to be deleted.
+# A site's own lazy_expunge would keep each mail that only gets a new UID.
+NO_LAZY_EXPUNGE_2_3 = "plugin/lazy_expunge="
+NO_LAZY_EXPUNGE_2_4 = "lazy_expunge_mailbox="
 READINGS = 2  # Dovecot repairs some damage when it first meets it.
 
 
@@ -36,7 +39,9 @@ def list_folders(mailbox: Mailbox) -> dict[str, str]:
 
 class Side:
     def __init__(self, mailbox: Mailbox) -> None:
-        self.mailbox = without_limits(mailbox)
+        unlimited = without_limits(mailbox)
+        direct = NO_LAZY_EXPUNGE_2_3 if is_2_3() else NO_LAZY_EXPUNGE_2_4
+        self.mailbox = replace(unlimited, options=(*unlimited.options, direct))
 
     def locate(self, mails: Collection[MailId]) -> dict[Mail, MailId]:
         """Leave out the mails whose folders are gone."""

@@ -106,12 +106,15 @@ def _copy_folder(store: Store, source: Mailbox, mails: list[Mail], kept: Mailbox
     """The mails arrive in a folder `draft_name`, which is then renamed. They stay there if mdbox rejects the name."""
     folder = mails[0].folder
     subfolder = "" if folder == "INBOX" else f".{draft_name}"
+    space = kept.user.namespaces[0]
+    prefix = space.get("prefix", "")
+    parent = prefix.removesuffix(space["separator"]) if subfolder else ""
     with scratch_folder(store.mounts, space_for(source.contents[mail].size for mail in mails)) as scratch:
         export_folder(source, mails, scratch / "maildir" / subfolder)
         with handed_over(scratch / "maildir", source.user) as maildir:
-            kept.run("import", f"maildir:{maildir}", "", "all")  # The comparison finds what has not arrived.
+            kept.run("import", f"maildir:{maildir}", parent, "all")  # The comparison finds what has not arrived.
     if subfolder:
-        kept.run("mailbox rename", kept.user.namespaces[0].get("prefix", "") + draft_name, folder)
+        kept.run("mailbox rename", prefix + draft_name, folder)
 
 
 def _not_arrived(source: Mailbox, mails: Collection[Mail], kept: Mailbox) -> list[Mail]:

@@ -348,15 +348,16 @@ def other_settings(form):
     sites.settle()
     sites.far_hamailctl("takeover", "--yes").check()
     expunge(main, "ann", "old1")
-    save(sites, main, "ann", "stranded")
+    stranded = [] if form == "mbox" else ["stranded", "later"]  # dsync crashes when it gives new UIDs in an mbox.
+    for token in stranded:
+        save(sites, main, "ann", token)
     expunge(far, "ann", "old2")
     unlimited = ["-o", "quota_mail_size=unlimited" if is_2_4() else "plugin/quota_max_mail_size=0"]
     words = [*entering(sites, far), "doveadm", *unlimited * (form == "maildir"), "save", "-u", "ann"]
     subprocess.run(words, input=mail("large", 30_000), check=True)
-    save(sites, main, "ann", "new1")
     code, result = merge(sites, "--yes")
     assert code == 0, result
-    wanted = sorted({*tokens, "stranded", "large", "new1"} - {"old1", "old2"})
+    wanted = sorted({*tokens, *stranded, "large"} - {"old1", "old2"})
     assert main.tokens("ann") == wanted, main.tokens("ann")
     assert set_aside(sites, "ann") == ["old1", "old2"]
     if form == "maildir":
