@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hamail.admin.far import modes, names, recovery, takeover_test
 from hamail.admin.far.document import FarDocument
+from hamail.admin.far.mirror import inventory
 from hamail.admin.far.readiness.messages import Readiness
 from hamail.admin.far.state import FarState, Mode, remove_file, write_file
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
@@ -36,6 +37,7 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
         super().__init__(context)
         self._force = force
         self._test = Readiness()
+        self._losses: list[str] = []
         self._behind: list[str] = []
         self._state = FarState(self.machine)
         self._warnings: list[str] = []
@@ -54,6 +56,8 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             )
         if self._record.facts.merge_running:
             warnings.append("The main site is merging just now, and a takeover ends that merge.")
+        if self._state.mode is Mode.COPY:
+            self._losses = inventory.losses(self._state)
         steps = []
         if self._state.mode is Mode.COPY and not self._force:
             steps.append(Step("Rehearsing it", self._rehearse, changes=False))
@@ -64,7 +68,7 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             Step("Pointing the names here", self._point_names_here),
         ]
         question = f"Serve {self._plan.group.name} here, until the main site merges both sides?"
-        return Plan(steps=steps, warnings=warnings, question=question)
+        return Plan(steps=steps, warnings=[*warnings, *self._losses], question=question)
 
     def _rehearse(self) -> None:
         with self._state.locked():
@@ -143,7 +147,7 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             group=plan.group.name,
             server=plan.server,
             names=moved,
-            warnings=self._warnings,
+            warnings=[*self._losses, *self._warnings],
             far=self._record.facts,
             failures=self._test.failures,
             delivered_to="".join(self._test.delivered),
