@@ -6,7 +6,7 @@ They first go into an empty mailbox of their own. From a far server with hamail 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 
-from hamail.admin.backup.mail_reader import Mailbox, first_error, is_2_3
+from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.backup.missing_mail import MissingMail
 from hamail.admin.far import dsync, protocol
 from hamail.admin.far.heartbeat import SharedSession
@@ -16,7 +16,6 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.set_aside.keeping import receiving
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
-from hamail.system import programs
 from hamail.system.errors import HamailError
 
 REASON = "copies merge"
@@ -59,7 +58,7 @@ class FarMail:
             only_tagged = ("-O", TAG)
         with receiving(self._store, self._live.name, self._live.user, REASON, self._live.progress) as box:
             for folder_guid in {mail.folder for mail in mails}:
-                self._pull(box, "-g", folder_guid, *only_tagged)
+                self._sides.fetch_folder("merge", box, folder_guid, *only_tagged)
             pulled = {}
             for mail, guid in box.guids().items():
                 pulled[MailId(mail.folder_id, mail.uid, guid.decode(errors="replace"))] = mail
@@ -68,14 +67,3 @@ class FarMail:
             Side(box).expunge(pulled[mail] for mail in pulled.keys() - set(mails))
             box.change("flags remove", TAG, "all")
             yield box
-
-    def _pull(self, box: Mailbox, *options: str) -> None:
-        words = ["doveadm", "-c", box.config, *dsync.ONLY_MAILBOXES, "backup", "-R", "-T", dsync.STALL_S, *options]
-        if not is_2_3():
-            words.append("--no-userdb-lookup")
-        for namespace in box.user.namespaces:
-            words += ["-n", namespace.get("prefix", "")]
-        environment = {**programs.CLEAN_ENVIRONMENT, **box.environment}
-        done = programs.run([*words, *self._sides.far, "merge", self._live.name], None, env=environment, cwd="/")
-        if done.code:
-            raise HamailError(harmless(first_error(done.stderr, done.code), dsync.ERROR_CHARACTERS))

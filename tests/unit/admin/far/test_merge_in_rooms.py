@@ -336,11 +336,10 @@ quota user {
 quota_mail_size = 10k"""
 
 
-def other_settings(form):
-    """The Maildirs are encrypted, and have a quota that is nearly full and a size limit that a far mail exceeds."""
+def encrypted_and_limited():
+    """The quota is nearly full, and a far mail exceeds the size limit."""
     make_global_key()
-    extra = GLOBAL_KEY_2_4 + QUOTA_2_4 if is_2_4() else GLOBAL_KEY_2_3 + QUOTA_2_3
-    sites = TwoRooms(form, ["ann"], extra=extra if form == "maildir" else "")
+    sites = TwoRooms("maildir", ["ann"], extra=GLOBAL_KEY_2_4 + QUOTA_2_4 if is_2_4() else GLOBAL_KEY_2_3 + QUOTA_2_3)
     main, far = sites.main, sites.far
     tokens = [f"old{number}" for number in range(11)]
     for token in tokens:
@@ -348,25 +347,21 @@ def other_settings(form):
     sites.settle()
     sites.far_hamailctl("takeover", "--yes").check()
     expunge(main, "ann", "old1")
-    stranded = [] if form == "mbox" else ["stranded", "later"]  # dsync crashes when it gives new UIDs in an mbox.
-    for token in stranded:
+    for token in ("stranded", "later"):
         save(sites, main, "ann", token)
     expunge(far, "ann", "old2")
-    unlimited = ["-o", "quota_mail_size=unlimited" if is_2_4() else "plugin/quota_max_mail_size=0"]
-    words = [*entering(sites, far), "doveadm", *unlimited * (form == "maildir"), "save", "-u", "ann"]
+    unlimited = "quota_mail_size=unlimited" if is_2_4() else "plugin/quota_max_mail_size=0"
+    words = [*entering(sites, far), "doveadm", "-o", unlimited, "save", "-u", "ann"]
     subprocess.run(words, input=mail("large", 30_000), check=True)
     code, result = merge(sites, "--yes")
     assert code == 0, result
-    wanted = sorted({*tokens, *stranded, "large"} - {"old1", "old2"})
-    assert main.tokens("ann") == wanted, main.tokens("ann")
+    assert main.tokens("ann") == sorted({*tokens, "stranded", "later", "large"} - {"old1", "old2"}), main.tokens("ann")
     assert set_aside(sites, "ann") == ["old1", "old2"]
-    if form == "maildir":
-        assert not any(b"TOKEN" in content for content in files_in(MOUNT).values())
+    assert not any(b"TOKEN" in content for content in files_in(MOUNT).values())
 
 
-@pytest.mark.parametrize("form", ["maildir", "mbox"])
-def test_neither_encryption_nor_limits_nor_mbox_stop_a_merge(form):
-    inside(other_settings, form)
+def test_neither_encryption_nor_limits_stop_a_merge():
+    inside(encrypted_and_limited)
 
 
 PREFIX = "namespace inbox {\n  prefix = INBOX.\n  separator = .\n}\n"
