@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from hamail.services.far.agent import FAR_PLAN
+from tests.histories import quick_python
 from tests.histories.clients import MailProgram
 from tests.histories.damage import empty_folder
 from tests.histories.ledger import MAIN
@@ -23,6 +24,7 @@ class World(TwoRooms):
     def __init__(self, form: str):
         super().__init__(form, USERS, extra=SETTINGS)
         self.name = f"{form} with Dovecot {'2.4' if is_2_4() else '2.3'}"
+        quick_python.start(self.far)
         self._cluster_state = self.cluster.cluster_state
         self._folders = (MOUNT, REPOSITORY, FAR_DISK / "mail", self.far.path(FAR_PLAN.parent))
         FIRST_STATE.mkdir()
