@@ -20,6 +20,7 @@ def run(app: App, groups: tuple[str, ...], *, force: bool, dry_run: bool, yes: b
     for name in groups:
         app.require_known("group", name, [plan.group.name])
     shown = far_copy.show_here(app)
+    app.warn(shown.far.failing if shown.far else [])
     make = partial(FarTakeover, force=force)
     if dry_run:
         show_plan(app, make)
