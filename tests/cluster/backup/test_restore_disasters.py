@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.backup import repository as repository_module
+from hamail.admin.backup import connection
 from hamail.admin.backup.repository import Repository
 from tests.cluster.backup.restored_pair import Site, check, damage, follow, mails_of, pair, sending
 from tests.cluster.backups import PASSWORD
+from tests.lab.ordinary import until
 from tests.unit.admin.backup.spoil import spoil
 
 
@@ -26,10 +27,15 @@ def test_mail_that_is_acknowledged_during_a_restore_stays(site: Site) -> None:
     check(site, site.saved, "", uid)
 
 
+def has_failed_everywhere(group: dict) -> bool:
+    return group.get("phase") == "idle" and not any(node["eligible"] for node in group["candidates"])
+
+
 def test_an_emptied_disk_is_restored(site: Site) -> None:
     node = site.active
     uid = site.deliver("wiped")
     node.run("rm -rf /srv/mail/*")
+    until(lambda: has_failed_everywhere(site.group()), "mail can start nowhere")
     site.newer.clear()
     with sending(site):
         follow(node, "Restore everything")
@@ -52,15 +58,15 @@ def test_a_new_file_system_is_restored(site: Site) -> None:
 
 
 def test_a_damaged_repository_costs_no_mail_and_is_repaired(site: Site, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(repository_module, "CACHE", tmp_path)
+    monkeypatch.setattr(connection, "CACHE", tmp_path)
     node = site.active
     repository = Repository({"RESTIC_REPOSITORY": str(site.server.folder / "backup"), "RESTIC_PASSWORD": PASSWORD})
     uid = damage(site)
     site.ctl("restore --all --yes")
     site.ctl("backup run")
     backup = repository.backups()[-1]
-    newer = node.run("grep -rl --exclude='dovecot*' 'Subject: newer' /srv/mail/.hamail-backup/").stdout.strip()
-    spoil(repository, backup, Path(newer))
+    file = node.run("grep -rl --exclude='dovecot*' 'Subject: newer' /srv/mail/*").stdout.strip()
+    spoil(repository, backup, repository.manifest(backup).in_backup(file))
     with sending(site):
         follow(node, "A damaged backup")
     check(site, site.saved, "", uid)
