@@ -9,7 +9,7 @@ IN_SITES = $(if $(SITES),--sites $(SITES))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all release-test unit-test model cluster-test profiles bench-migration bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all release-test unit-test model cluster-test profiles bench-migration histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -63,6 +63,10 @@ profiles: packages venv ## ordinary mail servers become pairs and go back (PROFI
 
 bench-migration: packages venv ## time and outage while a running server becomes a pair (GB=10 LUN_GB=15.5)
 	@$(BIN)/python -m tests.profiles.bench --gb $(or $(GB),10) $(if $(LUN_GB),--lun-gb $(LUN_GB))
+
+histories: venv ## random histories of users, damage and restores, checked by a ledger (COUNT=300 FIRST=0 JOBS=2; FAULT=name: without that safeguard)
+	@tools/setup.sh packages tests lab
+	@$(BIN)/python -m tests.histories $(if $(COUNT),--count $(COUNT)) $(if $(FIRST),--first $(FIRST)) $(if $(JOBS),--jobs $(JOBS)) $(if $(FAULT),--fault $(FAULT))
 
 bench-backup: packages venv ## the cost of an hourly backup (MAILS="50000 500000")
 	@$(BIN)/python -m tests.unit.admin.backup.bench $(or $(MAILS),50000)

@@ -1,28 +1,24 @@
 """Plays many random histories: python -m tests.histories --count 300"""
 
 import os
+import shutil
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import click
 
 from tests import ROOT
-from tests.histories import rooms
+from tests.histories import faults, rooms
 from tests.unit.admin.backup import room
 
 FOLDER = ROOT / "build/histories"
-SUITES = ("", "trixie")  # The first stands for this machine's own Dovecot and restic.
 BATCH = 10
-
-
-def suite_of(seed: int) -> str:
-    return SUITES[seed // len(rooms.FORMS) % len(SUITES)]
 
 
 def batches_of(seeds: list[int]) -> list[list[int]]:
     by_world = defaultdict(list)
     for seed in seeds:
-        by_world[suite_of(seed), rooms.form_of(seed)].append(seed)
+        by_world[rooms.suite_of(seed), rooms.form_of(seed)].append(seed)
     batches = []
     for same in by_world.values():
         batches += [same[first : first + BATCH] for first in range(0, len(same), BATCH)]
@@ -33,14 +29,16 @@ def batches_of(seeds: list[int]) -> list[list[int]]:
 @click.option("--count", default=300, help="The number of histories.")
 @click.option("--first", default=0, help="The first seed. A seed also chooses the mail format and Debian's release.")
 @click.option("--jobs", default=os.cpu_count(), help="How many histories are played at once.")
-@click.option("--fault", default="", help="Remove this fix from hamail first.")
+@click.option("--fault", type=click.Choice(list(faults.FAULTS)), help="Take this safeguard away first.")
 @click.argument("seeds", type=int, nargs=-1)
-def main(count: int, first: int, jobs: int, fault: str, seeds: tuple[int, ...]) -> None:
+def main(count: int, first: int, jobs: int, fault: str | None, seeds: tuple[int, ...]) -> None:
     """Play random histories of mail, or those of these SEEDS. The log of each violation goes to build/histories."""
-    FOLDER.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(FOLDER, ignore_errors=True)
+    FOLDER.mkdir(parents=True)
 
     def play(batch: list[int]) -> list[dict]:
-        return room.inside(rooms.play_seeds, batch, str(FOLDER), fault, suite=suite_of(batch[0]), timeout_s=7200)
+        suite = rooms.suite_of(batch[0])
+        return room.inside(rooms.play_seeds, batch, str(FOLDER), fault or "", suite=suite, timeout_s=7200)
 
     with ThreadPoolExecutor(jobs) as pool:
         played = pool.map(play, batches_of(list(seeds or range(first, first + count))))

@@ -9,10 +9,15 @@ from tests.histories import faults, machine
 from tests.histories.world import World
 
 FORMS = ("maildir", "mdbox", "sdbox")
+SUITES = ("", "trixie")  # The first stands for this machine's own Dovecot and restic.
 
 
 def form_of(seed: int) -> str:
     return FORMS[seed % len(FORMS)]
+
+
+def suite_of(seed: int) -> str:
+    return SUITES[seed // len(FORMS) % len(SUITES)]
 
 
 def play_seeds(seeds: list[int], folder: str, fault: str = "") -> list[dict]:

@@ -1,0 +1,51 @@
+"""A short run with fixed seeds, and the proof that the ledger notices each kind of loss."""
+
+import pytest
+
+from tests.histories import faults, rooms
+from tests.unit.admin.backup.room import inside
+
+SEEDS = range(6)  # These cover each mail format with each of Debian's releases.
+
+
+def deliver(user):
+    return ("deliver", {"user": user, "folder": "INBOX", "stray": False})
+
+
+def lose_file(site):
+    return ("lose_files", {"site": site, "user": "ann", "kind": "a file", "pick": 0})
+
+
+BACK_UP = ("back_up", {"tested": False, "kill_at": None})
+RESTORE_ALL = ("restore_all", {"pick": 0, "exact": False, "kill_at": None})
+COPY = ("copy", {"limit_s": None})
+CHANGE_SITES = ("change_sites", {"kill_at": None})
+FLIP_BITS = [("flip_bits", {"pick": pick, "count": 1}) for pick in (0, 5)]
+# For each fault, the shortest history that shows it, and the rule that is then broken.
+SCRIPTS = {
+    "newer-mail-is-left-behind": ([BACK_UP, deliver("ann"), RESTORE_ALL], "missing"),
+    "damage-stops-a-restore": ([BACK_UP, *FLIP_BITS, lose_file("main"), RESTORE_ALL], "not restored"),
+    "a-merge-follows-losses": ([lose_file("far"), CHANGE_SITES, CHANGE_SITES], "missing"),
+    "the-copier-follows-losses": ([lose_file("main"), COPY], "not restored"),
+    "far-files-are-not-watched": ([lose_file("far"), COPY], "false green"),
+    "uids-are-not-raised": ([deliver("ann"), CHANGE_SITES, deliver("ann")], "UID reused"),
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_history_breaks_no_rule(seed):
+    (outcome,) = inside(rooms.play_seeds, [seed], "", suite=rooms.suite_of(seed), timeout_s=1800)
+    assert not outcome["rule"], outcome["log"]
+    assert len(outcome["steps"]) >= 20
+
+
+def test_the_shortest_histories_break_no_rule():
+    for outcome in inside(rooms.play_scripts, "maildir", [steps for steps, _ in SCRIPTS.values()]):
+        assert not outcome["rule"], outcome["log"]
+
+
+@pytest.mark.parametrize("fault", faults.FAULTS)
+def test_the_ledger_notices_when_a_safeguard_is_missing(fault):
+    steps, rule = SCRIPTS[fault]
+    (outcome,) = inside(rooms.play_scripts, "maildir", [steps], fault)
+    assert outcome["rule"] == rule, outcome["log"]
