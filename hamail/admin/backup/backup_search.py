@@ -6,7 +6,7 @@ backups is skipped if the UIDs at its two ends show that nothing can have been d
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -126,7 +126,7 @@ class BackupSearch:
         guids = {file: file.guid for file in all_files if file.is_maildir_mail}
         # A mail is gone from a folder if no newer backup has it there, with whatever flags.
         places = {file: (_maildir_of(file), file.identity) for file in guids if _maildir_of(file) in chosen}
-        seen = set()
+        seen: set[Hashable] = set()
         views = []
         for position, listing in enumerate(listings):
             mails = listing.files & guids.keys()

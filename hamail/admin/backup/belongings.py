@@ -1,7 +1,7 @@
 """Brings back what a mailbox has beside its mail: empty folders, subscriptions and ACLs. It overwrites nothing."""
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -87,24 +87,25 @@ class Belongings:
             self.rights[name] = rights
 
     def restore(self) -> list[str]:
-        """Return a sentence for each thing that could not be restored."""
-        problems = []
-        for mailbox, command, name, *more in self._commands():
-            done = mailbox.run(command, name, *more)
-            # A client or a delivery may have created a folder meanwhile.
-            if done.code and not (command == "mailbox create" and name in mailbox.folders()):
-                problems.append(f"doveadm {command} failed for {name!r}: {first_error(done.stderr, done.code)}")
-        return problems
+        """Return a sentence for each thing that could not be restored.
 
-    def _commands(self) -> Iterator[tuple[Mailbox, str, str, *tuple[str, ...]]]:
-        """All folders are created first, because a new folder would inherit the ACL of its parent."""
+        All folders are created first, because a new folder would inherit the ACL of its parent.
+        """
+        problems = []
         for name in sorted(self.folders):
-            yield self._live, "mailbox create", name
+            problem = _run(self._live, "mailbox create", name)
+            if problem and name not in self._live.folders():  # A client or a delivery may have created it meanwhile.
+                problems.append(problem)
         for name, rights in self.rights.items():
-            for who, granted in rights.items():
-                yield self._with_acls, "acl set", name, who, *granted
-        for name in sorted(self.subscriptions):
-            yield self._live, "mailbox subscribe", name
+            problems += [_run(self._with_acls, "acl set", name, who, *granted) for who, granted in rights.items()]
+        problems += [_run(self._live, "mailbox subscribe", name) for name in sorted(self.subscriptions)]
+        return list(filter(None, problems))
+
+
+def _run(mailbox: Mailbox, command: str, folder: str, *more: str) -> str:
+    """Return why a command has failed, or ""."""
+    done = mailbox.run(command, folder, *more)
+    return f"doveadm {command} failed for {folder!r}: {first_error(done.stderr, done.code)}" if done.code else ""
 
 
 def _rights_in(mailbox: Mailbox, folder: str) -> dict[str, list[str]]:

@@ -44,13 +44,11 @@ def quota_shortage(live: Mailbox, sizes: Sequence[int]) -> str:
     for kind, used, limit in re.findall(r"(?i)type=(STORAGE|MESSAGE) value=(\d+) limit=(\d+)", quotas):
         free = max(0, int(limit) - int(used))
         needed_bytes = round(sum(sizes) * QUOTA_FACTOR)
+        has_room = f"the quota of {live.name} has room for"
         if kind == "STORAGE" and needed_bytes > free * 1024:
-            room, needed = format_bytes(free * 1024), format_bytes(needed_bytes)
-        elif kind == "MESSAGE" and len(sizes) > free:
-            room, needed = f"{free:,} mails", f"{len(sizes):,} mails"
-        else:
-            continue
-        return f"the quota of {live.name} has room for {room}, and {needed} are missing"
+            return f"{has_room} {format_bytes(free * 1024)}, and {format_bytes(needed_bytes)} are missing"
+        if kind == "MESSAGE" and len(sizes) > free:
+            return f"{has_room} {free:,} mails, and {len(sizes):,} are missing"
     return ""
 
 

@@ -225,7 +225,8 @@ class MailboxRestore:
         for found in self._finder.found:
             comparison = found.comparison
             # The first has all wanted mail. A later one has only what is gone, and other copies of that.
-            for mail in comparison.wanted if found is self._finder.found[0] else comparison.absent:
+            counted = comparison.wanted if found is self._finder.found[0] else comparison.absent
+            for mail in counted:
                 plan = plans.setdefault(mail.folder, FolderPlan(folder=mail.folder))
                 plan.mails += 1
                 if mail in comparison.missing:

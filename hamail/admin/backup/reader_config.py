@@ -146,7 +146,7 @@ class ReaderConfig:
         for number, prefix in enumerate(sorted(set(self._user.ignored))):
             separator = self._user.namespaces[0]["separator"]
             if prefix.endswith(separator) and not prefix.startswith(taken):
-                space = {"prefix": prefix, "separator": separator, "list": "no", "subscriptions": "no"}
+                space = {"prefix": prefix, "separator": separator, "list": "children", "subscriptions": "no"}
                 space |= {"mail_driver": "mdbox", "mail_path": f"{self._home}/foreign{number}"}
                 lines += _namespace(f"foreign{number}", space)
         return lines

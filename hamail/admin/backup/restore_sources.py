@@ -63,7 +63,8 @@ class Sources:
         """Raises HamailError."""
         self._repository = repository
         request = self._request
-        cluster, group = self.store.cluster, self.store.group.name
+        cluster = self.store.cluster
+        group = self.store.group.name
         if self.is_search:
             self._choose_range(repository.backups(cluster, group))
         else:

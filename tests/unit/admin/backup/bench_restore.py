@@ -71,6 +71,8 @@ def search(form: str, mails: int, backups: int) -> None:
             save(room, "INBOX", f"new{number}", size=10_000)
             back_up(room.store, room.repository())
             expunge(room, "INBOX", "uid", str(number + 1))
+    with measured("opening the key once"):  # restic gives a weaker key to a repository that a busy machine creates.
+        room.repository().identity()
     in_folder = mails // len(FOLDERS)
     for folder, expected in (("Projects", in_folder), ("", in_folder + backups)):
         what = f"{form}, searching {backups} backups of {mails} mails for {folder or 'everything'}"

@@ -135,6 +135,23 @@ def test_only_what_is_missing_comes_back_with_its_flags_and_only_once(form):
     inside(losses, form)
 
 
+def lost_but_for_its_indexes(form):
+    room = Room(form, users=["ann"], apart=True)
+    tokens = room.fill(10)["ann"]
+    back_up_room(room)
+    shutil.rmtree(room.home("ann") / "mail")
+    save(room, "INBOX", "newer")
+    back_up(room.store, room.repository())
+    assert restore(room, since_ms=0) == 10
+    assert room.tokens("ann") == sorted([*tokens, "newer"])
+    assert room.tokens("ann", "mailbox", "INBOX") == sorted([*tokens[::5], "newer"])
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_mailbox_is_lost_even_if_its_indexes_have_survived(form):
+    inside(lost_but_for_its_indexes, form)
+
+
 def other_mailbox():
     room = Room("maildir", users=("ann", "b%ob"))
     tokens = room.fill(10)
@@ -316,6 +333,9 @@ def encrypted(form):
     back_up_room(room)
     expunge(room, "INBOX")
     assert [restore(room), restore(room)] == [1, 0]
+    expunge(room, "*")
+    back_up_room(room)
+    assert restore(room, since_ms=0) == 1
     assert (room.tokens("ann"), stored_in_the_clear()) == (["secret"], False)
 
 
