@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.admin.backup.backup_files import CALLS_AT_ONCE, File, FileCache, Listing, list_files
+from hamail.admin.backup.empty_folders import with_empty_folders
 from hamail.admin.backup.mail_reader import Folder, Mail
 from hamail.admin.backup.repository import Backup, Repository
 from hamail.admin.backup.saved_mail import Layout, Origin, SavedMail
@@ -59,7 +60,8 @@ class BackupSearch:
         folders = self.layout.mail_folders
         for listing in list_files(self._repository, backups, self._paths, self.layout.progress):
             if listing.is_damaged or any(file.path.startswith(folders) for file in listing.files):
-                self.listings.append(listing)
+                files = with_empty_folders(listing.files, self.layout.user, self.layout.manifest)
+                self.listings.append(listing._replace(files=files))
             else:
                 without.append(listing.backup)
         if self.listings:

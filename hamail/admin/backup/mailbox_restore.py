@@ -147,8 +147,9 @@ class MailboxRestore:
         reason = f"{place} no mail of {self.owner.name}"
         if finder.folder_names:
             reason += f" in a folder {request.folder!r}{self._folder_hint()}"
-        for found in finder.found[:1]:
-            reason += f": {found.saved.listing_error}" if found.saved.listing_error else ""
+        errors = [found.saved.listing_error for found in finder.found if found.saved.listing_error]
+        if errors:
+            reason += f": {errors[0]}"
         command = self._sources.search_command(request)
         hint = f"To search the older backups and the set-aside mail, run: {command}" if command else OLDER
         error = NothingSaved(reason, hint, tuple(filter(None, (self._sources.problem, *self._warnings))))

@@ -263,24 +263,22 @@ class MissingMail:
 
     def lost(self) -> list[LostMail]:
         """Name the wanted mails that cannot be read, and after `add` also those that have not arrived."""
-        intact = set(self.live_guids.values())
+        intact: set[bytes | Mail] = {*self.live_guids, *self.live_guids.values()}
         for comparison in self.comparisons:
-            intact.update(guid for mail, guid in comparison.guids.items() if mail in comparison.saved.contents)
-        intact.discard(b"")
+            for mail in comparison.guids.keys() & comparison.saved.contents.keys():
+                intact.update((mail, comparison.guids[mail]))
         lost: dict[object, LostMail] = {}
         for comparison in self.comparisons:
             for key, mail in self._lost_in(comparison, intact):
                 lost.setdefault(key, mail)
         return list(lost.values())
 
-    def _lost_in(self, comparison: Comparison, intact: set[bytes]) -> Iterator[tuple[object, LostMail]]:
+    def _lost_in(self, comparison: Comparison, intact: set[bytes | Mail]) -> Iterator[tuple[object, LostMail]]:
         """Each mail comes with a key that is the same in all saved mailboxes."""
         user = comparison.saved.name
         reasons = {}
         for mail in comparison.unreadable:
-            guid = comparison.guids[mail]
-            is_live = guid in intact if guid else mail in self.live_guids
-            if not is_live:
+            if (comparison.guids[mail] or mail) not in intact:  # The GUID may have been lost with the mail.
                 reasons[mail] = "the saved mail is damaged"
         for mail in comparison.missing & comparison.errors.keys():
             reasons[mail] = comparison.errors[mail] or "it has not arrived, or was deleted at once"

@@ -3,11 +3,15 @@
 import shlex
 import shutil
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
 from hamail.admin.backup import backup_files, mailbox_restore
+from hamail.admin.backup.backup_files import File
 from hamail.admin.backup.belongings import Standing
+from hamail.admin.backup.empty_folders import with_empty_folders
+from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.restore_user import Request, RestoreSeveral
 from tests.unit.admin.backup.fake_dovecot import folder_path
 from tests.unit.admin.backup.pair import REFUSED, exit_code, failure_of
@@ -199,3 +203,16 @@ def test_several_mailboxes_get_no_more_than_their_plan_has_shown(pair):
 def test_a_near_miss_is_refused_with_the_name_that_was_meant(pair, request_, meant):
     pair.back_up()
     assert repr(meant) in failure_of(lambda: restore(pair, **request_)).reason
+
+
+def test_the_empty_folders_that_an_old_restic_does_not_list_are_added():
+    spaces = [
+        {"mail_driver": "maildir", "mail_path": "/a"},
+        {"mail_driver": "mdbox", "mail_path": "/b", "mail_index_path": "/i"},
+    ]
+    folders = ("/a", "/a/new", "/b/mailboxes")
+    listed = frozenset(File(path, "dir", uid=7) for path in folders)
+    listed |= {File("/i/mailboxes/Work/dovecot.index.log", "file")}
+    complete = with_empty_folders(listed, Mock(namespaces=spaces), Manifest(cluster="", group="", mounts=[]))
+    expected = ("/a/cur", "/a/tmp", "/b/mailboxes/Work", "/b/mailboxes/Work/dbox-Mails")
+    assert complete - listed == {File(path, "dir", uid=7) for path in expected}

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 from collections import Counter
 from pathlib import Path
 from unittest.mock import patch
@@ -14,7 +15,7 @@ from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.mail_store.users import find_user
 from hamail.admin.procedure import runner
 from hamail.admin.set_aside.keeping import keep_mails
-from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, Room, inside, is_2_4, quiet
+from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, Room, inside, is_2_4, mail, quiet
 from tests.unit.admin.backup.room_commands import RoomNode
 from tests.unit.admin.backup.spoil import spoil
 from tests.unit.admin.backup.test_restore_user import back_up_room, details, expunge, new_procedure, save, save_home
@@ -88,6 +89,7 @@ def search(form):
     node = RoomNode(room)
     tokens = room.fill(10)["ann"]
     ids = []
+    (MOUNT / "home/aaron").mkdir()  # After one empty folder, restic 0.14 lists no other.
 
     def back_up(times=1):
         for _ in range(times):
@@ -117,7 +119,7 @@ def search(form):
     assert [plan["moved"] for plan in moved["folders"]] == [{"Trash/Archive": 2}]
     show(node, "ann", "--since", "last week")
     found = restore(node, "ann", "--since", "last week", "--folder", "Projects", "--in-place")
-    assert last_seen(found) == {"Projects": [(ids[2], 3)], "Projects/Größe": [(ids[2], 1)]}
+    assert last_seen(found) == {"Projects": [(ids[2], 3)], "Projects/Größe": [(ids[2], 1)]}, found
     assert [row for row in details(room) if "Label1" in row[1]] == projects
     assert room.tokens("ann", "mailbox", "Projects/Größe") == ["brief"]
     rest = restore(node, *nothing["search_command"].split()[2:])
@@ -173,12 +175,13 @@ def lost_mailboxes(form):
     room = Room(form, users=users, extra=SHARING_2_4 if is_2_4() else SHARING_2_3)
     node = RoomNode(room)
     tokens = room.fill(5)
-    write_as_user(MOUNT / "home/public/dovecot-acl", "anyone lrwstipek\n")
-    for part in ("cur", "new", "tmp"):
+    for part in ("", "cur", "new", "tmp"):
         (MOUNT / "home/public" / part).mkdir()
         os.chown(MOUNT / "home/public" / part, UID, UID)
-    save(room, "Public/News", "news", user=ann)
-    save(room, "Public", "top", user=ann)
+    no_acls = ("-o", "acl_ignore=yes" if is_2_4() else "plugin/acl=")
+    room.doveadm(*no_acls, "mailbox", "create", "-u", ann, "Public/News")
+    for folder, token in (("Public", "top"), ("Public/News", "news")):
+        subprocess.run(["doveadm", *no_acls, "save", "-u", ann, "-m", folder], input=mail(token), check=True)
     room.doveadm("acl", "set", "-u", ann, "Public/News", "anyone", "lookup", "read")
     room.doveadm("mailbox", "create", "-s", "-u", ann, "Empty")
     room.doveadm("mailbox", "subscribe", "-u", ann, "Projects", "Public/News")
@@ -191,7 +194,7 @@ def lost_mailboxes(form):
     back_up_room(room)
     for folder in (room.home(ann), room.home(bob), MOUNT / "home/public/.News"):
         shutil.rmtree(folder)
-    expunge(room, "Public", user=ann)
+    room.doveadm(*no_acls, "expunge", "-u", ann, "mailbox", "Public", "all")
     for user in (ann, bob):
         save_home(room, user)
         save(room, "INBOX", "newer", user=user)
@@ -209,8 +212,9 @@ def lost_mailboxes(form):
     assert scripts == {"main.sieve": "discard;", "main-restored.sieve": "keep;"}
     assert (room.home(bob) / ".dovecot.sieve").read_text() == "keep;"
     assert eve in settings_of(room, bob)[0][0]
-    assert [room.tokens(eve, "mailbox", folder) for folder in ("Public", "Public/News")] == [["top"], ["news"]]
-    assert "write" not in room.doveadm("acl", "get", "-u", ann, "Public/News")
+    assert room.tokens(eve, "mailbox", "Public/News") == ["news"]
+    assert "top" in room.doveadm(*no_acls, "fetch", "-u", eve, "body", "mailbox", "Public")
+    assert room.doveadm("acl", "get", "-u", ann, "Public/News").split()[-3:] == ["anyone", "lookup", "read"]
 
     back_up_room(room)  # The loss is noticed only after the next backup.
     assert restore(node, ann)["restored"] == 0
@@ -232,7 +236,7 @@ def without_backups():
     node = RoomNode(room)
     tokens = room.fill(5)["ann"]
     live = Mailbox.live(find_user([str(CONFIG)], "ann"), quiet)
-    assert not keep_mails(room.store, live, [mail for mail in live.guids() if mail.folder == "Sent"], "copies merge")
+    assert not keep_mails(room.store, live, [one for one in live.guids() if one.folder == "Sent"], "copies merge")
     expunge(room, "Sent")
     Path("/etc/hamail/secrets/backup").unlink()
     refused = node.hamailctl("restore", "ann", "--yes")

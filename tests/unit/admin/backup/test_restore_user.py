@@ -60,7 +60,7 @@ def prepared(room):
 def restore(room, user="ann", **request):
     with new_procedure(room, user, **request) as procedure:
         result = runner.carry_out(procedure, yes=True)
-    assert not result.damage
+    assert not result.damage, result.lost
     return result.restored
 
 
@@ -143,7 +143,9 @@ def lost_but_for_its_indexes(form):
     save(room, "INBOX", "newer")
     back_up(room.store, room.repository())
     assert restore(room, since_ms=0) == 10
-    assert room.tokens("ann") == sorted([*tokens, "newer"])
+    assert room.tokens("ann") == sorted([*tokens, "newer"]), room.doveadm(
+        "fetch", "-u", "ann", "mailbox uid hdr.subject", "all"
+    )
     assert room.tokens("ann", "mailbox", "INBOX") == sorted([*tokens[::5], "newer"])
 
 
