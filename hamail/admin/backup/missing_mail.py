@@ -217,10 +217,12 @@ class MissingMail:
 
     def add(self) -> int:
         """Import the missing mails, check that they have arrived, and return their number. `lost` names the others."""
-        total = len(self.sizes)
-        if not total:
+        if not self.sizes:
             return 0
         existing = self.live.folders()
+        if not self.parent:
+            self._clear_stale_indexes(existing)
+        total = len(self.sizes)
         done = 0
         for comparison in self.comparisons:
             for batch in batches(comparison.saved, comparison.missing):
@@ -236,6 +238,19 @@ class MissingMail:
                 self._import_singly(comparison, mails, existing)
             self.compare_again()
         return total - len(self.sizes)
+
+    def _clear_stale_indexes(self, existing: Collection[str]) -> None:
+        """A lost folder's index may have survived in another place, and comes back with the folder.
+
+        Dovecot drops its entries when it fails to read them. After the import, it would take them for second copies.
+        """
+        spaces = self.live.user.namespaces
+        if not any(space["mail_driver"].endswith("dbox") and "mail_index_path" in space for space in spaces):
+            return
+        targets = {one.names.in_place(mail.folder) for one in self.comparisons for mail in one.missing}
+        for name in sorted(targets.difference(existing)):
+            self.live.run("mailbox create", name)
+        self.compare_again()
 
     def _import_singly(self, comparison: Comparison, mails: Sequence[Mail], existing: Collection[str]) -> None:
         """One bad mail can make Dovecot give up its whole batch."""

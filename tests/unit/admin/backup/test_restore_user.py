@@ -143,9 +143,7 @@ def lost_but_for_its_indexes(form):
     save(room, "INBOX", "newer")
     back_up(room.store, room.repository())
     assert restore(room, since_ms=0) == 10
-    assert room.tokens("ann") == sorted([*tokens, "newer"]), room.doveadm(
-        "fetch", "-u", "ann", "mailbox uid hdr.subject", "all"
-    )
+    assert room.tokens("ann") == sorted([*tokens, "newer"])
     assert room.tokens("ann", "mailbox", "INBOX") == sorted([*tokens[::5], "newer"])
 
 
