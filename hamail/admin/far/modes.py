@@ -5,8 +5,8 @@ from hamail.admin.far.dumps import Dumps
 from hamail.admin.far.mail_services import MailServices
 from hamail.admin.far.state import FarState, Mode, remove_file
 from hamail.admin.mail_store.store import Progress
-from hamail.services.dovecot import uid_reuse_guard
 from hamail.services.dovecot.stale_locks import StaleLockSearch
+from hamail.services.filesystem import restore_detection
 
 
 def serve(state: FarState, progress: Progress = lambda _: None) -> list[str]:
@@ -39,7 +39,7 @@ def _prepare_mailboxes(state: FarState, progress: Progress) -> list[str]:
     StaleLockSearch(mounts).run(lambda: True)
     warnings = []
     for mount in mounts:
-        _, errors = uid_reuse_guard.raise_next_uids(mount, progress)
+        _, errors = restore_detection.raise_uids(mount, progress, is_far=True)
         warnings += [f"UIDs may be reused in {error}" for error in errors]
     return warnings
 

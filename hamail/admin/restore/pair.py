@@ -274,6 +274,8 @@ class PairRestore(RestoreOnPair):
         swap = self._prepared.swap
         if not swap.journal.loaded:
             self._is_announced = True
+            for mount in swap.mounts:
+                restore_detection.note_present_uids(str(mount))
             self._hold.announce()
             swap.save(unpacked=self._is_unpacked)
             self._hold.remember("")

@@ -12,13 +12,14 @@ folder gets its UIDVALIDITY. The file formats are the same in Dovecot 2.3 and 2.
 import ctypes
 import errno
 import fcntl
+import math
 import os
 import re
 import shutil
 import stat
 import struct
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -34,7 +35,9 @@ LOG = "dovecot.index.log"
 ORIGIN_S = 1_767_225_600
 # The minimum amount by which a mailbox's next UID is raised. No mailbox is assumed to have lost this many mails.
 UID_GAP = 1_000_000
+STRIDE = 2 * UID_GAP
 UID_MAX = 2**32 - UID_GAP
+BELIEVED_MAX = 2**30  # A user may have written a higher UID, which must not use up those of all others.
 VALIDITY_COUNTER = re.compile(r"dovecot-uidvalidity\.([0-9a-f]{8})")
 VALIDITY_GAP = 10_000  # No user is assumed to have lost this many folders.
 PROGRESS_S = 1.0
@@ -59,12 +62,54 @@ class Draft(NamedTuple):
     path: str
 
 
-def minimum_next_uid(previous: int = 0) -> int:
-    """Return the lowest value to which a mailbox's next UID is raised.
+def minimum_next_uid(previous: int = 0, *, is_far: bool = False) -> int:
+    """Return the lowest value to which a mailbox's next UID is raised. `previous` is the highest that is known.
 
-    The value grows with the clock, so that restoring the same snapshot twice does not give the same UIDs twice.
+    Each raise leads to the clock's value plus a multiple of STRIDE, and on a far server to UID_GAP more. So two raises
+    give different UIDs even if neither knows of the other, as on two sites, or after a disk was wiped.
     """
-    return max(int(time.time()) - ORIGIN_S, previous + UID_GAP)
+    clock = int(time.time()) - ORIGIN_S + (UID_GAP if is_far else 0)
+    return _above(previous, clock)
+
+
+def _above(next_uid: int, lowest: int) -> int:
+    strides = math.ceil((next_uid + UID_GAP - lowest) / STRIDE)
+    return lowest + max(0, strides) * STRIDE
+
+
+def _mailbox_folders(root: str, errors: list[str]) -> Iterator[tuple[str, list[str], int]]:
+    """Yield the path, the files and a descriptor of each folder that may hold a mailbox's UIDs."""
+    device = Path(root).stat().st_dev
+    top = os.path.realpath(root)
+    for path, folders, files, folder in os.fwalk(top, onerror=lambda error: errors.append(str(error))):
+        if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
+            folders.clear()
+            continue
+        if path == top:
+            folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
+        if MESSAGE_FOLDERS.issubset(folders):
+            folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]
+        yield path, files, folder
+
+
+def highest_next_uid(root: str) -> int:
+    """Return the highest next UID below `root`, up to BELIEVED_MAX. Dovecot may be running. Raises OSError."""
+    highest = 0
+    for _, files, folder in _mailbox_folders(root, []):
+        if name := _file_with_next_uid(files):
+            with suppress(OSError), os.fdopen(_open_regular_file(folder, name, os.O_RDONLY), "rb") as file:
+                found = _read_next_uid(folder, name, file.fileno())
+                if found and highest < found[1] <= BELIEVED_MAX:
+                    highest = found[1]
+    return highest
+
+
+def _file_with_next_uid(files: list[str]) -> str:
+    return next((name for name in (UIDLIST, LOG) if name in files), "")
+
+
+def _read_next_uid(folder: int, name: str, handle: int) -> tuple[int, int] | None:
+    return _read_uidlist(handle) if name == UIDLIST else _read_log(handle, _next_uid_in_index(folder))
 
 
 def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0) -> tuple[int, list[str]]:
@@ -73,26 +118,17 @@ def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0)
     Return the number of changed mailboxes and a list of error messages.
     """
     lowest = lowest or minimum_next_uid()
-    device = Path(root).stat().st_dev
     reported_s = time.monotonic()
     count = 0
     errors = list[str]()
     drafts: list[Draft] = []
-    top = os.path.realpath(root)
-    for path, folders, files, folder in os.fwalk(top, onerror=lambda e: errors.append(str(e))):
-        if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
-            folders.clear()
-            continue
-        if path == top:
-            folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
-        if MESSAGE_FOLDERS.issubset(folders):
-            folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]
+    for path, files, folder in _mailbox_folders(root, errors):
         try:
             _raise_uid_validity(folder, files, lowest)
             if UIDLIST in files and _draft_uidlist(folder, lowest):
                 drafts.append(Draft(os.dup(folder), path))
                 count += 1
-            elif name := next((name for name in (UIDLIST, LOG) if name in files), ""):
+            elif name := _file_with_next_uid(files):
                 count += _append_record(folder, name, lowest)
         except OSError as error:
             errors.append(f"{path}: {error.strerror}")
@@ -132,7 +168,7 @@ def _raise_uid_validity(folder: int, files: Iterable[str], lowest: int) -> None:
 
 
 def _raised(next_uid: int, lowest: int) -> int:
-    uid = max(lowest, next_uid + UID_GAP)
+    uid = _above(next_uid, lowest)
     if uid > UID_MAX:
         raise OSError(errno.EOVERFLOW, "no UIDs are left")
     return uid
@@ -205,7 +241,7 @@ def _append_record(folder: int, name: str, lowest: int) -> bool:
     try:
         # Lock the file, because dovecot-lda can write even while Dovecot is stopped.
         fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        found = _read_uidlist(handle) if name == UIDLIST else _read_log(handle, _next_uid_in_index(folder))
+        found = _read_next_uid(folder, name, handle)
         if found is None:
             return False
         uid = _raised(found[1], lowest)

@@ -225,20 +225,33 @@ def _last_raise_on_storage(directory: str) -> int:
         return 0
 
 
-def raise_uids(directory: str, progress: Callable[[str], None]) -> tuple[int, list[str]]:
+def _highest_known_uid(directory: str) -> int:
+    return max(0, *_read_saved_numbers(directory, "uid"), _last_raise_on_storage(directory))
+
+
+def _note_uid(directory: str, uid: int) -> None:
+    """The node's record survives a rollback of the storage, and the record on the storage reaches the other nodes."""
+    _write_note(directory, "uid", b"%d" % uid)
+    with suppress(OSError):  # A full storage must not keep the UIDs from being raised.
+        write_atomically(RealDisk(), Path(directory, LAST_RAISE), b"%d" % uid)
+
+
+def note_present_uids(directory: str) -> None:
+    """Make later raises exceed the UIDs that are in use now, such as those that a far server has handed out."""
+    with suppress(OSError):
+        _note_uid(directory, max(_highest_known_uid(directory), uid_reuse_guard.highest_next_uid(directory)))
+
+
+def raise_uids(directory: str, progress: Callable[[str], None], *, is_far: bool = False) -> tuple[int, list[str]]:
     """Raise the next IMAP UID of every mailbox, so that no UID is used twice after a restore.
 
     Return the number of mailboxes and a list of errors. If the list is not empty, the marker files that record the
     restore are kept. Raises OSError.
     """
-    # The last raise is recorded twice. The node's record survives a rollback of the storage, and the record on the
-    # storage reaches the other nodes.
-    previous = max(0, *_read_saved_numbers(directory, "uid"), _last_raise_on_storage(directory))
-    lowest = uid_reuse_guard.minimum_next_uid(previous)
-    _write_note(directory, "uid", b"%d" % lowest)
-    with suppress(OSError):  # A full storage must not keep the UIDs from being raised.
-        write_atomically(RealDisk(), Path(directory, LAST_RAISE), b"%d" % lowest)
+    lowest = uid_reuse_guard.minimum_next_uid(_highest_known_uid(directory), is_far=is_far)
+    _note_uid(directory, lowest)
     count, errors = uid_reuse_guard.raise_next_uids(directory, progress, lowest)
+    note_present_uids(directory)  # A mailbox whose UIDs were high already is now above `lowest`.
     if not errors:
         (Path(directory) / OLDER_DATA_MARK).unlink(missing_ok=True)
         _note_path(directory, "older").unlink(missing_ok=True)

@@ -1,7 +1,9 @@
 """The files' part of `restore --all`, and the dumps' guards. tests/cluster/backup/test_restore_all.py has the rest."""
 
 import os
+import shutil
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -168,3 +170,22 @@ def test_uids_keep_growing_when_the_next_restore_is_on_the_other_node(tmp_path: 
         monkeypatch.setattr(state, "PERSISTENT_FOLDER", tmp_path / node)
         restore_detection.raise_uids(str(tmp_path), lambda _: None)
     assert raised_to[2] >= raised_to[1] + uid_reuse_guard.UID_GAP
+
+
+def raised_from(mount: Path, next_uid: int, *, is_far: bool = False) -> int:
+    write(mount, {"ann/dovecot-uidlist": f"3 V1 N{next_uid}\n"})
+    restore_detection.raise_uids(str(mount), lambda _: None, is_far=is_far)
+    return uid_reuse_guard.highest_next_uid(str(mount))
+
+
+@pytest.mark.parametrize("next_uid", [5, 900_000_000])
+def test_two_sites_that_know_nothing_of_each_other_never_raise_to_the_same_uids(tmp_path: Path, next_uid: int) -> None:
+    raised = [raised_from(tmp_path / site, next_uid, is_far=site == "far") for site in ("main", "far") * 3]
+    assert all(higher - lower > uid_reuse_guard.UID_GAP / 2 for lower, higher in pairwise(sorted(raised)))
+
+
+def test_a_raise_after_a_wiped_disk_exceeds_the_uids_that_a_merge_has_brought(tmp_path: Path) -> None:
+    write(tmp_path / "disk", {"ann/dovecot-uidlist": "3 V1 N900000000\n", "eve/dovecot-uidlist": "3 V1 N4000000000\n"})
+    restore_detection.note_present_uids(str(tmp_path / "disk"))
+    shutil.rmtree(tmp_path / "disk")
+    assert 900_000_000 < raised_from(tmp_path / "disk", 5) < 910_000_000

@@ -36,12 +36,12 @@ def test_an_unfinished_transaction_is_replaced(tmp_path, torn):
 
 @pytest.mark.parametrize("high", [record(2, struct.pack("=I4x", LOWEST)), next_uid(LOWEST + 1)])
 def test_a_mailbox_with_high_uids_gets_a_gap_too(tmp_path, high):
-    assert raised(tmp_path, LOG, HEADER + high) == HEADER + high + next_uid(LOWEST + 1 + UID_GAP)
+    assert raised(tmp_path, LOG, HEADER + high) == HEADER + high + next_uid(LOWEST + 2 * UID_GAP)
 
 
 def test_an_unfinished_line_is_replaced(tmp_path):
     lines = raised(tmp_path, UIDLIST, b"3 V1 N2 Gab\n%d :mail\n99" % LOWEST).splitlines()
-    assert lines == [b"3 V1 N%d Gab" % (LOWEST + 1 + UID_GAP), b"%d :mail" % LOWEST]
+    assert lines == [b"3 V1 N%d Gab" % (LOWEST + 2 * UID_GAP), b"%d :mail" % LOWEST]
 
 
 def test_the_entries_of_earlier_raises_are_removed(tmp_path):
