@@ -172,7 +172,7 @@ class Copier:
         self.accounts.advance(copies.users.keys(), copies.record.users.keys())
         self.test.advance(copies.users, self.accounts.introduced)
         self.count.launch(copies.users, copies.awaiting_count, is_dropped=is_dropped)
-        self.watch.launch(copies.users, copies.far_stamps(found.unchanged))
+        self.watch.launch(copies.users, copies.far_stamps([*found.changed, *found.unchanged]))
         copies.launch(self._dsync, found, self.accounts.introduced)
 
     def _far_amounts(self) -> Mapping[str, Amount]:

@@ -207,11 +207,15 @@ def _namespaces(user: User) -> list[str]:
 
 def readable_mails(mailbox: Mailbox, mails: Collection[mail_reader.Mail]) -> set[mail_reader.Mail]:
     """Return the mails that Dovecot can read with its usual settings, as dsync must."""
-    for _ in range(2):  # A failure corrects a wrong size in Dovecot's cache.
-        for query in mail_reader.queries_for(set(mails) - mailbox.contents.keys()):
+    groups = [sorted(mails)]
+    while groups:  # Dovecot may give up at a bad mail. A failure may also correct a wrong size in its cache.
+        group = groups.pop()
+        for query in mail_reader.queries_for(group):
             mailbox.read(*query)
-            if mailbox.has_crashed:
-                mailbox.read_each(dict.fromkeys(mails, b""))
+        unread = [mail for mail in group if mail not in mailbox.contents]
+        if len(group) > 1:
+            middle = len(unread) // 2
+            groups += filter(None, (unread[:middle], unread[middle:]))
     return {mail for mail in mails if mail in mailbox.contents and mailbox.contents[mail].size}
 
 

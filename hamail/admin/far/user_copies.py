@@ -233,25 +233,29 @@ class UserCopies:
             is_busy = name in self.running or name in self._abandoned or name in self.awaiting_count
             return name in introduced and not is_waiting and not is_busy
 
-        for name in (*found.changed, *filter(self._is_inspection_due, found.unchanged)):
-            if is_free(name):
-                self._submit(syncer, name)
+        changed = list(filter(is_free, found.changed))
+        has_time = len(changed) + len(self.running) <= self._parallel
+        for name in changed:
+            self._submit(syncer, name, may_inspect=self.inspects_each_sync or (has_time and self._has_rested(name)))
+        for name in filter(self._is_inspection_due, found.unchanged):
+            if is_free(name) and len(self.running) < self._parallel:
+                self._submit(syncer, name, may_inspect=True)
         overdue = [name for name in found.unchanged if is_free(name) and self._is_comparison_due(name)]
         if overdue and len(self.running) < self._parallel:
-            self._submit(syncer, min(overdue, key=lambda name: self._copied(name).compared_at))
+            self._submit(syncer, min(overdue, key=lambda name: self._copied(name).compared_at), may_inspect=True)
 
-    def _may_inspect(self, name: str) -> bool:
+    def _has_rested(self, name: str) -> bool:
         return self.inspects_each_sync or boottime_s() > self._memories[name].inspect_at_s
 
     def _is_inspection_due(self, name: str) -> bool:
-        return not self._watch.is_old and not self._copied(name).far_stamp and self._may_inspect(name)
+        return not self._watch.is_old and not self._copied(name).far_stamp and self._has_rested(name)
 
     def _is_comparison_due(self, name: str) -> bool:
         copied = self._copied(name)
         every_s = COMPARE_DAMAGED_S if copied.skipped else COMPARE_S
         return not copied.is_held and copied.compared_at < max(self.began_at, time.time() - every_s)
 
-    def _submit(self, syncer: dsync.Dsync, name: str) -> None:
+    def _submit(self, syncer: dsync.Dsync, name: str, *, may_inspect: bool) -> None:
         memory = self._memories[name]
         if self._is_comparison_due(name):
             memory.state = ""
@@ -267,7 +271,7 @@ class UserCopies:
             copied_mails=self._copied(name).mails,
             far_stamp=self._copied(name).far_stamp,
             have_scripts_changed=False,
-            may_inspect=self._may_inspect(name),
+            may_inspect=may_inspect,
             has_counted=name in self._counted,
             bring_home=self._brings_home(name),
             inspect=self._watch.inspect,
@@ -327,9 +331,9 @@ class UserCopies:
             self._note_incomplete(name)
 
     def _note_success(self, name: str, copy: GoodCopy) -> None:
-        self.syncs += 1
         old = self._copied(name)
         outcome = copy.outcome
+        self.syncs += not outcome.is_idle
         skipped = old.skipped if outcome.skipped is None else outcome.skipped
         if skipped and skipped != old.skipped:
             log(f"{name}: these mails cannot be read, and are not copied: {', '.join(skipped)}")

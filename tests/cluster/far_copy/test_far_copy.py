@@ -241,6 +241,18 @@ def test_a_broken_user_is_named_and_the_others_are_copied(sites: Sites) -> None:
     sites.until_copied()
 
 
+def test_a_lost_file_is_copied_again_and_one_that_the_main_site_loses_is_set_aside(sites: Sites) -> None:
+    lost_there, lost_here = (sites.send(sites.main_address, user) for user in USERS[:2])
+    until(lambda: sites.on_far_disk({}) >= {lost_there, lost_here}, "both are copied")
+    sites.until_copied()
+    sites.far.run(f"rm $(grep -rlw 'Subject: {lost_there}' {BOX}/{USERS[0]}/[nc][eu][wr])")
+    sites.active.run(f"rm $(grep -rlw 'Subject: {lost_here}' {BOX}/{USERS[1]}/[nc][eu][wr])")
+    until(lambda: lost_here not in sites.on_far_disk({}), "the far copy follows the loss")
+    command(sites.active, f"restore {USERS[1]} --since 1d --in-place --yes")
+    until(lambda: sites.on_far_disk({}) >= sites.acknowledged.keys(), "the far server has all mail again")
+    sites.until_copied()
+
+
 def test_copying_goes_on_after_a_failover_in_the_main_site(sites: Sites) -> None:
     sites.lab.cut("n1")
     until(lambda: sites.active.name == "n2" and sites.active.run("postfix status", check=False).returncode == 0, "n2")

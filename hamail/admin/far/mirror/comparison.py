@@ -18,7 +18,7 @@ class Place(NamedTuple):
 class Listing(NamedTuple):
     folders: Folders
     mails: set[Mail]
-    without_guid: frozenset[Place] = frozenset()  # Mails of sdbox whose files cannot be opened. `mails` lacks them.
+    without_guid: frozenset[Place] = frozenset()  # Mails of dbox whose files cannot be opened. `mails` lacks them.
 
 
 class Differences(NamedTuple):

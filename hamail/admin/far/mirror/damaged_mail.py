@@ -1,6 +1,6 @@
 """Keeps a mail that cannot be read on the main site from stopping dsync, which would give up the whole user.
 
-Such a mail gets a keyword by which dsync leaves it out. That needs the mail's GUID, which sdbox keeps in the very file
+Such a mail gets a keyword by which dsync leaves it out. That needs the mail's GUID, which dbox keeps in the very file
 that cannot be read. Such a folder is copied from a second view, which consists of hard links to its other files.
 """
 
@@ -17,14 +17,16 @@ from msgspec.structs import replace
 from hamail.admin.backup.mail_reader import Mailbox, queries_for
 from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.reader_config import ReaderConfig
+from hamail.admin.far.changes import MDBOX
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror.comparison import Listing, Place, is_marked_damaged
 from hamail.admin.far.mirror.messages import DAMAGED
 from hamail.admin.far.mirror.sides import Sides, in_mailbox
 from hamail.admin.mail_store.store import Store
-from hamail.admin.mail_store.users import ATTRIBUTES, PLACES
+from hamail.admin.mail_store.users import ATTRIBUTES, PLACES, User
 from hamail.admin.set_aside.work_folder import work_folder
-from hamail.services.dovecot.uid_reuse_guard import INDEX, LOG
+from hamail.services.dovecot.index_files import MAP_INDEX
+from hamail.services.dovecot.uid_reuse_guard import INDEX
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 
@@ -60,7 +62,7 @@ def _change_keyword(sides: Sides, verb: str, mails: Iterable[Mail], ours: Listin
 
 @contextmanager
 def healthy_view(store: Store, sides: Sides, ours: Listing, guid: str) -> Iterator[Mailbox]:
-    """Provide a mailbox with one folder of sdbox, without the mails whose GUID cannot be read."""
+    """Provide a mailbox with one folder of sdbox or mdbox, without the mails whose GUID cannot be read."""
     user = sides.user
     name = ours.folders[guid].name
     live = sides.our_mailbox()
@@ -76,7 +78,12 @@ def healthy_view(store: Store, sides: Sides, ours: Listing, guid: str) -> Iterat
         folder = top / paths[0].removeprefix(space["mail_path"] + "/")
         for path in (work / "home", top, *reversed(folder.parents), folder):
             safe_walk.make_folder(path, user.uid, user.gid, 0o700)
-        _copy_index(Path(index), folder, user.uid, user.gid)
+        _copy_index(Path(index), INDEX, folder, user)
+        if space["mail_driver"] == "mdbox":
+            folder = top / MDBOX
+            safe_walk.make_folder(folder, user.uid, user.gid, 0o700)
+            _copy_index(Path(space.get("mail_index_path", space["mail_path"]), MDBOX), MAP_INDEX, folder, user)
+            paths = [f"{space[key]}/{MDBOX}" for key in ("mail_path", "mail_alt_path") if key in space]
         for path in filter(Path.is_absolute, map(Path, paths)):
             _link_mails(path, folder)
 
@@ -95,22 +102,22 @@ def healthy_view(store: Store, sides: Sides, ours: Listing, guid: str) -> Iterat
         yield view
 
 
-def _copy_index(source: Path, target: Path, uid: int, gid: int) -> None:
+def _copy_index(source: Path, index: str, target: Path, user: User) -> None:
     with safe_walk.open_folder(source) as folder:
-        for name in (INDEX, f"{LOG}.2", LOG):
+        for name in (index, f"{index}.log.2", f"{index}.log"):
             with suppress(FileNotFoundError), open_descriptor(name, safe_walk.FILE, dir_fd=folder) as file:
                 status = os.fstat(file)
-                if stat.S_ISREG(status.st_mode) and status.st_uid == uid:
+                if stat.S_ISREG(status.st_mode) and status.st_uid == user.uid:
                     with os.fdopen(os.dup(file), "rb") as old, (target / name).open("xb") as new:
                         shutil.copyfileobj(old, new)
-                        os.fchown(new.fileno(), uid, gid)
+                        os.fchown(new.fileno(), user.uid, user.gid)
 
 
 def _link_mails(source: Path, target: Path) -> None:
     """The files in the alternative storage may be on another disk, and then get symbolic links."""
     with suppress(FileNotFoundError), safe_walk.open_folder(source) as folder:
         is_same_disk = os.fstat(folder).st_dev == target.stat().st_dev
-        for name in filter(safe_walk.SDBOX_MAIL.fullmatch, os.listdir(folder)):  # noqa: PTH208 - It is a descriptor.
+        for name in filter(safe_walk.DBOX_MAIL.fullmatch, os.listdir(folder)):  # noqa: PTH208 - It is a descriptor.
             with suppress(FileNotFoundError, FileExistsError):
                 if is_same_disk:
                     os.link(name, target / name, src_dir_fd=folder, follow_symlinks=False)

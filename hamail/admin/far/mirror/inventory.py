@@ -102,12 +102,12 @@ def _shrunken(scan: Scan, inventory: Inventory) -> list[str]:
     return [file.path for key, file in scan.mail.items() if file.size < inventory.sizes.get(key, 0)]
 
 
-def _lacks_indexed_mail(user: User) -> bool:
+def _differs_from_index(user: User) -> bool:
     """With Maildir, Dovecot itself notices a missing file."""
     if all(space["mail_driver"] == "maildir" for space in user.namespaces):
         return False
     count = Census().count_user(user)
-    return count.mails < count.indexed
+    return count.mails != count.indexed
 
 
 def _inspect(state: FarState, name: str, user: User) -> Inspection:
@@ -120,7 +120,7 @@ def _inspect(state: FarState, name: str, user: User) -> Inspection:
             user=user,
             stamp=scan.stamp,
             sizes={key: max(mail.size, inventory.sizes.get(key, 0)) for key, mail in scan.mail.items()},
-            is_damaged=bool(_shrunken(scan, inventory)) or _lacks_indexed_mail(user),
+            is_damaged=bool(_shrunken(scan, inventory)) or _differs_from_index(user),
         )
         file.parent.mkdir(0o700, exist_ok=True)
         write_atomically(RealDisk(), file, msgspec.msgpack.encode(inventory), durable=False)
@@ -141,8 +141,6 @@ def inspect(state: FarState, users: dict[str, User]) -> dict[str, Inspection]:
         try:
             inspections[name] = _inspect(state, name, user)
         except OSError:
-            if len(users) == 1:
-                raise
             inspections[name] = Inspection(stamp="", scripts="", is_empty=False, is_damaged=True)
         if time.monotonic() > end_s:
             break

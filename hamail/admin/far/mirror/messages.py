@@ -30,7 +30,7 @@ class Inspection(Struct, frozen=True, kw_only=True):
     stamp: str  # It changes whenever one of them does.
     scripts: str  # A digest of the Sieve scripts and the subscriptions.
     is_empty: bool  # True if the user has no mailbox there.
-    is_damaged: bool  # True if a file of mail has shrunk, or if an index lists mail whose file is gone.
+    is_damaged: bool  # True if a file of mail has shrunk, or if the files of dbox do not match its indexes.
 
 
 class Overview(Struct, frozen=True, kw_only=True):

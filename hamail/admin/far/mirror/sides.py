@@ -160,6 +160,7 @@ def _in_folder(folder: Folder) -> list[str]:
     return ["mailbox", folder.name, "mailbox-guid", folder.guid]
 
 
-def _without(mails: Iterable[tuple[str, int]]) -> Iterator[str]:
-    for folder, uid in sorted(mails):
-        yield from ("not", "(", "mailbox", folder, "uid", str(uid), ")")
+def _without(mails: Collection[tuple[str, int]]) -> Iterator[str]:
+    for folder in sorted({name for name, _ in mails}):
+        uids = ",".join(str(uid) for name, uid in sorted(mails) if name == folder)
+        yield from ("not", "(", "mailbox", folder, "uid", uids, ")")

@@ -125,6 +125,8 @@ class UserMirror:
         has_changed = ours != memory.ours
         if not (has_changed or task.have_scripts_changed) and task.far_stamp:
             return Outcome(task.copied_mails, task.far_stamp, is_idle=True)
+        if task.may_inspect and task.far_stamp and self._inspect().stamp != task.far_stamp:
+            return None  # After the sync, nothing would show that something else has changed the far files.
         if has_changed:
             if not self._are_only_deletions_missing(ours):
                 return None
@@ -196,9 +198,9 @@ class UserMirror:
             replaced = {guid for guid in theirs if not comparison.can_follow(theirs[guid], ours.get(guid))}
             if replaced and not replaced <= deletions.folders:
                 return gone
-            for guid, uid in deletions.lost_arrivals() if gaps else ():
-                if guid in gaps and (uid == UNKNOWN_UID or uid >= firsts[guid]):
-                    return gone
+            lost = deletions.lost_arrivals() if gaps else set()
+            if any(guid in gaps and (uid == UNKNOWN_UID or uid >= firsts[guid]) for guid, uid in lost):
+                return gone
         return {mail for mail in gone if not deletions.covers(mail.folder, mail.uid, mail.guid)}
 
     def _is_dropped(self) -> bool:
@@ -235,7 +237,7 @@ class UserMirror:
         ours = sides.our_listing()
         if damaged_mail.unmark_repaired(sides, ours):
             ours = sides.our_listing()
-        if len(theirs.mails) < min(self._task.copied_mails, len(ours.mails)):
+        if _has_holes(ours, theirs) or len(theirs.mails) < min(self._task.copied_mails, len(ours.mails)):
             self._memory.is_incomplete = True
         try:
             if inspection.is_damaged:
@@ -276,21 +278,21 @@ class UserMirror:
                 return self._conclude(ours, theirs, differences=0)
             theirs = sides.their_listing()
             ours = sides.our_listing()
-            if error is None:
-                lasting = compare(before, theirs).all() & compare(ours, theirs).all()
+            after = compare(ours, theirs)
+            lasting = None
+            if damaged_mail.mark_damaged(sides, ours, after.lacking):
+                ours = sides.our_listing()
+            elif error is not None:
+                failures += 1
+                if failures == FAILURES_MAX:
+                    raise error
+            else:
+                lasting = compare(before, theirs).all() & after.all()
                 if sides.is_old:
                     lasting = {difference for difference in lasting if difference[0] != "folder"}
                 if not lasting or sides.is_old:
-                    return self._conclude(before, theirs, len(lasting), later=ours)
+                    break
                 self._needs_backup = True
-                continue
-            lasting = None
-            if damaged_mail.mark_damaged(sides, ours, compare(ours, theirs).lacking):
-                ours = sides.our_listing()
-                continue
-            failures += 1
-            if failures == FAILURES_MAX:
-                raise error
         if lasting is None:
             raise dsync.ChangedMeanwhile("the mailbox keeps changing while it is compared")
         return self._conclude(before, theirs, len(lasting), later=ours)
@@ -365,8 +367,7 @@ class UserMirror:
 
     def _clear(self, ours: Listing, theirs: Listing, diverged: set[str]) -> None:
         guids = {mail.guid for mail in ours.mails}
-        has_holes = any(mail.folder in diverged for mail in ours.mails)
-        if has_holes or any(mail.folder in diverged and mail.guid in guids for mail in theirs.mails):
+        if any(mail.folder in diverged and mail.guid in guids for mail in theirs.mails):
             self._memory.is_incomplete = True
         names = sorted(theirs.folders[guid].name for guid in diverged)
         inbox = next((folder for folder in ours.folders.values() if folder.has_name("INBOX")), None)
@@ -392,11 +393,9 @@ class UserMirror:
             memory.state = ""
         else:
             memory.rescued.clear()
-        inspection = self._finish()
-        if inspection.is_damaged:
-            raise dsync.SidesDiffer("files on the far server are damaged")
+        far_stamp = _stamp_if_whole(self._finish())
         lines = _describe_skipped(skipped, now.folders)
-        return Outcome(len(theirs.mails), far_stamp=inspection.stamp, is_full=True, skipped=lines, remark=remark)
+        return Outcome(len(theirs.mails), far_stamp, is_full=True, skipped=lines, remark=remark)
 
     def _copy_only_new_mail(self) -> Outcome:
         sides = self._sides
@@ -414,10 +413,22 @@ class UserMirror:
         far_guids = {mail.guid for mail in theirs.mails}
         if any(guid not in far_guids for _, guid in _lacking(ours, theirs)):
             raise HamailError("its new mail cannot be copied during the sharp drop")
-        far_stamp = self._inspect().stamp
+        far_stamp = _stamp_if_whole(self._inspect())
         self._memory.ours = ours.folders
         self._memory.is_held = True
         return Outcome(len(theirs.mails), far_stamp, is_held=True)
+
+
+def _stamp_if_whole(inspection: Inspection) -> str:
+    if inspection.is_damaged:
+        raise dsync.SidesDiffer("files on the far server are damaged")
+    return inspection.stamp
+
+
+def _has_holes(ours: Listing, theirs: Listing) -> bool:
+    """True if the far side lacks mail that is older than its last sync."""
+    next_uids = Counter({guid: folder.next_uid for guid, folder in theirs.folders.items()})
+    return any(mail.uid < next_uids[mail.folder] for mail in compare(ours, theirs).lacking)
 
 
 def _are_equal(theirs: Folders, others: Folders) -> bool:

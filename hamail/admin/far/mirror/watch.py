@@ -36,8 +36,10 @@ class FarWatch:
         self._store = store
         self._server = server
         self._pool = ThreadPoolExecutor(1)
-        self._turn = threading.Lock()
+        self._turn = threading.RLock()
         self._session: Session | None = None
+        self._asked: dict[str, User] = {}
+        self._answered: dict[str, Inspection] = {}
         self._next_s = 0.0
         self._began_s = 0.0
         self._next_overview_s = 0.0
@@ -79,7 +81,18 @@ class FarWatch:
         return inspections
 
     def inspect(self, name: str, user: User) -> Inspection:
-        return self._inspect_some({name: user})[name]
+        """On a long line, many threads wait for the session. The one that gets it asks for all of them."""
+        self._asked[name] = user
+        with self._turn:
+            try:
+                while name in self._asked:
+                    inspections = self._inspect_some({name: user} | self._asked.copy())
+                    self._answered |= inspections
+                    for answered in inspections:
+                        del self._asked[answered]
+            finally:
+                self._asked.pop(name, None)
+            return self._answered.pop(name)
 
     def far_amounts(self) -> dict[str, Amount]:
         """That can take minutes, so it has its own session."""

@@ -1,6 +1,7 @@
 """The copier with two real Dovecots. Setting them up takes seconds, so each story has several cases."""
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from hamail.admin.far import dsync, restores
+from hamail.admin.far.mirror.watch import FarWatch
 from hamail.admin.set_aside import entries, reading
 from hamail.core.model.jobs import FarFacts
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
@@ -20,6 +22,7 @@ pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot")]
 FORMS = pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
 LIMIT_2_3 = "mail_plugins = quota\nplugin {\n quota = count:all\n quota_vsizes = yes\n quota_max_mail_size = 1k\n}"
 LIMIT_2_4 = "mail_plugins {\n quota = yes\n}\nquota all {\n}\nquota_mail_size = 1k"
+SIEVE_2_4 = "protocol lmtp {\n mail_plugins {\n sieve = yes\n }\n}\nsieve_script personal {\n path = ~/sieve\n}"
 NO_LIMIT = ("-o", "plugin/quota_max_mail_size=0", "-o", "quota_mail_size=unlimited")
 
 
@@ -33,7 +36,7 @@ class Mirror(TwoRooms):
     @staticmethod
     def contents(side, user: str) -> list[str]:
         """Return all that a client can see."""
-        folders = side.doveadm("-f", "flow", "mailbox", "status", "-u", user, "uidvalidity uidnext", "*", "INBOX.*")
+        folders = side.doveadm("-f", "flow", "mailbox", "status", "-u", user, "uidvalidity uidnext", "*", "INBOX/*")
         mails = side.doveadm("-f", "tab", "fetch", "-u", user, "mailbox uid flags guid", "all").replace("\\Recent", "")
         subscribed = side.doveadm("mailbox", "list", "-s", "-u", user)
         return [
@@ -46,7 +49,7 @@ class Mirror(TwoRooms):
         assert facts.good_ms > 0 and not (facts.error or facts.drop or facts.waiting), facts
         for user in users:
             here, there = self.contents(self.main, user), self.contents(self.far, user)
-            assert here == there, (here, there)
+            assert here == there, (set(here) - set(there), set(there) - set(here), len(here), len(there))
         return facts
 
     def set_aside(self, user: str) -> list[str]:
@@ -69,7 +72,7 @@ def remove_indexes(home: Path) -> None:
 
 
 def everyday(form: str) -> None:
-    sites = Mirror(form)
+    sites = Mirror(form, extra=SIEVE_2_4 if is_2_4() else "")  # Only that version of the tests has Pigeonhole.
     sites.main.fill(15)
     first = sites.settle()
     assert sites.expect_mirror("ann", "bob").syncs == first.syncs, "idle users are left alone"
@@ -91,7 +94,8 @@ def everyday(form: str) -> None:
     sites.settle()
     assert not mail_files(sites.far.home("ann"), "large")
 
-    script, link = Path("mail/filter.sieve"), Path(".dovecot.sieve")
+    script, link = Path("sieve" if is_2_4() else "mail", "filter.sieve"), Path(".dovecot.sieve")
+    sh("install", "-d", "-o", str(UID), sites.main.home("bob") / script.parent)
     (sites.main.home("bob") / link).symlink_to(script)
     for text in ("keep;", "discard;"):
         (sites.main.home("bob") / script).write_text(text)
@@ -276,6 +280,38 @@ def not_copied() -> None:
 
 def test_what_is_not_copied_is_named() -> None:
     inside(not_copied)
+
+
+def old_far_server() -> None:
+    FarWatch.greet = lambda watch, _: setattr(watch, "is_old", True)
+    sites = Mirror()
+    gate = sites.far.path("/var/lib/hamail-far/gate")
+    gate.write_text(re.sub(r"(?m)^(status|mails|repair)/.*\n", "", gate.read_text()))
+    tokens = sites.main.fill(20, users=["ann"])["ann"]
+    sites.expect_mirror("ann")
+    sites.save("ann", "new")
+    sites.do("ann", "expunge", "mailbox", "Sent", "uid", "1")
+    lose_mail(sites, "ann", tokens[0])
+    assert sites.settle().good_ms > 0 and tokens[0] in sites.set_aside("ann")
+    assert set(sites.far.tokens("ann")) - {tokens[0]} == set(sites.main.tokens("ann"))
+
+
+def test_a_far_server_that_has_only_the_gate_of_0_3_0_gets_all_mail() -> None:
+    inside(old_far_server)
+
+
+def with_prefix() -> None:
+    sites = Mirror(extra="namespace inbox {\n prefix = INBOX/\n}")
+    sites.main.fill(20, users=["ann"])
+    sites.settle()
+    sites.do("ann", "expunge", "mailbox", "INBOX/Sent", "uid", "1")
+    sites.far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX/Archive", "uid", "1")
+    sites.expect_mirror("ann")
+    assert not sites.set_aside("ann")
+
+
+def test_folders_below_a_prefix_are_mirrored() -> None:
+    inside(with_prefix)
 
 
 def busy(form: str) -> None:

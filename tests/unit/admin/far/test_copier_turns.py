@@ -180,6 +180,13 @@ def test_loss_on_the_far_server_leads_to_a_full_comparison_of_that_user(copying)
     assert copying.copied == [("bob", False)] and "bob/old" in copying.sites.far.mails()
 
 
+def test_the_far_files_of_a_user_who_only_looks_changed_are_checked_too(copying):
+    copying.copier.watch.make_due()
+    copying.sites.main.deliver("bob", "new")
+    copying.turns(1)
+    assert "bob" in copying.copier.watch.running.result().inspections
+
+
 def test_a_loss_that_a_sync_finds_is_reported_at_once_and_outlasts_the_copier(copying):
     def find_loss(memory, _task):
         memory.is_incomplete = True

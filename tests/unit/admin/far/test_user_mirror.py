@@ -191,6 +191,15 @@ def test_in_a_sharp_drop_only_new_mail_is_copied(pair):
     assert pair.mirror().is_held and not pair.events and len(pair.there.mails) == 21
 
 
+def test_in_a_sharp_drop_a_loss_on_the_far_side_still_makes_the_copy_incomplete(pair):
+    pair.drop = "a drop"
+    pair.delete(3, 4)
+    del pair.there.mails[5]
+    with pytest.raises(HamailError):
+        pair.compare()
+    assert pair.memory.is_incomplete and not pair.events
+
+
 def test_interrupted_work_changes_nothing(pair):
     def interrupt():
         raise Interrupted("a restore has begun")
@@ -216,6 +225,12 @@ def test_a_loss_on_the_far_side_shows_after_an_ordinary_sync(pair):
     del pair.there.mails[3]
     pair.here.deliver()
     assert pair.mirror().is_full and pair.is_mirror()
+
+
+def test_a_sync_does_not_hide_that_something_else_has_changed_the_far_files(pair):
+    pair.there.mails[3] = pair.there.mails[3]._replace(flags="\\Deleted")
+    pair.here.deliver()
+    assert pair.mirror(far_stamp="earlier").is_full and pair.is_mirror()
 
 
 def test_the_only_readable_copy_is_fetched_before_its_folder_is_built_again(pair):
