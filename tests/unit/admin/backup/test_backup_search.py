@@ -13,6 +13,7 @@ from hamail.admin.backup.belongings import Standing
 from hamail.admin.backup.empty_folders import with_empty_folders
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.restore_user import Request, RestoreSeveral
+from hamail.admin.set_aside.entries import begin_tree
 from tests.unit.admin.backup.fake_dovecot import folder_path
 from tests.unit.admin.backup.pair import REFUSED, exit_code, failure_of
 from tests.unit.admin.backup.test_missing_mail import ALL, files_with, lose, restore
@@ -216,3 +217,24 @@ def test_the_empty_folders_that_an_old_restic_does_not_list_are_added():
     complete = with_empty_folders(listed, Mock(namespaces=spaces), Manifest(cluster="", group="", mounts=[]))
     expected = ("/a/cur", "/a/tmp", "/b/mailboxes/Work", "/b/mailboxes/Work/dbox-Mails")
     assert complete - listed == {File(path, "dir", uid=7) for path in expected}
+
+
+def test_several_mailboxes_get_nothing_without_a_yes(pair):
+    pair.back_up()
+    lose(pair, "a1")
+    request = Request(users=["ann", "bob"])
+    assert exit_code(lambda: pair.run(lambda context: RestoreSeveral(context, request, id), yes=False))
+    assert "a1" not in pair.mails("ann")
+
+
+def test_a_server_without_backups_gives_back_what_was_set_aside_but_only_when_asked(pair):
+    pair.cluster.configure(pair.bare_source)
+    (pair.secrets["n1"] / "backup").unlink()
+    entry = begin_tree([pair.mount], "restore --all", {})
+    (pair.mount / "home").rename(entry.tree(pair.mount) / "home")
+    pair.deliver("ann", "INBOX", "a1")
+    assert "--since" in failure_of(lambda: restore(pair)).hint
+    assert exit_code(lambda: restore(pair, since_ms=entry.time_ms + 1)) == REFUSED
+    result = restore(pair, since_ms=0)
+    assert (last_seen(result), result.damage) == ({"INBOX": [entry.name], "Sent": [entry.name]}, "")
+    assert pair.mails("ann") == ALL

@@ -12,6 +12,7 @@ import pytest
 
 from hamail.admin.backup import restic
 from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.backup.repository import CACHE
 from hamail.admin.mail_store.users import find_user
 from hamail.admin.procedure import runner
 from hamail.admin.set_aside.keeping import keep_mails
@@ -278,3 +279,22 @@ def damage(form):
 @pytest.mark.parametrize("form", FORMS)
 def test_a_damaged_repository_costs_only_the_mail_that_it_has_lost(form):
     inside(damage, form)
+
+
+def damaged_folder():
+    room = Room("maildir", users=["ann"])
+    node = RoomNode(room)
+    tokens = room.fill(5)["ann"]
+    backup = back_up_room(room)
+    expunge(room, "*")
+    back_up_room(room)
+    repository = room.repository()
+    spoil(repository, backup, repository.manifest(backup).in_backup(room.home("ann") / "mail/.Sent/cur"))
+    shutil.rmtree(CACHE)
+    found = restore(node, "ann", "--since", "1d", code=1)
+    assert found["restored"] == 4 and ".Sent" in found["damage"], found
+    assert room.tokens("ann") == sorted(set(tokens) - {tokens[3]})
+
+
+def test_a_search_goes_on_after_a_folder_that_the_repository_has_lost():
+    inside(damaged_folder)
