@@ -223,6 +223,7 @@ def test_several_mailboxes_get_nothing_without_a_yes(pair):
     pair.back_up()
     lose(pair, "a1")
     request = Request(users=["ann", "bob"])
+    pair.console.confirm = lambda _: False
     assert exit_code(lambda: pair.run(lambda context: RestoreSeveral(context, request, id), yes=False))
     assert "a1" not in pair.mails("ann")
 

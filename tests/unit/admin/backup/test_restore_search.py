@@ -12,7 +12,6 @@ import pytest
 
 from hamail.admin.backup import restic
 from hamail.admin.backup.mail_reader import Mailbox
-from hamail.admin.backup.repository import CACHE
 from hamail.admin.mail_store.users import find_user
 from hamail.admin.procedure import runner
 from hamail.admin.set_aside.keeping import keep_mails
@@ -290,7 +289,7 @@ def damaged_folder():
     back_up_room(room)
     repository = room.repository()
     spoil(repository, backup, repository.manifest(backup).in_backup(room.home("ann") / "mail/.Sent/cur"))
-    shutil.rmtree(CACHE)
+    repository.drop_cache()
     found = restore(node, "ann", "--since", "1d", code=1)
     assert found["restored"] == 4 and ".Sent" in found["damage"], found
     assert room.tokens("ann") == sorted(set(tokens) - {tokens[3]})
