@@ -2,26 +2,33 @@
 
 from collections import Counter
 from collections.abc import Collection
-from itertools import pairwise
 
-from hamail.admin.far.dsync import Mail
 from hamail.admin.far.merge_notes import Origins
 from hamail.admin.far.merge_side import Side
 from hamail.admin.far.protocol import MailId
-from hamail.services.dovecot.uid_reuse_guard import UID_GAP
 
 
-def twins(mails: Collection[Mail], origins: Origins) -> set[MailId]:
-    """Return the further instances of a mail that have the same flags, and a UID from a takeover or a merge.
+def copies_in(*sides: Collection[MailId]) -> dict[str, int]:
+    """Return the number of instances of each mail that a folder of any side has more than once."""
+    copies: dict[str, int] = {}
+    for mails in sides:
+        for (_, guid), count in Counter((mail.folder, mail.guid) for mail in mails).items():
+            if count > copies.get(guid, 1):
+                copies[guid] = count
+    return copies
+
+
+def twins(mails: Collection[MailId], origins: Origins) -> set[MailId]:
+    """Return the instances of a mail in its folder beyond those that the user had before the merge.
 
     They arise if a mail gets a new UID, and the old one cannot be expunged because mail arrives or the merge is killed.
     """
-    ordered = sorted(mails, key=lambda mail: (mail.folder, mail.guid, mail.flags, mail.uid))
+    seen = Counter[tuple[str, str]]()
     found = set()
-    for previous, mail in pairwise(ordered):
-        is_same = (previous.folder, previous.guid, previous.flags) == (mail.folder, mail.guid, mail.flags)
-        if is_same and mail.guid and (mail.uid >= UID_GAP or mail.guid in origins.here):
-            found.add(MailId(mail.folder, mail.uid, mail.guid))
+    for mail in sorted(mails):
+        seen[mail.folder, mail.guid] += 1
+        if mail.guid and seen[mail.folder, mail.guid] > origins.copies.get(mail.guid, 1):
+            found.add(mail)
     return found
 
 

@@ -27,6 +27,7 @@ from hamail.admin.set_aside.entries import KEPT_DAYS
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.core.model.unfinished_work import work_in_log
 from hamail.monitoring.far_copies import MERGE, merge_command
+from hamail.services.filesystem import restore_detection
 from hamail.system.errors import SetupError
 
 USERS_SHOWN = 10
@@ -79,7 +80,7 @@ class MergeFarCopy(Procedure[MergeResult]):
             Step("Merging what has changed meanwhile", self._merge_again),
             Step(f"Closing {server}", lambda: self._session.ask(protocol.CLOSE), no_return=True),
             Step("Merging the rest", self._merge),
-            Step("Noting who is left for later", self._note_unmerged),
+            Step("Noting what has been merged", self._note_result),
             Step("Fetching the queue", self._queue.fetch),
             Step("Pointing the names here", self._point_names_home),
             Step(f"Making {server} a copy again", self._resume),
@@ -135,7 +136,9 @@ class MergeFarCopy(Procedure[MergeResult]):
             reasons = tuple(f"{name}: {reason}" for name, reason in unmerged.items())
             raise SetupError("the mail of no user could be merged", "Fix the cause first", reasons[:USERS_SHOWN])
 
-    def _note_unmerged(self) -> None:
+    def _note_result(self) -> None:
+        for mount in self._store.mounts:  # A later restore must raise the UIDs above those of the far server.
+            restore_detection.note_present_uids(str(mount))
         save_unmerged_users(self._store, {} if self._force else self._mailboxes.unmerged)
 
     def _resume(self) -> None:

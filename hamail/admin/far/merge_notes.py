@@ -17,10 +17,11 @@ RESTORE = "restore"
 
 
 class Origins(Struct, kw_only=True):
-    """The GUIDs of a user's mails that only one side had. Only these can have been doubled."""
+    """What a user's mail was like before the merge, so that it can find what it has doubled. The keys are GUIDs."""
 
-    here: set[str] = set()
+    here: set[str] = set()  # The mails that only this side had.
     there: set[str] = set()
+    copies: dict[str, int] = {}  # The mails that a user has had several times in one folder.
 
 
 def _folder(store: Store) -> Path:
@@ -36,11 +37,11 @@ def _origins_file(store: Store, name: str) -> Path:
     return _folder(store) / hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()
 
 
-def load_origins(store: Store, name: str) -> Origins:
+def load_origins(store: Store, name: str) -> Origins | None:
     try:
         return msgspec.json.decode(_origins_file(store, name).read_bytes(), type=Origins)
     except (FileNotFoundError, ValueError):
-        return Origins()
+        return None
 
 
 def save_origins(store: Store, name: str, origins: Origins) -> None:

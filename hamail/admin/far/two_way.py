@@ -95,7 +95,9 @@ class UserMerge:
         self._note_set_aside = note_set_aside
         self._here = Side(job.live)
         self._comparison = job.comparison(sides)
-        self._origins = merge_notes.load_origins(job.store, job.name)
+        noted = merge_notes.load_origins(job.store, job.name)
+        self._origins = noted or merge_notes.Origins()
+        self._has_begun = noted is not None
         self._attempts = 0
         self._is_first_listing = True
         self._before_sync: Listing | None = None
@@ -153,10 +155,12 @@ class UserMerge:
         return comparison.decide()
 
     def _note_origins(self, decision: Decision) -> None:
+        if not self._has_begun:
+            self._origins.copies = doubles.copies_in(decision.here.mails, decision.there.mails)
         self._origins.here.update(mail.guid for mail in decision.to_send | decision.to_renumber)
         self._origins.there.update(mail.guid for mail in decision.to_fetch)
-        if self._origins.here:
-            merge_notes.save_origins(self._job.store, self._job.name, self._origins)
+        merge_notes.save_origins(self._job.store, self._job.name, self._origins)
+        self._has_begun = True
 
     def _delete_here(self, decision: Decision) -> None:
         located = self._here.locate(decision.to_delete)
@@ -237,13 +241,13 @@ class UserMerge:
         self._note_losses(ids_of(ours | theirs))
         # A double goes only if both sides agree on both mails. Otherwise each side might drop another one.
         shared = ids_of(theirs) & ids_of(ours)
-        doubled = doubles.twins(theirs & ours, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
+        doubled = doubles.twins(shared, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
         self._here.delete(doubled, ())
         not_at_home = ids_of(theirs) - shared
         known_guids = {mail.guid for mail in decision.here.mails}  # Mail that has just arrived is left to the copier.
         only_here, _ = one_sided(Listing(ids_of(ours), {}), Listing(ids_of(theirs), {}))
         not_copied = [mail for mail in only_here if mail.guid in known_guids]
-        twins = doubles.twins(ours, self._origins)
+        twins = doubles.twins(ids_of(ours), self._origins)
         dsync.require_no_difference(len(not_at_home) + len(not_copied) + len(doubled | twins))
 
     def _unpark(self) -> None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from hamail.admin.backup import mail_reader
-from hamail.admin.far import doubles, dsync
+from hamail.admin.far import doubles
 from hamail.admin.far.differences import Counts, Deleted, Listing, decide
 from hamail.admin.far.merge_notes import Origins
 from hamail.admin.far.protocol import MailId
@@ -88,19 +88,9 @@ def test_the_mail_of_a_folder_that_the_far_server_lacks_keeps_its_uids():
     assert not decided("t1a", "", far_folders={"INBOX": "i"}).to_renumber
 
 
-@pytest.mark.parametrize(
-    ("guid", "uid", "flags", "origins", "is_twin"),
-    [
-        ("a", 2_000_000, "", Origins(), True),
-        ("a", 2, "", Origins(), False),
-        ("a", 2, "", Origins(here={"a"}), True),
-        ("a", 2_000_000, "\\Seen", Origins(), False),
-        ("b", 2_000_000, "", Origins(), False),
-    ],
-)
-def test_only_a_new_instance_with_the_same_flags_is_a_twin(guid, uid, flags, origins, is_twin):
-    both = {dsync.Mail(folder="i", guid="a", uid=1, flags=""), dsync.Mail(folder="i", guid=guid, uid=uid, flags=flags)}
-    assert doubles.twins(both, origins) == ({MailId("i", uid, guid)} if is_twin else set())
+def test_only_the_instances_that_the_user_has_not_had_are_twins():
+    origins = Origins(copies=doubles.copies_in(mails("i1a i2a i3b t4b"), mails("i1a")))
+    assert doubles.twins(mails("i1a i2a i3b t4b i7a i8b i9c"), origins) == mails("i7a i8b")
 
 
 def test_the_same_content_is_a_double_only_if_it_has_come_from_both_sides_into_one_folder():

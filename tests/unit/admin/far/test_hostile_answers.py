@@ -78,9 +78,9 @@ def test_endless_unknown_users_are_not_all_looked_up(apart, monkeypatch):
 def test_a_queued_mail_has_a_plain_name(apart, key):
     answers = [{key: queue_file("x")}]
     apart.forged["give_queue"] = lambda: answers.pop() if answers else {}
-    before = files_in(apart.folder / "main", ignoring=("box", ".hamail-jobs"))
+    before = files_in(apart.folder / "main", ignoring=("box", ".hamail-jobs", ".hamail-uid"))
     assert exit_code(apart.merge) == ExitCode.FAILED
-    assert files_in(apart.folder / "main", ignoring=("box", ".hamail-jobs")) == before
+    assert files_in(apart.folder / "main", ignoring=("box", ".hamail-jobs", ".hamail-uid")) == before
 
 
 def test_an_endless_queue_ends_the_merge(apart, monkeypatch):

@@ -189,7 +189,7 @@ def flaws():
     assert "ann" in facts.lacking and not facts.taken_over, facts
     files_with(far, "ann", "closed")[0].chmod(0o600)
     files_with(main, "bob", "stuck")[0].chmod(0o600)
-    (short,) = [file for file in far.home("ann").glob("mail/*/*") if b"TOKEN-short" in file.read_bytes()]
+    (short,) = [file for file in far.home("ann").glob("mail/[nc][eu][wr]/*") if b"TOKEN-short" in file.read_bytes()]
     short.write_bytes(mail("short"))
     code, result = merge(sites, "--yes")
     assert (code, unmerged_users(main.store)) == (0, {}), result

@@ -124,8 +124,15 @@ def test_nothing_is_deleted_here_if_a_restore_has_followed_an_earlier_attempt(wo
 @pytest.mark.parametrize(("is_also_there", "is_expunged"), [(True, True), (False, False)])
 def test_only_a_twin_that_both_sides_have_is_expunged(world, is_also_there, is_expunged):
     twin = A._replace(uid=2_000_000)
-    world.here = {A, twin}
-    world.there = {A, twin} if is_also_there else {A}
+    world.here = {A}
+    world.there = {A}
+
+    def make_twin(*_):
+        world.here.add(twin)
+        if is_also_there:
+            world.there.add(twin)
+
+    world.calls.sides.sync.side_effect = make_twin
     assert bool(world.order("side.delete")) == is_expunged
 
 
@@ -135,6 +142,12 @@ def test_a_mail_that_vanishes_here_during_the_sync_is_named_unless_a_client_has_
     world.expunged_here = {A} if by_client else set()
     world.calls.sides.sync.side_effect = lambda *_: world.here.remove(A)
     assert len(world.merge().unreadable_here) == (not by_client)
+
+
+def test_a_user_s_own_copy_in_the_same_folder_stays(world):
+    world.here = world.there = {A, A._replace(uid=2_000_000)}
+    world.merge()
+    assert not any(call.args[0] for call in world.calls.side.delete.mock_calls)
 
 
 def test_deletions_of_folders_are_forgotten_if_the_folders_differ(world):
