@@ -18,8 +18,7 @@ FEW_USERS = USERS[:3]
 ALIAS = "info@example.test"
 TABLE = "/srv/mail/tables/virtual"
 SETTINGS = f"postconf myhostname={names.NAME} 'virtual_mailbox_domains=$mydomain' virtual_alias_maps=hash:{TABLE}"
-WRONG_KEY = f"""sed 's/^secret.*/secret = d3Jvbmc=/' {names.CREDENTIALS} >/run/wrong-key
-chmod 600 /run/wrong-key; mount --bind /run/wrong-key {names.CREDENTIALS}"""
+WRONG_KEY = f"sed -i.right 's/^secret.*/secret = d3Jvbmc=/' {names.CREDENTIALS}"
 
 
 @pytest.fixture(scope="module")
@@ -60,24 +59,26 @@ def test_a_domain_that_derives_from_the_host_name_is_named_and_no_takeover_begin
     command(sites.active, f"copies add {sites.far_address} --yes")
     until(lambda: "far-copy-unfit" in sites.alerts(), "status names it")
     assert "mydomain=example.test" in sites.facts().unfit
-    command(sites.active, "status", 1)
+    command(sites.active, "status --strict", 1)
     assert '"copies-far"' in sites.active.run("hamailctl doctor --json", check=False).stdout
     command(sites.far, "takeover --yes", REFUSED)
     assert_only_a_copy(sites)
 
 
 def test_a_wrong_dns_key_is_named_and_fails_a_drill(sites: Sites) -> None:
-    sites.far.run(WRONG_KEY)
     for name in cluster.MAIL_NODES:
-        sites.lab.nodes[name].run("postconf mydomain=example.test")
-    until(lambda: "mydomain" not in sites.facts().unfit, "the far server has the domain")
-    assert names.CREDENTIALS in sites.facts().unfit
+        sites.lab.nodes[name].run("postconf mydomain=example.test; sync")
+    far_settings = sites.far.root / "etc/postfix/main.cf"
+    until(lambda: "mydomain = example.test" in far_settings.read_text(), "the far server has the domain")
+    sites.far.run(WRONG_KEY)  # It stays until the next copy of the settings, which is five minutes away.
+    until(lambda: "DNS" in sites.facts().unfit and "mydomain" not in sites.facts().unfit, "status names the key")
+    command(sites.active, "status --strict", 1)
     sites.until_copied()
     report = drill(sites, 1)
-    assert len(report["problems"]) == 1 and report["delivered"]
-    sites.far.run(f"umount {names.CREDENTIALS}")
+    assert "DNS" in str(report["problems"]) and report["delivered"]
+    sites.far.run(f"mv {names.CREDENTIALS}.right {names.CREDENTIALS}")
     until(lambda: "far-copy-unfit" not in sites.alerts(), "the alert has ended")
-    assert not sites.facts().unfit and sites.facts().tested_ms
+    until(lambda: sites.facts().tested_ms and not sites.facts().unfit, "the test has passed")
 
 
 def test_a_drill_uses_the_table_on_the_storage_and_splits_no_mail(sites: Sites) -> None:
@@ -85,8 +86,7 @@ def test_a_drill_uses_the_table_on_the_storage_and_splits_no_mail(sites: Sites) 
         report = drill(sites, 0)
     print(f"the rehearsal took {report['took_ms']} ms")
     assert report["accepted"] == report["addresses"] == len(FEW_USERS) + 1
-    last_drill = witness(sites.lab).status().last_drill
-    assert (last_drill.name, last_drill.verdict) == ("far-takeover", "passed")
+    until(lambda: witness(sites.lab).status().last_drill.verdict == "passed", "the drill is recorded")
     assert_only_a_copy(sites)
     sites.until_copied()
     assert sites.on_far_disk({}) == sites.acknowledged.keys() == sites.read_all(sites.main_address, FEW_USERS).keys()

@@ -244,7 +244,7 @@ def test_empty_mailboxes_are_never_served(sites):
 def test_uids_are_raised_while_dovecot_is_stopped_and_only_once(sites, monkeypatch):
     calls = []
 
-    def raise_next_uids(mount, _progress):
+    def raise_next_uids(mount, _progress, _lowest):
         calls.append((mount, DOVECOT in sites.far.running))
         return 1, ["box/eve: no space"]
 
