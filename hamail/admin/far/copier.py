@@ -133,7 +133,7 @@ class Copier:
 
     def unfinished(self) -> list[Future[Any]]:
         """Return the work in the background whose result no turn has seen yet, but for the far server's test."""
-        others = [self.watch.running, self.count.running, self.accounts.running]
+        others: list[Future[Any] | None] = [self.watch.running, self.count.running, self.accounts.running]
         return [*self.copies.unfinished(), *filter(None, others)]
 
     def _collect(self) -> None:

@@ -62,7 +62,8 @@ def _fetch(sides: Sides, box: Mailbox, folder: Folder, mails: list[Mail]) -> lis
     if sides.is_old:
         sides.sync.fetch_folder("copy", box, folder.guid)
         return []
-    unreadable = set(sides.repair(protocol.MARK_WANTED, sides.name, folder, [mail.uid for mail in mails]))
+    answer = sides.repair(protocol.MARK_WANTED, sides.name, folder, [mail.uid for mail in mails])
+    unreadable = set(answer)
     sides.sync.fetch_folder("copy", box, folder.guid, "-O", WANTED)
     return [mail for mail in mails if mail.uid in unreadable]
 
