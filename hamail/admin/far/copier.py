@@ -87,6 +87,7 @@ class Copier:
         copies = self.copies
         self._collect()
         self._require_whole_store()
+        self._notice_rollback()
         queues = changes.survey_queues(self._queues)
         copies.settled_s = queues.settled_s
         left_alone = unmerged.unmerged_users(self.store)
@@ -150,6 +151,17 @@ class Copier:
             raise SetupError(f"most mail files have vanished here. To copy even that, remove {emptied}")
         if restores.is_restore_unfinished(self.store):
             raise SetupError("nothing is copied until the full restore has ended")
+
+    def _notice_rollback(self) -> None:
+        """Older data counts like a restore, so that the newer mail comes home. A merge changes the stamp too."""
+        record = self.copies.record
+        stamp = restores.rollback_stamp(self.store)
+        if stamp == record.rollback:
+            return
+        if record.rollback and not self.facts.taken_over and restores.pending_restore(self.store) is None:
+            restores.note_restore(self.store, exact=False)
+        record.rollback = stamp
+        self.copies.must_save = True
 
     def _update_users(self, settled_s: float, left_alone: Collection[str]) -> None:
         """After a restore, the far server may have mail of users who have no mailbox here."""

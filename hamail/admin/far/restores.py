@@ -14,7 +14,8 @@ from hamail.admin.far import link
 from hamail.admin.mail_store.store import Store
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.services.filesystem.restore_detection import LAST_RAISE
+from hamail.system.disk import RealDisk, read_own_file, write_atomically
 from hamail.system.holds import RESTORE_JOURNAL
 
 NOTE = "restored.json"
@@ -67,6 +68,12 @@ def pending_restore(store: Store) -> RestoreNote | None:
         return None
     except ValueError:
         return RestoreNote(stamp="damaged", exact=False)
+
+
+def rollback_stamp(store: Store) -> str:
+    """Return a text that changes whenever the storage has gone back to older data, as after `copies use`."""
+    raises = [read_own_file(mount / LAST_RAISE, 20) or b"" for mount in store.mounts]
+    return ascii(raises)
 
 
 def is_restore_unfinished(store: Store) -> bool:

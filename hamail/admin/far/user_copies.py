@@ -55,6 +55,7 @@ class Record(Struct):
 
     turn: int = 0
     users: dict[str, CopiedUser] = {}
+    rollback: str = ""  # The last `restores.rollback_stamp` that the copier has seen.
 
 
 class GoodCopy(NamedTuple):

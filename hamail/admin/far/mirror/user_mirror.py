@@ -19,11 +19,11 @@ from hamail.admin.far import changes, dsync, protocol
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror import comparison, damaged_mail, scripts
 from hamail.admin.far.mirror.comparison import Differences, Folders, Listing, compare, count_mails, place_of
+from hamail.admin.far.mirror.deletions import account_for
 from hamail.admin.far.mirror.messages import DAMAGED, Inspection
 from hamail.admin.far.mirror.new_mail import copy_new_mail
 from hamail.admin.far.mirror.rescue import rescue
 from hamail.admin.far.mirror.sides import Sides, in_mailbox
-from hamail.admin.mail_store.expunges import UNKNOWN_UID, read_deletions
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.services.mail import drops
@@ -162,7 +162,7 @@ class UserMirror:
                 return False
             gone |= gone_here
             arrived[folder.guid] += len(gone_here)
-        if self._not_deleted(gone, ours, known, arrived):
+        if account_for(self._sides.our_mailbox(), gone, ours, known, arrived).deleted != gone:
             return False
         self._require_count(len(gone) > USUAL_SHARE * count_mails(known))
         return True
@@ -185,23 +185,6 @@ class UserMirror:
     def _with_skipped(self, theirs: Folders) -> Folders:
         skipped = self._memory.skipped
         return {guid: replace(folder, mails=folder.mails + skipped[guid]) for guid, folder in theirs.items()}
-
-    def _not_deleted(self, gone: set[Mail], ours: Folders, theirs: Folders, arrived: Counter[str]) -> set[Mail]:
-        """`arrived` counts the mails in each of our folders that are newer than the far folder.
-
-        A move looks like a deletion in the old folder. So if something is lost that may have been moved, none counts.
-        """
-        deletions = read_deletions(self._sides.our_mailbox())
-        if gone and not self._task.bring_home:
-            firsts = {guid: theirs[guid].next_uid if guid in theirs else 1 for guid in ours}
-            gaps = {guid for guid, first in firsts.items() if first + arrived[guid] != ours[guid].next_uid}
-            replaced = {guid for guid in theirs if not comparison.can_follow(theirs[guid], ours.get(guid))}
-            if replaced and not replaced <= deletions.folders:
-                return gone
-            lost = deletions.lost_arrivals() if gaps else set()
-            if any(guid in gaps and (uid == UNKNOWN_UID or uid >= firsts[guid]) for guid, uid in lost):
-                return gone
-        return {mail for mail in gone if not deletions.covers(mail.folder, mail.uid, mail.guid)}
 
     def _is_dropped(self) -> bool:
         return drops.current(self._store.mounts[0]) is not None
@@ -301,21 +284,22 @@ class UserMirror:
         """Fetch the far mail whose only good copy a repair would remove. Return True if there was any."""
         next_uids = Counter({guid: folder.next_uid for guid, folder in theirs.folders.items()})
         arrived = Counter(mail.folder for mail in ours.mails if mail.uid >= next_uids[mail.folder])
-        not_deleted = self._not_deleted(found.surplus, ours.folders, theirs.folders, arrived)
+        fates = account_for(self._sides.our_mailbox(), found.surplus, ours.folders, theirs.folders, arrived)
+        not_deleted = found.surplus - fates.deleted
         self._needs_backup |= bool(not_deleted)
         staying = theirs.mails - (found.surplus - not_deleted)
         lost = comparison.without_twin(not_deleted, ours.mails, staying)
         lost |= self._unreadable_here(ours, {mail for mail in staying - lost if mail.folder in found.diverged})
         lost = {mail for mail in lost if (mail.folder, mail.guid) not in self._memory.rescued}
-        if lost and self._task.bring_home:  # This only adds mail, and may be what ends a drop.
-            self._rescue(ours, theirs, lost)
+        if self._task.bring_home and lost - fates.doubtful:  # This only adds mail, and may be what ends a drop.
+            self._rescue(ours, theirs, lost - fates.doubtful, bring_home=True)
             return True
         if found.surplus or found.diverged:
             if self._is_dropped():
                 raise _MustNotRemove
             self._require_count(bool(lost) or len(found.surplus) > USUAL_SHARE * len(theirs.mails))
         if lost:
-            self._rescue(ours, theirs, lost)
+            self._rescue(ours, theirs, lost, bring_home=False)
         return bool(lost)
 
     def _unreadable_here(self, ours: Listing, far_mails: set[Mail]) -> set[Mail]:
@@ -327,13 +311,13 @@ class UserMirror:
         readable = {mail.guid for mail in instances - self._sides.unreadable_here(instances, ours.folders)}
         return {mail for mail in far_mails if mail.guid not in readable}
 
-    def _rescue(self, ours: Listing, theirs: Listing, lost: set[Mail]) -> None:
+    def _rescue(self, ours: Listing, theirs: Listing, lost: set[Mail], *, bring_home: bool) -> None:
         task = self._task
         task.require_current()
         same = {(place_of(mail), mail.guid) for mail in theirs.mails - lost}
         on_both_sides = [in_mailbox(mail, ours.folders) for mail in ours.mails if (place_of(mail), mail.guid) in same]
         done = rescue(
-            self._store, self._sides, lost, theirs.folders, bring_home=task.bring_home, on_both_sides=on_both_sides
+            self._store, self._sides, lost, theirs.folders, bring_home=bring_home, on_both_sides=on_both_sides
         )
         self._memory.rescued.update((mail.folder, mail.guid) for mail in lost)
         if done.brought_home:

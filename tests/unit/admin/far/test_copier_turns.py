@@ -17,6 +17,7 @@ from hamail.admin.far.mirror.user_mirror import CountFirst, Interrupted, Outcome
 from hamail.admin.far.protocol import StoreRecord
 from hamail.admin.ssh.session import Refusal
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
+from hamail.services.filesystem.restore_detection import LAST_RAISE
 from hamail.services.mail import drops
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.holds import RESTORE_JOURNAL
@@ -276,6 +277,13 @@ def test_a_restore_pauses_the_copy_and_then_everybody_is_compared(copying, monke
     assert copying.turns(1).good_ms == INCOMPLETE and copying.settle().good_ms > 0
     assert sorted(copying.copied) == [("ann", False)] + [("bob", False)] * (not exact)
     assert copying.tasks["ann"].bring_home != exact and restores.pending_restore(sites.store) is None
+
+
+def test_older_data_on_the_storage_counts_as_a_restore_that_was_not_exact(copying):
+    copying.copier.copies.save()
+    write(copying.sites.main.mount / LAST_RAISE, "2000000")
+    copying.start()
+    assert copying.settle().good_ms > 0 and copying.tasks["ann"].bring_home
 
 
 def test_an_unmerged_user_is_left_alone_and_counts_as_lacking(copying):

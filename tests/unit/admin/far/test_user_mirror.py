@@ -61,7 +61,7 @@ class Pair:
         self.their_folders, self.their_listing = self.there.folders, self.there.listing
         deletions = SimpleNamespace(covers=lambda _folder, uid, _guid: uid in self.expunged, folders=set())
         deletions.lost_arrivals = lambda: self.lost_arrivals
-        patch.setattr(user_mirror, "read_deletions", lambda _: deletions)
+        patch.setattr("hamail.admin.far.mirror.deletions.read_deletions", lambda _: deletions)
         patch.setattr(user_mirror, "rescue", self._rescue)
         patch.setattr(user_mirror, "copy_new_mail", lambda *_: self._append())
         patch.setattr(user_mirror.drops, "current", lambda _: self.drop)
@@ -155,12 +155,15 @@ def test_lost_mail_is_fetched_before_any_sync_even_if_new_mail_hides_the_loss(pa
     assert pair.events[0] == (fate, 3) and pair.is_mirror()
 
 
+@pytest.mark.parametrize("bring_home", [False, True])
 @pytest.mark.parametrize(("lost_uid", "first_event"), [(21, ("aside", 3)), (7, "sync")])
-def test_a_mail_that_may_have_been_moved_and_then_lost_is_not_taken_for_deleted(pair, lost_uid, first_event):
+def test_a_mail_that_may_have_been_moved_and_then_lost_is_not_taken_for_deleted(
+    pair, lost_uid, first_event, bring_home
+):
     pair.delete(3)
     pair.here.next_uid += 1
     pair.lost_arrivals = {(GUID, lost_uid)}
-    pair.mirror()
+    pair.mirror(bring_home=bring_home)
     assert pair.events[0] == first_event and pair.is_mirror()
 
 
