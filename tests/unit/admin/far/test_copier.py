@@ -301,16 +301,17 @@ def test_a_far_server_that_has_only_the_gate_of_0_3_0_gets_all_mail() -> None:
 
 
 def with_prefix() -> None:
-    sites = Mirror(extra="namespace inbox {\n prefix = INBOX/\n}")
+    sites = Mirror(apart=True, extra="namespace inbox {\n prefix = INBOX/\n}")
     sites.main.fill(20, users=["ann"])
     sites.settle()
     sites.do("ann", "expunge", "mailbox", "INBOX/Sent", "uid", "1")
     sites.far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX/Archive", "uid", "1")
+    sites.far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", "uid", "1")
     sites.expect_mirror("ann")
     assert not sites.set_aside("ann")
 
 
-def test_folders_below_a_prefix_are_mirrored() -> None:
+def test_folders_below_a_prefix_and_with_their_indexes_elsewhere_are_mirrored() -> None:
     inside(with_prefix)
 
 
