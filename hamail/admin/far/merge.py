@@ -216,7 +216,7 @@ def _describe_mail(forecast: Forecast, server: str) -> list[str]:
         shares.append(f"{len(deleted) - USERS_SHOWN:,} more users")
     deletion = f"delete {_mails(total.deleted)} here that users have deleted on {server}"
     if shares:
-        deletion += f" ({', '.join(shares)}), after setting them aside for {KEPT_DAYS} days"
+        deletion += f" ({', '.join(shares)}); that mail is first set aside for {KEPT_DAYS} days"
     return [
         f"add {_mails(total.added)} here, and move {total.moved:,} to the folders that they have on {server}",
         deletion,

@@ -163,17 +163,18 @@ class UserMerge:
         self._has_begun = True
 
     def _delete_here(self, decision: Decision) -> None:
-        located = self._here.locate(decision.to_delete)
+        located = self._here.locate(decision.to_set_aside)
         source = replace(self._here.mailbox, contents={})
         not_kept = keep_mails(self._job.store, source, located.keys(), far_mail.REASON)
-        self._here.delete([located[mail] for mail in located.keys() - set(not_kept)], decision.deleted_folders)
-        self._note_set_aside(len(located) - len(not_kept))
+        kept = {located[mail] for mail in located.keys() - set(not_kept)}
+        self._here.delete(kept | (decision.to_delete - decision.to_set_aside), decision.deleted_folders)
+        self._note_set_aside(len(kept))
         if not_kept:
             self._comparison.spared.update(located[mail].guid for mail in not_kept)
             raise HamailError("a mail that was deleted on the far server cannot be set aside")
 
     def _delete_there(self, decision: Decision) -> None:
-        not_at_home = decision.to_delete_there - decision.moved_there
+        not_at_home = decision.to_set_aside_there
         if not_at_home:
             self._far_mail().set_aside(not_at_home)
             self._note_set_aside(len(not_at_home))

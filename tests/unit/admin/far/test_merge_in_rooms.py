@@ -22,7 +22,7 @@ SENDER = """for number in $(seq 60); do
     [ ! -e {closed} ] || exit 0
     token={name}$number
     printf 'Subject: %s\\n\\nTOKEN-%s\\n' $token $token | {enter} doveadm save -u ann && echo $token
-    sleep 0.4
+    sleep 0.2
 done"""
 
 
