@@ -140,7 +140,8 @@ class Decision:
         ours = {mail._replace(folder=same_folder.get(mail.folder, mail.folder)) for mail in self.here.mails}
         highest: dict[str, int] = {}
         for mail in (ours & self.there.mails) | self.to_delete | self.to_delete_there | self.expunged_here:
-            highest[mail.folder] = max(mail.uid, highest.get(mail.folder, 0))
+            folder = same_folder.get(mail.folder, mail.folder)
+            highest[folder] = max(mail.uid, highest.get(folder, 0))
         return {mail for mail in self.to_fetch if mail.uid <= highest.get(mail.folder, 0)}
 
 

@@ -1,6 +1,6 @@
 """Finds the mails that a merge has doubled in their folder."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection
 
 from hamail.admin.far.merge_notes import Origins
@@ -37,15 +37,21 @@ def lookalikes(side: Side, mails: Collection[MailId], origins: Origins) -> set[M
 
     A Maildir that loses its list of UIDs may give a mail another GUID, and so may a client that uploads it again.
     """
-    ours = {mail for mail in mails if mail.guid in origins.here and mail.guid not in origins.there}
-    theirs = {mail for mail in mails if mail.guid in origins.there and mail.guid not in origins.here}
-    folders = {mail.folder for mail in ours} & {mail.folder for mail in theirs}
-    located = side.locate([mail for mail in ours | theirs if mail.folder in folders])
-    contents = side.read(located).contents
-    arrived = Counter((mail.folder_id, content.digest) for mail, content in contents.items() if located[mail] in theirs)
-    found = set()
-    for mail, content in sorted(contents.items()):
-        if located[mail] in ours and arrived[mail.folder_id, content.digest]:
-            arrived[mail.folder_id, content.digest] -= 1
-            found.add(located[mail])
+    ours = {mail for mail in mails if (mail.folder, mail.guid) in origins.here}
+    theirs = {mail for mail in mails if (mail.folder, mail.guid) in origins.there}
+    if not ours or not theirs:
+        return set()
+    located = side.locate(ours | theirs)
+    digests = {located[mail]: content.digest for mail, content in side.read(located).contents.items()}
+    arrived = defaultdict(list)
+    for mail in sorted(theirs & digests.keys()):
+        arrived[digests[mail]].append(mail)
+    found: set[MailId] = set()
+    for needs_same_folder in (True, False):  # A client may have moved it meanwhile.
+        for mail in sorted((ours & digests.keys()) - found):
+            for other in arrived[digests[mail]]:
+                if other.guid != mail.guid and (other.folder == mail.folder or not needs_same_folder):
+                    arrived[digests[mail]].remove(other)
+                    found.add(mail)
+                    break
     return found

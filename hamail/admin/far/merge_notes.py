@@ -17,11 +17,11 @@ RESTORE = "restore"
 
 
 class Origins(Struct, kw_only=True):
-    """What a user's mail was like before the merge, so that it can find what it has doubled. The keys are GUIDs."""
+    """What a user's mail was like before the merge, so that it can find what it has doubled."""
 
-    here: set[str] = set()  # The mails that only this side had.
-    there: set[str] = set()
-    copies: dict[str, int] = {}  # The mails that a user has had several times in one folder.
+    here: set[tuple[str, str]] = set()  # The mails that only this side had, by the GUIDs of folder and mail.
+    there: set[tuple[str, str]] = set()
+    copies: dict[str, int] = {}  # The mails that a user has had several times in one folder, by GUID.
 
 
 def _folder(store: Store) -> Path:

@@ -157,8 +157,11 @@ class UserMerge:
     def _note_origins(self, decision: Decision) -> None:
         if not self._has_begun:
             self._origins.copies = doubles.copies_in(decision.here.mails, decision.there.mails)
-        self._origins.here.update(mail.guid for mail in decision.to_send | decision.to_renumber)
-        self._origins.there.update(mail.guid for mail in decision.to_fetch)
+        far_guids = namesakes(decision.here, decision.there)
+        ours = {(far_guids.get(mail.folder, mail.folder), mail.guid) for mail in decision.to_send}
+        theirs = {(mail.folder, mail.guid) for mail in decision.to_fetch}
+        self._origins.here |= ours - self._origins.there
+        self._origins.there |= theirs - self._origins.here
         merge_notes.save_origins(self._job.store, self._job.name, self._origins)
         self._has_begun = True
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far import dsync, protocol
-from hamail.admin.far.differences import Decision, Deleted, Listing, decide, one_sided
+from hamail.admin.far.differences import Decision, Deleted, Listing, decide, namesakes, one_sided
 from hamail.admin.far.heartbeat import SharedSession
 from hamail.admin.far.merge_side import list_folders, parking_folders, working_prefix
 from hamail.admin.far.protocol import FarDeletions, MailId
@@ -69,7 +69,7 @@ class UserComparison:
         by_main = Deleted(set(), set())
         if only_here or only_there or has_other_folders:
             by_far = self._deleted_by_far(only_here)
-            by_main = self._deleted_by_main(only_there, there)
+            by_main = self._deleted_by_main(only_there, here, there)
             if self._has_lost_a_folder(there, here, by_far):
                 by_far = by_far._replace(is_doubtful=True)
             if self._has_lost_a_folder(here, there, by_main):
@@ -144,13 +144,16 @@ class UserComparison:
             old.update((folder, int(uid)) for uid, saved_s in SAVED.findall(listing) if int(saved_s) + 1 <= limit_s)
         return {mail for mail in mails if (mail.folder, mail.uid) in old}
 
-    def _deleted_by_main(self, mails: set[MailId], there: Listing) -> Deleted:
+    def _deleted_by_main(self, mails: set[MailId], here: Listing, there: Listing) -> Deleted:
         """A folder's mail from after a takeover has a high UID. The client that deleted the folder has not seen it."""
         deletions = read_deletions(self._live)
         folders = deletions.folders
+        own_guids = {theirs: ours for ours, theirs in namesakes(here, there).items()}
         deleted = set()
         for mail in mails:
-            if deletions.is_expunged(*mail) or (mail.folder in folders and mail.uid < UID_GAP):
+            # dsync reads the log of a folder's namesake too.
+            is_expunged = deletions.is_expunged(own_guids.get(mail.folder, mail.folder), mail.uid, mail.guid)
+            if is_expunged or (mail.folder in folders and mail.uid < UID_GAP):
                 deleted.add(mail)
         if not deleted:
             return Deleted(deleted, folders)

@@ -99,7 +99,7 @@ def test_only_the_instances_that_the_user_has_not_had_are_twins():
     assert doubles.twins(mails("i1a i2a i3b t4b i7a i8b i9c"), origins) == mails("i7a i8b")
 
 
-def test_the_same_content_is_a_double_only_if_it_has_come_from_both_sides_into_one_folder():
+def test_the_same_content_is_a_double_only_if_it_has_come_from_both_sides():
     def locate(wanted):
         return {mail_reader.Mail(mail.folder, mail.folder, mail.uid): mail for mail in wanted}
 
@@ -107,5 +107,8 @@ def test_the_same_content_is_a_double_only_if_it_has_come_from_both_sides_into_o
         return SimpleNamespace(contents=dict.fromkeys(located, mail_reader.Content(b"same", 4)))
 
     side = SimpleNamespace(locate=locate, read=read)
-    origins = Origins(here=set("abd"), there=set("c"))
-    assert doubles.lookalikes(side, mails("i1a i2b i3c t4d i5e"), origins) == mails("i1a")
+    everything = mails("i1a t2b t3c i4d i5e")
+    ours = {("i", "a"), ("t", "b")}
+    assert doubles.lookalikes(side, everything, Origins(here=ours, there={("t", "c")})) == mails("t2b")
+    assert doubles.lookalikes(side, everything, Origins(here={("i", "a")}, there={("t", "c")})) == mails("i1a")
+    assert not doubles.lookalikes(side, everything, Origins(here=ours))

@@ -108,6 +108,14 @@ def test_far_mail_is_fetched_before_it_is_deleted_there(world):
     assert world.order(*steps) == steps
 
 
+def test_the_log_here_also_counts_for_a_far_folder_that_was_made_again(world):
+    world.far_guid = "f" * 32
+    world.there = {A._replace(folder=world.far_guid)}
+    world.expunged_here = {A}
+    world.calls.side.mailbox.change = world.calls.change
+    assert world.order("far_mail.bring_back", "far_mail.set_aside", "sides.sync")[0] != "sides.sync"
+
+
 def test_nothing_is_deleted_here_for_a_far_server_of_0_3_0(world):
     world.here = {A}
     world.deletions = None
