@@ -92,6 +92,7 @@ class ScheduledBackup(BackupScene):
         self.pair.with_backups("hourly = 0, daily = 0, monthly = 0")
         self.expired = self.pair.vault.plant(hours_ago=100)
         self.named = self.pair.vault.plant(hours_ago=200, tags="hamail,good,named,name=old")
+        self.may_be_protected = set()
 
     def make(self, context):
         return BackupRun(context, RunOptions(scheduled=True))
@@ -109,13 +110,17 @@ class ScheduledBackup(BackupScene):
         assert self.named in self.pair.vault.ids
         assert self.has_new_backup() or record.lacking or not record.good_at
         assert self.expired in self.pair.vault.ids or (self.has_new_backup() and record.tests_passed)
+        if record.lacking:  # The planted error has cost a mail, so the backup before it stays for one more run.
+            self.may_be_protected = {self.expired}
         if record.test_error:  # The error that the test has planted has failed the restore test, which is due again.
             self.pair.change_record(tested_at=0)
 
     def verify(self):
         record = self.pair.record
         assert self.has_new_backup() and record.good_at and record.tests_passed
-        assert self.expired not in self.pair.vault.ids and record.pruned_at
+        protected = {backup.id for backup in self.pair.repository.backups() if backup.is_protected}
+        assert protected <= self.may_be_protected
+        assert self.expired not in self.pair.vault.ids - protected and record.pruned_at
         assert self.pair.live_files() == self.live_files
 
 
