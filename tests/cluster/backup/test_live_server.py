@@ -21,8 +21,8 @@ def backups() -> Iterator[Backups]:
         made.active.run(f"doveadm save -u {USER}", input="Subject: wanted\n\nHello\n")
         made.set_up('every = "1h"')
         until(lambda: made.record().get("tested_at"), "the first scheduled run has ended")
-        made.set_up('every = "1h"', "near")
-        until(lambda: made.record("near").get("tested_at"), "the second repository has a backup")
+        made.set_up('every = "1h"', "backup2")
+        until(lambda: made.record("backup2").get("tested_at"), "the second repository has a backup")
         for node in (made.active, made.spare):
             until(
                 lambda node=node: node.run("pgrep -f 'hamailct[l] backup'", check=False).returncode, "both have ended"
@@ -47,9 +47,9 @@ def test_slow_uploads_hold_up_neither_each_other_nor_a_restore_nor_a_move(backup
     old = backups.active
     backups.server.set_mode("slow")
     old.run("head -c 20M /dev/urandom >/srv/mail/ballast")
-    commands = [start(backups, "hamailctl", "backup", "run", "--repository", name) for name in ("backup", "near")]
+    commands = [start(backups, "hamailctl", "backup", "run", "--repository", name) for name in ("backup", "backup2")]
     until(lambda: old.run("pgrep -cf '^restic.* backup --json'", check=False).stdout.strip() == "2", "both upload")
-    until(lambda: runs(backups) == ["backup", "near"], "status shows both")
+    until(lambda: runs(backups) == ["backup", "backup2"], "status shows both")
     old.run(f"doveadm expunge -u {USER} mailbox INBOX subject wanted")
     assert backups.ctl_json(f"restore {USER} --repository backup --yes")["restored"] == 1
     backups.ctl("restore --all --repository backup --dry-run")
