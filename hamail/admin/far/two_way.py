@@ -247,6 +247,8 @@ class UserMerge:
         shared = ids_of(theirs) & ids_of(ours)
         doubled = doubles.twins(shared, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
         self._here.delete(doubled, ())
+        self._comparison.removed_doubles |= doubled
+        self._delete_on_far_server(doubled, ())
         not_at_home = ids_of(theirs) - shared
         known_guids = {mail.guid for mail in decision.here.mails}  # Mail that has just arrived is left to the copier.
         only_here, _ = one_sided(Listing(ids_of(ours), {}), Listing(ids_of(theirs), {}))

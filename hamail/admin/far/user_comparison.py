@@ -58,6 +58,7 @@ class UserComparison:
         self.has_parked_here = False
         self.has_parked_there = False
         self.foreign_folders: set[str] = set()  # The GUIDs of the folders that are not merged, such as lazy_expunge's.
+        self.removed_doubles: set[MailId] = set()  # 0.3.0 has them until the next sync, and they must not come back.
         self.spared: set[str] = set()
         self.former_ids: dict[tuple[str, str], MailId] = {}  # Of the mails that were put back, by folder and GUID.
 
@@ -86,7 +87,7 @@ class UserComparison:
     def _list(self) -> tuple[Listing, Listing]:
         sides = self._sides
         our_mails = ids_of(sides.our_mails())
-        their_mails = ids_of(sides.their_mails())
+        their_mails = ids_of(sides.their_mails()) - self.removed_doubles
         ours = list_folders(self._live)
         theirs = self._far_folders()
         self.has_parked_here |= bool(parking_folders(sides.user, ours))

@@ -210,6 +210,10 @@ def older_state(form):
     expunge(main, "ann", tokens["ann"][25])
     main.doveadm("mailbox", "delete", "-u", "ann", "Sent")
     main.doveadm("copy", "-u", "bob", "Sent", "mailbox", "INBOX", *only(tokens["bob"][0]))
+    for token in tokens["bob"][5:16:5]:  # Their files get names that are not their GUIDs.
+        main.doveadm("move", "-u", "bob", "INBOX", "mailbox", "INBOX", *only(token))
+    main.doveadm("expunge", "-u", "bob", "mailbox", "INBOX", *only(tokens["bob"][20]))
+    tokens["bob"].pop(20)
     save(sites, main, "ann", "newer")
     sites.settle()
     sites.far_hamailctl("takeover", "--yes").check()

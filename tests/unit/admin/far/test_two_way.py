@@ -141,7 +141,7 @@ def test_only_a_twin_that_both_sides_have_is_expunged(world, is_also_there, is_e
             world.there.add(twin)
 
     world.calls.sides.sync.side_effect = make_twin
-    assert bool(world.order("side.delete")) == is_expunged
+    assert world.order("side.delete", "delete") == ["side.delete", "delete"] * is_expunged
 
 
 @pytest.mark.parametrize("by_client", [False, True])
