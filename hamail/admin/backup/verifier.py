@@ -46,9 +46,14 @@ class Verifier:
         self.problems_by_user: dict[str, str] = {}
         self.warnings: list[str] = []
         self.damage: str | None = None  # It is empty only if all data of the repository has been found intact.
-        self.users = 0  # Those whose mail was read without a problem.
+        self._read_users: set[str] = set()
         self.mails = 0
         self.databases: list[str] = []
+
+    @property
+    def users(self) -> int:
+        """The number of users whose mail was read without a problem."""
+        return len(self._read_users - self.problems_by_user.keys())
 
     @property
     def problems(self) -> list[str]:
@@ -133,7 +138,8 @@ class Verifier:
             if guids_before:
                 expected = set((guids if is_sample else guids_before).values())
                 self._compare_with_live(saved, guids_before, expected, unpacked.removed_links)
-            self.users += bool(saved.contents) and not public
+            if saved.contents and not public:
+                self._read_users.add(name)
 
     def _require_all_files(self, unpacked: Unpacked, name: str, user: User) -> None:
         """This comes before Dovecot opens the mailbox, because it silently forgets the mails without a file."""
