@@ -52,7 +52,7 @@ def of_main_site(
         addresses=sorted(accepted),
         domains=[domain for domain in domains if not recipients.domain_problem(instances, f"postmaster@{domain}")],
         users=names,
-        mailboxes=list(islice(mailboxes, DRILL_MAILBOXES if is_drill else MAILBOXES)),
+        mailboxes=list(dict.fromkeys(islice(mailboxes, DRILL_MAILBOXES if is_drill else MAILBOXES))),
         mydomains={postfix.folder: postfix.instance.value("mydomain") for postfix in instances},
         is_drill=is_drill,
     )
