@@ -5,6 +5,7 @@ doveadm starts ssh as root, and then reads the far server's stream with the righ
 
 import queue
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -14,6 +15,7 @@ from typing import NamedTuple, TypeVar
 from hamail.admin.backup import mail_reader
 from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far.link import ssh_command
+from hamail.admin.far.mirror import loss_filter
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User, mail_places
 from hamail.admin.ssh.wire import harmless
@@ -145,12 +147,15 @@ class UserSync:
         self.name = name
         self.user = user
 
-    def sync(self, verb: str, *options: str, command: str = "sync") -> str:
+    def sync(self, verb: str, *options: str, holds_back_losses: bool = False) -> str:
         """`verb` is for the far server's gate. Return the new state, if one was asked for."""
-        words = [*self.doveadm, *ONLY_MAILBOXES, *NO_LIMITS, command, "-u", self.name, "-T", STALL_S]
+        words = [*self.doveadm, *ONLY_MAILBOXES, *NO_LIMITS, "sync", "-u", self.name, "-T", STALL_S]
         if self._can_lock_home():
             words += ["-l", LOCK_S]
-        return run([*words, *_namespaces(self.user), *options, *self.far, verb, self.name], limit_s=None).strip()
+        words += [*_namespaces(self.user), *options]
+        if holds_back_losses and any(space["mail_driver"] == "maildir" for space in self.user.namespaces):
+            words += [sys.executable, "-I", "-S", loss_filter.__file__]
+        return run([*words, *self.far, verb, self.name], limit_s=None).strip()
 
     def _can_lock_home(self) -> bool:
         """dsync's lock keeps out an administrator's own sync. It needs a home into which the user can write."""
@@ -163,10 +168,9 @@ class UserSync:
         """Copy a far folder into a mailbox that has a configuration of its own. The far side is only read."""
         self._sync_box(verb, box, ["sync", "-1", "-R", "-g", folder_guid, *options])
 
-    def send_folder(self, box: Mailbox, folder_guid: str, *options: str, command: str) -> None:
+    def send_folder(self, box: Mailbox, folder_guid: str, *options: str) -> None:
         """Copy a folder to the far server from a mailbox that has a configuration of its own."""
-        one_way = ["-1"] if command == "sync" else []
-        self._sync_box("copy", box, [command, *one_way, "-g", folder_guid, *options])
+        self._sync_box("copy", box, ["sync", "-1", "-g", folder_guid, *options])
 
     def _sync_box(self, verb: str, box: Mailbox, arguments: list[str]) -> None:
         words = ["doveadm", "-c", box.config, *ONLY_MAILBOXES, *arguments, "-f", "-T", STALL_S, *_namespaces(box.user)]

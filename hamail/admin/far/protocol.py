@@ -4,7 +4,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
-from hamail.admin.far.mirror.messages import Folder, Inspection, Overview, Script
+from hamail.admin.far.mirror.messages import Corrections, Folder, Inspection, Overview, Script
 from hamail.admin.far.readiness.messages import Expectation, Readiness
 from hamail.admin.mail_store.users import User
 from hamail.admin.setup.databases import Database
@@ -106,6 +106,7 @@ OVERVIEW = Request[[bool], Overview]("overview", limit_s=LONG_S)
 
 # REPAIR_MODULE answers these. Each begins with a user's name.
 CLEAR_FOLDERS = Request[[str, list[str], Folder], None]("clear_folders", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+CORRECT = Request[[str, Corrections], None]("correct", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 DISCARD_DAMAGED = Request[[str], None]("discard_damaged", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 MARK_WANTED = Request[[str, Folder, list[int]], list[int]]("mark_wanted", limit_s=LONG_S)
 RAISE_MODSEQS = Request[[str, dict[str, int]], None]("raise_modseqs", answer_bytes_max=SHORT_BYTES)

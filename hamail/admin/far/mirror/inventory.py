@@ -1,4 +1,4 @@
-"""Notices on a far server that a user's files have been lost, cut short or changed. It reads no mail.
+"""Notices on a far server that a user's files have been lost, cut short or changed. It reads no mail's text.
 
 A file of mail never shrinks, so the largest size that each has had is kept. That shows damage even if the user has been
 copied again since. Any other change shows in the stamp, which the copier compares with that from after its last sync.
@@ -10,7 +10,7 @@ import re
 import shutil
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -19,11 +19,11 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin.far import changes
-from hamail.admin.far.mirror import scripts
+from hamail.admin.far.mirror import attachments, scripts
 from hamail.admin.far.mirror.messages import Inspection, Overview
 from hamail.admin.far.state import FarState
 from hamail.admin.mail_store.census import Census
-from hamail.admin.mail_store.users import User, mail_places
+from hamail.admin.mail_store.users import ATTACHMENTS, NO_HOME, User, mail_places
 from hamail.services.mail.drops import Amount
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
@@ -35,11 +35,17 @@ OWNERLESS_MAX = 100
 _REBUILT_BY_DOVECOT = re.compile(r"dovecot\.(list\..*|index\.cache)|maildirsize|.*\.(lock|svbin)")
 
 
+class References(NamedTuple):
+    size: int  # That of the file of dbox when they were read from it.
+    attachments: list[str]
+
+
 class Inventory(Struct, kw_only=True):
     name: str
     user: User
     stamp: str = ""
     sizes: dict[bytes, int] = {}  # The largest size that each file of mail has had.
+    references: dict[bytes, References] = {}
     is_damaged: bool = False
 
 
@@ -50,7 +56,10 @@ class MailFile(NamedTuple):
 
 class Scan(NamedTuple):
     stamp: str
-    mail: dict[bytes, MailFile]  # A key stays the same if its mail gets other flags.
+    # A key stays the same if its mail gets other flags. An attachment has the path of its mail's file.
+    mail: dict[bytes, MailFile]
+    references: dict[bytes, References]
+    lost_attachments: set[bytes]
 
 
 def _folder(state: FarState) -> Path:
@@ -79,7 +88,7 @@ def _files_below(top: str) -> Iterator[tuple[str, str, os.stat_result]]:
                     yield folder, name, status
 
 
-def _scan(user: User) -> Scan:
+def _scan(user: User, known: Mapping[bytes, References]) -> Scan:
     lines = []
     mail = {}
     for top in user.paths:
@@ -94,12 +103,45 @@ def _scan(user: User) -> Scan:
             elif _REBUILT_BY_DOVECOT.fullmatch(name):
                 continue
             lines.append(f"{path} {size} {status.st_mtime_ns}")
+    references = _references(user, mail, known)
+    attached = _attachments(user, mail, references)
+    lines += [f"{key!r} {file.size}" for key, file in attached.items()]
     stamp = hashlib.blake2b(os.fsencode("\n".join(sorted(lines))), digest_size=16).hexdigest()
-    return Scan(stamp, mail)
+    # Without that folder, they may be stored in a way that is unknown here. Then only known ones count as lost.
+    has_folder = Path(user.settings.get(ATTACHMENTS, NO_HOME)).is_dir()
+    lost = {key for key, file in attached.items() if has_folder and not file.size}
+    return Scan(stamp, mail | attached, references, lost)
+
+
+def _references(
+    user: User, mail: Mapping[bytes, MailFile], known: Mapping[bytes, References]
+) -> dict[bytes, References]:
+    """A file is read only when it is new or has grown."""
+    if ATTACHMENTS not in user.settings:
+        return {}
+    references = {}
+    for key, file in mail.items():
+        if key in known and known[key].size == file.size:
+            references[key] = known[key]
+        elif safe_walk.DBOX_MAIL.fullmatch(Path(file.path).name):
+            references[key] = References(file.size, attachments.references_in(file.path))
+    return references
+
+
+def _attachments(
+    user: User, mail: Mapping[bytes, MailFile], references: Mapping[bytes, References]
+) -> dict[bytes, MailFile]:
+    found = {}
+    for key, listed in references.items():
+        for reference in listed.attachments:
+            size = attachments.size_of(user.settings[ATTACHMENTS], reference, mail[key].path)
+            found[b" ".join([key, reference.encode()])] = MailFile(mail[key].path, size)
+    return found
 
 
 def _shrunken(scan: Scan, inventory: Inventory) -> list[str]:
-    return [file.path for key, file in scan.mail.items() if file.size < inventory.sizes.get(key, 0)]
+    shrunken = {key for key, file in scan.mail.items() if file.size < inventory.sizes.get(key, 0)}
+    return sorted({scan.mail[key].path for key in shrunken | scan.lost_attachments})
 
 
 def _differs_from_index(user: User) -> bool:
@@ -113,13 +155,14 @@ def _differs_from_index(user: User) -> bool:
 def _inspect(state: FarState, name: str, user: User) -> Inspection:
     file = _file(state, name)
     inventory = _load(file) or Inventory(name=name, user=user)
-    scan = _scan(user)
+    scan = _scan(user, inventory.references)
     if scan.stamp != inventory.stamp:
         inventory = Inventory(
             name=name,
             user=user,
             stamp=scan.stamp,
             sizes={key: max(mail.size, inventory.sizes.get(key, 0)) for key, mail in scan.mail.items()},
+            references=scan.references,
             is_damaged=bool(_shrunken(scan, inventory)) or _differs_from_index(user),
         )
         file.parent.mkdir(0o700, exist_ok=True)
@@ -158,7 +201,7 @@ def overview(state: FarState, with_amounts: bool) -> Overview:
 
 def shrunken_files(state: FarState, name: str, user: User) -> list[str]:
     inventory = _load(_file(state, name))
-    return _shrunken(_scan(user), inventory) if inventory else []
+    return _shrunken(_scan(user, inventory.references), inventory) if inventory else []
 
 
 def forget(state: FarState, name: str) -> None:
@@ -187,7 +230,7 @@ def losses(state: FarState) -> list[str]:
 
 def _has_lost_mail(inventory: Inventory) -> bool:
     try:
-        scan = _scan(inventory.user)
+        scan = _scan(inventory.user, inventory.references)
     except OSError:
         return True
     return inventory.is_damaged or bool(_shrunken(scan, inventory) or inventory.sizes.keys() - scan.mail.keys())

@@ -30,7 +30,8 @@ class Inspection(Struct, frozen=True, kw_only=True):
     stamp: str  # It changes whenever one of them does.
     scripts: str  # A digest of the Sieve scripts and the subscriptions.
     is_empty: bool  # True if the user has no mailbox there.
-    is_damaged: bool  # True if a file of mail has shrunk, or if the files of dbox do not match its indexes.
+    # True if a file of mail has shrunk, if an attachment is gone, or if the files of dbox do not match its indexes.
+    is_damaged: bool
 
 
 class Overview(Struct, frozen=True, kw_only=True):
@@ -38,6 +39,22 @@ class Overview(Struct, frozen=True, kw_only=True):
 
     users: dict[str, Amount]  # The amounts are 0 unless they were asked for.
     ownerless: list[str]  # The folders with mail that belongs to no user.
+
+
+class FlagChange(Struct, frozen=True):
+    folder: str
+    uids: list[int]
+    old: str
+    new: str
+
+
+class Corrections(Struct, frozen=True, kw_only=True):
+    """Folders are given by their GUIDs."""
+
+    folders: dict[str, str]  # Their present names on the far server.
+    surplus: dict[str, list[int]]  # The UIDs of the mails that are to be expunged.
+    flags: list[FlagChange]
+    new_names: dict[str, str]
 
 
 class Script(Struct, frozen=True, kw_only=True):

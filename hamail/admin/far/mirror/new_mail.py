@@ -41,4 +41,4 @@ def copy_new_mail(sides: Sides, ours: Listing, theirs: Listing, differences: Dif
     if modseqs:
         sides.repair(protocol.RAISE_MODSEQS, sides.name, modseqs)
     for guid, state in states.items():
-        sides.sync.sync("copy", "-1", "-g", guid, "-O", f"-{DAMAGED}", "-s", state)
+        sides.sync.sync("copy", "-1", "-g", guid, "-O", f"-{DAMAGED}", "-s", state, holds_back_losses=True)

@@ -5,12 +5,13 @@ So it runs only while the server is a copy, and a takeover kills it together wit
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin.backup.mail_reader import Mail, Mailbox, first_error, queries_for
 from hamail.admin.far import changes, dsync, protocol
 from hamail.admin.far.mirror import inventory, scripts
-from hamail.admin.far.mirror.messages import WANTED, Folder, Script
+from hamail.admin.far.mirror.messages import WANTED, Corrections, Folder, Script
 from hamail.admin.far.state import SYNC_DESCRIPTOR, FarState
 from hamail.admin.mail_store.users import KnownUser, find_user
 from hamail.admin.ssh.session import Handler, serve
@@ -73,6 +74,31 @@ class Repairs:
                 if name.startswith(start):
                     safe_walk.remove(folder, name)
 
+    def correct(self, name: str, corrections: Corrections) -> None:
+        known = self._find(name)
+
+        def change(command: str, *arguments: str, folder: str, uids: list[int]) -> None:
+            for query in queries_for(Mail(corrections.folders[folder], folder, uid) for uid in uids):
+                self._doveadm(known, command, *arguments, *query)
+
+        for folder, uids in corrections.surplus.items():
+            change("expunge", folder=folder, uids=uids)
+        for flags in corrections.flags:
+            if flags.new:
+                change("flags replace", flags.new, folder=flags.folder, uids=flags.uids)
+            else:
+                change("flags remove", flags.old, folder=flags.folder, uids=flags.uids)
+        for folder, new_name in corrections.new_names.items():
+            self._rename(known, corrections.folders[folder], new_name, spare_name=f"{new_name}-{folder[:8]}")
+
+    def _rename(self, known: KnownUser, old: str, new: str, spare_name: str) -> None:
+        """If the name is taken, the folder at least gives up its own. The next comparison finds what is left."""
+        try:
+            self._doveadm(known, "mailbox rename", old, new)
+        except SetupError:
+            with suppress(SetupError):
+                self._doveadm(known, "mailbox rename", old, spare_name)
+
     def discard_damaged(self, name: str) -> None:
         """Remove the files that have shrunk, and let Dovecot forget all mail without a file."""
         known = self._find(name)
@@ -103,6 +129,7 @@ class Repairs:
     def handlers(self) -> list[Handler]:
         return [
             protocol.CLEAR_FOLDERS.answered_by(self.clear_folders),
+            protocol.CORRECT.answered_by(self.correct),
             protocol.DISCARD_DAMAGED.answered_by(self.discard_damaged),
             protocol.MARK_WANTED.answered_by(self.mark_wanted),
             protocol.RAISE_MODSEQS.answered_by(self.raise_modseqs),

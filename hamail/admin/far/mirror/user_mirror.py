@@ -1,10 +1,10 @@
 """Makes one user's far mailbox equal to that on the main site.
 
-dsync takes a lost file for a deletion, and `doveadm backup` deletes whatever is in its way. So before either runs, each
-far mail that the main site lacks must be accounted for: a client has deleted it, or it has been fetched.
+Each far mail that the main site lacks must be accounted for before it is removed: a client has deleted it, or it has
+been fetched. So `doveadm backup`, which deletes whatever is in its way, is never used.
 
-`doveadm sync -1` does the everyday work, because it deletes only what Dovecot's logs show. It cannot repair a side that
-has drifted. For that, diverged folders are cleared and copied again, and `doveadm backup` removes what is left over.
+`doveadm sync -1` does the everyday work, and follows only clients' deletions. It cannot repair a side that has drifted.
+For that, diverged folders are cleared and copied again, and the far server is told what else to change.
 """
 
 from collections import Counter
@@ -19,6 +19,7 @@ from hamail.admin.far import changes, dsync, protocol
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror import comparison, damaged_mail, scripts
 from hamail.admin.far.mirror.comparison import Differences, Folders, Listing, compare, count_mails, place_of
+from hamail.admin.far.mirror.corrections import corrections_for
 from hamail.admin.far.mirror.deletions import account_for
 from hamail.admin.far.mirror.messages import DAMAGED, Inspection
 from hamail.admin.far.mirror.new_mail import copy_new_mail
@@ -96,7 +97,7 @@ class UserMirror:
         self._sides = sides
         self._memory = memory
         self._task = task
-        self._needs_backup = False
+        self._needs_corrections = False
 
     def run(self) -> Outcome:
         memory = self._memory
@@ -112,10 +113,11 @@ class UserMirror:
         memory.mdbox_files = mdbox_files
         return outcome
 
-    def _sync(self, *options: str, command: str = "sync") -> str:
+    def _sync(self, *options: str) -> str:
+        """With 0.3.0 there, only dsync can remove a lost mail that has been fetched."""
         self._task.require_current()
-        one_way = ["-1"] if command == "sync" else []
-        return self._sides.sync.sync("copy", *one_way, "-O", f"-{DAMAGED}", *options, command=command)
+        holds_back = not (self._sides.is_old and self._needs_corrections)
+        return self._sides.sync.sync("copy", "-1", "-O", f"-{DAMAGED}", *options, holds_back_losses=holds_back)
 
     def _copy_changes(self) -> Outcome | None:
         """Return None if a full comparison is needed."""
@@ -275,7 +277,7 @@ class UserMirror:
                     lasting = {difference for difference in lasting if difference[0] != "folder"}
                 if not lasting or sides.is_old:
                     break
-                self._needs_backup = True
+                self._needs_corrections = True
         if lasting is None:
             raise dsync.ChangedMeanwhile("the mailbox keeps changing while it is compared")
         return self._conclude(before, theirs, len(lasting), later=ours)
@@ -286,7 +288,7 @@ class UserMirror:
         arrived = Counter(mail.folder for mail in ours.mails if mail.uid >= next_uids[mail.folder])
         fates = account_for(self._sides.our_mailbox(), found.surplus, ours.folders, theirs.folders, arrived)
         not_deleted = found.surplus - fates.deleted
-        self._needs_backup |= bool(not_deleted)
+        self._needs_corrections |= bool(not_deleted)
         staying = theirs.mails - (found.surplus - not_deleted)
         lost = comparison.without_twin(not_deleted, ours.mails, staying)
         lost |= self._unreadable_here(ours, {mail for mail in staying - lost if mail.folder in found.diverged})
@@ -335,16 +337,18 @@ class UserMirror:
         sides = self._sides
         if found.diverged and not sides.is_old:
             self._clear(ours, theirs, found.diverged)
-        is_left_over = any(mail.folder not in found.diverged for mail in found.surplus)
-        may_backup = self._needs_backup and not sides.is_old and not self._is_dropped()
-        command = "backup" if may_backup and (is_left_over or found.other_flags or found.other_names) else "sync"
+        if self._needs_corrections and not sides.is_old:
+            corrections = corrections_for(ours, theirs, found)
+            if corrections.surplus or corrections.flags or corrections.new_names:
+                self._task.require_current()
+                sides.repair(protocol.CORRECT, sides.name, corrections)
         viewed = {place.folder for place in ours.without_guid}
         excluded = [word for guid in viewed for word in ("-x", ours.folders[guid].name)]
         try:
-            self._memory.state = self._sync("-f", "-P", *excluded, "-s", "", command=command)
+            self._memory.state = self._sync("-f", "-P", *excluded, "-s", "")
             for guid in viewed:
                 with damaged_mail.healthy_view(self._store, sides, ours, guid) as view:
-                    sides.sync.send_folder(view, guid, "-O", f"-{DAMAGED}", command=command)
+                    sides.sync.send_folder(view, guid, "-O", f"-{DAMAGED}")
         except (ProgramError, dsync.ChangedMeanwhile) as error:
             return error
         return None

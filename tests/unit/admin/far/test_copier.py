@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+from email.message import EmailMessage
 from pathlib import Path
 
 import pytest
@@ -190,6 +191,61 @@ def losses_here(form: str) -> None:
 @FORMS
 def test_mail_that_the_main_site_loses_is_set_aside_and_a_sharp_drop_is_not_followed(form: str) -> None:
     inside(losses_here, form)
+
+
+def lost_during_sync() -> None:
+    sync = dsync.UserSync.sync
+    doomed = WORK / "doomed"
+
+    def lose_and_sync(sides: dsync.UserSync, *arguments: str, **options: bool) -> str:
+        if doomed.exists():
+            mail_files(Room.home("ann"), doomed.read_text())[0].unlink()
+            doomed.unlink()
+        return sync(sides, *arguments, **options)
+
+    dsync.UserSync.sync = lose_and_sync
+    sites = Mirror()
+    tokens = sites.main.fill(20, users=["ann"])["ann"]
+    sites.settle()
+    sites.save("ann", "new")
+    sites.do("ann", "flags add", "\\Flagged", "mailbox", "INBOX")
+    doomed.write_text(tokens[5])
+    sites.expect_mirror("ann")
+    assert sites.set_aside("ann") == [tokens[5]]
+
+    sites.far.doveadm("flags", "add", "-u", "ann", "\\Deleted work", "mailbox", "INBOX")
+    sites.far.doveadm("mailbox", "rename", "-u", "ann", "Archive", "Other")
+    sites.do("ann", "expunge", "mailbox", "Sent", "uid", "1")
+    sites.expect_mirror("ann")
+    assert sites.set_aside("ann") == [tokens[5]]
+
+
+def test_a_file_that_is_lost_between_the_check_and_the_sync_is_no_deletion() -> None:
+    inside(lost_during_sync)
+
+
+def lost_attachments(form: str) -> None:
+    folder = MOUNT / "home/attachments"
+    if is_2_4():
+        settings = f"mail_ext_attachment_path = {folder}\nmail_ext_attachment {{\n fs posix {{\n }}\n}}"
+    else:
+        settings = f"mail_attachment_dir = {folder}\nmail_attachment_fs = sis posix"
+    sites = Mirror(form, extra=settings)
+    for token in ("one", "two"):
+        message = EmailMessage()
+        message.set_content(f"TOKEN-{token}")
+        message.add_attachment(token.encode() * 60_000, maintype="application", subtype="octet-stream")
+        subprocess.run(["doveadm", "save", "-u", "ann"], input=message.as_bytes(), check=True)
+    sites.settle()
+    wanted = sites.main.doveadm("fetch", "-u", "ann", "text", "all")
+    for damage in (Path.unlink, lambda file: os.truncate(file, 1000)):
+        damage(max((FAR_DISK / "mail/home/attachments").glob("*/*/*-*"), key=lambda file: file.stat().st_mtime_ns))
+        assert sites.settle().good_ms > 0 and sites.far.doveadm("fetch", "-u", "ann", "text", "all") == wanted
+
+
+@pytest.mark.parametrize("form", ["mdbox", "sdbox"])
+def test_attachments_that_are_lost_or_cut_short_on_the_far_server_are_copied_again(form: str) -> None:
+    inside(lost_attachments, form)
 
 
 def restored(form: str) -> None:

@@ -46,7 +46,7 @@ class Copying:
         patch.setattr(user_copies, "Sides", lambda name, *_, **__: name)
         patch.setattr(user_copies, "UserMirror", lambda _, *work: SimpleNamespace(run=lambda: self._copy(*work)))
         scan = inventory._scan
-        patch.setattr(inventory, "_scan", lambda user: scan(self._on_far_server(user)))
+        patch.setattr(inventory, "_scan", lambda user, known: scan(self._on_far_server(user), known))
         sites.dsync.user_sync = lambda name, _: nullcontext(name)
         self.start()
 

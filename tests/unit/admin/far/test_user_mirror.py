@@ -8,6 +8,7 @@ from hamail.admin.far import dsync, protocol
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror import damaged_mail, scripts, user_mirror
 from hamail.admin.far.mirror.comparison import Listing
+from hamail.admin.far.mirror.loss_filter import LossFilter
 from hamail.admin.far.mirror.messages import DAMAGED, Folder, Inspection
 from hamail.admin.far.mirror.rescue import Rescue
 from hamail.admin.far.mirror.sides import Sides, unused_uids
@@ -40,7 +41,7 @@ class Side:
 
 
 class Pair:
-    """It stands in for `Sides`. As with Maildir, a sync takes every vanished mail for deleted."""
+    """It stands in for `Sides`."""
 
     name = "ann"
     user = user_at("/nonexistent")
@@ -56,6 +57,7 @@ class Pair:
         self.lost_arrivals = set()
         self.drop = None
         self.is_stuck = False
+        self.during_sync = lambda: None
         self.events = []
         self.our_folders, self.our_listing = self.here.folders, self.here.listing
         self.their_folders, self.their_listing = self.there.folders, self.there.listing
@@ -92,13 +94,13 @@ class Pair:
                 self.there.mails[uid] = mail
         self.there.next_uid = self.here.next_uid
 
-    def _sync(self, _verb, *options, command):
-        assert command == "backup" or "-1" in options, "the far side cannot change the main site"
-        self.events.append(command)
+    def _sync(self, _verb, *options, holds_back_losses):
+        assert "-1" in options, "the far side cannot change the main site"
+        self.events.append("sync")
+        self.during_sync()
         if not self.is_stuck:
-            kept = self.there.mails.keys() & self.here.mails.keys()
-            source = self.here if command == "backup" else self.there
-            self.there.mails = {uid: source.mails[uid] for uid in kept}
+            gone = self.expunged if holds_back_losses else self.there.mails.keys() - self.here.mails.keys()
+            self.there.mails = {uid: mail for uid, mail in self.there.mails.items() if uid not in gone}
             self._append()
         return "state"
 
@@ -111,7 +113,17 @@ class Pair:
         for mail in mails:
             self.here.mails[mail.uid] = mail._replace(flags=DAMAGED if verb == "add" else "")
 
-    def repair(self, request, *_):
+    def _correct(self, corrections):
+        self.events.append("correct")
+        for uid in corrections.surplus.get(GUID, ()):
+            del self.there.mails[uid]
+        for change in corrections.flags:
+            self.there.mails |= {uid: self.there.mails[uid]._replace(flags=change.new) for uid in change.uids}
+
+    def repair(self, request, _name, *arguments):
+        if request is protocol.CORRECT:
+            self._correct(*arguments)
+            return
         assert request is protocol.CLEAR_FOLDERS and self.memory.is_incomplete
         self.events.append("clear")
         self.there.__init__()
@@ -165,6 +177,25 @@ def test_a_mail_that_may_have_been_moved_and_then_lost_is_not_taken_for_deleted(
     pair.lost_arrivals = {(GUID, lost_uid)}
     pair.mirror(bring_home=bring_home)
     assert pair.events[0] == first_event and pair.is_mirror()
+
+
+def test_a_mail_that_is_lost_during_the_sync_is_fetched_afterwards(pair):
+    pair.here.deliver()
+    pair.during_sync = lambda: pair.here.mails.pop(3, None)
+    pair.mirror()
+    assert 3 in pair.there.mails
+    pair.mirror()
+    assert ("aside", 3) in pair.events and pair.is_mirror()
+
+
+@pytest.mark.parametrize("step", [1, 1000])
+def test_only_an_expunge_without_a_guid_is_left_out_of_dsync_s_stream(step):
+    header = b"VERSION\tdsync\t3\t5\nCtype\tuid\tguid\nMguid\tstream\n.\n"
+    lost = b"Ce\t3\t\x02\nCe\t4\n"
+    others = b"Ce\t5\tabc\nCf\t6\nMabc\t\nCe\t7\n..\r\nCe\t8\r\n.\r\nMabc\n"
+    stream = header + lost + others + lost
+    loss_filter = LossFilter()
+    assert b"".join(loss_filter.feed(stream[at : at + step]) for at in range(0, len(stream), step)) == header + others
 
 
 def test_nothing_is_removed_if_lost_mail_cannot_be_fetched(pair, monkeypatch):
@@ -246,7 +277,7 @@ def test_the_only_readable_copy_is_fetched_before_its_folder_is_built_again(pair
 def test_flags_that_the_everyday_sync_leaves_are_replaced(pair):
     pair.there.mails[3] = pair.there.mails[3]._replace(flags="\\Deleted")
     pair.compare()
-    assert pair.events == ["sync", "backup"] and pair.is_mirror()
+    assert pair.events == ["sync", "correct", "sync"] and pair.is_mirror()
 
 
 def test_a_bad_mail_is_skipped_until_it_can_be_read(pair):

@@ -1,0 +1,77 @@
+"""Stands between dsync and ssh, and keeps a lost Maildir file from being passed on as a deletion.
+
+Dovecot logs a vanished file as an expunge, and it may do so after the copier has checked the mailbox. Unlike a client's
+expunge, that one has no GUID. It is left out of the stream, so the far server keeps the mail until it is accounted for.
+
+This runs for each sync, so it is started by its path, and imports nothing of hamail. The arguments are ssh's command.
+"""
+
+import os
+import sys
+
+CHUNK_BYTES = 1 << 18
+NO_VALUE = b"\x02"
+END_OF_HEADER = b"."
+END_OF_STREAM = b".\r"
+CHANGE = b"C"
+
+
+class LossFilter:
+    """dsync sends a record in each line, and a header names their fields. A mail's text follows as a stream."""
+
+    def __init__(self) -> None:
+        self._fields: dict[bytes, list[bytes]] = {}
+        self._is_in_header = True
+        self._is_in_stream = False
+        self._rest: list[bytes] = []
+
+    def feed(self, data: bytes) -> bytes:
+        """Return what is to be passed on. An unfinished line is kept back."""
+        self._rest.append(data)
+        if b"\n" not in data:
+            return b""
+        *lines, rest = b"".join(self._rest).split(b"\n")
+        self._rest = [rest]
+        return b"".join([line + b"\n" for line in lines if self._passes(line)])
+
+    def _passes(self, line: bytes) -> bool:
+        if self._is_in_stream:
+            self._is_in_stream = line != END_OF_STREAM
+            return True
+        kind = line[:1]
+        values = line[1:].split(b"\t")
+        if self._is_in_header:
+            self._fields[kind] = values
+            self._is_in_header = line != END_OF_HEADER
+            return True
+        fields = zip(self._fields.get(kind, ()), values, strict=False)
+        record = {field: value for field, value in fields if value != NO_VALUE}
+        self._is_in_stream = b"stream" in record
+        return not (kind == CHANGE and record.get(b"type") == b"e" and not record.get(b"guid"))
+
+
+def _pass_on(pipe: int) -> None:
+    os.set_blocking(0, True)
+    loss_filter = LossFilter()
+    with os.fdopen(pipe, "wb") as output:
+        while data := os.read(0, CHUNK_BYTES):
+            output.write(loss_filter.feed(data))
+            output.flush()
+
+
+def main(command: list[str]) -> None:
+    """This process becomes ssh, so that dsync sees its end and its exit code."""
+    reading, writing = os.pipe()
+    if os.fork():
+        os.dup2(reading, 0)
+        os.execv(command[0], command)  # noqa: S606 - It is the caller's own command.
+    try:
+        for descriptor in (reading, 1, 2):
+            os.close(descriptor)
+        _pass_on(writing)
+    finally:
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
