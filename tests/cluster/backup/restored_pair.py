@@ -152,7 +152,9 @@ def check(site: Site, mails: dict, contacts: str, seen_uid: int) -> None:
     now = site.folders()
     inbox = now["INBOX"].mails
     newer = [inbox.pop(uid).digest for uid in inbox.keys() - mails["INBOX"][2].keys()]
-    assert mails_of(now) == mails
+    for name in now.keys() | mails.keys():
+        found = mails_of(now).get(name)
+        assert found == mails.get(name), (name, found, mails.get(name))
     assert sorted(newer) == sorted(site.newer)
     assert site.contacts() == contacts
     assert site.folders()["INBOX"].uidnext > seen_uid

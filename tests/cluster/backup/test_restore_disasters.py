@@ -61,8 +61,8 @@ def test_a_damaged_repository_costs_no_mail_and_is_repaired(site: Site, tmp_path
     monkeypatch.setattr(connection, "CACHE", tmp_path)
     node = site.active
     repository = Repository({"RESTIC_REPOSITORY": str(site.server.folder / "backup"), "RESTIC_PASSWORD": PASSWORD})
-    uid = damage(site)
-    site.ctl("restore --all --yes")
+    uid = site.deliver("newer")
+    site.newer.append(site.folders()["INBOX"].mails[uid].digest)
     site.ctl("backup run")
     backup = repository.backups()[-1]
     file = node.run("grep -rl --exclude='dovecot*' 'Subject: newer' /srv/mail/*").stdout.strip()

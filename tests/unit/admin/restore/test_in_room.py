@@ -12,6 +12,7 @@ import pytest
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import FOLDER, TREE
 from hamail.admin.backup.missing_mail import MissingMail
+from tests.lab.clients import ok, read_folder, selectable
 from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
 from tests.unit.admin.backup.room_commands import RoomNode, kill_with_children
 from tests.unit.admin.backup.spoil import spoil
@@ -170,7 +171,7 @@ def spoil_file_with(room: Room, user: str, token: str) -> None:
 
 def spoil_file(room: Room, file: Path) -> None:
     repository = room.repository()
-    spoil(repository, repository.backups()[0], MOUNT / FOLDER / TREE / file.relative_to(MOUNT))
+    spoil(repository, repository.backups()[-1], MOUNT / FOLDER / TREE / file.relative_to(MOUNT))
 
 
 def damaged_backup(form: str) -> None:
@@ -201,6 +202,34 @@ def damaged_backup(form: str) -> None:
 @pytest.mark.parametrize("form", FORMS)
 def test_what_a_backup_has_lost_comes_from_the_present_store_or_is_named(form):
     inside(damaged_backup, form, disk_mb=32)
+
+
+def seen_by_a_client(room: Room) -> dict:
+    with room.imap("ann") as client:
+        subscribed = selectable(ok(client.lsub()))
+        folders = {name: read_folder(client, name, name in subscribed) for name in selectable(ok(client.list()))}
+    return {name: folder._replace(uidnext=0) for name, folder in folders.items()}
+
+
+def repair_beside_intact_mail() -> None:
+    room, node = node_with_backup("maildir")
+    room.doveadm("flags", "add", "-u", "ann", "$Label1 \\Deleted", "mailbox", "Sent", "all")
+    room.doveadm("mailbox", "subscribe", "-u", "ann", "Sent")
+    node.hamailctl("backup", "run").check()
+    before = seen_by_a_client(room)
+    append(room, "ann", "INBOX", "newer")
+    restore(node)
+    node.hamailctl("backup", "run").check()
+    (file,) = (path for path in (room.home("ann") / "mail/cur").iterdir() if b"TOKEN-newer" in path.read_bytes())
+    spoil_file(room, file)
+    assert restore(node)["carried_over"] == 1
+    now = seen_by_a_client(room)
+    now["INBOX"].mails.popitem()
+    assert now == before, (now, before)
+
+
+def test_a_repair_changes_nothing_else_that_clients_see():
+    inside(repair_beside_intact_mail, disk_mb=32)
 
 
 def damaged_present_store() -> None:

@@ -45,7 +45,9 @@ def test_each_restored_mail_stands_for_one_former_mail(former, live, lacking):
     ],
 )
 def test_only_a_file_whose_mail_the_backup_has_may_be_deleted(tmp_path, name, size, age_s, has_twin):
-    saved = SavedFiles({f"/m/{path}": 5 for path in ("cur/1.a:2,", "storage/m.1", "storage/dovecot.map.index")}, BACKUP_S * 1000)
+    saved = SavedFiles(
+        {f"/m/{path}": 5 for path in ("cur/1.a:2,", "storage/m.1", "storage/dovecot.map.index")}, BACKUP_S * 1000
+    )
     (tmp_path / name).parent.mkdir()
     (tmp_path / name).write_bytes(bytes(size))
     os.utime(tmp_path / name, (0, BACKUP_S - age_s))
