@@ -26,7 +26,7 @@ _READINGS = tuple(
     else Reading(measure=name, value=1, total=2, node="" if name == "drill_age" else "n1")
     for name in (*MEASURES, GATEWAY)
 )
-_BACKUP = BackupFacts(every_ms=1, expected_ms=1, tested_ms=1, restore_ms=1)
+_BACKUP = BackupFacts(every_ms=1, expected_ms=1, tested_ms=1, restore_ms=1, users=1)
 STATUS = Status(
     schema=STATUS_SCHEMA, cluster="mail-pair", node="n1", at_ms=1, version="", quorum=True, coordinator="n1", term=1,
     applied=1, config_revision=1, maintenance=Maintenance(), nodes=(_NODE,), groups=(_GROUP,),

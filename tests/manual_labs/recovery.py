@@ -99,7 +99,7 @@ def has_all(reader: Reader, node: str, count: str) -> None:
             ok(imap.select("INBOX", readonly=True))
             return set(re.findall(r"kept-\d+", str(imap.fetch("1:*", "(BODY.PEEK[HEADER.FIELDS (SUBJECT)])"))))
 
-    until(lambda: mails() >= wanted, "every acknowledged mail is in the mailbox")
+    until(lambda: mails() >= wanted, "all acknowledged mail has arrived")
     assert set(_sql(lab, node, "SELECT name FROM kept").split()) >= wanted
 
 

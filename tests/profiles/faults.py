@@ -224,7 +224,7 @@ class Trial:
         self.forgive()  # hamail may have given up, with the store mounted nowhere
         ordinary.until(
             lambda: any(self.shell(self.lab.nodes[name], fault.mend, check=False) for name in MAIL_NODES),
-            "the mail store is mended",
+            "the store is mended",
         )
 
     def forgive(self) -> None:

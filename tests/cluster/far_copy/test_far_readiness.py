@@ -42,7 +42,7 @@ def assert_name_is_left_alone(sites: Sites) -> None:
     """The monitor of the names notes the time of a problem after it has decided what to do about it."""
     until(lambda: witness(sites.lab).status().groups[0].phase == "active", "mail is active")
     noted = """grep -rqsE '"troubled_s": ?[1-9]' /run/hamail-agents"""
-    until(lambda: sites.active.run(noted, check=False).returncode == 0, "the main site has seen the name")
+    until(lambda: sites.active.run(noted, check=False).returncode == 0, "the agent notes the name")
     until(lambda: {"far-copy-active", "address-elsewhere"} <= sites.alerts(), "status names both")
     assert sites.names.addresses() == {sites.far_address}
 
@@ -69,7 +69,7 @@ def test_a_wrong_dns_key_is_named_and_fails_a_drill(sites: Sites) -> None:
     for name in cluster.MAIL_NODES:
         sites.lab.nodes[name].run("postconf mydomain=example.test; sync")
     far_settings = sites.far.root / "etc/postfix/main.cf"
-    until(lambda: "mydomain = example.test" in far_settings.read_text(), "the far server has the domain")
+    until(lambda: "mydomain = example.test" in far_settings.read_text(), "the domain is copied")
     sites.far.run(WRONG_KEY)  # It stays until the next copy of the settings, which is five minutes away.
     until(lambda: "DNS" in sites.facts().unfit and "mydomain" not in sites.facts().unfit, "status names the key")
     command(sites.active, "status --strict", 1)
@@ -98,7 +98,7 @@ def test_the_main_site_leaves_a_name_alone_that_was_changed_by_hand(sites: Sites
     command(sites.far, "takeover --yes", 1)
     assert sites.read_all(sites.far_address, FEW_USERS).keys() == sites.acknowledged.keys()
     subject = sites.send(sites.far_address, ALIAS)
-    until(lambda: subject in sites.read(sites.far_address, USERS[0]), "the alias works on the far server")
+    until(lambda: subject in sites.read(sites.far_address, USERS[0]), "the alias works there")
     until(lambda: "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
     sites.names.add(names.NAME, "A", sites.far_address)
     assert_name_is_left_alone(sites)
@@ -111,7 +111,7 @@ def test_the_main_site_leaves_a_name_alone_that_was_changed_by_hand(sites: Sites
     for name in (name for name in cluster.NODES if lab.nodes[name].powered):
         lab.cut(name)
     lab.all_on()
-    until(lambda: lab.status("n3"), "the main site is back")
+    until(lambda: lab.status("n3"), "the witness answers")
     assert_name_is_left_alone(sites)
 
 

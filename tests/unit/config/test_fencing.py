@@ -120,7 +120,7 @@ WARNINGS = {
         [("fence_apc_snmp", "fence_virsh")],
         (),
     ),
-    "a promise that is not enough": (
+    "an insufficient promise": (
         [("fence_apc_snmp", "fence_virsh"), (DEVICE, DEVICE + "\nnever_suspended = true")],
         ("never_suspended =",),
     ),
