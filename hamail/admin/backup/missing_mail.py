@@ -284,8 +284,8 @@ class MissingMail:
                 intact.update((mail, comparison.guids[mail]))
         lost: dict[object, LostMail] = {}
         for comparison in self.comparisons:
-            for key, mail in self._lost_in(comparison, intact):
-                lost.setdefault(key, mail)
+            for key, named in self._lost_in(comparison, intact):
+                lost.setdefault(key, named)
         return list(lost.values())
 
     def _lost_in(self, comparison: Comparison, intact: set[bytes | Mail]) -> Iterator[tuple[object, LostMail]]:
