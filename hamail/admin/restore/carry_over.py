@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from hamail.admin.backup.mail_import import quota_shortage
 from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.missing_mail import LostMail, MissingMail
@@ -32,6 +33,7 @@ from hamail.admin.set_aside.entries import KEPT_DAYS, Entry
 from hamail.system.errors import HamailError, SetupError
 
 NOTES = "carried-over.jsonl"
+SMALL_MAIL_BYTES = 1024
 FILE_FOR_EACH_MAIL = ("maildir", "sdbox")
 
 
@@ -102,6 +104,7 @@ class CarryOver:
         for carried in done.values():
             total.added += carried.added
             total.left_aside += carried.left_aside
+            total.over_quota += carried.over_quota
             total.lost += carried.lost
             total.problems += carried.problems
         return total
@@ -211,6 +214,8 @@ class CarryOver:
                 missing.check_room()
                 carried.added += missing.add()
                 carried.lost += missing.lost()
+        if carried.name == candidate.reader and quota_shortage(live, [SMALL_MAIL_BYTES]):
+            carried.over_quota = [carried.name]
         return _still_lost(losses, listed, set(live.guids().values())) if losses else []
 
     def _wanted(self, live: Mailbox, listed: Mapping[Mail, bytes], lacking: set[Mail], losses: list[Loss]) -> set[Mail]:

@@ -389,6 +389,8 @@ class PairRestore(RestoreOnPair):
         carried = journal.carried or Carried()
         set_aside = swap.entries()
         warnings = [*prepared.warnings, *far_copy.advice_after_restore(self._store)]
+        for user in carried.over_quota:
+            warnings.append(f"The quota of {user} is used up. Raise it, or new mail will be refused.")
         if prepared.repository.has_met_damage or journal.damaged:
             warnings.append("The repository is damaged. Repair it now: hamailctl backup repair")
         for dump in journal.manifest.dumps:
@@ -406,6 +408,7 @@ class PairRestore(RestoreOnPair):
             newer_mails=prepared.newer_mails,
             carried_over=carried.added,
             removed=carried.left_aside,
+            over_quota=carried.over_quota,
             given_up=journal.given_up,
             lost=carried.lost,
             problems=[*journal.problems, *carried.problems],

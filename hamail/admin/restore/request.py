@@ -54,6 +54,7 @@ class RestoreAllDocument(Struct, frozen=True, kw_only=True):
     newer_mails: int | None = None  # The plan's estimate of the mails that the backup lacks. None in a repeated run.
     carried_over: int = 0  # The mails that were added to restored mailboxes. Newer mailboxes stay as a whole.
     removed: int = 0  # The mails that --exact has left in the set-aside folders.
+    over_quota: list[str] = []  # The users whose quota is used up by the restored and the newer mail together.
     given_up: int = 0  # About this many newer mails were deleted by --overwrite. The exit code is then 1.
     lost: list[LostMail] = []  # What is intact neither in the backup nor in the former store. The exit code is then 1.
     problems: list[str] = []  # What else has failed. The exit code is then 1.

@@ -16,7 +16,7 @@ from tests.lab.clients import ok, read_folder, selectable
 from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
 from tests.unit.admin.backup.room_commands import RoomNode, kill_with_children
 from tests.unit.admin.backup.spoil import spoil
-from tests.unit.admin.backup.test_restore_user import encrypted_room
+from tests.unit.admin.backup.test_restore_user import QUOTA_2_3, QUOTA_2_4, encrypted_room
 
 FORMS = ("maildir", "mdbox", "sdbox")
 PUBLIC = "namespace public {{\n type = public\n prefix = Public/\n separator = /\n {}\n}}\n"
@@ -162,6 +162,23 @@ def in_several_places(kind: str) -> None:
 @pytest.mark.parametrize("kind", ["attachments", "encrypted"])
 def test_newer_mail_keeps_its_attachments_and_its_encryption(kind):
     inside(in_several_places, kind, disk_mb=32)
+
+
+def beyond_the_quota() -> None:
+    room = Room(extra=QUOTA_2_4 if is_2_4() else QUOTA_2_3)
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room)
+    room.fill(1, size=12_000)
+    node.hamailctl("backup", "run").check()
+    room.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", "all")
+    room.fill(1, size=12_000, users=["ann"])
+    append(room, "bob", "INBOX", "small")
+    assert restore(node)["over_quota"] == ["ann"]
+    assert len(room.tokens("ann")) == 2
+
+
+def test_a_quota_stops_no_mail_and_its_user_is_named():
+    inside(beyond_the_quota, disk_mb=32)
 
 
 def spoil_file_with(room: Room, user: str, token: str) -> None:
