@@ -247,9 +247,9 @@ def test_a_lost_file_is_copied_again_and_one_that_the_main_site_loses_is_set_asi
     sites.until_copied()
     sites.far.run(f"rm $(grep -rlw 'Subject: {lost_there}' {BOX}/{USERS[0]}/[nc][eu][wr])")
     sites.active.run(f"rm $(grep -rlw 'Subject: {lost_here}' {BOX}/{USERS[1]}/[nc][eu][wr])")
-    until(lambda: lost_here not in sites.on_far_disk({}), "the far copy follows the loss")
+    until(lambda: lost_here not in sites.on_far_disk({}), "it is gone there too")
     command(sites.active, f"restore {USERS[1]} --since 1d --in-place --yes")
-    until(lambda: sites.on_far_disk({}) >= sites.acknowledged.keys(), "the far server has all mail again")
+    until(lambda: sites.on_far_disk({}) >= sites.acknowledged.keys(), "all mail is copied again")
     sites.until_copied()
 
 
