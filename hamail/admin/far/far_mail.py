@@ -5,6 +5,7 @@ They first go into an empty mailbox of their own. From a far server with hamail 
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from itertools import groupby
 
 from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.backup.missing_mail import MissingMail
@@ -21,6 +22,12 @@ from hamail.system.errors import HamailError
 REASON = "copies merge"
 
 
+def _by_folder(mails: Collection[MailId]) -> Iterator[list[MailId]]:
+    """Each folder gets a mailbox of its own. A second one could collide with the INBOX that the first has created."""
+    for _, in_folder in groupby(sorted(mails), key=lambda mail: mail.folder):
+        yield list(in_folder)
+
+
 class FarMail:
     """The methods raise HamailError or OSError."""
 
@@ -31,11 +38,16 @@ class FarMail:
         self._live = live
 
     def set_aside(self, mails: Collection[MailId]) -> None:
-        with self._fetched(mails):
-            pass
+        for in_folder in _by_folder(mails):
+            with self._fetched(in_folder):
+                pass
 
     def bring_back(self, mails: Collection[MailId], only_here: Collection[MailId]) -> None:
         """Add mails to the mailbox here under new UIDs, unless one of `only_here` has the same content."""
+        for in_folder in _by_folder(mails):
+            self._bring_back_folder(in_folder, only_here)
+
+    def _bring_back_folder(self, mails: list[MailId], only_here: Collection[MailId]) -> None:
         with self._fetched(mails) as box:
             fetched = box.guids().keys()
             rivals = {(mail.folder, mail.uid) for mail in only_here}
@@ -50,15 +62,14 @@ class FarMail:
             Side(box).expunge(fetched)  # So nothing is set aside.
 
     @contextmanager
-    def _fetched(self, mails: Collection[MailId]) -> Iterator[Mailbox]:
-        """Provide a mailbox with exactly these mails. What it holds at the end is set aside."""
+    def _fetched(self, mails: list[MailId]) -> Iterator[Mailbox]:
+        """Provide a mailbox with exactly these mails of one folder. What it holds at the end is set aside."""
         only_tagged: tuple[str, ...] = ()
         with suppress(UnknownRequest):
             self._session.ask(protocol.TAG, self._live.name, sorted(mails))
             only_tagged = ("-O", TAG)
         with receiving(self._store, self._live.name, self._live.user, REASON, self._live.progress) as box:
-            for folder_guid in {mail.folder for mail in mails}:
-                self._sides.fetch_folder("merge", box, folder_guid, *only_tagged)
+            self._sides.fetch_folder("merge", box, mails[0].folder, *only_tagged)
             pulled = {}
             for mail, guid in box.guids().items():
                 pulled[MailId(mail.folder_id, mail.uid, guid.decode(errors="replace"))] = mail

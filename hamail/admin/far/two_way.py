@@ -25,6 +25,7 @@ from hamail.admin.ssh.wire import harmless
 from hamail.system.errors import HamailError
 
 MERGE_TRIES = 8
+COMPLAINTS_MAX = 3  # dsync never stops asking for another run if a folder has "%" in its name.
 LISTING_TRIES = 3
 FOLDER_CHARACTERS = 100
 
@@ -128,8 +129,16 @@ class UserMerge:
             self._delete_on_far_server(decision.in_gaps, ())
         self._here.renumber(decision.to_renumber)
         self._prepare_folders(decision)
-        self._sync(decision)
+        try:
+            self._sync(decision)
+        except dsync.ChangedMeanwhile:
+            if self._attempts < COMPLAINTS_MAX or not self._are_sides_equal():
+                raise
         self._verify(decision)
+
+    def _are_sides_equal(self) -> bool:
+        foreign = self._comparison.foreign_folders
+        return all(mail.folder in foreign for mail in self._sides.our_mails() ^ self._sides.their_mails())
 
     def _decide(self) -> Decision:
         """Read the mail that is to be sent, and park what cannot be read.

@@ -2,6 +2,7 @@
 
 import os
 import re
+import secrets
 import string
 from collections.abc import Collection
 from pathlib import Path
@@ -9,11 +10,12 @@ from pathlib import Path
 from hamail.admin.backup.mail_reader import Mail, Mailbox, queries_for
 
 DETAILS = re.compile(r"(?m)^uid=(\d+) date\.received\.unixtime=(\d+) flags=(.*)$")
+PLAIN_GUID = re.compile(rb"[!-9;-~]+")
 FLAG_LETTERS = {"\\Draft": "D", "\\Flagged": "F", "\\Answered": "R", "\\Seen": "S", "\\Deleted": "T"}
 
 
 def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> None:
-    """Write mails of one folder into a new Maildir folder, with their flags and the times of their arrival."""
+    """Write mails of one folder into a new Maildir folder, with their GUIDs, flags and times of arrival."""
     for name in ("cur", "new", "tmp"):
         (maildir / name).mkdir(parents=True)
     flags: dict[int, list[str]] = {}
@@ -27,11 +29,25 @@ def export_folder(source: Mailbox, mails: Collection[Mail], maildir: Path) -> No
     keyword_letters = dict(zip(keywords, string.ascii_lowercase, strict=False))  # Maildir has no more than these.
     lines = [f"{number} {keyword}\n" for number, keyword in enumerate(keyword_letters)]
     (maildir / "dovecot-keywords").write_text("".join(lines))
+    _write_guids(source, mails, maildir)
     letters = FLAG_LETTERS | keyword_letters
     for query in queries_for(mails):
         for mail, text in source.fetch("text", *query):
             suffix = "".join(sorted(letters.get(flag, "") for flag in flags.get(mail.uid, ())))
-            file = maildir / "cur" / f"{mail.uid}.{mail.folder_id}.hamail:2,{suffix}"
+            file = maildir / "cur" / f"{mail.uid}.hamail:2,{suffix}"
             file.write_bytes(text)
             if mail.uid in arrivals_s:
                 os.utime(file, (arrivals_s[mail.uid], arrivals_s[mail.uid]))
+
+
+def _write_guids(source: Mailbox, mails: Collection[Mail], maildir: Path) -> None:
+    """A mail that keeps its GUID is still the same mail for the far copy once it has been restored."""
+    guids: dict[Mail, bytes] = {}
+    for query in queries_for(mails):
+        guids.update(source.guids(*query))
+    lines = [f"3 V1 N{max(mails).uid + 1}\n"]
+    for mail in sorted(mails):
+        guid = guids.get(mail, b"")
+        name = guid.decode() if PLAIN_GUID.fullmatch(guid) else secrets.token_hex(16)
+        lines.append(f"{mail.uid} G{name} :{mail.uid}.hamail\n")
+    (maildir / "dovecot-uidlist").write_text("".join(lines))

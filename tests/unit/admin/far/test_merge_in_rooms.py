@@ -395,3 +395,32 @@ def below_the_inbox():
 
 def test_folders_below_the_inbox_are_merged_beside_lazy_expunge():
     inside(below_the_inbox)
+
+
+def odd_names(form):
+    sites = TwoRooms(form, ["ann"])
+    main, far = sites.main, sites.far
+    names = ["100% done", "Inv/50%", "a*b", "Büro & Co"]
+    main.doveadm("mailbox", "create", "-u", "ann", *names)
+    kinds = ("lostthere", "losthere", "deleted", "kept")
+    for number, name in enumerate(names):
+        for kind in kinds:
+            save(sites, main, "ann", f"{kind}{number}", name)
+    sites.settle()
+    sites.far_hamailctl("takeover", "--yes").check()
+    for number, name in enumerate(names):
+        expunge(far, "ann", f"deleted{number}")
+        save(sites, far, "ann", f"new{number}", name)
+    for number in range(len(names)):
+        lose(far, "ann", f"lostthere{number}")
+        lose(main, "ann", f"losthere{number}")
+    code, result = merge(sites, "--yes")
+    assert code == 0, result
+    found = {(folder, subject.split()[1]) for (folder, _, _), subject in names_of_uids(main, "ann").items()}
+    wanted = {(name, f"{kind}{number}") for number, name in enumerate(names) for kind in (*kinds[:2], "kept", "new")}
+    assert found == wanted, found ^ wanted
+    assert folders(main, "ann") == folders(far, "ann"), folders(main, "ann")
+
+
+def test_folders_with_wildcards_in_their_names_are_merged():
+    inside(odd_names, "maildir")

@@ -42,7 +42,7 @@ crypt_user_key_password = hidden"""
 
 
 def described(mailbox, *query):
-    listing = mailbox.run("fetch", "mailbox flags date.received hdr.subject", *query).stdout
+    listing = mailbox.run("fetch", "mailbox guid flags date.received hdr.subject", *query).stdout
     return sorted(re.sub(r" ?\\Recent", "", listing).splitlines())
 
 
