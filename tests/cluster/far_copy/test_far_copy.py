@@ -249,7 +249,7 @@ def test_a_lost_file_is_copied_again_and_one_that_the_main_site_loses_is_set_asi
     sites.active.run(f"rm $(grep -rlw 'Subject: {lost_here}' {BOX}/{USERS[1]}/[nc][eu][wr])")
     until(lambda: lost_here not in sites.on_far_disk({}), "it is gone there too")
     command(sites.active, f"restore {USERS[1]} --since 1d --in-place --yes")
-    until(lambda: sites.on_far_disk({}) >= sites.acknowledged.keys(), "all mail is copied again")
+    until(lambda: sites.on_far_disk({}) >= sites.acknowledged.keys(), "both files have returned")
     sites.until_copied()
 
 
