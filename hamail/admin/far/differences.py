@@ -154,8 +154,19 @@ class Deleted(NamedTuple):
     is_doubtful: bool = False
 
 
-def decide(here: Listing, there: Listing, by_far: Deleted, by_main: Deleted, spared: Collection[str]) -> Decision:
-    """`spared` has the GUIDs of mails that are not deleted anywhere, because one of their instances is unreadable."""
+def decide(
+    here: Listing,
+    there: Listing,
+    by_far: Deleted,
+    by_main: Deleted,
+    spared: Collection[str],
+    to_be_sent: Collection[tuple[str, str]] = (),
+) -> Decision:
+    """`spared` has the GUIDs of mails that are not deleted anywhere, because one of their instances is unreadable.
+
+    `to_be_sent` has the folder and GUID of each mail that an earlier attempt has decided to send. What explained it
+    then may be deleted by now.
+    """
     only_here, only_there = one_sided(here, there)
     candidates_here = {mail for mail in only_here if mail.guid not in spared}
     candidates_there = {mail for mail in only_there if mail.guid not in spared}
@@ -173,6 +184,7 @@ def decide(here: Listing, there: Listing, by_far: Deleted, by_main: Deleted, spa
     to_delete_there |= _paired(in_deleted_folders, leaving - _paired(leaving, to_delete_there))
     arriving -= to_delete_there
     unexplained = candidates_here - to_delete - _paired(leaving, to_delete_there)
+    unexplained = {mail for mail in unexplained if (mail.folder, mail.guid) not in to_be_sent}
     to_delete |= _paired(unexplained, arriving - _paired(arriving, to_delete))
     return Decision(
         here=here,

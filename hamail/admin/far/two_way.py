@@ -99,6 +99,7 @@ class UserMerge:
         noted = merge_notes.load_origins(job.store, job.name)
         self._origins = noted or merge_notes.Origins()
         self._has_begun = noted is not None
+        self._comparison.to_be_sent = self._origins.here  # It grows with each attempt.
         self._attempts = 0
         self._is_first_listing = True
         self._before_sync: Listing | None = None

@@ -59,6 +59,7 @@ class UserComparison:
         self.has_parked_there = False
         self.foreign_folders: set[str] = set()  # The GUIDs of the folders that are not merged, such as lazy_expunge's.
         self.removed_doubles: set[MailId] = set()  # 0.3.0 has them until the next sync, and they must not come back.
+        self.to_be_sent: set[tuple[str, str]] = set()
         self.spared: set[str] = set()
         self.former_ids: dict[tuple[str, str], MailId] = {}  # Of the mails that were put back, by folder and GUID.
 
@@ -78,7 +79,7 @@ class UserComparison:
         if self.is_far_server_old:  # It cannot be asked to delete a folder.
             expunged = {mail for mail in by_main.mails if mail.folder not in by_main.folders}
             by_main = by_main._replace(mails=expunged, folders=set())
-        return decide(here, there, by_far, by_main, self.spared)
+        return decide(here, there, by_far, by_main, self.spared, self.to_be_sent)
 
     def _has_lost_a_folder(self, side: Listing, other: Listing, deleted: Deleted) -> bool:
         absent = set(other.folders.values()) - set(side.folders.values()) - deleted.folders

@@ -67,6 +67,14 @@ def test_a_mail_that_stays_in_its_folder_under_another_uid_is_not_set_aside():
     assert (decision.to_delete_there, decision.to_set_aside_there) == (mails("i3c i4d"), mails("i4d"))
 
 
+def test_a_mail_that_is_to_be_sent_is_not_taken_for_moved_in_the_next_attempt():
+    folders = FOLDERS | {"Other": "o"}
+    nothing = Deleted(set(), set())
+    assert decided("t1a", "i1a o1a", by_main="i1a", far_folders=folders).to_send == mails("t1a")
+    listings = Listing(frozenset(mails("t1a")), FOLDERS), Listing(frozenset(mails("o1a")), folders)
+    assert decide(*listings, nothing, nothing, (), {("t", "a")}).to_send == mails("t1a")
+
+
 def test_one_move_explains_one_mail():
     assert decided("i1a i2a", "t9a", by_far="i2a").to_delete == mails("i2a")
 
