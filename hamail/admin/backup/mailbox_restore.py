@@ -13,12 +13,15 @@ from hamail.admin.backup.folder_names import restored_parent
 from hamail.admin.backup.mail_finder import Found, MailFinder, Owner
 from hamail.admin.backup.mail_import import quota_shortage
 from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.backup.maildir_files import lacking_files
 from hamail.admin.backup.missing_mail import RESTORE_LESS, LostMail, MissingMail
 from hamail.admin.backup.repository import RepositoryError
 from hamail.admin.backup.restore_request import Extras, FolderPlan, Request, RestoreDocument, Sighting
 from hamail.admin.backup.restore_sources import Sources
 from hamail.admin.backup.saved_mail import SavedMail
 from hamail.admin.backup.sieve_scripts import LostScripts, ScriptPlaces
+from hamail.admin.mail_store.users import printable
+from hamail.admin.set_aside import stranded
 from hamail.system.errors import HamailError, SetupError
 
 OLDER = "See the other backups with hamailctl backup list, and choose one with --at TIME"
@@ -93,6 +96,9 @@ class MailboxRestore:
         if self._belongings:
             self._problems += self._belongings.restore()
         self.document = replace(self.document, restored=self.mail.add())
+        if self.is_finished and self._request.selection.is_everything and not self._unopened_folders():
+            for entry in self._sources.entries:
+                stranded.clear(entry.folder(self._sources.store.mounts[0]), self.owner.name)
         return self._with_losses()
 
     @property
@@ -101,13 +107,28 @@ class MailboxRestore:
         return not self.mail.sizes and not self._problems
 
     def _with_losses(self) -> RestoreDocument:
-        reasons = [self._sources.problem, *self._finder.problems, *self._problems]
+        reasons = [self._sources.problem, *self._finder.problems, *self._problems, *self._unopened_folders()]
         for found in self._finder.found:
             reasons += [f"{path} is damaged in {found.saved.origin}" for path in found.saved.lost_files]
         lost = [*self.mail.lost(), *(LostMail(user=self.owner.name, reason=reason) for reason in reasons if reason)]
         more = f" (and {len(lost) - 1:,} more)" if len(lost) > 1 else ""
         self.document = replace(self.document, lost=lost, damage=f"{lost[0]}{more}" if lost else "")
         return self.document
+
+    def _unopened_folders(self) -> list[str]:
+        """Other programs may have made Maildir folders whose names Dovecot cannot open, and so does not list."""
+        if not self._request.selection.is_everything:
+            return []
+        sentences = []
+        for found in self._finder.found:
+            saved = found.saved
+            files = lacking_files(saved.mailbox.user, saved.unpacked.find) if saved.unpacked else []
+            listed = {guid.decode(errors="surrogateescape") for guid in saved.guids.values()}
+            unopened = [file for file in files if not file.can_be_opened and file.unique_name not in listed]
+            for folder, count in Counter(file.live_root / file.folder for file in unopened).items():
+                what = f"the mails in {printable(str(folder))} ({count:,}) are not restored"
+                sentences.append(f"{what}, because Dovecot cannot open that name. Copy them from {saved.origin}")
+        return sentences
 
     def _warn_of_other_backups(self) -> None:
         sources = self._sources

@@ -11,11 +11,14 @@ from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest, describe_pl
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import users_of
 from hamail.admin.mail_store.users import ATTACHMENTS, Dovecot, User, mail_places, printable, public_folders
+from hamail.admin.set_aside import entries
 from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE
 from hamail.services.mail.drops import NOBODY
 from hamail.system import safe_walk
 from hamail.system.host import is_below
 from hamail.system.programs import ProgramError
+
+SET_ASIDE = "set-aside mail"  # In a manifest, this stands in the place of a user's name.
 
 
 def describe_users(store: Store, manifest: Manifest) -> None:
@@ -37,6 +40,8 @@ def describe_users(store: Store, manifest: Manifest) -> None:
     names = {*manifest.users, *manifest.outside}
     if names and names <= manifest.lacking.keys():
         manifest.problems.append(f"no mailbox is wholly on the storage. {manifest.lacking[min(names)][0]}".rstrip("."))
+    for sentence in entries.stranded_mail(store.mounts):
+        manifest.note_lacking(SET_ASIDE, sentence)
     known = {path for paths in left_out.values() for path in paths}
     for pattern in sorted(shared_patterns):
         for path in map(os.path.realpath, glob.glob(pattern)):  # noqa: PTH207 - The pattern is absolute.

@@ -16,20 +16,23 @@ import msgspec
 from hamail.admin.backup.mail_import import quota_shortage
 from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.mailboxes import live_secrets
-from hamail.admin.backup.missing_mail import LostMail, MissingMail
+from hamail.admin.backup.maildir_files import MailFile, lacking_files, link_into_mailbox
+from hamail.admin.backup.missing_mail import Comparison, LostMail, MissingMail
 from hamail.admin.backup.public_folders import live_folders, saved_owner
 from hamail.admin.mail_store.census import Census, is_mail_file
 from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.user_list import users_of
-from hamail.admin.mail_store.users import Dovecot, User, find_user, mail_places, public_folders
+from hamail.admin.mail_store.users import ATTRIBUTES, Dovecot, User, find_user, mail_places, printable, public_folders
+from hamail.admin.restore.adding import add_what_fits
 from hamail.admin.restore.journal import UNPACKED, WORK, Carried, Loss
 from hamail.admin.restore.kept_files import attachment_folders, mail_roots, mailbox_places
 from hamail.admin.restore.mending import indexed_mails
 from hamail.admin.restore.newer_mail import SavedFiles, StoredFile, files_below
 from hamail.admin.restore.storage import StorageSwap
-from hamail.admin.set_aside import reading
-from hamail.admin.set_aside.entries import KEPT_DAYS, Entry
+from hamail.admin.set_aside import reading, stranded
+from hamail.admin.set_aside.entries import Entry
+from hamail.core.wording.render import format_bytes
 from hamail.system.errors import HamailError, SetupError
 
 NOTES = "carried-over.jsonl"
@@ -97,7 +100,7 @@ class CarryOver:
                 self._progress(f"Carrying over newer mail: mailbox {number + 1:,} of {len(candidates):,}")
                 done[name] = self._carry(name, candidate)
                 self._note(done[name])
-        total = Carried()
+        total = Carried(ownerless=[name for name in self._journal.manifest.users if not self._is_known(name, users)])
         if not self._journal.exact:
             total.problems += self._lost_accounts(users)
             total.problems += self._mail_without_owner(candidates.values())
@@ -152,6 +155,7 @@ class CarryOver:
             try:
                 if self._may_have_more(entry, candidate.user, is_damaged=bool(losses)):
                     losses = self._carry_from(entry, candidate, carried, losses)
+                    self._link_unopened_mail(entry, candidate.user, carried)
             except (HamailError, OSError) as error:
                 if self._journal.exact and not losses:
                     carried.left_aside += self._count_newer(entry, mail_places(candidate.user))
@@ -159,9 +163,30 @@ class CarryOver:
                     what = "--public" if name != candidate.reader else shlex.quote(name)
                     command = f"hamailctl restore {what} --backup {entry.name} --in-place"
                     problem = f"The newer mail of {name} is not carried over: {error}"
-                    carried.problems.append(f"{problem}. Fix that within {KEPT_DAYS} days, and run: {command}")
+                    sentence = f"{problem}. Do not delete {self._folder_of(entry)}. Fix the cause, and run: {command}"
+                    carried.problems.append(sentence)
+                    stranded.note(self._folder_of(entry), name, sentence)
+            else:
+                stranded.clear(self._folder_of(entry), name)
         carried.lost += [loss.mail for loss in losses]
         return carried
+
+    def _folder_of(self, entry: Entry) -> Path:
+        return entry.folder(self._swap.mounts[0])
+
+    def _lacking_files(self, entry: Entry, user: User) -> list[MailFile]:
+        return lacking_files(user, lambda path: self._swap.in_entry(entry, Path(path)))
+
+    def _link_unopened_mail(self, entry: Entry, user: User, carried: Carried) -> None:
+        """Dovecot does not list the folders with invalid names that other programs have made."""
+        for file in self._lacking_files(entry, user):
+            if file.can_be_opened:
+                continue
+            if self._journal.exact:
+                carried.left_aside += 1
+            else:
+                link_into_mailbox(file)
+                carried.added += 1
 
     def _former_files(self, entry: Entry, places: Collection[Path]) -> Iterator[StoredFile]:
         for place in places:
@@ -195,7 +220,8 @@ class CarryOver:
             if former.error and not self._journal.exact:
                 reason = f"the mailbox was damaged before the restore, so newer mail may be missing: {former.error}"
                 carried.lost.append(LostMail(user=carried.name, reason=reason))
-            if not listed and not former.error and Census(unpacked.find).count_user(candidate.user).mails:
+            unopened = sum(not file.can_be_opened for file in lacking_files(candidate.user, unpacked.find))
+            if not listed and not former.error and Census(unpacked.find).count_user(candidate.user).mails > unopened:
                 raise SetupError("Dovecot does not list the mail that was set aside")
             pairing = pair_by_guid(listed, live.guids())
             if live.error:
@@ -210,10 +236,12 @@ class CarryOver:
             wanted -= unreadable
             if wanted:
                 missing = MissingMail(live, ignored=pairing.paired)
-                missing.compare(former, wanted=wanted)
-                missing.check_room()
-                carried.added += missing.add()
+                comparison = missing.compare(former, wanted=wanted)
+                has_folder_keys = secrets and ATTRIBUTES in candidate.user.settings
+                files = [] if has_folder_keys else self._lacking_files(entry, candidate.user)
+                carried.added += add_what_fits(missing, comparison, files)
                 carried.lost += missing.lost()
+                _require_all_added(comparison)
         if carried.name == candidate.reader and quota_shortage(live, [SMALL_MAIL_BYTES]):
             carried.over_quota = [carried.name]
         return _still_lost(losses, listed, set(live.guids().values())) if losses else []
@@ -230,13 +258,15 @@ class CarryOver:
         texts = {mail: listed[mail].decode(errors="replace") for mail in lacking}
         return {mail for mail, guid in texts.items() if not deletions.is_expunged(mail.folder_id, mail.uid, guid)}
 
+    def _is_known(self, name: str, live_users: Collection[str]) -> bool:
+        try:
+            return name in live_users or find_user(self._store.configs("dovecot"), name) is not None
+        except HamailError:
+            return False
+
     def _lost_accounts(self, live_users: Collection[str]) -> Iterator[str]:
         for name in self._journal.accounts:
-            try:
-                is_known = name in live_users or find_user(self._store.configs("dovecot"), name) is not None
-            except HamailError:
-                is_known = False
-            if not is_known:
+            if not self._is_known(name, live_users):
                 yield f"Dovecot no longer knows {name}. The mail is kept, so create the account again."
 
     def _mail_without_owner(self, candidates: Collection[Candidate]) -> Iterator[str]:
@@ -250,7 +280,19 @@ class CarryOver:
                 for root in mail_roots(entry.tree(mount), skipped):
                     place = mount / root.relative_to(entry.tree(mount))
                     if self._count_newer(entry, [place]):
-                        yield f"The newer mail of {place} belongs to no known user. It is set aside in {root}"
+                        sentence = printable(f"The newer mail of {place} belongs to no known user. It is in {root}")
+                        stranded.note(self._folder_of(entry), printable(str(place)), sentence)
+                        yield sentence
+
+
+def _require_all_added(comparison: Comparison) -> None:
+    """A mail that is absent although its import has succeeded was deleted by a client at once."""
+    untried = comparison.missing - comparison.errors.keys()
+    if untried:
+        size = format_bytes(sum(comparison.saved.contents[mail].size for mail in untried))
+        raise SetupError(f"the disk has no room for {len(untried):,} of the mails, with {size}. Enlarge it")
+    if errors := [comparison.errors[mail] for mail in comparison.missing if comparison.errors[mail]]:
+        raise SetupError(f"{len(errors):,} of the mails have not arrived: {errors[0]}")
 
 
 def _is_mail(file: StoredFile) -> bool:

@@ -28,6 +28,7 @@ class Carried(Struct, kw_only=True):
     name: str = ""
     added: int = 0
     left_aside: int = 0  # The mails that an exact restore has removed.
+    ownerless: list[str] = []  # The users of the backup whose accounts have since been removed or renamed.
     over_quota: list[str] = []  # The users who have no room for new mail afterwards.
     lost: list[LostMail] = []
     problems: list[str] = []

@@ -77,10 +77,24 @@ class SavedFiles:
             if name := maildir_name(file.path):
                 unmatched[name] -= 1
                 count += unmatched[name] < 0
-            elif stat.S_ISREG(file.status.st_mode) and not self.twin_of(file):
-                with suppress(OSError):  # A file may be deleted meanwhile, or be unreadable.
-                    count += self._newer_mails_in(file)
+            else:
+                count += self.count_newer_in(file)
         return count
+
+    def newer_bytes(self, files: Iterable[StoredFile]) -> int:
+        """Return the size of the newer mail of dbox and mbox. Unlike Maildir's, it has to be copied."""
+        total = 0
+        for file in files:
+            if not maildir_name(file.path) and self.count_newer_in(file):
+                saved_bytes = self._sizes.get(file.path, 0)
+                total += file.status.st_size - (saved_bytes if saved_bytes < file.status.st_size else 0)
+        return total
+
+    def count_newer_in(self, file: StoredFile) -> int:
+        if stat.S_ISREG(file.status.st_mode) and not self.twin_of(file):
+            with suppress(OSError):  # A file may be deleted meanwhile, or be unreadable.
+                return self._newer_mails_in(file)
+        return 0
 
     def _newer_mails_in(self, file: StoredFile) -> int:
         saved_bytes = self._sizes.get(file.path, 0)

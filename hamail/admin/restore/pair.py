@@ -1,5 +1,6 @@
 """`hamailctl restore --all` on a pair replaces all mail of a group, and `--cancel` gives an unfinished one up."""
 
+import shlex
 import shutil
 import time
 from contextlib import suppress
@@ -23,13 +24,14 @@ from hamail.admin.restore.choice import choose_backup
 from hamail.admin.restore.journal import Carried, read_journal
 from hamail.admin.restore.preparation import Preparation
 from hamail.admin.restore.request import RestoreAllDocument, RestoreRequest
-from hamail.admin.set_aside import entries
+from hamail.admin.set_aside import entries, stranded
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.resource_kinds import service_resources
 from hamail.core.model.unfinished_work import RESTORE, work_on_group
 from hamail.core.wording import render_reason
+from hamail.services.backup.settings import changing_record
 from hamail.services.filesystem import restore_detection
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
@@ -80,8 +82,18 @@ class RestoreOnPair(Procedure[RestoreAllDocument]):
         with suppress(SetupError):  # A damaged journal can be cancelled.
             if journal := read_journal(self._store.mounts[0]):
                 node_files.remove_private_files(whole_backup.FILES / journal.stamp)  # hamail 0.3.0 has left them.
+        self._report_stranded_mail()
         self._hold.end()
         storage.remove_journal(self._store.mounts[0])
+
+    def _report_stranded_mail(self) -> None:
+        """Raise the alert now. Each later backup keeps it up for as long as the mail is only set aside."""
+        sentences = entries.stranded_mail(self._store.mounts)
+        if not sentences:
+            return
+        for resource in GroupParts(self._store.group).backups:
+            with changing_record(self._store.mounts[0], resource.name) as record:
+                record.lacking = list(dict.fromkeys([*sentences, *record.lacking]))
 
 
 class PairRestore(RestoreOnPair):
@@ -389,6 +401,9 @@ class PairRestore(RestoreOnPair):
         carried = journal.carried or Carried()
         set_aside = swap.entries()
         warnings = [*prepared.warnings, *far_copy.advice_after_restore(self._store)]
+        for user in carried.ownerless:
+            command = f"hamailctl restore {shlex.quote(user)} --to USER --backup {journal.backup.short_id}"
+            warnings.append(f"The mail of {user} is restored, but has no account. If that was renamed, run: {command}")
         for user in carried.over_quota:
             warnings.append(f"The quota of {user} is used up. Raise it, or new mail will be refused.")
         if prepared.repository.has_met_damage or journal.damaged:
@@ -437,6 +452,7 @@ class CancelledRestore(RestoreOnPair):
             raise SetupError(f"no restore of {self.group} is unfinished")
         steps = [
             Step("Waiting for backups", self._lock_store, changes=False),
+            Step("Keeping the newer mail", self._note_stranded_mail),
             Step("Starting the services", self._start_services, no_return=True),
             Step("Cleaning up", self._clean_up),
         ]
@@ -444,7 +460,7 @@ class CancelledRestore(RestoreOnPair):
             steps.insert(0, Step("Mounting the storage", self._hold_services, no_return=True))
         warning = (
             "If the restore had begun to replace mail, users will find mailboxes that are old, incomplete or empty. "
-            f"Newer mail that it has not yet carried over stays set aside for {entries.KEPT_DAYS} days. "
+            "Newer mail that it has not yet carried over stays set aside, and raises an alert. "
             "To bring it back: hamailctl restore USER --since 30d --in-place"
         )
         return Plan(
@@ -454,6 +470,21 @@ class CancelledRestore(RestoreOnPair):
             warnings=[warning],
             question=f"Serve the mail of {self.group} as it is?",
         )
+
+    def _note_stranded_mail(self) -> None:
+        mount = self._store.mounts[0]
+        try:
+            journal = read_journal(mount)
+        except SetupError:
+            return
+        if journal is None or journal.exact or journal.carried is not None:
+            return
+        for entry in storage.StorageSwap(journal).entries():
+            if any(any(entry.tree(each).iterdir()) for each in self._store.mounts):
+                command = f"hamailctl restore USER --backup {entry.name} --in-place"
+                what = f"A cancelled restore has left newer mail in {entry.folder(mount)}"
+                advice = f"For each user, run: {command}. Then delete that folder"
+                stranded.note(entry.folder(mount), "", f"{what}. {advice}")
 
     def planned(self) -> RestoreAllDocument:
         return RestoreAllDocument(result="planned", backup=None, warnings=[])

@@ -14,15 +14,21 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.restore import making_room, storage
 from hamail.admin.restore.choice import choose_backup, require_mailboxes, saved_files, warnings_about
 from hamail.admin.restore.journal import UNPACKED, WORK, Journal, read_journal
-from hamail.admin.restore.newer_mail import SavedFiles
+from hamail.admin.restore.kept_files import mailbox_places
+from hamail.admin.restore.newer_mail import SavedFiles, files_below
 from hamail.admin.restore.request import RestoreRequest
 from hamail.admin.restore.storage import StorageSwap
 from hamail.admin.set_aside import entries
+from hamail.core.wording.render import format_bytes
 from hamail.services.base.setup_host import Machine
 from hamail.services.postfix.settings import read_main
 from hamail.system.errors import SetupError
 
 OVERWRITE_HINT = "Make room, or add --overwrite, which first deletes the present files that the backup has too"
+NEWER_MAIL_HINT = (
+    "Enlarge the disk, or add only what is missing, which needs less room: hamailctl restore @DOMAIN --in-place\n"
+    "With --overwrite, the restore goes on, and what does not fit stays set aside"
+)
 CLIENTS_WARNING = "Mail programs drop mail that the server no longer has. If theirs is the last copy, save it first."
 
 
@@ -113,8 +119,24 @@ class Preparation:
             whole_backup.require_room(self.swap.mounts, size, files, left_over)
         except RepositoryError as error:
             self.require_room_by_overwriting(f"{error.reason} beside the present data")
+            self._check_room_for_newer_mail(making_room.freed_bytes(self.swap, self.saved), may_refuse=False)
             return False
+        self._check_room_for_newer_mail(left_over, may_refuse=not journal.overwrite and not self.continues_work)
         return True
+
+    def _check_room_for_newer_mail(self, freed_bytes: int, *, may_refuse: bool) -> None:
+        journal = self.swap.journal
+        places = [] if journal.exact else [str(place) for place in mailbox_places(journal.manifest)]
+        newer_bytes = self.saved.newer_bytes(file for place in places for file in files_below(place, place))
+        size, files = self.repository.totals(journal.backup)
+        try:
+            whole_backup.require_room(self.swap.mounts, size + newer_bytes, files, freed_bytes)
+        except RepositoryError:
+            problem = f"the newer mail has {format_bytes(newer_bytes)}, and there is no room to carry it all over"
+            if may_refuse:
+                raise SetupError(problem, NEWER_MAIL_HINT) from None
+            if newer_bytes:
+                self.warnings.append(f"Some mail will stay set aside until you enlarge the disk: {problem}.")
 
     def require_room_by_overwriting(self, why_no_room: str) -> None:
         """Raise unless the administrator has given up the present data, and the backup fits in its place."""

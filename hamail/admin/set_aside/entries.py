@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin.mail_store.users import User
+from hamail.admin.set_aside import stranded
 from hamail.services.backup.settings import make_private_folder
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
@@ -145,12 +146,18 @@ def remove_entry(mounts: Sequence[Path], entry: Entry) -> None:
         folder.rmdir()
 
 
+def stranded_mail(mounts: Sequence[Path]) -> list[str]:
+    """Describe the mail that belongs in a mailbox, but is only set aside."""
+    return [text for entry in list_entries(mounts) for text in stranded.read(entry.folder(mounts[0])).values()]
+
+
 def expire(mounts: Sequence[Path]) -> list[Entry]:
     """Remove the entries whose time is over, and return them. An unfinished restore may still need its entry."""
     if (mounts[0] / RESTORE_JOURNAL).exists():
         return []
     now_ms = _now_ms()
     expired = [entry for entry in list_entries(mounts) if entry.expires_ms is not None and entry.expires_ms <= now_ms]
+    expired = [entry for entry in expired if not stranded.read(entry.folder(mounts[0]))]
     for entry in expired:
         remove_entry(mounts, entry)
     return expired

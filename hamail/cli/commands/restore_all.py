@@ -98,7 +98,7 @@ def _print_result(app: App, done: RestoreAllDocument) -> None:
     else:
         app.print(f"Carried over into the restored mailboxes: {pluralize(done.carried_over, 'newer mail')}.")
     for name in done.set_aside_names:
-        app.print(f"What was replaced is set aside for {KEPT_DAYS} days. To get a user's mail from it:")
+        app.print(f"What was replaced is set aside for at least {KEPT_DAYS} days. To get a user's mail from it:")
         app.print(f"  hamailctl restore USER --backup {name}")
     if done.set_aside and not (done.exact or done.failures or _shortfalls(done)):
         app.print(f"All its mail is in the mailboxes. If you need the space, delete {' and '.join(done.set_aside)}")

@@ -45,6 +45,7 @@ DEPTH_MAX = 200
 BYTES_MAX = 64 << 20  # The size limit for reading an index log. Dovecot rotates these logs at 1 MiB.
 LIST_BYTES_MAX = 1 << 30
 LINE_BYTES = 64 << 10
+VALIDITY_OFFSET = 24
 NEXT_UID_OFFSET = 28  # The byte offset of the next UID in the header of an index file.
 APPEND = 0x2
 HEADER_UPDATE = 0x20
@@ -109,7 +110,10 @@ def _file_with_next_uid(files: list[str]) -> str:
 
 
 def _read_next_uid(folder: int, name: str, handle: int) -> tuple[int, int] | None:
-    return _read_uidlist(handle) if name == UIDLIST else _read_log(handle, _next_uid_in_index(folder))
+    if name == UIDLIST:
+        return _read_uidlist(handle)
+    validity, next_uid = _header_of_index(folder)
+    return _read_log(handle, next_uid, has_validity=validity > 0)
 
 
 def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0) -> tuple[int, list[str]]:
@@ -271,14 +275,28 @@ def _read_uidlist(handle: int) -> tuple[int, int] | None:
     return start + len(lines) + 1, max([int(header[1]), *uids])
 
 
-def _next_uid_in_index(folder: int) -> int:
+def _header_of_index(folder: int) -> tuple[int, int]:
+    """Return the UIDVALIDITY and the next UID."""
     with suppress(FileNotFoundError), os.fdopen(_open_regular_file(folder, INDEX, os.O_RDONLY), "rb") as index:
         header = index.read(NEXT_UID_OFFSET + 4)
-        return int(struct.unpack_from("=I", header, NEXT_UID_OFFSET)[0]) if len(header) == NEXT_UID_OFFSET + 4 else 1
-    return 1
+        if len(header) == NEXT_UID_OFFSET + 4:
+            validity, next_uid = struct.unpack_from("=II", header, VALIDITY_OFFSET)
+            return validity, next_uid
+    return 0, 1
 
 
-def _read_log(handle: int, next_uid: int) -> tuple[int, int] | None:
+def _sets_validity(updates: bytes) -> bool:
+    """Each update has an offset, a length, and that many bytes, padded to a multiple of four."""
+    at = 0
+    while at + 4 <= len(updates):
+        offset, length = struct.unpack_from("=HH", updates, at)
+        if offset <= VALIDITY_OFFSET < offset + length:
+            return True
+        at += 4 + math.ceil(length / 4) * 4
+    return False
+
+
+def _read_log(handle: int, next_uid: int, *, has_validity: bool) -> tuple[int, int] | None:
     """Parse Dovecot's index log, and return (offset after the last complete transaction, the mailbox's next UID)."""
     data = os.pread(handle, min(os.fstat(handle).st_size, BYTES_MAX), 0)
     if not 24 <= len(data) < BYTES_MAX or data[0] != 1:
@@ -297,5 +315,7 @@ def _read_log(handle: int, next_uid: int) -> tuple[int, int] | None:
             next_uid = max(next_uid, struct.unpack("=I4x", body[-8:])[0] + 1)
         elif kind == HEADER_UPDATE and len(body) >= 8 and struct.unpack_from("=HH", body) == (NEXT_UID_OFFSET, 4):
             next_uid = max(next_uid, struct.unpack_from("=I", body, 4)[0])
+        has_validity = has_validity or (kind == HEADER_UPDATE and _sets_validity(body))
         at += size
-    return at, next_uid
+    # A folder that was never opened has no UIDVALIDITY, and Dovecot would take a higher next UID for damage.
+    return (at, next_uid) if has_validity or next_uid > 1 else None

@@ -215,6 +215,7 @@ class OnAPair(RestoreScene):
         self.disk = "ext4"
         patch.setattr(new_disk, "resolve_device", lambda device: (device, ""))
         patch.setattr(new_disk, "uuid_and_fstype", lambda _: ("", self.disk))
+        patch.setattr(carry_over, "find_user", lambda *_: "a user")
         self.accounts = {}  # What Dovecot lists.
         for module in (pair, carry_over):
             patch.setattr(module, "present_users", lambda _: self.accounts)

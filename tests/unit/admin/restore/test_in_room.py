@@ -12,11 +12,15 @@ import pytest
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import FOLDER, TREE
 from hamail.admin.backup.missing_mail import MissingMail
+from hamail.admin.mail_store.room import spare_bytes
+from hamail.admin.set_aside import entries
+from hamail.services.backup.settings import load_record
 from tests.lab.clients import ok, read_folder, selectable
 from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
 from tests.unit.admin.backup.room_commands import RoomNode, kill_with_children
 from tests.unit.admin.backup.spoil import spoil
 from tests.unit.admin.backup.test_restore_user import QUOTA_2_3, QUOTA_2_4, encrypted_room
+from tests.unit.services.support import sh
 
 FORMS = ("maildir", "mdbox", "sdbox")
 PUBLIC = "namespace public {{\n type = public\n prefix = Public/\n separator = /\n {}\n}}\n"
@@ -179,6 +183,61 @@ def beyond_the_quota() -> None:
 
 def test_a_quota_stops_no_mail_and_its_user_is_named():
     inside(beyond_the_quota, disk_mb=32)
+
+
+def newer_mail_that_fits_only_once(form: str) -> None:
+    room, node = node_with_backup(form)
+    append(room, "ann", "INBOX", "tiny")
+    with room.imap("ann") as client:
+        for number in range(8):
+            assert client.append("Sent", "\\Seen", time.time(), mail(f"large{number}", 1_900_000))[0] == "OK"
+    expected = all_tokens(room)
+    with (MOUNT / "ballast").open("wb") as ballast:
+        os.posix_fallocate(ballast.fileno(), 0, spare_bytes(MOUNT) - 9_000_000)
+    if form == "maildir":
+        assert restore(node)["carried_over"] == 9
+        assert all_tokens(room) == expected
+        return
+    assert node.hamailctl("restore", "--all", "--yes").code == 3
+    done = restore(node, "--overwrite", code=1)
+    assert "tiny" in room.tokens("ann")
+    assert 1 < done["carried_over"] < 9, done
+    assert load_record(MOUNT, "backup").lacking
+    assert node.hamailctl("backup", "run").code == 1
+    assert load_record(MOUNT, "backup").lacking
+
+    (MOUNT / "ballast").unlink()
+    node.hamailctl("restore", "ann", "--backup", done["set_aside_names"][0], "--in-place", "--yes").check()
+    assert all_tokens(room) == expected
+    assert entries.stranded_mail([MOUNT]) == []
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox"])
+def test_newer_mail_is_linked_or_else_carried_over_as_far_as_it_fits(form):
+    inside(newer_mail_that_fits_only_once, form, disk_mb=80)
+
+
+def folders_with_invalid_names() -> None:
+    room, node = node_with_backup("maildir")
+    files = [room.home("ann") / "mail" / name / "new/1700000000.M1.host" for name in (".R&D", ".Entwürfe")]
+    files[1] = files[1].with_suffix(".other")
+    for file in files:
+        for name in ("cur", "new", "tmp"):
+            (file.parent.parent / name).mkdir(parents=True)
+        file.write_bytes(mail("raw"))
+    sh("chown", "-R", f"{UID}:{UID}", room.home("ann"))
+    assert restore(node)["carried_over"] == 2
+    found = [file for file in room.home("ann").rglob("1700000000.M1.*") if b"TOKEN-raw" in file.read_bytes()]
+    assert len(found) == 2
+    node.hamailctl("backup", "run")
+    shutil.rmtree(room.home("ann"))
+    done = node.hamailctl("restore", "ann", "--yes")
+    assert done.code == 1, done.text
+    assert "R&D" in done.text
+
+
+def test_mail_in_folders_that_dovecot_cannot_open_is_kept_or_named():
+    inside(folders_with_invalid_names, disk_mb=32)
 
 
 def spoil_file_with(room: Room, user: str, token: str) -> None:

@@ -13,6 +13,7 @@ from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.restore import carry_over, mending, pair
 from hamail.admin.restore.journal import WORK
+from hamail.admin.set_aside import entries
 from hamail.core.model.state import Maintenance, NodeState, Phase, TimedSetting
 from hamail.core.model.unfinished_work import as_reason
 from hamail.system import holds
@@ -183,7 +184,7 @@ def test_the_plan_counts_the_newer_mail(scene):
     assert procedure.planned().newer_mails == len(NEWER) + 1
 
 
-def test_one_users_problem_is_named_and_does_not_stop_the_others(scene):
+def test_one_users_problem_is_named_and_does_not_stop_the_others(scene, monkeypatch):
     carry_from = scene.carry_from
 
     def fail_for_anna(entry, candidate, carried, losses):
@@ -195,7 +196,22 @@ def test_one_users_problem_is_named_and_does_not_stop_the_others(scene):
     (problem,) = scene.run().problems
     assert "anna" in problem
     assert scene.expected.keys() - scene.mail().keys() == {"anna/cur/3"}
+    assert entries.stranded_mail([scene.mount]) == [problem]
+    monkeypatch.setattr(entries, "_now_ms", lambda: 1 << 60)
+    assert entries.expire([scene.mount]) == []
     assert NEWER["anna/cur/3"] in scene.set_aside()
+
+
+def test_a_cancelled_restore_keeps_the_newer_mail(scene):
+    kill_before(scene, "_carry_over")
+    scene.procedure = pair.CancelledRestore
+    scene.run()
+    assert entries.stranded_mail([scene.mount])
+
+
+def test_a_user_of_the_backup_without_an_account_is_named(scene, monkeypatch):
+    monkeypatch.setattr(carry_over, "find_user", lambda _, name: None if name == "anna" else "a user")
+    assert sum("anna" in warning for warning in scene.run().warnings) == 1
 
 
 def test_a_mail_that_is_deleted_after_it_was_carried_over_stays_deleted(scene):

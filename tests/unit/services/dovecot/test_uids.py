@@ -39,6 +39,12 @@ def test_a_mailbox_with_high_uids_gets_a_gap_too(tmp_path, high):
     assert raised(tmp_path, LOG, HEADER + high) == HEADER + high + next_uid(LOWEST + 2 * UID_GAP)
 
 
+def test_a_folder_is_raised_only_once_it_has_a_uid_validity(tmp_path):
+    assert raised(tmp_path, LOG, HEADER) == HEADER
+    opened = HEADER + record(0x20, struct.pack("=HHI", 24, 4, 77))
+    assert raised(tmp_path, LOG, opened) == opened + next_uid(LOWEST)
+
+
 def test_an_unfinished_line_is_replaced(tmp_path):
     lines = raised(tmp_path, UIDLIST, b"3 V1 N2 Gab\n%d :mail\n99" % LOWEST).splitlines()
     assert lines == [b"3 V1 N%d Gab" % (LOWEST + 2 * UID_GAP), b"%d :mail" % LOWEST]

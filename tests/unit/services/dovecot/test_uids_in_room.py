@@ -20,6 +20,7 @@ def append(client, folder: str) -> list[int]:
 def going_back(form: str, apart: bool) -> None:
     room = Room(form, ["ann"], apart=apart)
     room.fill(5)
+    room.doveadm("mailbox", "create", "-u", "ann", "Empty")
     time.sleep(2.1)  # Dovecot trusts a folder's listing only if the folder has not changed for a second.
     room.tokens("ann")
     sh("cp", "-a", MOUNT, WORK / "old")
@@ -36,6 +37,7 @@ def going_back(form: str, apart: bool) -> None:
         assert append(client, "Archive")[1] > UID_GAP
         assert [client.select(name)[1] for name in ("INBOX", "Archive", "Sent")] == [[b"1"], [b"2"], [b"1"]]
         assert append(client, "Sent")[1] > UID_GAP
+        assert append(client, "Empty")[1] > UID_GAP
         client.create("Later")
         assert append(client, "Later")[0] > validity
 

@@ -1,0 +1,84 @@
+"""Handles Maildir mails as files, where Dovecot cannot: in folders that it cannot open, and on a full disk."""
+
+import os
+import re
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from hamail.admin.mail_store.users import NAMING, User
+from hamail.system import safe_walk
+from hamail.system.open_files import open_descriptor
+
+KEYWORDS = "dovecot-keywords"
+KEYWORDS_BYTES_MAX = 1 << 16
+_MODIFIED_UTF_7 = re.compile(r"(?:[\x20-\x25\x27-\x7e]|&[A-Za-z0-9+,]*-)*")
+
+
+class MailFile(NamedTuple):
+    saved_root: Path
+    live_root: Path
+    path: Path  # It is relative to both.
+    can_be_opened: bool  # False if the name of its folder is not one that Dovecot could have written.
+
+    @property
+    def unique_name(self) -> str:
+        """This stays when the mail is moved or flagged, and is usually its GUID."""
+        return self.path.name.partition(":")[0]
+
+    @property
+    def folder(self) -> Path:
+        return self.path.parent.parent
+
+
+def _mail_paths(root: Path) -> Iterator[Path]:
+    for where, _, names in os.walk(root):
+        if Path(where).name in ("cur", "new"):
+            yield from (Path(where, name).relative_to(root) for name in names if not name.startswith("."))
+
+
+def lacking_files(user: User, find: Callable[[str], Path | None]) -> list[MailFile]:
+    """Return the saved files whose names the live Maildirs lack. `find` returns where a real path is saved."""
+    lacking = []
+    for space in user.namespaces:
+        saved_root = find(space["mail_path"]) if space["mail_driver"] == "maildir" else None
+        if saved_root is None or saved_root.is_symlink():
+            continue
+        live_root = Path(space["mail_path"])
+        present = {path.name.partition(":")[0] for path in _mail_paths(live_root)}
+        for path in _mail_paths(saved_root):
+            is_valid = space.get(NAMING["UTF-8"]) == "yes" or bool(_MODIFIED_UTF_7.fullmatch(str(path.parent)))
+            file = MailFile(saved_root, live_root, path, can_be_opened=is_valid)
+            if file.unique_name not in present:
+                lacking.append(file)
+    return sorted(lacking)
+
+
+def link_into_mailbox(file: MailFile) -> None:
+    """Add a mail without using any space, as a delivery agent would. Both sides must be on one file system."""
+    for folder in (*reversed(file.folder.parents), file.folder):
+        _make_like(file.saved_root / folder, file.live_root / folder)
+    for name in safe_walk.MAILDIR_FOLDERS:
+        _make_like(file.saved_root / file.folder, file.live_root / file.folder / name)
+    stem, mark, flags = file.path.name.partition(":2,")
+    flags = flags.replace("T", "")  # The next client would remove a mail that is flagged as deleted.
+    if not _keywords(file.live_root / file.folder).startswith(_keywords(file.saved_root / file.folder)):
+        flags = re.sub("[a-z]", "", flags)  # These letters would stand for other keywords.
+    with (
+        safe_walk.open_folder(file.saved_root / file.path.parent) as source,
+        safe_walk.open_folder(file.live_root / file.path.parent) as target,
+    ):
+        os.link(file.path.name, stem + mark + flags, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
+
+
+def _make_like(model: Path, folder: Path) -> None:
+    status = model.lstat()
+    safe_walk.make_folder(folder, status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
+
+
+def _keywords(folder: Path) -> bytes:
+    with suppress(OSError), open_descriptor(folder / KEYWORDS, safe_walk.FILE) as handle:
+        return os.read(handle, KEYWORDS_BYTES_MAX)
+    return b""
