@@ -28,7 +28,8 @@ from hamail.admin.restore.adding import add_what_fits
 from hamail.admin.restore.journal import UNPACKED, WORK, Carried, Loss
 from hamail.admin.restore.kept_files import attachment_folders, mail_roots, mailbox_places
 from hamail.admin.restore.mending import indexed_mails
-from hamail.admin.restore.newer_mail import SavedFiles, StoredFile, files_below
+from hamail.admin.restore.moved_mailboxes import former_layouts, set_aside_abandoned
+from hamail.admin.restore.newer_mail import SavedFiles, StoredFile, files_below, maildir_name
 from hamail.admin.restore.storage import StorageSwap
 from hamail.admin.set_aside import reading, stranded
 from hamail.admin.set_aside.entries import Entry
@@ -88,12 +89,14 @@ class CarryOver:
         self._journal = swap.journal
         self._progress = progress
         self._entries = swap.entries()
+        self._in_use: set[Path] = set()  # The places of all mailboxes after the restore.
         self._notes = swap.mounts[0] / WORK / UNPACKED / NOTES
 
     def run(self) -> Carried:
         """A mailbox that fails is named in the result, and does not stop the others."""
         users = present_users(self._store)
         candidates = self._candidates(users)
+        self._in_use = {Path(path) for candidate in candidates.values() for path in candidate.user.paths}
         done = self._read_notes()
         for number, (name, candidate) in enumerate(candidates.items()):
             if name not in done:
@@ -103,7 +106,7 @@ class CarryOver:
         total = Carried(ownerless=[name for name in self._journal.manifest.users if not self._is_known(name, users)])
         if not self._journal.exact:
             total.problems += self._lost_accounts(users)
-            total.problems += self._mail_without_owner(candidates.values())
+            total.problems += self._mail_without_owner(candidates, total)
         for carried in done.values():
             total.added += carried.added
             total.left_aside += carried.left_aside
@@ -153,9 +156,10 @@ class CarryOver:
         losses = [loss for loss in self._journal.losses or () if loss.mail.user == name]
         for entry in self._entries:
             try:
-                if self._may_have_more(entry, candidate.user, is_damaged=bool(losses)):
-                    losses = self._carry_from(entry, candidate, carried, losses)
-                    self._link_unopened_mail(entry, candidate.user, carried)
+                for layout in self._layouts(entry, name, candidate.user):
+                    if self._may_have_more(entry, layout, candidate.user, is_damaged=bool(losses)):
+                        losses = self._carry_from(entry, candidate._replace(user=layout), carried, losses)
+                        self._link_unopened_mail(entry, layout, carried)
             except (HamailError, OSError) as error:
                 if self._journal.exact and not losses:
                     carried.left_aside += self._count_newer(entry, mail_places(candidate.user))
@@ -170,6 +174,12 @@ class CarryOver:
                 stranded.clear(self._folder_of(entry), name)
         carried.lost += [loss.mail for loss in losses]
         return carried
+
+    def _layouts(self, entry: Entry, name: str, user: User) -> list[User]:
+        layouts = former_layouts(self._swap, entry, name, user, self._in_use)
+        for layout in layouts[1:]:
+            set_aside_abandoned(self._swap, entry, layout, self._in_use)
+        return layouts
 
     def _folder_of(self, entry: Entry) -> Path:
         return entry.folder(self._swap.mounts[0])
@@ -197,12 +207,16 @@ class CarryOver:
         live = {file.path: file.status.st_size for place in places for file in files_below(str(place), str(place))}
         return SavedFiles(live, self._journal.backup.at_ms).count_newer(self._former_files(entry, places))
 
-    def _may_have_more(self, entry: Entry, user: User, *, is_damaged: bool) -> bool:
+    def _may_have_more(self, entry: Entry, user: User, restored: User, *, is_damaged: bool) -> bool:
         """A look at the files spares most mailboxes the comparison by Dovecot."""
         formers = [self._swap.in_entry(entry, place) for place in mail_places(user)]
         if not any(former and former.exists() for former in formers):
             return False
-        if is_damaged or any(space["mail_driver"] not in FILE_FOR_EACH_MAIL for space in user.namespaces):
+        if (
+            is_damaged
+            or user is not restored
+            or any(space["mail_driver"] not in FILE_FOR_EACH_MAIL for space in user.namespaces)
+        ):
             return True
         places = [Path(path) for path in user.paths]
         live = {_identity(file) for place in places for file in files_below(str(place), str(place))}
@@ -269,16 +283,34 @@ class CarryOver:
             if not self._is_known(name, live_users):
                 yield f"Dovecot no longer knows {name}. The mail is kept, so create the account again."
 
-    def _mail_without_owner(self, candidates: Collection[Candidate]) -> Iterator[str]:
+    def _link_into_same_maildir(self, entry: Entry, place: Path) -> int:
+        """A user's folder may be a link to this place. A mail that is in any mailbox may have been moved here."""
+        space = {"mail_driver": "maildir", "mail_path": str(place)}
+        files = self._lacking_files(entry, User(uid=0, gid=0, home="", paths=[], namespaces=[space]))
+        if not files or not (place / "cur").is_dir():
+            return 0
+        known = {maildir_name(file.path) for used in self._in_use for file in files_below(str(used), str(used))}
+        added = 0
+        for file in files:
+            if file.unique_name not in known:
+                with suppress(OSError):  # The caller names what is left.
+                    link_into_mailbox(file)
+                    added += 1
+        return added
+
+    def _mail_without_owner(self, candidates: Mapping[str, Candidate], total: Carried) -> Iterator[str]:
         """Name the newer mail that belongs to no mailbox which Dovecot lists."""
         manifest = self._journal.manifest
-        known = {Path(path) for candidate in candidates for path in candidate.user.paths}
-        known |= mailbox_places(manifest) | attachment_folders(manifest)
         for entry in self._entries:
+            known = mailbox_places(manifest) | attachment_folders(manifest)
+            for name, candidate in candidates.items():
+                for layout in former_layouts(self._swap, entry, name, candidate.user, self._in_use):
+                    known.update(map(Path, layout.paths))
             skipped = list(filter(None, (self._swap.in_entry(entry, path) for path in known)))
             for mount in self._swap.mounts:
                 for root in mail_roots(entry.tree(mount), skipped):
                     place = mount / root.relative_to(entry.tree(mount))
+                    total.added += self._link_into_same_maildir(entry, place)
                     if self._count_newer(entry, [place]):
                         sentence = printable(f"The newer mail of {place} belongs to no known user. It is in {root}")
                         stranded.note(self._folder_of(entry), printable(str(place)), sentence)

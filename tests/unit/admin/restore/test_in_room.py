@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,6 +14,7 @@ from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import FOLDER, TREE
 from hamail.admin.backup.missing_mail import MissingMail
 from hamail.admin.mail_store.room import spare_bytes
+from hamail.admin.restore import pair
 from hamail.admin.set_aside import entries
 from hamail.services.backup.settings import load_record
 from tests.lab.clients import ok, read_folder, selectable
@@ -238,6 +240,39 @@ def folders_with_invalid_names() -> None:
 
 def test_mail_in_folders_that_dovecot_cannot_open_is_kept_or_named():
     inside(folders_with_invalid_names, disk_mb=32)
+
+
+def moved_behind_links(form: str, is_stopped: bool) -> None:
+    """Since the backup, ann's home has become a link, and bob's is no longer one."""
+    room = Room(form)
+    room.fill(5)
+    (MOUNT / "big").mkdir()
+
+    def move_away(path: Path, name: str) -> None:
+        path.symlink_to(path.rename(MOUNT / "big" / name))
+
+    if not is_stopped:
+        move_away(room.home("bob"), "bob")
+    if form == "maildir":
+        move_away(room.home("bob") / "mail/.Archive", "archive")
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room)
+    node.hamailctl("backup", "run")
+    move_away(room.home("ann"), "ann")
+    if not is_stopped:
+        room.home("bob").unlink()
+        (MOUNT / "big/bob").rename(room.home("bob"))
+    for user in room.users:
+        append(room, user, "Archive", "newer")
+    expected = all_tokens(room)
+    with patch.object(pair, "present_users", lambda _: {}) if is_stopped else nullcontext():
+        done = restore(node)
+    assert all_tokens(room) == expected, done
+
+
+@pytest.mark.parametrize(("form", "is_stopped"), [("maildir", False), ("mdbox", True)])
+def test_newer_mail_is_found_although_links_have_changed(form, is_stopped):
+    inside(moved_behind_links, form, is_stopped, disk_mb=32)
 
 
 def spoil_file_with(room: Room, user: str, token: str) -> None:

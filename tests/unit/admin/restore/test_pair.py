@@ -3,6 +3,7 @@
 import shutil
 from contextlib import suppress
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -544,3 +545,15 @@ def test_a_damaged_journal_is_refused_and_can_be_cancelled(scene):
     scene.run()
     assert scene.cluster.is_free
     assert files_in(scene.mount / WORK) == {}
+
+
+def test_a_place_that_another_user_has_got_since_is_not_carried_over_for_its_former_owner(scene):
+    scene.accounts = {"anna": scenes.user_in(scene.mount / "dave"), "carl": scenes.user_in(scene.mount / "anna")}
+    read = []
+    kill_before(scene, "_carry_over")
+    (entry,) = entries.list_entries([scene.mount])
+    description = entry.folder(scene.mount) / entries.DESCRIPTION
+    description.write_bytes(msgspec.json.encode(replace(entry, users=scene.repository.saved.users)))
+    scene.carry_from = lambda _, candidate, carried, __: read.append((carried.name, candidate.user.home)) or []
+    scene.run()
+    assert [name for name, home in read if home == str(scene.mount / "anna")] == ["carl"]
