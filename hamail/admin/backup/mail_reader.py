@@ -5,7 +5,7 @@ import os
 import re
 import subprocess
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import IO, NamedTuple
@@ -76,6 +76,7 @@ class Mailbox:
     has_crashed: bool = False  # True if a signal has ended the latest listing or reading.
     has_real_uids: bool = True  # False if only some files were unpacked, so that Dovecot has numbered them again.
     options: Sequence[str] = ()  # Settings that override the configuration, as KEY=VALUE.
+    closed: Collection[str] = ()  # Folders that cannot be opened, and that searches leave out.
 
     @classmethod
     def live(cls, known: KnownUser, progress: Progress) -> "Mailbox":
@@ -230,6 +231,8 @@ class Mailbox:
         words = []
         for prefix in self.user.ignored:
             words += ["not", "mailbox", f"{prefix}*"]
+        for folder in self.closed:
+            words += ["not", "mailbox", folder]
         return [words]
 
     def _forget_damaged(self, errors: str) -> None:

@@ -14,8 +14,10 @@ from typing import NamedTuple, TypeVar
 
 from hamail.admin.backup import mail_reader
 from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.far import closed_folders
 from hamail.admin.far.link import ssh_command
 from hamail.admin.far.mirror import loss_filter
+from hamail.admin.mail_store.expunges import folder_patterns
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User, mail_places
 from hamail.admin.ssh.wire import harmless
@@ -30,6 +32,7 @@ STALL_S = "120"
 OPEN_S = 120.0
 LISTING_S = 3600.0
 LOCK_S = "60"
+PROBES = 2  # Dovecot repairs some damage when it first meets it, and a client may just have deleted a folder.
 CHANGED_MEANWHILE = 2  # An exit code of dsync.
 ERROR_CHARACTERS = 250
 FOLDERS = ("guid", "*")
@@ -86,7 +89,29 @@ def connect(store: Store, server: str, purpose: str, parallel: int) -> "Dsync":
 
 
 def run(words: Sequence[str], limit_s: float | None = LISTING_S) -> str:
-    return output_of(programs.run(words, limit_s, env=programs.CLEAN_ENVIRONMENT, cwd="/"))
+    return output_of(_try(words, limit_s))
+
+
+def _try(words: Sequence[str], limit_s: float | None = LISTING_S) -> programs.Result:
+    return programs.run(words, limit_s, env=programs.CLEAN_ENVIRONMENT, cwd="/")
+
+
+def run_status(words: Sequence[str], closed: Collection[str] | None) -> str:
+    """`doveadm mailbox status` cannot leave out a folder. It may fail for the `closed` ones, or with None for any."""
+    done = _try(words)
+    failed = closed_folders.named_by(done)
+    if failed and (closed is None or failed.issubset(closed)):
+        return done.stdout
+    return output_of(done)
+
+
+def _closed_for(*commands: Sequence[str]) -> frozenset[str]:
+    found: frozenset[str] = frozenset()
+    for _ in range(PROBES):
+        found = frozenset(name for words in commands for name in closed_folders.named_by(_try(words)))
+        if not found:
+            break
+    return found
 
 
 def output_of(done: programs.Result) -> str:
@@ -105,14 +130,14 @@ def rows(table: str) -> list[str]:
     return table.split("\n")[1:-1]
 
 
-def parse_mails(table: str, user: User) -> set[Mail]:
+def parse_mails(table: str, user: User, closed: Collection[str] = ()) -> set[Mail]:
     mails = set()
     for row in rows(table):
         columns = row.rsplit("\t", 4)
         if len(columns) != 5 or not UID.fullmatch(columns[3]):
             raise ProgramError("a list of mails cannot be read")
         folder_name, folder_guid, guid, uid, flags = columns
-        if not folder_name.startswith(tuple(user.ignored)):
+        if not folder_name.startswith(tuple(user.ignored)) and folder_name not in closed:
             lasting_flags = sorted(set(flags.split()) - {"\\Recent"})
             mails.add(Mail(folder_guid, guid, int(uid), " ".join(lasting_flags)))
     return mails
@@ -146,16 +171,47 @@ class UserSync:
         self.far = far
         self.name = name
         self.user = user
+        self.closed: frozenset[str] = frozenset()  # The names of the folders that all syncs and lists leave out.
+
+    def leave_out_closed_here(self) -> None:
+        """Begin `closed` anew with the folders that cannot be opened on the main site."""
+        patterns = folder_patterns(self.user)
+        status = [*self.doveadm, "mailbox", "status", "-u", self.name, "--", STATUS_FIELDS, *patterns]
+        search = [*self.doveadm, "search", "-u", self.name, *closed_folders.NO_MAIL]
+        self.closed = frozenset()
+        self.leave_out(_closed_for(status, search))
+
+    def leave_out_closed_there(self) -> frozenset[str]:
+        """Return those folders. A far server with 0.3.0 refuses the first two requests, and shows only bad names."""
+        status = [*self.far, "status", "\n".join([self.name, *folder_patterns(self.user)])]
+        search = [*self.far, "mails", "\n".join([self.name, *closed_folders.NO_MAIL])]
+        closed = _closed_for(status, search, [*self.far, "folders", self.name])
+        self.leave_out(closed)
+        return closed
+
+    def leave_out(self, names: Collection[str]) -> None:
+        """A search takes a name as a pattern. The folders that it hides must not seem to have lost their mail."""
+        closed = set(names)
+        patterns = sorted(name for name in names if "*" in name or "%" in name)
+        if patterns:
+            closed.update(run([*self.doveadm, "mailbox", "list", "-u", self.name, "--", *patterns]).splitlines())
+        self.closed |= closed
+
+    def is_foreign(self, folder: str) -> bool:
+        return (folder + self.user.namespaces[0]["separator"]).startswith(tuple(self.user.ignored))
 
     def sync(self, verb: str, *options: str, holds_back_losses: bool = False) -> str:
         """`verb` is for the far server's gate. Return the new state, if one was asked for."""
         words = [*self.doveadm, *ONLY_MAILBOXES, *NO_LIMITS, "sync", "-u", self.name, "-T", STALL_S]
         if self._can_lock_home():
             words += ["-l", LOCK_S]
-        words += [*_namespaces(self.user), *options]
+        words += [*_namespaces(self.user), *self._exclusions(), *options]
         if holds_back_losses and any(space["mail_driver"] == "maildir" for space in self.user.namespaces):
             words += [sys.executable, "-I", "-S", loss_filter.__file__]
         return run([*words, *self.far, verb, self.name], limit_s=None).strip()
+
+    def _exclusions(self) -> list[str]:
+        return closed_folders.sync_without(self.closed, self.user.namespaces[0].get("separator", "/"))
 
     def _can_lock_home(self) -> bool:
         """dsync's lock keeps out an administrator's own sync. It needs a home into which the user can write."""
@@ -174,16 +230,24 @@ class UserSync:
 
     def _sync_box(self, verb: str, box: Mailbox, arguments: list[str]) -> None:
         words = ["doveadm", "-c", box.config, *ONLY_MAILBOXES, *arguments, "-f", "-T", STALL_S, *_namespaces(box.user)]
+        words += self._exclusions()
         if not mail_reader.is_2_3():
             words.append("--no-userdb-lookup")
         environment = {**programs.CLEAN_ENVIRONMENT, **box.environment}
         output_of(programs.run([*words, *self.far, verb, self.name], None, env=environment, cwd="/"))
 
     def our_mails(self) -> set[Mail]:
-        return parse_mails(run([*self.doveadm, "-f", "tab", "fetch", "-u", self.name, *LISTING]), self.user)
+        words = [*self.doveadm, "-f", "tab", "fetch", "-u", self.name, "--", *LISTING]
+        return parse_mails(run([*words, *closed_folders.search_without(self.closed)]), self.user)
 
     def their_mails(self) -> set[Mail]:
-        return parse_mails(run([*self.far, "list", self.name]), self.user)
+        """Only the request that 0.3.0 does not know can leave out a folder."""
+        done = _try([*self.far, "list", self.name])
+        if done.code and self.closed:
+            done = _try(
+                [*self.far, "mails", "\n".join([self.name, "all", *closed_folders.search_without(self.closed)])]
+            )
+        return parse_mails(output_of(done), self.user, self.closed)
 
 
 class Dsync:

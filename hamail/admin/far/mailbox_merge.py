@@ -174,7 +174,7 @@ class MailboxMerge:
         self.unmerged.pop(name, None)
         if outcome.unreadable_there:
             mails = _some_of(outcome.unreadable_there)
-            self.unmerged[name] = f"all is merged but mail that the far server cannot read: {mails}"
+            self.unmerged[name] = f"all is merged but mail that one side cannot read: {mails}"
         if outcome.unreadable_here:
             self.unreadable[name] = _some_of(outcome.unreadable_here)
 

@@ -32,9 +32,9 @@ def parking_folders(user: User, names: Iterable[str]) -> list[str]:
 
 
 def list_folders(mailbox: Mailbox) -> dict[str, str]:
-    """Return the GUID of each folder by its name. A folder that cannot be opened is an error."""
+    """Return the GUID of each folder by its name. A folder that cannot be opened is left out."""
     status = [*dsync.doveadm(mailbox.config), "-f", "tab", "mailbox", "status", "-u", mailbox.name, "guid"]
-    return dsync.parse_folders(dsync.run([*status, *folder_patterns(mailbox.user)]))
+    return dsync.parse_folders(dsync.run_status([*status, *folder_patterns(mailbox.user)], None))
 
 
 class Side:

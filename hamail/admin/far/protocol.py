@@ -105,7 +105,9 @@ INSPECT = Request[[dict[str, User]], dict[str, Inspection]]("inspect", limit_s=3
 OVERVIEW = Request[[bool], Overview]("overview", limit_s=LONG_S)
 
 # REPAIR_MODULE answers these. Each begins with a user's name.
-CLEAR_FOLDERS = Request[[str, list[str], Folder], None]("clear_folders", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+CLEAR_FOLDERS = Request[[str, list[str], Folder | None], None](
+    "clear_folders", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES
+)
 CORRECT = Request[[str, Corrections], None]("correct", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 DISCARD_DAMAGED = Request[[str], None]("discard_damaged", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 MARK_WANTED = Request[[str, Folder, list[int]], list[int]]("mark_wanted", limit_s=LONG_S)

@@ -37,10 +37,11 @@ class Job(NamedTuple):
     name: str
     user: User
     was_left_for_later: bool
+    closed: frozenset[str] = frozenset()  # The folders that one side cannot open.
 
     @property
     def live(self) -> Mailbox:
-        return Mailbox(self.name, self.user, self.store.configs("dovecot")[0], lambda _: None)
+        return Mailbox(self.name, self.user, self.store.configs("dovecot")[0], lambda _: None, closed=self.closed)
 
     def comparison(self, sides: dsync.UserSync) -> UserComparison:
         return UserComparison(
@@ -53,7 +54,7 @@ class Job(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The mails that cannot be read, or have vanished here meanwhile, by UID and folder. All others are merged."""
+    """The folders and mails that cannot be read, or have vanished here meanwhile. All others are merged."""
 
     unreadable_here: list[str]
     unreadable_there: list[str]
@@ -62,6 +63,8 @@ class Outcome(NamedTuple):
 def count(job: Job) -> Counts:
     """Return what `merge` would do now. Raises HamailError."""
     with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
+        sides.leave_out_closed_here()
+        sides.leave_out_closed_there()
         return dsync.with_retries(LISTING_TRIES, job.comparison(sides).decide).counts
 
 
@@ -79,7 +82,21 @@ def merge(job: Job, forget_deleted_folders: Callable[[], None], note_set_aside: 
     Raises HamailError or OSError.
     """
     with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
-        return UserMerge(job, sides, forget_deleted_folders, note_set_aside).run()
+        sides.leave_out_closed_here()
+        closed_here = sides.closed
+        closed_there = sides.leave_out_closed_there()
+        outcome = UserMerge(job._replace(closed=sides.closed), sides, forget_deleted_folders, note_set_aside).run()
+        if closed_here:  # The far server's folder of that name may have new mail.
+            closed_there |= closed_here & job.comparison(sides).far_folders().keys()
+        return Outcome(
+            unreadable_here=_whole_folders(sides, closed_here) + outcome.unreadable_here,
+            unreadable_there=_whole_folders(sides, closed_there) + outcome.unreadable_there,
+        )
+
+
+def _whole_folders(sides: dsync.UserSync, names: Collection[str]) -> list[str]:
+    own = [name for name in sorted(names) if not sides.is_foreign(name)]
+    return [f"the whole folder {harmless(name, FOLDER_CHARACTERS)}" for name in own]
 
 
 class UserMerge:

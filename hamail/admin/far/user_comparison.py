@@ -90,15 +90,15 @@ class UserComparison:
         our_mails = ids_of(sides.our_mails())
         their_mails = ids_of(sides.their_mails()) - self.removed_doubles
         ours = list_folders(self._live)
-        theirs = self._far_folders()
+        theirs = self.far_folders()
         self.has_parked_here |= bool(parking_folders(sides.user, ours))
         self.has_parked_there |= bool(parking_folders(sides.user, theirs))
         return self._listing(our_mails, ours), self._listing(their_mails, theirs)
 
-    def _far_folders(self) -> dict[str, str]:
+    def far_folders(self) -> dict[str, str]:
         """The gate's list ends at a namespace with a prefix. There, 0.3.0 only shows the folders that have mail."""
         sides = self._sides
-        folders = dsync.parse_folders(dsync.run([*sides.far, "folders", sides.name]))
+        folders = dsync.parse_folders(dsync.run_status([*sides.far, "folders", sides.name], sides.closed))
         if not any(space.get("prefix") for space in sides.user.namespaces):
             return folders
         try:
@@ -115,7 +115,8 @@ class UserComparison:
         user = self._sides.user
         own = {}
         for name, guid in folders.items():
-            if (name + user.namespaces[0].get("separator", "/")).startswith(tuple(user.ignored)):
+            is_ignored = (name + user.namespaces[0].get("separator", "/")).startswith(tuple(user.ignored))
+            if is_ignored or name in self._sides.closed:
                 self.foreign_folders.add(guid)
             else:
                 own[name] = guid

@@ -43,12 +43,12 @@ class Repairs:
             raise SetupError(f"doveadm {command} has failed: {first_error(done.stderr, done.code)}")
         return done.stdout.removesuffix("\n")
 
-    def clear_folders(self, name: str, folders: list[str], inbox: Folder) -> None:
+    def clear_folders(self, name: str, folders: list[str], inbox: Folder | None) -> None:
         """Delete these folders. INBOX always exists, so it gets the identity of the main site's instead."""
         known = self._find(name)
         inventory.forget(self._state, name)
         for folder in sorted(folders, reverse=True):  # Subfolders go first.
-            if folder == INBOX:
+            if folder == INBOX and inbox is not None:
                 self._clear_inbox(known, inbox)
             else:
                 self._doveadm(known, "mailbox delete", folder)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hamail.admin.backup import mail_reader
 from hamail.admin.backup.mail_reader import Mailbox
-from hamail.admin.far import dsync, protocol
+from hamail.admin.far import closed_folders, dsync, protocol
 from hamail.admin.far.dsync import Mail, UserSync
 from hamail.admin.far.mirror.comparison import Folders, Listing, Place
 from hamail.admin.far.mirror.messages import Folder
@@ -44,7 +44,7 @@ class Sides:
         self._server = server
 
     def our_mailbox(self) -> Mailbox:
-        return Mailbox(self.name, self.user, self.sync.config, lambda _: None)
+        return Mailbox(self.name, self.user, self.sync.config, lambda _: None, closed=self.sync.closed)
 
     def repair(
         self, request: Request[Arguments, Result], /, *arguments: Arguments.args, **named: Arguments.kwargs
@@ -65,10 +65,13 @@ class Sides:
 
     def _all_mails(self) -> list[str]:
         alternatives = [word for pattern in self._patterns() for word in ("or", "mailbox", pattern)]
-        return ["(", *alternatives[1:], ")"]
+        return ["(", *alternatives[1:], ")", *closed_folders.search_without(self.sync.closed)]
 
     def _is_own(self, folder: str) -> bool:
-        return not (folder + self.user.namespaces[0]["separator"]).startswith(tuple(self.user.ignored))
+        return not self.sync.is_foreign(folder) and folder not in self.sync.closed
+
+    def own_closed_folders(self) -> list[str]:
+        return sorted(name for name in self.sync.closed if not self.sync.is_foreign(name))
 
     def _parse_status(self, table: str) -> Folders:
         folders: Folders = {}
@@ -88,10 +91,11 @@ class Sides:
 
     def our_folders(self) -> Folders:
         words = self._here("mailbox status", dsync.STATUS_FIELDS, *self._patterns())
-        return self._parse_status(dsync.with_retries(LISTING_TRIES, lambda: dsync.run(words)))
+        return self._parse_status(dsync.with_retries(LISTING_TRIES, lambda: dsync.run_status(words, self.sync.closed)))
 
     def their_folders(self) -> Folders:
-        return self._parse_status(self._there("status", *self._patterns()))
+        words = [*self.sync.far, "status", "\n".join([self.name, *self._patterns()])]
+        return self._parse_status(dsync.run_status(words, self.sync.closed))
 
     def their_listing(self) -> Listing:
         """Dovecot repairs a damaged index when it first stumbles over it, so a second attempt may succeed."""

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from hamail.admin.far import changes, dsync, protocol
 from hamail.admin.far.dsync import Mail
-from hamail.admin.far.mirror import comparison, damaged_mail, scripts
+from hamail.admin.far.mirror import comparison, damaged_mail, reserve, scripts
 from hamail.admin.far.mirror.comparison import Differences, Folders, Listing, compare, count_mails, place_of
 from hamail.admin.far.mirror.corrections import corrections_for
 from hamail.admin.far.mirror.deletions import account_for
@@ -25,6 +25,7 @@ from hamail.admin.far.mirror.messages import DAMAGED, Inspection
 from hamail.admin.far.mirror.new_mail import copy_new_mail
 from hamail.admin.far.mirror.rescue import rescue
 from hamail.admin.far.mirror.sides import Sides, in_mailbox
+from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.services.mail import drops
@@ -60,6 +61,7 @@ class Memory:
     ours: Folders = field(default_factory=dict)  # From just before the last sync.
     theirs: Folders = field(default_factory=dict)  # From just after it, with the skipped mails counted in.
     skipped: Counter[str] = field(default_factory=Counter)  # The number of damaged mails in each folder.
+    closed: frozenset[str] = frozenset()  # The names of the folders that the last full comparison has left out.
     is_held: bool = False  # True if a sharp drop has let only new mail be copied. Only `ours` is valid then.
     mdbox_files: frozenset[str] = frozenset()
     rescued: set[tuple[str, str]] = field(default_factory=set)  # The folder and GUID of far mails that are safe.
@@ -85,7 +87,7 @@ class Outcome(NamedTuple):
     is_idle: bool = False  # True if no mail had changed.
     is_full: bool = False
     is_held: bool = False  # True if only new mail was copied, because of a sharp drop.
-    skipped: list[str] | None = None  # The damaged mails. None if that has not changed.
+    skipped: list[str] | None = None  # The closed folders and damaged mails. None if that has not changed.
     remark: str = ""  # A difference that is left, although the far server lacks no mail.
 
 
@@ -101,12 +103,17 @@ class UserMirror:
 
     def run(self) -> Outcome:
         memory = self._memory
-        if memory.is_held and self._is_dropped() and self._sides.our_folders() == memory.ours:
-            return Outcome(self._task.copied_mails, self._task.far_stamp, is_idle=True, is_held=True)
+        self._sides.sync.closed = memory.closed
+        with suppress(ProgramError):
+            if memory.is_held and self._is_dropped() and self._sides.our_folders() == memory.ours:
+                return Outcome(self._task.copied_mails, self._task.far_stamp, is_idle=True, is_held=True)
         memory.is_held = False
         mdbox_files = changes.mdbox_files(self._sides.user)
         is_purged = not memory.mdbox_files <= mdbox_files
-        outcome = self._copy_changes() if memory.state and not is_purged else None
+        outcome = None
+        if memory.state and not is_purged:
+            with suppress(ProgramError):  # A state can go stale, a mail can be damaged, and a folder can be closed.
+                outcome = self._copy_changes()
         if outcome is None:
             memory.state = ""
             outcome = self._compare_in_full()
@@ -134,7 +141,7 @@ class UserMirror:
                 return None
             try:
                 memory.state = self._sync("-s", memory.state)
-            except (ProgramError, dsync.ChangedMeanwhile):  # A state can go stale, and a mail can be damaged.
+            except dsync.ChangedMeanwhile:
                 return None
         if not self._note_folders(ours):
             return None
@@ -218,11 +225,18 @@ class UserMirror:
     def _compare_in_full(self) -> Outcome:
         sides = self._sides
         inspection = self._inspect()
+        sides.sync.leave_out_closed_here()
+        is_closed_here = bool(sides.own_closed_folders())
         theirs = Listing({}, set()) if inspection.is_empty else self._list_far_side(inspection)
         ours = sides.our_listing()
         if damaged_mail.unmark_repaired(sides, ours):
             ours = sides.our_listing()
-        if _has_holes(ours, theirs) or len(theirs.mails) < min(self._task.copied_mails, len(ours.mails)):
+        if is_closed_here and self._spare_counterparts(ours, theirs):
+            theirs = sides.their_listing()
+            ours = sides.our_listing()
+        self._memory.closed = sides.sync.closed
+        has_shrunk = len(theirs.mails) < min(self._task.copied_mails, len(ours.mails))
+        if _has_holes(ours, theirs) or (has_shrunk and not sides.sync.closed):
             self._memory.is_incomplete = True
         try:
             if inspection.is_damaged:
@@ -237,7 +251,17 @@ class UserMirror:
             with suppress(ProgramError):
                 return self._sides.their_listing()
             self._sides.repair(protocol.DISCARD_DAMAGED, self._sides.name)
+        with suppress(ProgramError):
+            return self._sides.their_listing()
+        self._sides.sync.leave_out_closed_there()
         return self._sides.their_listing()
+
+    def _spare_counterparts(self, ours: Listing, theirs: Listing) -> bool:
+        """A closed folder may have been renamed. So any far folder that no client has deleted may be its copy."""
+        unknown = theirs.folders.keys() - ours.folders.keys() - read_deletions(self._sides.our_mailbox()).folders
+        names = {theirs.folders[guid].name for guid in unknown} - {folder.name for folder in ours.folders.values()}
+        self._sides.sync.leave_out(names)
+        return bool(names)
 
     def _discard_damaged(self, ours: Listing, theirs: Listing) -> Listing:
         """A damaged file of mdbox also holds intact mails, which may be the only copies."""
@@ -359,11 +383,35 @@ class UserMirror:
             self._memory.is_incomplete = True
         names = sorted(theirs.folders[guid].name for guid in diverged)
         inbox = next((folder for folder in ours.folders.values() if folder.has_name("INBOX")), None)
-        if inbox is None:
+        if inbox is None and "INBOX" in names:
             raise ProgramError("Dovecot lists no INBOX")
+        self._keep_reserve(ours, theirs, diverged)
         self._task.require_current()
         self._task.log(f"these far folders differ, and are built again: {', '.join(map(repr, names))}")
         self._sides.repair(protocol.CLEAR_FOLDERS, self._sides.name, names, inbox)
+
+    def _keep_reserve(self, ours: Listing, theirs: Listing, diverged: set[str]) -> None:
+        """Without room for it, the folders are built again all the same, because the far copy lacks mail until then."""
+        staying = {mail.guid for mail in theirs.mails if mail.folder not in diverged}
+        leaving = {mail for mail in theirs.mails if mail.guid not in staying}
+        leaving = {mail for mail in leaving if (mail.folder, mail.guid) not in self._memory.rescued}
+        self._task.require_current()
+        try:
+            unreadable = reserve.keep(self._store, self._sides, ours, {mail.guid for mail in leaving})
+        except (HamailError, OSError) as error:
+            self._task.log(f"no second copy is kept while far folders are built again: {error}")
+            return
+        if unreadable:
+            self._rescue(ours, theirs, {mail for mail in leaving if mail.guid in unreadable}, bring_home=False)
+
+    def _release_reserve(self, theirs: Listing) -> None:
+        try:
+            staying = reserve.release(self._store, self._sides.name, theirs)
+        except (HamailError, OSError) as error:
+            self._task.log(f"the second copy of rebuilt far folders stays set aside: {error}")
+            return
+        if staying:
+            self._task.log(f"mails that vanished here while far folders were built again, and are set aside: {staying}")
 
     def _conclude(self, ours: Listing, theirs: Listing, differences: int, later: Listing | None = None) -> Outcome:
         """`ours` is from before the last sync, and `theirs` and `later` are from after it."""
@@ -382,7 +430,9 @@ class UserMirror:
         else:
             memory.rescued.clear()
         far_stamp = _stamp_if_whole(self._finish())
-        lines = _describe_skipped(skipped, now.folders)
+        if memory.is_incomplete:
+            self._release_reserve(theirs)
+        lines = _describe_skipped(self._sides.own_closed_folders(), skipped, now.folders)
         return Outcome(len(theirs.mails), far_stamp, is_full=True, skipped=lines, remark=remark)
 
     def _copy_only_new_mail(self) -> Outcome:
@@ -427,8 +477,9 @@ def _lacking(ours: Listing, theirs: Listing) -> Counter[tuple[str, str]]:
     return dsync.lacking({mail for mail in ours.mails if not comparison.is_marked_damaged(mail)}, theirs.mails)
 
 
-def _describe_skipped(skipped: Collection[comparison.Place], folders: Folders) -> list[str]:
-    lines = sorted(f"UID {place.uid} in {folders[place.folder].name!r}" for place in skipped)
+def _describe_skipped(closed: list[str], skipped: Collection[comparison.Place], folders: Folders) -> list[str]:
+    lines = [f"the whole folder {name!r}" for name in closed]
+    lines += sorted(f"UID {place.uid} in {folders[place.folder].name!r}" for place in skipped)
     if len(lines) > SKIPPED_NAMED:
         return [*lines[:SKIPPED_NAMED], f"{len(lines) - SKIPPED_NAMED} more"]
     return lines

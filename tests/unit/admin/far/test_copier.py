@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.far import dsync, restores
+from hamail.admin.far import dsync, protocol, restores
+from hamail.admin.far.mirror.sides import Sides
 from hamail.admin.far.mirror.watch import FarWatch
+from hamail.admin.far.unmerged import unmerged_users
 from hamail.admin.set_aside import entries, reading
 from hamail.core.model.jobs import FarFacts
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
 from hamail.services.mail import drops
+from hamail.system.errors import HamailError
 from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, USERS, WORK, Room, inside, is_2_4, mail, quiet, tokens_in
 from tests.unit.admin.far.two_rooms import FAR_DISK, TwoRooms
 from tests.unit.services.support import sh
@@ -312,6 +315,119 @@ def bad_mail(form: str) -> None:
 @FORMS
 def test_one_bad_mail_costs_only_that_mail(form: str) -> None:
     inside(bad_mail, form)
+
+
+def raw_folder(home: Path, name: str, token: str) -> None:
+    """Leave a Maildir folder as procmail does."""
+    folder = home / "mail" / name
+    sh("install", "-d", "-o", str(UID), folder, folder / "cur", folder / "new", folder / "tmp")
+    (folder / "new" / f"1700000000.{token}.host").write_bytes(mail(token))
+    os.chown(folder / "new" / f"1700000000.{token}.host", UID, UID)
+
+
+def folder_of(home: Path, form: str, name: str) -> Path:
+    return home / "mail" / (f".{name}" if form == "maildir" else f"mailboxes/{name}/dbox-Mails")
+
+
+def closed_folders(form: str) -> None:
+    sites = Mirror(form)
+    home = sites.main.home("ann")
+    tokens = sites.main.fill(15, users=["ann"])["ann"]
+    bad_names = ["R&D", "Entwürfe", "Entw&APw-rfe.5% a&b"] if form == "maildir" else []
+    for number, name in enumerate(bad_names):
+        raw_folder(home, f".{name}", f"raw{number}")
+    facts = sites.settle()
+    assert sites.far.tokens("ann") == sorted(tokens) and facts.good_ms > 0 and not facts.error, facts
+    assert all(name in facts.lacking for name in bad_names[:2]), facts
+
+    folder_of(home, form, "Sent").chmod(0)
+    if form == "maildir":
+        folder_of(home, form, "Archive").rename(folder_of(home, form, "Old&New"))
+    sites.save("ann", "later")
+    facts = sites.settle()
+    assert "Sent" in facts.lacking and facts.good_ms > 0 and not facts.error, facts
+    assert sites.far.tokens("ann") == sorted([*tokens, "later"]) and not sites.set_aside("ann")
+
+    if form == "maildir":
+        folder_of(home, form, "Old&New").rename(folder_of(home, form, "Archive"))
+    folder_of(home, form, "Sent").chmod(0o700)
+    folder_of(sites.far.home("ann"), form, "Trash").chmod(0)
+    sites.save("ann", "third", "Sent")
+    facts = sites.settle()
+    assert "Trash" in facts.lacking and "Sent" not in facts.lacking and not facts.error, facts
+    assert "third" in sites.far.tokens("ann", "mailbox", "Sent")
+
+    folder_of(sites.far.home("ann"), form, "Trash").chmod(0o700)
+    for number, name in enumerate(bad_names):
+        folder_of(home, form, name).rename(folder_of(home, form, f"Good{number}"))
+    assert not sites.expect_mirror("ann").lacking and not sites.set_aside("ann")
+
+
+@FORMS
+def test_a_folder_that_cannot_be_opened_costs_only_that_folder(form: str) -> None:
+    inside(closed_folders, form)
+
+
+def closed_in_a_merge() -> None:
+    sites = Mirror()
+    users = ["ann", "bob"]
+    sites.main.fill(10)
+    raw_folder(sites.main.home("ann"), ".R&D", "raw")
+    sites.settle()
+    sites.far_hamailctl("takeover", "--yes").check()
+    for user, folder in (("ann", "INBOX"), ("bob", "INBOX"), ("bob", "Sent")):
+        sites.save(user, f"near{folder}", folder)
+        sites.far.run(
+            "sh", "-c", f"printf 'Subject: far\\n\\nTOKEN-far{folder}\\n' | doveadm save -u {user} -m {folder}"
+        )
+    raw_folder(sites.far.home("bob"), ".Entwürfe", "farraw")
+    sent = folder_of(sites.main.home("bob"), "maildir", "Sent")
+    sent.chmod(0)
+    done = sites.hamailctl("copies", "merge", "--yes")
+    assert done.code == 1 and all(name in done.text for name in ("R&D", "Sent", "Entwürfe")), done.text
+    assert all({"nearINBOX", "farINBOX"} <= set(sites.main.tokens(user, "mailbox", "INBOX")) for user in users)
+    assert set(unmerged_users(sites.main.store)) == {"bob"}
+
+    sent.chmod(0o700)
+    folder_of(sites.far.home("bob"), "maildir", "Entwürfe").rename(folder_of(sites.far.home("bob"), "maildir", "Good"))
+    sites.hamailctl("copies", "merge", "--yes")
+    assert {"nearSent", "farSent", "farraw"} <= set(sites.main.tokens("bob"))
+    sites.expect_mirror("bob")
+
+
+def test_a_folder_that_cannot_be_opened_does_not_stop_the_merge_of_the_others() -> None:
+    inside(closed_in_a_merge)
+
+
+def lost_during_rebuild(form: str) -> None:
+    repair = Sides.repair
+    doomed = WORK / "doomed"
+
+    def repair_and_lose(sides: Sides, request, *arguments):
+        answer = repair(sides, request, *arguments)
+        if request is protocol.CLEAR_FOLDERS and doomed.exists():
+            mail_files(Room.home("ann"), doomed.read_text())[0].unlink()
+            sh("doveadm", "force-resync", "-u", "ann", "*")
+            doomed.unlink()
+            raise HamailError("the line is down")
+        return answer
+
+    Sides.repair = repair_and_lose
+    sites = Mirror(form, extra="mdbox_rotate_size = 100")
+    sites.main.fill(20, users=["ann"])
+    sites.save("ann", "doomed")
+    sites.settle()
+    doomed.write_text("doomed")
+    sites.far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", "uid", "1")
+    sites.settle()
+    sites.kill_copier()
+    sites.expect_mirror("ann")
+    assert not doomed.exists() and sites.set_aside("ann") == ["doomed"]
+
+
+@FORMS
+def test_a_file_that_is_lost_while_its_far_folder_is_built_again_is_set_aside(form: str) -> None:
+    inside(lost_during_rebuild, form)
 
 
 def not_copied() -> None:

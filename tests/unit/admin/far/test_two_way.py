@@ -31,7 +31,7 @@ class World:
         side.read.return_value.contents = {}
         self.calls.keep_mails.return_value = []
         sides = self.calls.sides
-        sides.configure_mock(doveadm=["doveadm"], far=["ssh"], name="ann", user=user_at("/srv/ann"))
+        sides.configure_mock(doveadm=["doveadm"], far=["ssh"], name="ann", user=user_at("/srv/ann"), closed=frozenset())
         sides.our_mails = lambda: self._listed(self.here)
         sides.their_mails = lambda: self._listed(self.there)
         logs = Mock(folders=set(), lost_arrivals=set, is_expunged=lambda *mail: mail in self.expunged_here)
@@ -45,7 +45,9 @@ class World:
         logs.covers = logs.is_expunged
         for module in (two_way, user_comparison):
             patch.setattr(module, "read_deletions", lambda _: logs)
-        patch.setattr(dsync, "run", lambda words: f"heading\nINBOX\t{self.far_guid if 'ssh' in words else GUID}\n")
+        patch.setattr(
+            dsync, "run_status", lambda words, _: f"heading\nINBOX\t{self.far_guid if 'ssh' in words else GUID}\n"
+        )
         self.job = two_way.Job(sites.store, Mock(ask=self._ask), None, "ann", user_at("/srv/ann"), False)
 
     @staticmethod

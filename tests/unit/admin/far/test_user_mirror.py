@@ -50,7 +50,7 @@ class Pair:
     def __init__(self, patch):
         self.here = Side(20)
         self.there = Side()
-        self.sync = SimpleNamespace(sync=self._sync)
+        self.sync = SimpleNamespace(sync=self._sync, leave_out_closed_here=lambda: None)
         self.memory = Memory()
         self.expunged = set()
         self.unreadable = set()
@@ -65,6 +65,8 @@ class Pair:
         deletions.lost_arrivals = lambda: self.lost_arrivals
         patch.setattr("hamail.admin.far.mirror.deletions.read_deletions", lambda _: deletions)
         patch.setattr(user_mirror, "rescue", self._rescue)
+        patch.setattr(user_mirror.reserve, "keep", lambda *_: set())
+        patch.setattr(user_mirror.reserve, "release", lambda *_: 0)
         patch.setattr(user_mirror, "copy_new_mail", lambda *_: self._append())
         patch.setattr(user_mirror.drops, "current", lambda _: self.drop)
         patch.setattr(damaged_mail, "_change_keyword", self._change_keyword)
@@ -128,6 +130,9 @@ class Pair:
         self.events.append("clear")
         self.there.__init__()
         self.there.validity = self.here.validity
+
+    def own_closed_folders(self):
+        return []
 
     def our_mailbox(self):
         return None
@@ -274,6 +279,20 @@ def test_the_only_readable_copy_is_fetched_before_its_folder_is_built_again(pair
     assert pair.events[:2] == [("aside", 5), "clear"] and len(outcome.skipped) == 1 and len(pair.there.mails) == 19
 
 
+def test_a_mail_that_is_lost_just_before_its_folder_is_built_again_is_fetched(pair, monkeypatch):
+    monkeypatch.setattr(user_mirror.reserve, "keep", lambda *_: {pair.here.mails.pop(5).guid})
+    del pair.there.mails[3]
+    pair.compare()
+    assert pair.events[:2] == [("aside", 5), "clear"] and pair.is_mirror()
+
+
+def test_a_folder_is_built_again_even_without_room_for_a_second_copy(pair, monkeypatch):
+    monkeypatch.setattr(user_mirror.reserve, "keep", lambda *_: (_ for _ in ()).throw(HamailError("no room")))
+    del pair.there.mails[3]
+    pair.compare()
+    assert pair.is_mirror()
+
+
 def test_flags_that_the_everyday_sync_leaves_are_replaced(pair):
     pair.there.mails[3] = pair.there.mails[3]._replace(flags="\\Deleted")
     pair.compare()
@@ -311,7 +330,7 @@ def test_the_unused_uids_are_those_between_the_used_ones():
 
 @pytest.mark.parametrize("row", ["x", f"INBOX\t1\t2\t3\t{'9' * 5000}\t{GUID}", "INBOX\t1\t2\t3\t4\t--help"])
 def test_a_wrong_list_of_far_folders_is_an_error_of_that_user(monkeypatch, row):
-    monkeypatch.setattr(dsync, "run", lambda _: f"heading\n{row}\n")
+    monkeypatch.setattr(dsync, "run_status", lambda *_: f"heading\n{row}\n")
     user = user_at("/srv/ann")
     user.namespaces[0]["separator"] = "/"
     with pytest.raises(HamailError):
