@@ -57,7 +57,7 @@ class Ledger:
         if (FAR, user) not in self._without_indexes:
             self.places[ASIDE] |= self.owed(FAR, user) - far_tokens - self.places[MAIN]
         self._without_indexes.discard((FAR, user))
-        self.places[FAR] -= self.owed(FAR, user)
+        self.places[FAR] = {token for token in self.places[FAR] if self.owners[token] != user}
         self.places[FAR] |= far_tokens
 
     def note_merge(self, user: str) -> None:

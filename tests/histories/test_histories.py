@@ -44,6 +44,13 @@ def test_the_shortest_histories_break_no_rule():
         assert not outcome["rule"], outcome["log"]
 
 
+def test_a_restore_does_not_double_the_mail_that_an_mdbox_without_indexes_hides():
+    restore = ("restore_user", {"user": "ann", "pick": 0, "in_place": True, "kill_at": None})
+    lose_indexes = ("lose_files", {"site": "main", "user": "ann", "kind": "all indexes", "pick": 0})
+    (outcome,) = inside(rooms.play_scripts, "mdbox", [[BACK_UP, lose_indexes, restore]])
+    assert not outcome["rule"], outcome["log"]
+
+
 @pytest.mark.parametrize("fault", faults.FAULTS)
 def test_the_ledger_notices_when_a_safeguard_is_missing(fault):
     steps, rule = SCRIPTS[fault]

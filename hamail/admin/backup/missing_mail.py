@@ -17,6 +17,7 @@ from hamail.admin.backup.folder_names import FolderNames
 from hamail.admin.backup.mail_import import batches, import_batch, without_limits
 from hamail.admin.backup.mail_reader import TRIES, Mail, Mailbox
 from hamail.admin.backup.scratch import room_in, space_for
+from hamail.admin.mail_store.census import Census
 from hamail.core.wording.render import format_bytes
 from hamail.system.errors import SetupError
 
@@ -219,6 +220,7 @@ class MissingMail:
         """Import the missing mails, check that they have arrived, and return their number. `lost` names the others."""
         if not self.sizes:
             return 0
+        self._reveal_hidden_mail()
         existing = self.live.folders()
         if not self.parent:
             self._clear_stale_indexes(existing)
@@ -238,6 +240,17 @@ class MissingMail:
                 self._import_singly(comparison, mails, existing)
             self.compare_again()
         return total - len(self.sizes)
+
+    def _reveal_hidden_mail(self) -> None:
+        """An mdbox that has lost an index shows that mail again when Dovecot repairs it, which an import may cause."""
+        user = self.live.user
+        if not any(space["mail_driver"] == "mdbox" for space in user.namespaces):
+            return
+        # A mail that is just being delivered looks hidden for a moment.
+        if all(Census().count_user(user).has_hidden_mail for _ in range(TRIES)):
+            self.live.run("force-resync", "INBOX")
+            self.live.contents.clear()  # The repair may have given the UIDs to other mails.
+            self.compare_again()
 
     def _clear_stale_indexes(self, existing: Collection[str]) -> None:
         """A lost folder's index may have survived in another place, and comes back with the folder.

@@ -35,6 +35,7 @@ class Count:
     mails: int = 0
     size_bytes: int = 0
     indexed: int = 0  # The mails that the indexes of dbox list, even if their files are lost.
+    has_hidden_mail: bool = False  # True if an mdbox has mail that no folder lists, because an index was lost.
     links: list[str] = field(default_factory=list)  # The real paths of the symbolic links among the mail.
 
     @property
@@ -45,6 +46,7 @@ class Count:
         self.mails += other.mails
         self.size_bytes += other.size_bytes
         self.indexed += other.indexed
+        self.has_hidden_mail |= other.has_hidden_mail
         self.links += other.links
 
 
@@ -139,9 +141,12 @@ class _Walk:
                     stored_mails += references
                     count.size_bytes += place.size
             count.mails += min(count.indexed, stored_mails)
+            known_files = {self._map.places[uid].file_number for uid in self._map.uids & self._map.places.keys()}
+            count.has_hidden_mail = stored_mails > count.indexed or not self._mdbox_sizes.keys() <= known_files
         elif self._mdbox_bytes:
             count.mails += count.indexed
             count.size_bytes += self._mdbox_bytes
+            count.has_hidden_mail = self._driver == "mdbox"
         return count
 
     def _visit(self, parent: int, name: str, path: str) -> None:

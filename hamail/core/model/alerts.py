@@ -178,7 +178,7 @@ KINDS: dict[str, AlertKind] = {
         "group",
         "much of its mail has vanished; the backup from before is protected, and a far copy does not follow",
         "on {node}: hamailctl restore --all --group {subject}; "
-        "if the drop was intended: hamailctl storage accept-drop --group {subject}",
+        "if the drop was intended: hamailctl storage accept-drop {subject}",
     ),
     "backup-damaged": _critical_kind(
         "repository",

@@ -16,7 +16,7 @@ def wrong_hamailctl(line: str) -> str:
     command: click.Command = cli
     try:
         while True:
-            context = click.Context(command, info_name="hamailctl", allow_interspersed_args=None)
+            context = click.Context(command, info_name="hamailctl", **command.context_settings)
             _, rest, _ = command.make_parser(context).parse_args(list(words))
             if not isinstance(command, click.Group) or not rest or PLACEHOLDER.fullmatch(rest[0]) or rest[0] == "…":
                 return ""
