@@ -2,7 +2,8 @@
 
 from hamail.admin.backup.repository import Repository
 from hamail.admin.far.differences import Deleted
-from hamail.admin.far.mirror.user_mirror import UserMirror
+from hamail.admin.far.mirror import user_mirror
+from hamail.admin.far.mirror.deletions import Fates
 from hamail.admin.far.user_comparison import UserComparison
 from hamail.admin.far.user_copies import UserCopies
 from hamail.admin.restore.carry_over import CarryOver
@@ -14,7 +15,7 @@ FAULTS = {
     "newer-mail-is-left-behind": (CarryOver, "run", lambda _: Carried()),
     "damage-stops-a-restore": (Repository, "_read", lambda _self, _backup, _paths, usual, _salvage: usual()),
     "a-merge-follows-losses": (UserComparison, "_deleted_by_far", lambda _, mails: Deleted(mails, set())),
-    "the-copier-follows-losses": (UserMirror, "_not_deleted", lambda *_: set()),
+    "the-copier-follows-losses": (user_mirror, "account_for", lambda _mailbox, gone, *_: Fates(gone, set())),
     "far-files-are-not-watched": (UserCopies, "note_check", lambda *_: None),
     "uids-are-not-raised": (uid_reuse_guard, "raise_next_uids", lambda *_: (0, [])),
 }

@@ -10,6 +10,7 @@ from tests.histories.users import FOLDERS, Users
 from tests.histories.world import REPOSITORY, USERS, World
 from tests.unit.admin.backup.room import MOUNT, tokens_in
 from tests.unit.admin.backup.room_commands import Done, Kill
+from tests.unit.admin.backup.spoil import spoil
 from tests.unit.admin.far.two_rooms import SERVER
 
 FIRST_MAILS = 4
@@ -29,7 +30,7 @@ class History:
         self.named_as_lost = 0
         self._has_damage = False
         self._has_unnoticed_loss = False
-        self._is_repository_damaged = False
+        self._flipped_bytes = 0
 
     def begin(self) -> None:
         self.world.reset()
@@ -74,7 +75,7 @@ class History:
             return
         backups = [backup for backup in self.ledger.backups if missing & self.ledger.places[backup]]
         is_named = user in done.text or any(backup[:8] in done.text for backup in backups)
-        if not (self._is_repository_damaged and done.code and is_named) or missing & self.ledger.places[ASIDE]:
+        if not (self._may_have_lost_data and done.code and is_named) or missing & self.ledger.places[ASIDE]:
             raise Violation("not restored", f"{user} lacks {sorted(missing)}")
         self.named_as_lost += len(missing)
         for backup in backups:
@@ -93,7 +94,24 @@ class History:
     def flip_bits(self, pick: int, count: int) -> None:
         if damage.flip_bits(REPOSITORY, pick, count):
             self._has_damage = True
-            self._is_repository_damaged = True
+            self._flipped_bytes += count
+
+    def flip_bit_in_mailbox(self, user: str) -> None:
+        """Damage the list of this user's files in the newest backup."""
+        repository = self.world.main.repository()
+        backup = repository.backups()[-1]
+        spoil(repository, backup, repository.manifest(backup).in_backup(self.world.home(MAIN, user)), one_bit=True)
+        self._has_damage = True
+        self._flipped_bytes += 1
+
+    @property
+    def _is_repository_damaged(self) -> bool:
+        return self._flipped_bytes > 0
+
+    @property
+    def _may_have_lost_data(self) -> bool:
+        """hamail corrects a single wrong byte."""
+        return self._flipped_bytes > 1
 
     def copy(self, limit_s: float | None) -> None:
         """If the copier reports no problem, both sites must look the same."""
@@ -155,7 +173,7 @@ class History:
         wanted = {token for source in sources for token in self.ledger.owed(source, user)}
         words += ["--in-place"] if in_place else []
         done = self._run_to_end("restore", user, *words, "--yes", kill_at=kill_at)
-        self._require_success(done, may_refuse=not wanted or self._is_repository_damaged)
+        self._require_success(done, may_refuse=not wanted or self._may_have_lost_data)
         self.users.look(MAIN, user, revives=True)
         self._require_restored(done, user, wanted)
 
@@ -165,7 +183,7 @@ class History:
         backup = self._backup(pick)
         words = ["restore", "--all", "--backup", backup[:8], "--yes", *(["--exact"] if exact else [])]
         done = self._run_to_end(*words, kill_at=kill_at, sending=True)
-        self._require_success(done, may_refuse=self.world.far_has_taken_over() or self._is_repository_damaged)
+        self._require_success(done, may_refuse=self._may_have_lost_data)
         if done.code == REFUSED:
             self.users.look_at_all(MAIN)
             return

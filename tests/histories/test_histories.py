@@ -20,11 +20,11 @@ BACK_UP = ("back_up", {"tested": False, "kill_at": None})
 RESTORE_ALL = ("restore_all", {"pick": 0, "exact": False, "kill_at": None})
 COPY = ("copy", {"limit_s": None})
 CHANGE_SITES = ("change_sites", {"kill_at": None})
-FLIP_BITS = [("flip_bits", {"pick": pick, "count": 1}) for pick in (0, 5)]
+FLIP_BIT = ("flip_bit_in_mailbox", {"user": "ann"})
 # For each fault, the shortest history that shows it, and the rule that is then broken.
 SCRIPTS = {
     "newer-mail-is-left-behind": ([BACK_UP, deliver("ann"), RESTORE_ALL], "missing"),
-    "damage-stops-a-restore": ([BACK_UP, *FLIP_BITS, lose_file("main"), RESTORE_ALL], "not restored"),
+    "damage-stops-a-restore": ([BACK_UP, FLIP_BIT, lose_file("main"), RESTORE_ALL], "command failed"),
     "a-merge-follows-losses": ([lose_file("far"), CHANGE_SITES, CHANGE_SITES], "missing"),
     "the-copier-follows-losses": ([lose_file("main"), COPY], "not restored"),
     "far-files-are-not-watched": ([lose_file("far"), COPY], "false green"),
