@@ -173,9 +173,9 @@ class History:
         wanted = {token for source in sources for token in self.ledger.owed(source, user)}
         words += ["--in-place"] if in_place else []
         done = self._run_to_end("restore", user, *words, "--yes", kill_at=kill_at)
-        self._require_success(done, may_refuse=not wanted or self._may_have_lost_data)
         self.users.look(MAIN, user, revives=True)
         self._require_restored(done, user, wanted)
+        self._require_success(done, may_refuse=not wanted or self._may_have_lost_data)
 
     def restore_all(self, pick: int, exact: bool, kill_at: Interruption) -> None:
         if not self.ledger.backups:
