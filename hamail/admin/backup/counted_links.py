@@ -1,7 +1,7 @@
 """Removes the snapshot's links to the files whose links Dovecot counts, as soon as the snapshot has been saved.
 
 Dovecot deletes a shared attachment from `hashes` only with its last link, and `lazy_expunge_only_last_instance` keeps
-a mail only if it has no other link. So a snapshot notes these files before it links them, and whoever next has its
+a mail only if it has no other link. So a snapshot notes these files before it links them, and the next holder of its
 lock lets them go, even after a kill.
 """
 

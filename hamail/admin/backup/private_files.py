@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hamail.services.backup import secret_format, settings
 
-# Whoever has one of these can become root on a mail server or pose as one, or finds old copies of /etc in it.
+# Anyone with one of these can become root on a mail server or pose as one, or finds old copies of /etc in it.
 KEYS_AND_COPIES = (
     "/etc/ssh/ssh_host_*_key",
     "/etc/.git",

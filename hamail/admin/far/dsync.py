@@ -174,7 +174,7 @@ class UserSync:
         self.closed: frozenset[str] = frozenset()  # The names of the folders that all syncs and lists leave out.
 
     def leave_out_closed_here(self) -> None:
-        """Begin `closed` anew with the folders that cannot be opened on the main site."""
+        """Reset `closed` to the folders that cannot be opened on the main site."""
         patterns = folder_patterns(self.user)
         status = [*self.doveadm, "mailbox", "status", "-u", self.name, "--", STATUS_FIELDS, *patterns]
         search = [*self.doveadm, "search", "-u", self.name, *closed_folders.NO_MAIL]

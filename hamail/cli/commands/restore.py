@@ -19,7 +19,7 @@ from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.views import restored_mail
 from hamail.cli.views.text_formatting import pluralize
 
-FOR_USERS_ONLY = ("users", "public", "since_ms", "folder", "search", "to", "in_place")
+FOR_USERS_ONLY = ("user", "public", "since_ms", "folder", "search", "to", "in_place")
 FOR_BOTH = ("group", "resource", "at_ms", "name", "dry_run", "yes")
 SEVERAL_SCHEMA = "restore-several"
 
@@ -32,7 +32,7 @@ SEVERAL_SCHEMA = "restore-several"
         "hamailctl restore --all",
     )
 )
-@click.argument("users", metavar="[USER|@DOMAIN]...", nargs=-1)
+@click.argument("user", metavar="[USER|@DOMAIN]...", nargs=-1)
 @click.option("--public", is_flag=True, help="Restore the public folders.")
 @click.option(
     "--at", "at_ms", type=PastTimeMs(end=True), help="Use the newest good backup up to this time, or up to a day's end."
@@ -81,7 +81,7 @@ def _refuse(names: set[str], message: str) -> None:
     for parameter in context.command.params:
         is_given = context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE
         if parameter.name in names and is_given and context.params[parameter.name] != ():
-            raise click.UsageError(message.format("a user" if parameter.name == "users" else parameter.opts[0]))
+            raise click.UsageError(message.format("a user" if parameter.name == "user" else parameter.opts[0]))
 
 
 def _require_plain_text(shown: str, value: str | None) -> None:
@@ -105,7 +105,7 @@ def _user_names(arguments: Sequence[str]) -> list[str]:
 
 
 def _request(options: dict[str, Any]) -> Request:
-    names = _user_names(options["users"])
+    names = _user_names(options["user"])
     if not names and not options["public"]:
         raise click.UsageError("name the user whose mail is missing, or give --all")
     for key in ("folder", "search", "to"):

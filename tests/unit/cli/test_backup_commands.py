@@ -11,6 +11,7 @@ from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.fake_dovecot import UNREADABLE
 from tests.unit.admin.backup.pair import ADDRESS, DONE, FAILED, REFUSED, USAGE
 from tests.unit.admin.backup.room import quiet
+from tests.unit.admin.backup.test_backup_run import plant_expired
 from tests.unit.cli.confirmations.backups import on_a_pair
 
 
@@ -36,6 +37,7 @@ def test_a_failed_test_ends_with_1(run, pair):
 
 @pytest.mark.parametrize(("command", "expected"), [("unlock", REFUSED), ("backup", FAILED), ("forget", FAILED)])
 def test_the_last_line_of_a_scheduled_run_has_the_cause_for_the_alert(run, pair, command, expected):
+    plant_expired(pair)
     pair.restic.errors[command] = ["Fatal: dial tcp: canary"]
     code, _, err = run("backup", "run", "--scheduled")
     assert code == expected and "canary" in err.splitlines()[-1]

@@ -36,6 +36,13 @@ ALLOWED = {
     "client_view.SYSTEM_ERROR.search(str(error))",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "node.maintenance.reason == dissolve_command(node.name)",
+    # These are Postfix's reply code, and a marker that is written with the same constant.
+    "re.match('4\\\\d\\\\d ', reason)",
+    "reason.startswith(LOOKUP_FAILS)",
+    # These are the words of an S3 server.
+    "re.search('<Region>([\\\\w-]+)<|<Endpoint>[^<]*s3[.-]([a-z]+-[\\\\w-]+)\\\\.amazonaws', refusal)",
+    # This only puts the typed text and other examples into an error.
+    "re.sub('^([\\'\\\\\"]).*?\\\\1 |; write it as .*', '', str(error))",
     # These are restic's words.
     "'not found in snapshot' in error.reason",  # not wording: restic prints this
     # This is a DNS record, and not one of hamail's sentences.

@@ -188,7 +188,7 @@ class Reader:
             content = decompress(plain, entry.size) if entry.uncompressed_length else plain
             if content is not None and formats.id_of(content) == entry.id:
                 return content
-        # The pack may fit its name all the same, if the blob was damaged before restic had sealed it.
+        # The pack may still fit its name, if the blob was damaged before restic had sealed it.
         if place.pack in self.stored_packs and place.pack not in self.unavailable_packs:
             self.bad_packs.add(place.pack)
         self._flawed.add(place)

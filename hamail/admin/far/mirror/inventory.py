@@ -209,7 +209,7 @@ def forget(state: FarState, name: str) -> None:
 
 
 def forget_all(state: FarState) -> None:
-    """After a takeover, the files change for good reasons."""
+    """After a takeover, clients change the files."""
     shutil.rmtree(_folder(state), ignore_errors=True)
 
 

@@ -391,7 +391,7 @@ class UserMirror:
         self._sides.repair(protocol.CLEAR_FOLDERS, self._sides.name, names, inbox)
 
     def _keep_reserve(self, ours: Listing, theirs: Listing, diverged: set[str]) -> None:
-        """Without room for it, the folders are built again all the same, because the far copy lacks mail until then."""
+        """Without room for it, the folders are still built again, because the far copy lacks mail until then."""
         staying = {mail.guid for mail in theirs.mails if mail.folder not in diverged}
         leaving = {mail for mail in theirs.mails if mail.guid not in staying}
         leaving = {mail for mail in leaving if (mail.folder, mail.guid) not in self._memory.rescued}
