@@ -50,6 +50,7 @@ LONG_TESTS = (
     "tests/unit/admin/backup/test_live_server.py",
     "tests/unit/admin/backup/test_restore_search.py",
     "tests/unit/admin/backup/test_verdicts_in_room.py",
+    "tests/unit/admin/far/test_copier.py",
     "tests/unit/admin/far/test_merge_in_rooms.py",
     "tests/unit/admin/far/test_readiness_real.py",
     "tests/unit/admin/mail_store/test_expunges_in_room.py",
