@@ -405,6 +405,7 @@ class Sites:
             patch.setattr(module, "installed_packages", lambda: {"postfix"})
         patch.setattr("hamail.admin.mail_store.store.trusted_path", lambda _: None)
         patch.setattr("hamail.admin.local_node.own_name", lambda: "n1")
+        patch.setattr("hamail.services.drbd.state.PERSISTENT_FOLDER", self.folder / "notes")
         patch.setattr(link, "Session", lambda _server, command, prefix: DirectSession(self, command))
         patch.setattr(plan, "MORE_SETTINGS", ())
         patch.setattr(plan, "load_mail_folders", lambda _: MailFolders())
