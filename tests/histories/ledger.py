@@ -26,6 +26,7 @@ class Ledger:
     def __init__(self):
         self.owners: dict[str, str] = {}
         self.deleted: set[str] = set()
+        self._deleted_there: set[str] = set()  # The next merge may bring these deletions home, even after a restore.
         self.places: dict[str, set[str]] = defaultdict(set)  # The tokens that each place must have.
         self.backups: list[str] = []  # Their IDs, which are places too.
         self._uids: dict[tuple[str, str, int, int], str] = {}
@@ -35,6 +36,11 @@ class Ledger:
 
     def owed(self, place: str, user: str) -> set[str]:
         return {token for token in self.places[place] - self.deleted if self.owners[token] == user}
+
+    def note_deletion(self, site: str, tokens: set[str]) -> None:
+        self.deleted |= tokens
+        if site == FAR:
+            self._deleted_there |= tokens
 
     def note_move(self, site: str, token: str) -> None:
         self._moved[token].add(site)
@@ -62,6 +68,7 @@ class Ledger:
 
     def note_merge(self, user: str) -> None:
         """The main site must now have all that the far server has."""
+        self._deleted_there.clear()
         if (FAR, user) not in self._without_indexes:
             self.places[MAIN] |= self.owed(FAR, user)
 
@@ -79,7 +86,7 @@ class Ledger:
         self._check_doubles(site, user, mails)
         self._check_uids(site, user, mails)
         if revives:
-            self.deleted -= tokens - self.places[site]
+            self.deleted -= tokens - self.places[site] - self._deleted_there
         self.places[site] -= {token for token in self.deleted - tokens if self.owners[token] == user}
         self.places[site] |= tokens
 

@@ -93,7 +93,7 @@ class Users:
     def delete(self, user: str, pick: int, purge: bool, stray: bool) -> None:
         site = self._site(stray=stray)
         if mail := self._pick(site, user, pick):
-            self._ledger.deleted.add(mail.token)
+            self._ledger.note_deletion(site, {mail.token})
             self._world.mail_program(site, user).delete(mail)
             if purge:
                 (self._world.main if site == MAIN else self._world.far).doveadm("purge", "-u", user, check=False)
@@ -101,6 +101,7 @@ class Users:
 
     def recreate_folder(self, user: str, folder: str, stray: bool) -> None:
         site = self._site(stray=stray)
-        self._ledger.deleted |= {mail.token for mail in self.look(site, user) if mail.folder == folder} - {""}
+        tokens = {mail.token for mail in self.look(site, user) if mail.folder == folder}
+        self._ledger.note_deletion(site, tokens - {""})
         self._world.mail_program(site, user).recreate(folder)
         self.deliver(user, folder, stray)
