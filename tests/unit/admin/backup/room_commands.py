@@ -141,7 +141,7 @@ def kill_with_children(top: int, spared_machine: str = "") -> None:
     stopped = [os.getpid()]
     new = [top]
     while new:
-        _signal_all(new, signal.SIGSTOP)
+        _signal_all(set(new) - {os.getpid()}, signal.SIGSTOP)
         stopped += new
         children = [child.pid for child in psutil.Process(top).children(recursive=True)]
         new = [pid for pid in children if pid not in stopped and _machine_of(pid) not in ("", spared_machine)]
