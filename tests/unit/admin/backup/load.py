@@ -44,9 +44,11 @@ def story(form: str, backups: int, apart: bool = False, listed: bool = True, pla
     made, restless = [], []
 
     def take(manifest: Manifest, *others: object) -> None:
+        users = dict(manifest.users)
         if not listed:
             manifest.users.clear()
         (copy_plainly if plain else update)(manifest, *others)
+        manifest.users.update(users)
         restless.extend(manifest.busy_users)
 
     with patch.object(snapshot, "update", take), room.busy(RATE) as clients:
