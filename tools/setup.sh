@@ -1,6 +1,6 @@
 #!/bin/sh
 # What the make targets need on a Debian-like machine, installed only where it is missing.
-#   setup.sh packages LIST...      the Debian packages of these lists: tests, lab, drbd, slow (needs root)
+#   setup.sh packages LIST...      the Debian packages of these lists: tests, lab, drbd, databases, slow (needs root)
 #   setup.sh require_python PYTHON a Python that can make environments
 #   setup.sh venv PYTHON FOLDER    Python environment with the project and its development tools
 set -eu
@@ -49,6 +49,13 @@ nsenter:util-linux
 PACKAGES_drbd="
 qemu-system-x86_64:qemu-system-x86
 zstd:zstd
+"
+
+# A restore adds newer rows to real database servers.
+PACKAGES_databases="
+mariadb-install-db:mariadb-server-core
+mariadb-dump:mariadb-client
+/usr/share/doc/postgresql:postgresql
 "
 
 # Slow tests check the model with spin, the status page with Chromium, the agents with ocf-tester and the alerting

@@ -111,14 +111,14 @@ class Level:
 # Many tests without a lab wait for a process or a timer, so three workers fit on two cores. Two busy labs fill them.
 QUICK = Stage("no-lab", "not lab and not slow", workers=3)
 EVERY_LAB_TEST = Stage("lab", "lab", workers=2, lab=True)
-EVERY_PACKAGE = ("tests", "lab", "drbd", "slow")
+EVERY_PACKAGE = ("tests", "lab", "drbd", "databases", "slow")
 
 LEVELS = {
     "unit-test": Level((QUICK,), ("tests",)),
     "test": Level((QUICK, Stage("lab", "lab and not slow", workers=1, lab=True)), ("tests", "lab"), side_by_side=True),
     "release-test": Level(
         (Stage("no-lab", "release and not lab", workers=3), Stage("lab", "release and lab", workers=2, lab=True)),
-        ("tests", "lab", "drbd"),
+        ("tests", "lab", "drbd", "databases"),
     ),
     "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, resumable=True),
     "test-all": Level((Stage("no-lab", "not lab", workers=3), EVERY_LAB_TEST), EVERY_PACKAGE, resumable=True),
