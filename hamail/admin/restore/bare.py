@@ -26,7 +26,7 @@ from hamail.admin.set_aside import entries
 from hamail.admin.setup.migration import service_control
 from hamail.admin.setup.node_provisioning import FileLayout, require_not_set_up
 from hamail.config.cluster import parse_cluster
-from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.unfinished_work import RESTORE, work_on_group
 from hamail.services.backup.settings import secret_file
@@ -45,7 +45,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
     _journal: Journal
     _dumps: list[Dump]
     _old: OldMachine
-    _spec: ClusterSpec
+    _spec: ClusterSpec | None = None  # It stays None if the backup has lost cluster.toml.
     _unpacked: Path  # It holds secrets, so it is removed when the procedure ends.
 
     def __init__(self, context: Context, request: RestoreRequest) -> None:
@@ -141,7 +141,10 @@ class BareRestore(Procedure[RestoreAllDocument]):
         self._problems += [f"{path} is damaged in the backup, and is lost" for path in unpacked.lost]
         self._old = OldMachine(unpacked.root, manifest)
         configuration = unpacked.root / node_files.configuration_in_backup(manifest).relative_to("/")
-        self._spec = parse_cluster(configuration.read_text(), f"{FOLDER}/{CONFIGURATION} in the backup")
+        if configuration.exists():
+            self._spec = parse_cluster(configuration.read_text(), f"{FOLDER}/{CONFIGURATION} in the backup")
+        else:
+            self._warn("The cluster's configuration is lost. Set up the cluster again, beginning with hamailctl init.")
         self._root.mkdir(0o700, exist_ok=True)
         for dump in list(self._dumps):
             if damage := restored_databases.damage_of(dump, manifest.dumps_folder(unpacked.root)):
@@ -162,7 +165,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
 
     def _install_secret(self) -> None:
         """A backup holds no repository's secret. With several repositories, it is unknown whose secret was given."""
-        group = self._spec.groups.get(self._journal.manifest.group)
+        group = self._spec.groups.get(self._journal.manifest.group) if self._spec else None
         resources = GroupParts(group).backups if group else []
         missing = [secret_file(resource.name) for resource in resources if not secret_file(resource.name).exists()]
         if len(resources) == 1 and missing:
@@ -200,8 +203,10 @@ class BareRestore(Procedure[RestoreAllDocument]):
         holds.remove_mark(swap.mounts[0])
 
     def _tell_far_copy(self, swap: StorageSwap) -> None:
-        group = self._spec.groups[self._journal.manifest.group]
-        store = Store(cluster=self._spec.name, group=group, mounts=tuple(swap.mounts), source="")
+        manifest = self._journal.manifest
+        unknown = GroupSpec(name=manifest.group, nodes=(), resources=())
+        group = self._spec.groups[manifest.group] if self._spec else unknown
+        store = Store(cluster=manifest.cluster, group=group, mounts=tuple(swap.mounts), source="")
         far_copy.note_restore(store, exact=self._request.exact)
         self._warnings += far_copy.advice_after_restore(store)
 
@@ -209,10 +214,12 @@ class BareRestore(Procedure[RestoreAllDocument]):
         node_files.keep_public_files(self._unpacked, self._journal.manifest, self._root)
 
     def _prepare_next_commands(self) -> None:
+        spec = self._spec
+        if spec is None:
+            return
         manifest = self._journal.manifest
         file = self._root / CONFIGURATION
         source = file.read_text()
-        spec = self._spec
         old, new = new_cluster.old_and_new_disk(self.machine, spec.groups[manifest.group], manifest.mounts[0])
         if not old.device.startswith("/dev/drbd"):
             file.write_text(source.replace(f'"{old.device}"', f'"{new.device}"'))

@@ -42,7 +42,9 @@ class Account(NamedTuple):
 
 
 def _read_table(file: Path) -> dict[str, list[str]]:
-    """Return the fields that follow the name in each line of passwd, group or shadow."""
+    """Return the fields that follow the name in each line of passwd, group or shadow, if the backup still has it."""
+    if not file.exists():
+        return {}
     lines = file.read_text(errors="replace").splitlines()
     rows = (line.split(":") for line in lines if re.match(r"[^+#-].*:.*:", line))
     return {name: fields for name, *fields in rows}

@@ -102,10 +102,12 @@ class MemoryRepository(Repository):
     def restore(self, chosen, paths, target):
         own = target / self._own.relative_to("/")
         write(own, {f"{DUMPS}/db.sql": self.dump, CONFIGURATION: self.configuration.encode()})
+        if not self.configuration:
+            (own / CONFIGURATION).unlink()
         if self._own not in paths:
             write(target, {"etc/hosts": b"public", "etc/shadow": b"canary"})
             (target / "etc/shadow").chmod(0o600)
-            return []
+            return [] if self.configuration else [self._own / CONFIGURATION]
         lost = self.find_damage(None).lost_in(chosen)
         write(own / TREE, self.trees[chosen.id])
         for name in self.lost:

@@ -70,6 +70,12 @@ def test_a_shared_repository_needs_a_choice(scene):
     assert_refused(scene)
 
 
+def test_a_lost_configuration_is_named_and_costs_no_mail(scene):
+    scene.repository.configuration = ""
+    done = scene.run()
+    assert (len(done.problems), done.commands, scene.mail()) == (1, [], SAVED)
+
+
 def test_a_damaged_dump_is_named_and_costs_no_mail(scene):
     scene.repository.dump = b"damaged"
     assert len(scene.run().problems) == 1
@@ -165,6 +171,18 @@ def test_only_owners_of_mail_are_created_and_only_locked_ones_get_their_password
     old.create_accounts(machine)
     assert [(words[-1], "--create-home" in words) for words in machine.ran] == [("anna", False), ("bert", True)]
     assert given == [b"anna:OLD-A\n"]
+
+
+def test_lost_account_files_do_not_stop_the_restore(old, tmp_path, monkeypatch):
+    for name in ("passwd", "group", "shadow"):
+        (old.root / "etc" / name).unlink()
+    monkeypatch.setattr(old_machine, "SHADOW", tmp_path / "shadow")
+    write(old.root / (tmp_path / "new/etc").relative_to("/"), {"main.cf": b"old"})
+    write(tmp_path, {"new/etc/main.cf": b"new"})
+    damaged = OldMachine(old.root, old._manifest)
+    damaged.create_accounts(Bench(tmp_path))
+    damaged.install_settings(Bench(tmp_path), old.root / "replaced")
+    assert files_in(tmp_path / "new/etc") == {"main.cf": b"old"}
 
 
 def test_an_owner_with_another_number_is_refused(old, tmp_path):
