@@ -154,9 +154,14 @@ class BackupRun(Procedure[RunResult]):
 
     def _save(self) -> None:
         protects = self._notice_missing_mail()
+        unconfirmed_since = self._record.unconfirmed_since
+        self._record.unconfirmed_since = unconfirmed_since or self._began_at
+        with suppress(OSError):  # A full mail disk must not prevent the backup.
+            self._save_record()
         try:
             with self._holding:
-                self._backup = save_snapshot(self._repository, self._manifest, self._options.name, protects)
+                name = self._options.name
+                self._backup = save_snapshot(self._repository, self._manifest, name, protects, unconfirmed_since)
         except RepositoryError as error:
             if error.kind == "damaged":
                 self._record.damage = self._record.damage or error.reason
@@ -169,6 +174,7 @@ class BackupRun(Procedure[RunResult]):
                     self._thin_out(self._repository.listed[-1], prune=True)
             raise
         record = self._record
+        record.unconfirmed_since = 0
         record.lacking = self._manifest.all_lacking()
         record.lacking_since = self._lacking_since(has_all_findings=self._backup.was_complete)
         if self._backup.good:

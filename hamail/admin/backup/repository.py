@@ -241,11 +241,15 @@ class Repository(Connection):
         *,
         counts: Counts | None = None,
         protects: Sequence[str] = (),
+        unconfirmed_since_ms: int = 0,
     ) -> Backup:
         """Make a backup. It is good, and gets its name, only if the manifest has no problems.
 
         A file that restic could not read is added to the manifest's problems, or to what it lacks if it is mail. The
         backups whose IDs are in `protects` do not expire until a later backup with `counts` leaves them out.
+
+        A run that is killed just after restic has ended cannot overrule its backup. So if a file cannot be read now,
+        the backups from `unconfirmed_since_ms` on are overruled too.
         """
         cache.tidy(self._cache)
         facts = [catalogue.TAG, *catalogue.fact_tags(counts, protects)]
@@ -266,6 +270,10 @@ class Repository(Connection):
             if error.kind != "damaged" or not earlier:
                 raise
             saved = self._back_up(manifest, [*words, "--force"])  # The parent is damaged.
+        if saved.unread and unconfirmed_since_ms:
+            for unconfirmed in earlier:
+                if unconfirmed.at_ms >= unconfirmed_since_ms:
+                    self._overrule(unconfirmed)
         backup = self._account_for_unread(manifest, saved, words) if saved.unread else saved.backup
         if backup.is_damaged:
             manifest.problems.append("it shares damaged data with earlier backups. Run: hamailctl backup repair")

@@ -84,7 +84,13 @@ def _note_counted_links(store: Store, manifest: Manifest, folder: str) -> None:
         counted_links.note(mount, folder, counted)
 
 
-def save_snapshot(repository: Repository, manifest: Manifest, name: str = "", protects: Sequence[str] = ()) -> Backup:
+def save_snapshot(
+    repository: Repository,
+    manifest: Manifest,
+    name: str = "",
+    protects: Sequence[str] = (),
+    unconfirmed_since: float = 0,
+) -> Backup:
     """Make a backup of the snapshot that has just been taken. The caller must still hold it."""
     paths = [Path(mount, FOLDER) for mount in manifest.mounts]
     paths += map(Path, manifest.files)
@@ -93,4 +99,12 @@ def save_snapshot(repository: Repository, manifest: Manifest, name: str = "", pr
         skip.append(repository.folder)
     total = manifest.total
     counts = Counts(total.users, total.mails, total.size_bytes) if total else None
-    return repository.save(manifest, paths, skip, name, counts=counts, protects=protects)
+    return repository.save(
+        manifest,
+        paths,
+        skip,
+        name,
+        counts=counts,
+        protects=protects,
+        unconfirmed_since_ms=int(unconfirmed_since * 1000),
+    )

@@ -98,6 +98,7 @@ class BackupRecord(Struct, kw_only=True):
     """What is known about one repository. Times are Unix times, and 0 means never."""
 
     good_at: float = 0  # When the newest good backup began.
+    unconfirmed_since: float = 0  # Since when runs have begun to save a backup without learning how that has ended.
     kept: int = 0  # The number of good backups.
     oldest_at: float = 0
     expired_at: float = 0

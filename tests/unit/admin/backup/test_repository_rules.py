@@ -16,6 +16,7 @@ from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, TREE, Manifest
 from hamail.admin.backup.repository import Repository, read_secret
 from hamail.admin.backup.restic_errors import Outcome, explain
+from hamail.system.errors import HamailError
 from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.pair import REFUSED, exit_code, failure_of
 from tests.unit.admin.backup.room import quiet
@@ -311,6 +312,23 @@ def test_the_cache_loses_what_is_left_over_and_everything_on_a_full_disk(tmp_pat
         monkeypatch.setattr(shutil, "disk_usage", Mock(return_value=Mock(total=100, free=free)))
         cache.tidy(tmp_path)
         assert {folder.name for folder in tmp_path.iterdir()} == left
+
+
+@pytest.mark.parametrize("is_unreadable", [True, False])
+def test_the_next_run_overrules_the_backup_of_a_killed_run_if_a_file_is_still_unreadable(pair, is_unreadable):
+    def kill(_):
+        raise KeyboardInterrupt
+
+    (mail,) = pair.deliver("ann", "INBOX", "on a bad sector")
+    pair.back_up()
+    pair.restic.unreadable = [str(pair.mount / FOLDER / TREE / mail.relative_to(pair.mount))] * is_unreadable
+    usual = pair.restic.after_backup
+    pair.restic.after_backup = kill
+    with pytest.raises((KeyboardInterrupt, HamailError)):
+        pair.back_up()
+    pair.restic.after_backup = usual
+    pair.back_up()
+    assert [backup.good for backup in pair.repository.backups()[:2]] == [True, not is_unreadable]
 
 
 def test_a_mail_that_restic_cannot_read_costs_only_that_mail(pair):
