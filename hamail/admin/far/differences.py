@@ -69,7 +69,7 @@ def one_sided(here: Listing, there: Listing) -> tuple[set[MailId], set[MailId]]:
     return _beyond(ours, theirs, same_folder), _beyond(theirs, ours, same_folder)
 
 
-def _paired(mails: Iterable[MailId], others: Iterable[MailId]) -> set[MailId]:
+def paired(mails: Iterable[MailId], others: Iterable[MailId]) -> set[MailId]:
     """Return as many instances of each mail as there are among the others, in any folder."""
     partners = Counter(mail.guid for mail in others)
     found = set()
@@ -100,11 +100,11 @@ class Decision:
 
     @property
     def moved(self) -> set[MailId]:
-        return _paired(self.to_delete, self.to_fetch)
+        return paired(self.to_delete, self.to_fetch)
 
     @property
     def moved_there(self) -> set[MailId]:
-        return _paired(self.to_delete_there, self.to_send)
+        return paired(self.to_delete_there, self.to_send)
 
     @property
     def to_set_aside(self) -> set[MailId]:
@@ -173,19 +173,19 @@ def decide(
     to_delete = candidates_here & by_far.mails
     to_delete_there = candidates_there & by_main.mails
     if by_far.is_doubtful:
-        to_delete = _paired(to_delete, only_there - to_delete_there)
+        to_delete = paired(to_delete, only_there - to_delete_there)
     if by_main.is_doubtful:
-        to_delete_there = _paired(to_delete_there, only_here - to_delete)
+        to_delete_there = paired(to_delete_there, only_here - to_delete)
     # Without any record, a mail that is in different folders would be doubled. It stays in a folder that no client has
     # deleted, and otherwise where the far server's clients see it.
     arriving = only_there - to_delete_there
     leaving = only_here - to_delete
     in_deleted_folders = {mail for mail in candidates_there & arriving if mail.folder in by_main.folders}
-    to_delete_there |= _paired(in_deleted_folders, leaving - _paired(leaving, to_delete_there))
+    to_delete_there |= paired(in_deleted_folders, leaving - paired(leaving, to_delete_there))
     arriving -= to_delete_there
-    unexplained = candidates_here - to_delete - _paired(leaving, to_delete_there)
+    unexplained = candidates_here - to_delete - paired(leaving, to_delete_there)
     unexplained = {mail for mail in unexplained if (mail.folder, mail.guid) not in to_be_sent}
-    to_delete |= _paired(unexplained, arriving - _paired(arriving, to_delete))
+    to_delete |= paired(unexplained, arriving - paired(arriving, to_delete))
     return Decision(
         here=here,
         there=there,

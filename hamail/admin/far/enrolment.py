@@ -43,6 +43,7 @@ case $verb/$allowed in
 status/*) user=$1; shift; exec {doveadm} -f tab mailbox status -u "$user" -- {status_fields} "$@" ;;
 mails/*) user=$1; shift; exec {doveadm} -f tab fetch -u "$user" -- {mail_fields} "$@" ;;
 {repair}/copy) exec {repairs} ;;
+{guarded}/merge) exec {guarded_sync} "${{user% dsync-server}}" ;;
 open/*) ;;
 folders/*) exec {doveadm} -f tab mailbox status -u "$user" {folders} ;;
 list/*) exec {doveadm} -f tab fetch -u "$user" {listing} ;;
@@ -164,6 +165,8 @@ class Enrolment:
             mail_fields=shlex.quote(dsync.MAIL_FIELDS),
             repair=protocol.REPAIR,
             repairs=shlex.join(commands.module_command(protocol.REPAIR_MODULE)),
+            guarded=protocol.GUARDED,
+            guarded_sync=shlex.join(commands.module_command(protocol.GUARDED_MODULE)),
             no_limits=shlex.join(dsync.NO_LIMITS),
             stall=dsync.STALL_S,
         )

@@ -14,7 +14,9 @@ from pathlib import Path
 import msgspec
 
 from hamail.admin.backup.mail_reader import Mailbox
-from hamail.admin.far import changes, modes, protocol, recovery, takeover_marks
+from hamail.admin.far import changes, modes, protocol, recovery, safety_net, takeover_marks
+from hamail.admin.far.differences import Listing
+from hamail.admin.far.enrolment import Enrolment
 from hamail.admin.far.mail_services import MailServices
 from hamail.admin.far.merge_side import Side, list_folders
 from hamail.admin.far.protocol import FarDeletions, MailId, SurveyedUser
@@ -89,6 +91,12 @@ class MergeSession:
     def delete(self, name: str, mails: list[MailId], folders: list[str]) -> None:
         self._side(name).delete(mails, folders)
 
+    def caught(self, name: str) -> list[str] | None:
+        return safety_net.caught_in(self._mailbox(name))
+
+    def empty_net(self, name: str, lost: list[MailId], folders: dict[str, str], deleted: list[str]) -> None:
+        safety_net.empty_net(self._side(name), Listing(frozenset(lost), folders), deleted)
+
     def tag(self, name: str, mails: list[MailId]) -> None:
         self._side(name).tag(mails)
 
@@ -116,6 +124,7 @@ class MergeSession:
         state.store_record()  # This raises if the store is gone. A merge without it would leave its mail behind.
         if locks.is_locked(state.takeover_file):
             raise SetupError("a takeover is running there", "Wait until it has ended")
+        Enrolment(state).renew_gate()  # This server may have been upgraded after its takeover.
         self._earlier = state.merge_record()
         self._was_serving = state.mode is not Mode.COPY
         if self._earlier and state.mode is Mode.CLOSED:

@@ -19,6 +19,8 @@ PREFIX = b"hamail-far:"
 ASK = "ask"  # The word with which the cluster's key reaches that module.
 REPAIR_MODULE = "hamail.admin.far.mirror.repairs"
 REPAIR = "repair"  # The word for that module, which only a copy runs.
+GUARDED_MODULE = "hamail.admin.far.guarded_sync"
+GUARDED = "guarded"  # The word for that module, which only a merge runs. The gate of 0.3.0 knows only "merge".
 CHUNK_BYTES = 4 << 20
 SHORT_BYTES = 1 << 20
 LONG_S = 6 * 3600.0  # For requests that read the whole store, or load or dump a database.
@@ -102,6 +104,7 @@ LEAVE = Request[[], None]("leave", answer_bytes_max=SHORT_BYTES)
 # These check the far server's files. 0.3.0 knows none of them.
 RENEW_GATE = Request[[], None]("renew_gate", answer_bytes_max=SHORT_BYTES)
 INSPECT = Request[[dict[str, User]], dict[str, Inspection]]("inspect", limit_s=3600.0, answer_bytes_max=SHORT_BYTES)
+READ_AGAIN = Request[[], None]("read_again", limit_s=3600.0, answer_bytes_max=SHORT_BYTES)
 OVERVIEW = Request[[bool], Overview]("overview", limit_s=LONG_S)
 
 # REPAIR_MODULE answers these. Each begins with a user's name.
@@ -126,10 +129,14 @@ GIVE_QUEUE = Request[[], dict[str, bytes]]("give_queue", answer_bytes_max=512 <<
 DROP_QUEUE = Request[[list[str]], None]("drop_queue", answer_bytes_max=SHORT_BYTES)
 RESUME = Request[[], None]("resume", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
-# A merge sends these for one user at a time. 0.3.0 knows none of them. The first three change nothing.
+# A merge sends these for one user at a time. 0.3.0 knows none of them. The first four change nothing.
 LIST_USERS = Request[[], list[str]]("list_users", limit_s=LONG_S)
 LIST_FOLDERS = Request[[str], dict[str, str]]("list_folders", limit_s=LONG_S)
 DELETIONS = Request[[str, list[MailId], bool], FarDeletions]("deletions", limit_s=LONG_S)
+CAUGHT = Request[[str], list[str] | None]("caught", limit_s=LONG_S)
+EMPTY_NET = Request[[str, list[MailId], dict[str, str], list[str]], None](
+    "empty_net", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES
+)
 DELETE = Request[[str, list[MailId], list[str]], None]("delete", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 TAG = Request[[str, list[MailId]], None]("tag", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 PARK_UNREADABLE = Request[[str, list[MailId]], list[MailId]]("park_unreadable", limit_s=LONG_S)

@@ -1,9 +1,13 @@
-"""Catches what dsync expunges on the main site during a merge.
+"""Catches what dsync expunges during a merge.
 
-The merge itself deletes all that is to be deleted before dsync starts. But a mail can still vanish on the far server
-while dsync runs. So Dovecot's plugin lazy_expunge moves each expunged mail into a folder, from which it is put back.
+The merge itself deletes all that is to be deleted before dsync starts. But a mail can still vanish on one side while
+dsync runs. So on the other, Dovecot's plugin lazy_expunge moves each expunged mail into a folder, from which it is put
+back.
 """
 
+from collections.abc import Collection
+
+from hamail.admin.backup.mail_import import without_limits
 from hamail.admin.backup.mail_reader import Mail, Mailbox, is_2_3
 from hamail.admin.far.differences import Listing
 from hamail.admin.far.merge_side import Side, working_prefix
@@ -27,8 +31,7 @@ def _plugins_2_3(mailbox: Mailbox) -> list[str]:
     return plugins or programs.run(general, ASK_S, env=programs.CLEAN_ENVIRONMENT).check().stdout.split()
 
 
-def settings_for(mailbox: Mailbox) -> list[str]:
-    """Return the settings with which a doveadm expunges into the net."""
+def _settings_for(mailbox: Mailbox) -> list[str]:
     folder = _net_folder(mailbox)
     if not is_2_3():
         return [f"mail_plugins/{PLUGIN}=yes", f"{PLUGIN}_mailbox={folder}", f"{PLUGIN}_only_last_instance=no"]
@@ -36,10 +39,25 @@ def settings_for(mailbox: Mailbox) -> list[str]:
     return [f"mail_plugins={plugins}", f"plugin/{PLUGIN}={folder}", f"plugin/{PLUGIN}_only_last_instance=no"]
 
 
-def empty_net(side: Side, before: Listing | None) -> list[MailId]:
+def options_for(mailbox: Mailbox) -> list[str]:
+    """Return the options with which a doveadm expunges into the net, whatever the quota is."""
+    without_quota = [setting for setting in without_limits(mailbox).options if "quota" in setting]
+    return [word for setting in (*without_quota, *_settings_for(mailbox)) for word in ("-o", setting)]
+
+
+def caught_in(mailbox: Mailbox) -> list[str] | None:
+    """Return the GUIDs of the mails in the net, or None if it has no folder. Raises HamailError."""
+    net = _net_folder(mailbox)
+    if net not in mailbox.folders():
+        return None
+    return [guid.decode(errors="replace") for guid in mailbox.guids("mailbox", net).values()]
+
+
+def empty_net(side: Side, before: Listing | None, deleted: Collection[str] = ()) -> list[MailId]:
     """Put back the mails that have gone since `before`, and return how they were known. Raises HamailError.
 
-    The net also holds a copy of each mail that has only got a new UID. A mail whose folder is unknown goes to INBOX.
+    The net also holds a copy of each mail that has only got a new UID. A mail whose folder is unknown goes to INBOX,
+    unless its GUID is among those that clients have `deleted`.
     """
     mailbox = side.mailbox
     net = _net_folder(mailbox)
@@ -61,8 +79,8 @@ def empty_net(side: Side, before: Listing | None) -> list[MailId]:
                 targets.setdefault(names[mail.folder], []).append(caught[mail.guid])
                 present.add((mail.folder, mail.guid))
                 put_back.append(mail)
-    present_guids = {guid for _, guid in present}
-    targets.setdefault("INBOX", []).extend(mail for guid, mail in caught.items() if guid not in present_guids)
+    settled = {guid for _, guid in present}.union(deleted)
+    targets.setdefault("INBOX", []).extend(mail for guid, mail in caught.items() if guid not in settled)
     for target, mails in targets.items():
         if target not in folders:
             mailbox.change("mailbox create -s", target)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far import doubles, dsync, far_mail, merge_notes, protocol, safety_net
-from hamail.admin.far.differences import Counts, Decision, Listing, namesakes, one_sided
+from hamail.admin.far.differences import Counts, Decision, Listing, namesakes, one_sided, paired
 from hamail.admin.far.heartbeat import SharedSession
 from hamail.admin.far.merge_side import Side, working_prefix
 from hamail.admin.far.protocol import MailId
@@ -21,6 +21,7 @@ from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.admin.set_aside.keeping import keep_mails
+from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.system.errors import HamailError
 
@@ -118,6 +119,7 @@ class UserMerge:
         self._has_begun = noted is not None
         self._comparison.to_be_sent = self._origins.here  # It grows with each attempt.
         self._attempts = 0
+        self._has_far_net = True
         self._is_first_listing = True
         self._before_sync: Listing | None = None
         self._lost: list[str] = []
@@ -133,6 +135,7 @@ class UserMerge:
     def _attempt(self) -> None:
         self._attempts += 1
         self._empty_net()
+        self._empty_far_net(Listing(frozenset(), {}))
         decision = self._decide()
         self._note_losses(decision.here.mails | decision.there.mails)
         self._note_origins(decision)
@@ -236,25 +239,44 @@ class UserMerge:
             folders={name: far_guids.get(guid, guid) for name, guid in decision.here.folders.items()},
         )
         guarded = copy.copy(self._sides)
-        guarded.doveadm = list(self._sides.doveadm)
-        without_quota = [setting for setting in self._here.mailbox.options if "quota" in setting]
-        for setting in (*without_quota, *safety_net.settings_for(self._job.live)):
-            guarded.doveadm += ["-o", setting]
+        guarded.doveadm = [*self._sides.doveadm, *safety_net.options_for(self._job.live)]
         user = self._job.user
         left_out = ["-x", f"{working_prefix(user)}*"]
         for prefix in user.ignored:
             left_out += ["-x", prefix.removesuffix(user.namespaces[0]["separator"]), "-x", f"{prefix}*"]
         try:
-            guarded.sync("merge", "-f", *left_out)
+            guarded.sync(protocol.GUARDED if self._has_far_net else "merge", "-f", *left_out)
         finally:
             self._empty_net()
+            kept_there = decision.there.mails - decision.to_delete_there - decision.in_gaps
+            self._empty_far_net(decision.there._replace(mails=kept_there))
 
     def _empty_net(self) -> None:
         for mail in safety_net.empty_net(self._here, self._before_sync):
             self._comparison.former_ids.setdefault((mail.folder, mail.guid), mail)
 
+    def _empty_far_net(self, before: Listing) -> None:
+        """What no client has deleted here returns to its far folder, and the next attempt fetches it as new mail."""
+        job = self._job
+        try:
+            caught = job.session.ask(protocol.CAUGHT, job.name)
+        except UnknownRequest:
+            self._has_far_net = False
+            return
+        if caught is None:
+            return
+        guids = set(caught)
+        ours = ids_of(self._sides.our_mails())
+        expunged = {mail for mail in before.mails if mail.guid in guids} - ours
+        deletions = read_deletions(job.live)
+        deleted = {mail for mail in expunged if deletions.covers(*mail)}
+        unexplained = expunged - deleted
+        lost = unexplained - paired(unexplained, ours - before.mails)  # The others have moved, and the log is gone.
+        deleted_guids = [mail.guid for mail in deleted]
+        job.session.ask(protocol.EMPTY_NET, job.name, sorted(lost), before.folders, deleted_guids)
+
     def _note_losses(self, present: Collection[MailId]) -> None:
-        """If a file vanishes here just before dsync looks, the far server's copy goes too."""
+        """A far server with 0.3.0 has no net. If a file vanishes here just before dsync looks, its copy goes too."""
         before = self._before_sync
         self._before_sync = None
         if before is None:

@@ -6,6 +6,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from hamail.admin.far.mirror.checksums import StoredFile
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 
@@ -38,8 +39,8 @@ def references_in(path: str) -> list[str]:
     return found
 
 
-def size_of(folder: str, reference: str, mail_file: str) -> int:
-    """Return 0 if the attachment is gone. sdbox adds the folder's GUID and the mail's UID to the name."""
+def find(folder: str, reference: str, mail_file: str) -> StoredFile:
+    """The size is 0 if the attachment is gone. sdbox adds the folder's GUID and the mail's UID to the name."""
     file = Path(folder, reference)
     kind, _, uid = Path(mail_file).name.partition(".")
     with suppress(OSError):
@@ -47,5 +48,5 @@ def size_of(folder: str, reference: str, mail_file: str) -> int:
         for candidate in candidates:
             status = candidate.lstat()
             if stat.S_ISREG(status.st_mode):
-                return status.st_size
-    return 0
+                return StoredFile(str(candidate), status.st_size, status.st_mtime_ns)
+    return StoredFile(str(file), size=0, mtime_ns=0)

@@ -110,5 +110,27 @@ def without_twin(gone: Iterable[Mail], ours: Collection[Mail], theirs: Collectio
     return lost
 
 
+def without_doubles(lost: Iterable[Mail], ours: Collection[Mail]) -> set[Mail]:
+    """Return one instance of each mail for each folder that lacks it here."""
+    known = {(mail.folder, mail.guid) for mail in ours}
+    single = set()
+    for mail in sorted(lost):
+        if not mail.guid or (mail.folder, mail.guid) not in known:
+            single.add(mail)
+        known.add((mail.folder, mail.guid))
+    return single
+
+
+def superseded(ours: Listing, before: Listing, theirs: Listing) -> set[Mail]:
+    """Return the far mails that the far server also has under their new UID, or since `before` in their new folder."""
+    surplus = compare(ours, theirs).surplus
+    staying = theirs.mails - surplus
+    earlier = set(map(place_of, before.mails))
+    renumbered = surplus - without_doubles(surplus, staying)
+    refilled = {(mail.folder, mail.guid) for mail in renumbered}
+    arrived = [mail for mail in staying if place_of(mail) not in earlier and (mail.folder, mail.guid) not in refilled]
+    return surplus - without_twin(surplus - renumbered, arrived, ())
+
+
 def count_mails(folders: Mapping[str, Folder]) -> int:
     return sum(folder.mails for folder in folders.values())

@@ -1,11 +1,13 @@
-"""Notices on a far server that a user's files have been lost, cut short or changed. It reads no mail's text.
+"""Notices on a far server that a user's files have been lost, cut short or changed.
 
-A file of mail never shrinks, so the largest size that each has had is kept. That shows damage even if the user has been
-copied again since. Any other change shows in the stamp, which the copier compares with that from after its last sync.
+A file of mail only grows, so the largest size that each has had is kept, and a checksum. These show damage even if the
+user has been copied again since. Any other change shows in the stamp, which the copier compares with that from after
+its last sync.
 """
 
 import hashlib
 import os
+import random
 import re
 import shutil
 import stat
@@ -16,10 +18,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from hamail.admin.far import changes
 from hamail.admin.far.mirror import attachments, scripts
+from hamail.admin.far.mirror.checksums import Checksums, StoredFile
 from hamail.admin.far.mirror.messages import Inspection, Overview
 from hamail.admin.far.state import FarState
 from hamail.admin.mail_store.census import Census
@@ -29,6 +32,8 @@ from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
 
 BATCH_S = 1.0  # An answer has as many users as can be checked in this time, and at least one.
+NEW_FILES_S = 0.2  # A check reads one user's new files for this long. The rest is left to `read_again`.
+READ_AGAIN_S = 3.0
 TAKEOVER_S = 20.0
 NAMES_SHOWN = 5
 OWNERLESS_MAX = 100
@@ -46,12 +51,17 @@ class Inventory(Struct, kw_only=True):
     stamp: str = ""
     sizes: dict[bytes, int] = {}  # The largest size that each file of mail has had.
     references: dict[bytes, References] = {}
+    checksums: Checksums = field(default_factory=Checksums)
     is_damaged: bool = False
 
 
 class MailFile(NamedTuple):
     path: str
-    size: int  # 0 if the user cannot read it.
+    stored: StoredFile  # The same file, or an attachment. Its size is 0 if the user cannot read it.
+
+    @property
+    def size(self) -> int:
+        return self.stored.size
 
 
 class Scan(NamedTuple):
@@ -60,6 +70,10 @@ class Scan(NamedTuple):
     mail: dict[bytes, MailFile]
     references: dict[bytes, References]
     lost_attachments: set[bytes]
+
+    @property
+    def stored(self) -> dict[bytes, StoredFile]:
+        return {key: file.stored for key, file in self.mail.items() if file.size}
 
 
 def _folder(state: FarState) -> Path:
@@ -74,6 +88,11 @@ def _load(file: Path) -> Inventory | None:
     with suppress(FileNotFoundError, ValueError):
         return msgspec.msgpack.decode(file.read_bytes(), type=Inventory)
     return None
+
+
+def _save(file: Path, inventory: Inventory) -> None:
+    file.parent.mkdir(0o700, exist_ok=True)
+    write_atomically(RealDisk(), file, msgspec.msgpack.encode(inventory), durable=False)
 
 
 def _files_below(top: str) -> Iterator[tuple[str, str, os.stat_result]]:
@@ -95,11 +114,12 @@ def _scan(user: User, known: Mapping[bytes, References]) -> Scan:
         for folder, name, status in _files_below(top):
             path = f"{folder}/{name}"
             size = status.st_size if status.st_uid == user.uid and status.st_mode & stat.S_IRUSR else 0
+            file = MailFile(path, StoredFile(path, size, status.st_mtime_ns))
             if folder.endswith(changes.MESSAGE_FOLDERS):
                 key = f"{folder.rpartition('/')[0]}/{name.partition(':')[0]}"
-                mail[os.fsencode(key)] = MailFile(path, size)
+                mail[os.fsencode(key)] = file
             elif safe_walk.DBOX_MAIL.fullmatch(name):
-                mail[os.fsencode(path)] = MailFile(path, size)
+                mail[os.fsencode(path)] = file
             elif _REBUILT_BY_DOVECOT.fullmatch(name):
                 continue
             lines.append(f"{path} {size} {status.st_mtime_ns}")
@@ -134,14 +154,15 @@ def _attachments(
     found = {}
     for key, listed in references.items():
         for reference in listed.attachments:
-            size = attachments.size_of(user.settings[ATTACHMENTS], reference, mail[key].path)
-            found[b" ".join([key, reference.encode()])] = MailFile(mail[key].path, size)
+            stored = attachments.find(user.settings[ATTACHMENTS], reference, mail[key].path)
+            found[b" ".join([key, reference.encode()])] = MailFile(mail[key].path, stored)
     return found
 
 
-def _shrunken(scan: Scan, inventory: Inventory) -> list[str]:
+def _damaged(scan: Scan, inventory: Inventory) -> list[str]:
     shrunken = {key for key, file in scan.mail.items() if file.size < inventory.sizes.get(key, 0)}
-    return sorted({scan.mail[key].path for key in shrunken | scan.lost_attachments})
+    changed = inventory.checksums.changed & scan.mail.keys()
+    return sorted({scan.mail[key].path for key in shrunken | changed | scan.lost_attachments})
 
 
 def _differs_from_index(user: User) -> bool:
@@ -157,18 +178,19 @@ def _inspect(state: FarState, name: str, user: User) -> Inspection:
     inventory = _load(file) or Inventory(name=name, user=user)
     scan = _scan(user, inventory.references)
     if scan.stamp != inventory.stamp:
+        inventory.checksums.read(scan.stored, time.monotonic() + NEW_FILES_S, again=False)
         inventory = Inventory(
             name=name,
             user=user,
             stamp=scan.stamp,
             sizes={key: max(mail.size, inventory.sizes.get(key, 0)) for key, mail in scan.mail.items()},
             references=scan.references,
-            is_damaged=bool(_shrunken(scan, inventory)) or _differs_from_index(user),
+            checksums=inventory.checksums,
+            is_damaged=bool(_damaged(scan, inventory)) or _differs_from_index(user),
         )
-        file.parent.mkdir(0o700, exist_ok=True)
-        write_atomically(RealDisk(), file, msgspec.msgpack.encode(inventory), durable=False)
+        _save(file, inventory)
     return Inspection(
-        stamp=scan.stamp,
+        stamp=scan.stamp + ("-changed" if inventory.checksums.changed else ""),
         scripts=scripts.digest(scripts.read_all(state.store, user)),
         is_empty=not any(place.exists() for place in mail_places(user)),
         is_damaged=inventory.is_damaged,
@@ -190,6 +212,30 @@ def inspect(state: FarState, users: dict[str, User]) -> dict[str, Inspection]:
     return inspections
 
 
+def read_again(state: FarState) -> None:
+    """A failing disk changes neither a size nor a time. So read some users' files, the longest unread first."""
+    end_s = time.monotonic() + READ_AGAIN_S
+    files = list(_folder(state).glob("*"))
+    random.shuffle(files)
+    for file in files:
+        with suppress(OSError):  # The next check of that user meets the same error.
+            _read_user_again(file, end_s)
+        if time.monotonic() > end_s:
+            break
+
+
+def _read_user_again(file: Path, end_s: float) -> None:
+    before = file.stat()
+    inventory = _load(file)
+    if inventory is None:
+        return
+    scan = _scan(inventory.user, inventory.references)
+    inventory.checksums.read(scan.stored, max(end_s, time.monotonic() + NEW_FILES_S), again=True)
+    inventory.is_damaged |= bool(inventory.checksums.changed)
+    if os.path.samestat(file.stat(), before):  # A repair may have discarded it meanwhile.
+        _save(file, inventory)
+
+
 def overview(state: FarState, with_amounts: bool) -> Overview:
     store = state.store
     users = changes.list_users(store)
@@ -199,9 +245,9 @@ def overview(state: FarState, with_amounts: bool) -> Overview:
     return Overview(users=amounts, ownerless=changes.outermost_folders(paths)[:OWNERLESS_MAX])
 
 
-def shrunken_files(state: FarState, name: str, user: User) -> list[str]:
+def damaged_files(state: FarState, name: str, user: User) -> list[str]:
     inventory = _load(_file(state, name))
-    return _shrunken(_scan(user, inventory.references), inventory) if inventory else []
+    return _damaged(_scan(user, inventory.references), inventory) if inventory else []
 
 
 def forget(state: FarState, name: str) -> None:
@@ -225,7 +271,9 @@ def losses(state: FarState) -> list[str]:
     if not names:
         return []
     shown = ", ".join(sorted(names)[:NAMES_SHOWN]) + (" and others" if len(names) > NAMES_SHOWN else "")
-    return [f"Files of mail have vanished or shrunk here since they were copied. Older mail of {shown} may be missing."]
+    return [
+        f"Files of mail have vanished or changed here since they were copied. Older mail of {shown} may be missing."
+    ]
 
 
 def _has_lost_mail(inventory: Inventory) -> bool:
@@ -233,4 +281,4 @@ def _has_lost_mail(inventory: Inventory) -> bool:
         scan = _scan(inventory.user, inventory.references)
     except OSError:
         return True
-    return inventory.is_damaged or bool(_shrunken(scan, inventory) or inventory.sizes.keys() - scan.mail.keys())
+    return inventory.is_damaged or bool(_damaged(scan, inventory) or inventory.sizes.keys() - scan.mail.keys())

@@ -30,7 +30,7 @@ class Inspection(Struct, frozen=True, kw_only=True):
     stamp: str  # It changes whenever one of them does.
     scripts: str  # A digest of the Sieve scripts and the subscriptions.
     is_empty: bool  # True if the user has no mailbox there.
-    # True if a file of mail has shrunk, if an attachment is gone, or if the files of dbox do not match its indexes.
+    # True if a file of mail has shrunk or changed, if an attachment is gone, or if dbox's files and indexes differ.
     is_damaged: bool
 
 

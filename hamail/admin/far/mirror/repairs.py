@@ -100,9 +100,9 @@ class Repairs:
                 self._doveadm(known, "mailbox rename", old, spare_name)
 
     def discard_damaged(self, name: str) -> None:
-        """Remove the files that have shrunk, and let Dovecot forget all mail without a file."""
+        """Remove the files that have shrunk or changed, and let Dovecot forget all mail without a file."""
         known = self._find(name)
-        for file in map(Path, inventory.shrunken_files(self._state, name, known.user)):
+        for file in map(Path, inventory.damaged_files(self._state, name, known.user)):
             with safe_walk.open_folder(file.parent) as folder:
                 safe_walk.remove(folder, file.name)
         self._doveadm(known, "force-resync", "*")

@@ -19,7 +19,7 @@ from hamail.admin.far import changes, dsync, protocol
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror import comparison, damaged_mail, reserve, scripts
 from hamail.admin.far.mirror.comparison import Differences, Folders, Listing, compare, count_mails, place_of
-from hamail.admin.far.mirror.corrections import corrections_for
+from hamail.admin.far.mirror.corrections import corrections_for, removal_of
 from hamail.admin.far.mirror.deletions import account_for
 from hamail.admin.far.mirror.messages import DAMAGED, Inspection
 from hamail.admin.far.mirror.new_mail import copy_new_mail
@@ -314,7 +314,7 @@ class UserMirror:
         not_deleted = found.surplus - fates.deleted
         self._needs_corrections |= bool(not_deleted)
         staying = theirs.mails - (found.surplus - not_deleted)
-        lost = comparison.without_twin(not_deleted, ours.mails, staying)
+        lost = comparison.without_doubles(comparison.without_twin(not_deleted, ours.mails, staying), ours.mails)
         lost |= self._unreadable_here(ours, {mail for mail in staying - lost if mail.folder in found.diverged})
         lost = {mail for mail in lost if (mail.folder, mail.guid) not in self._memory.rescued}
         if self._task.bring_home and lost - fates.doubtful:  # This only adds mail, and may be what ends a drop.
@@ -440,6 +440,7 @@ class UserMirror:
         self._memory.state = ""
         theirs = sides.their_listing()
         ours = sides.our_listing()
+        before = theirs
         if _lacking(ours, theirs) and not sides.is_old:
             self._task.require_current()
             try:
@@ -448,6 +449,11 @@ class UserMirror:
                 damaged_mail.mark_damaged(sides, ours, compare(ours, theirs).lacking)  # For the next attempt.
                 raise
             theirs = sides.their_listing()
+        doubles = comparison.superseded(ours, before, theirs)
+        if doubles and not sides.is_old:
+            self._task.require_current()
+            sides.repair(protocol.CORRECT, sides.name, removal_of(doubles, theirs))
+            theirs = theirs._replace(mails=theirs.mails - doubles)
         far_guids = {mail.guid for mail in theirs.mails}
         if any(guid not in far_guids for _, guid in _lacking(ours, theirs)):
             raise HamailError("its new mail cannot be copied during the sharp drop")

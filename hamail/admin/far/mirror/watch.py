@@ -105,6 +105,9 @@ class FarWatch:
                 self.greet(session)  # It may have been upgraded.
         if self.is_old:
             return Check({}, {}, None)
+        if wants_overview:
+            with self._shared_session() as session:
+                session.ask(protocol.READ_AGAIN)
         inspections: dict[str, Inspection] = {}
         waiting = users
         while waiting:

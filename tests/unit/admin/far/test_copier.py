@@ -136,6 +136,13 @@ def losses_there(form: str) -> None:
     sites.save("ann", "masking")
     sites.expect_mirror("ann")
 
+    file = mail_files(home, wanted[2])[0]
+    times = file.stat()
+    file.write_bytes(file.read_bytes().replace(f"TOKEN-{wanted[2]}".encode(), f"TOKEM-{wanted[2]}".encode()))
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+    sites.kill_copier()  # A new one has the files read again at once.
+    sites.expect_mirror("ann")
+
     remove_indexes(home)
     sites.expect_mirror("ann")
 
@@ -185,6 +192,10 @@ def losses_here(form: str) -> None:
     facts = sites.settle()
     assert facts.drop and not facts.error, facts
     assert sites.far.tokens("ann") == sorted([*before["ann"], "meanwhile"]) and sites.far.tokens("bob") == before["bob"]
+
+    for folder in ("Sent", "Sent"):  # The second move only gives it a new UID.
+        sites.do("ann", "move", folder, "mailbox", "*", "body", "TOKEN-meanwhile")
+        assert sites.settle().drop and sites.far.tokens("ann") == sorted([*before["ann"], "meanwhile"])
 
     sites.hamailctl("storage", "accept-drop", "--yes").check()
     sites.expect_mirror("ann")

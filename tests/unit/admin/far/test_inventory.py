@@ -43,7 +43,32 @@ def test_a_file_that_was_cut_short_stays_damaged_through_later_syncs(sites, home
         sites.far.deliver("ann", name)
         assert inspect(sites, user).is_damaged
     (home / "cur/old").rename(home / "cur/old:2,S")
-    assert inventory.shrunken_files(sites.state, "ann", user) == [str(home / "cur/old:2,S")]
+    assert inventory.damaged_files(sites.state, "ann", user) == [str(home / "cur/old:2,S")]
+
+
+@pytest.mark.parametrize("keeps_time", [False, True], ids=["by a program", "by the disk"])
+def test_changed_bytes_are_damage(sites, home, user, keeps_time):
+    file = home / "cur/old"
+    before = inspect(sites, user)
+    time_ns = file.stat().st_mtime_ns + (0 if keeps_time else 10**9)
+    file.write_bytes(b"?" + file.read_bytes()[1:])
+    os.utime(file, ns=(time_ns, time_ns))
+    if keeps_time:
+        inventory.read_again(sites.state)
+    after = inspect(sites, user)
+    assert after.is_damaged and after.stamp != before.stamp
+    assert inventory.damaged_files(sites.state, "ann", user) == [str(file)]
+    assert inventory.losses(sites.state)
+
+
+def test_a_file_may_grow_and_get_other_flags(sites, home, user):
+    inspect(sites, user)
+    with (home / "cur/old").open("a") as file:
+        file.write("a further mail")
+    (home / "cur/old").rename(home / "cur/old:2,S")
+    for _ in range(2):
+        assert not inspect(sites, user).is_damaged
+        inventory.read_again(sites.state)
 
 
 def test_a_takeover_learns_of_a_loss_that_the_copier_has_not_seen(sites, home, user):

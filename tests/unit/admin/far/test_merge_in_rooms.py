@@ -103,7 +103,7 @@ def make_far_server_old(sites):
     """Let it answer like 0.3.0, which does not know the requests for single users."""
     python = sites.far.path("/usr/lib/hamail/bin/python")
     program = """from hamail.admin.far import server as s; h = s.handlers
-new = 'list_users list_folders deletions delete tag park_unreadable unpark abandon_merge'.split()
+new = 'list_users list_folders deletions caught empty_net delete tag park_unreadable unpark abandon_merge'.split()
 s.handlers = lambda *a: [one for one in h(*a) if one.request.name not in new]; s.main()"""
     lines = python.read_text().splitlines()
     old = lines[1].replace('"$@"', f'-c "{program}"')
@@ -285,6 +285,43 @@ def vanishing_meanwhile(form):
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_mail_that_vanishes_on_the_far_server_during_the_sync_is_caught(form):
     inside(vanishing_meanwhile, form)
+
+
+def vanishing_at_home(form):
+    sites, tokens = copied(form, ("ann",))
+    inbox = tokens["ann"][::5]
+    sites.far_hamailctl("takeover", "--yes").check()
+    save(sites, sites.far, "ann", "new")
+    once = MOUNT / ".hamail-once"
+    prepare = two_way.UserMerge._prepare_folders
+
+    def change_just_before_the_sync(*arguments):
+        prepare(*arguments)
+        if not once.exists():
+            once.touch()
+            expunge(sites.main, "ann", inbox[1])
+            sites.main.doveadm("move", "-u", "ann", "Sent", "mailbox", "INBOX", *only(inbox[2]))
+            lose(sites.main, "ann", tokens["ann"][6])
+            for _ in range(2):
+                sites.main.doveadm("fetch", "-u", "ann", "text", "all", check=False)
+
+    def folder_of_lost_mail(side):
+        return side.doveadm("fetch", "-u", "ann", "mailbox", *only(tokens["ann"][6]))
+
+    folder = folder_of_lost_mail(sites.main)
+    two_way.UserMerge._prepare_folders = change_just_before_the_sync
+    code, result = merge(sites, "--yes")
+    assert code == 0 and once.exists(), result
+    deleted = [] if form == "mdbox" else [inbox[1]]  # mdbox rebuilds all indexes after a loss, and their logs go.
+    for side in (sites.main, sites.far):
+        assert side.tokens("ann") == sorted({*tokens["ann"], "new"} - set(deleted)), side.tokens("ann")
+        assert folder_of_lost_mail(side) == folder
+    assert folders(sites.main, "ann") == folders(sites.far, "ann")
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox"])
+def test_mail_that_vanishes_on_the_main_site_during_the_sync_is_caught(form):
+    inside(vanishing_at_home, form)
 
 
 def folders_in_conflict(form):

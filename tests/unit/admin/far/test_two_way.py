@@ -40,7 +40,7 @@ class World:
         patch.setattr(two_way, "keep_mails", self.calls.keep_mails)
         patch.setattr(two_way.copy, "copy", lambda _: sides)
         patch.setattr(far_mail, "FarMail", lambda *_: self.calls.far_mail)
-        patch.setattr(safety_net, "settings_for", lambda _: ["the-net"])
+        patch.setattr(safety_net, "options_for", lambda _: ["the-net"])
         patch.setattr(safety_net, "empty_net", lambda *_: [])
         logs.covers = logs.is_expunged
         for module in (two_way, user_comparison):
@@ -58,7 +58,7 @@ class World:
         if self.deletions is None:
             raise UnknownRequest("0.3.0")
         getattr(self.calls, request.name)(*arguments)
-        return self.deletions if request is protocol.DELETIONS else []
+        return {protocol.DELETIONS.name: self.deletions, protocol.CAUGHT.name: None}.get(request.name, [])
 
     def merge(self):
         return two_way.UserMerge(self.job, self.calls.sides, self.calls.forget, lambda _: None).run()
