@@ -1,10 +1,10 @@
 """Takes one of hamail's safeguards away, to show that the histories notice the loss of mail that it prevents."""
 
-from hamail.admin.backup.repository import Repository
-from hamail.admin.far.differences import Deleted
+from hamail.admin.backup.repositories.repository import Repository
+from hamail.admin.far.merging.differences import Deleted
+from hamail.admin.far.merging.user_comparison import UserComparison
 from hamail.admin.far.mirror import user_mirror
 from hamail.admin.far.mirror.deletions import Fates
-from hamail.admin.far.user_comparison import UserComparison
 from hamail.admin.far.user_copies import UserCopies
 from hamail.admin.restore.carry_over import CarryOver
 from hamail.admin.restore.journal import Carried

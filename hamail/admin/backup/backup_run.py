@@ -11,12 +11,12 @@ from msgspec.structs import asdict
 
 from hamail.admin.backup import earlier_counts
 from hamail.admin.backup.choices import choose_group, choose_resource, command_line, open_repository
-from hamail.admin.backup.held_snapshot import held_snapshot
 from hamail.admin.backup.protection import backups_to_protect
-from hamail.admin.backup.repository import Backup, RepositoryError, first_and_more, retry_while_locked
-from hamail.admin.backup.restore_test import RestoreTest
+from hamail.admin.backup.repositories.repository import Backup, RepositoryError, first_and_more, retry_while_locked
 from hamail.admin.backup.run import save_snapshot
+from hamail.admin.backup.snapshots.held_snapshot import held_snapshot
 from hamail.admin.backup.turns import Turn
+from hamail.admin.backup.verification.restore_test import RestoreTest
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.services.backup.settings import BackupRecord, changing_record, load_record

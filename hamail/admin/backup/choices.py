@@ -3,7 +3,7 @@
 import shlex
 from pathlib import Path
 
-from hamail.admin.backup.repository import Repository, read_secret
+from hamail.admin.backup.repositories.repository import Repository, read_secret
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.store import choose_group as choose_group  # noqa: PLC0414 - Backups import it from here.
 from hamail.core.model.cluster_spec import GroupSpec

@@ -4,9 +4,9 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from hamail.admin.backup import restic
 from hamail.admin.backup.choices import open_repository
-from hamail.admin.backup.repository import Repository, read_secret
+from hamail.admin.backup.repositories import restic
+from hamail.admin.backup.repositories.repository import Repository, read_secret
 from hamail.admin.procedure.context import require_root
 from hamail.admin.procedure.runner import errors_as_refusals
 from hamail.services.backup.checks import installed_secrets

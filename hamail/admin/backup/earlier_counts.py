@@ -7,10 +7,10 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.admin.backup.catalogue import Backup
 from hamail.admin.backup.mailboxes import last_manifest
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.repository import Repository, RepositoryError
+from hamail.admin.backup.repositories.catalogue import Backup
+from hamail.admin.backup.repositories.repository import Repository, RepositoryError
 from hamail.admin.mail_store.census import Census, is_mail_file, stored_paths
 from hamail.admin.mail_store.store import Store
 from hamail.services.mail import drops

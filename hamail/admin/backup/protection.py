@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from hamail.admin.backup.catalogue import Backup
+from hamail.admin.backup.repositories.catalogue import Backup
 from hamail.services.mail import drops
 from hamail.services.mail.drops import Drop, Tally
 from hamail.system.text.times import format_time

@@ -6,12 +6,13 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamail.admin.backup import catalogue, turns
-from hamail.admin.backup.catalogue import Backup
+from hamail.admin.backup import turns
 from hamail.admin.backup.choices import choose_group, choose_resource, command_line, open_repository
-from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from hamail.admin.backup.repository import PATHS_AT_ONCE, RepositoryError, first_and_more
+from hamail.admin.backup.repositories import catalogue
+from hamail.admin.backup.repositories.catalogue import Backup
+from hamail.admin.backup.repositories.damage import Damage
+from hamail.admin.backup.repositories.repository import PATHS_AT_ONCE, RepositoryError, first_and_more
 from hamail.admin.backup.salvage.backends import RemovalRefused
 from hamail.admin.backup.salvage.live_files import LiveSearch
 from hamail.admin.backup.salvage.mending import REMAINS, Mending

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import msgspec
 
-from hamail.admin.backup import contents, counted_links, databases, mailboxes, snapshot
-from hamail.admin.backup.catalogue import Counts
+from hamail.admin.backup import contents, databases, mailboxes
 from hamail.admin.backup.coverage import Coverage
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
-from hamail.admin.backup.repository import CACHE, Backup, Repository
+from hamail.admin.backup.repositories.catalogue import Counts
+from hamail.admin.backup.repositories.repository import CACHE, Backup, Repository
+from hamail.admin.backup.snapshots import counted_links, snapshot
 from hamail.admin.mail_store.packages import PACKAGES, installed_packages
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import Dovecot, printable

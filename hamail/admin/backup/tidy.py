@@ -11,10 +11,10 @@ from pathlib import Path
 
 import msgspec
 
-from hamail.admin.backup import scratch
-from hamail.admin.backup.held_space import HeldSpace
-from hamail.admin.backup.snapshot_locks import tidy_idle_folders
+from hamail.admin.backup.snapshots.held_space import HeldSpace
+from hamail.admin.backup.snapshots.snapshot_locks import tidy_idle_folders
 from hamail.admin.mail_store.store import common_lock_of
+from hamail.admin.mailbox import scratch
 from hamail.admin.set_aside import entries
 from hamail.services.backup import activity
 from hamail.system import locks, safe_walk

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from hamail.admin.backup.restic_errors import RepositoryError
-from hamail.admin.backup.snapshot_locks import tidy_idle_folders
+from hamail.admin.backup.repositories.restic_errors import RepositoryError
+from hamail.admin.backup.snapshots.snapshot_locks import tidy_idle_folders
 from hamail.admin.mail_store.store import Progress, Store, backups_holding, run_file, wait_for_lock
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.services.backup import activity

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from hamail.admin.backup.reader_config import ReaderConfig
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, User
+from hamail.admin.mailbox.mail_reader import Mailbox
+from hamail.admin.mailbox.reader_config import ReaderConfig
 
 
 def paths_to_fetch(manifest: Manifest, user: User) -> list[Path]:

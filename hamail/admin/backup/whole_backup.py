@@ -5,7 +5,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
+from hamail.admin.backup.repositories.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
 from hamail.admin.mail_store.room import has_spare_inodes, spare_bytes
 from hamail.admin.mail_store.store import Progress
 from hamail.core.wording.render import format_bytes

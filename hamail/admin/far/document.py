@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from hamail.admin.far.differences import Counts
+from hamail.admin.far.merging.differences import Counts
 from hamail.core.model.jobs import FarFacts
 
 

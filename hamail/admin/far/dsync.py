@@ -12,14 +12,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from hamail.admin.backup import mail_reader
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far import closed_folders
 from hamail.admin.far.link import ssh_command
 from hamail.admin.far.mirror import loss_filter
 from hamail.admin.mail_store.expunges import folder_patterns
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User, mail_places
+from hamail.admin.mailbox import mail_reader
+from hamail.admin.mailbox.mail_reader import Mailbox
 from hamail.admin.ssh.wire import harmless
 from hamail.services.dovecot.settings import CONFIG
 from hamail.system import programs

@@ -1,8 +1,8 @@
 """Takes a far server from one mode to another. The caller has the lock of its state, and may repeat any of this."""
 
-from hamail.admin.far import takeover_marks
 from hamail.admin.far.dumps import Dumps
 from hamail.admin.far.mail_services import MailServices
+from hamail.admin.far.merging import takeover_marks
 from hamail.admin.far.state import FarState, Mode, remove_file
 from hamail.admin.mail_store.store import Progress
 from hamail.services.dovecot.stale_locks import StaleLockSearch

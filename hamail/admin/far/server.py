@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from hamail.admin.far import leave, protocol
 from hamail.admin.far.enrolment import Enrolment
-from hamail.admin.far.merge_session import MergeSession
+from hamail.admin.far.merging.merge_session import MergeSession
 from hamail.admin.far.mirror import inventory
 from hamail.admin.far.readiness import examination
 from hamail.admin.far.receiver import Receiver

@@ -7,9 +7,9 @@ import shlex
 from pathlib import Path
 
 from hamail.admin.backup import databases, whole_backup
-from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, Dump, Manifest
-from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
+from hamail.admin.backup.repositories.repository import ID_CHARACTERS, Backup, Repository, read_secret
+from hamail.admin.backup.setting_up import secret as secret_files
 from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
 from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store import databases as live_databases

@@ -13,17 +13,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from hamail.admin.backup.mail_import import quota_shortage
-from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.mailboxes import live_secrets
-from hamail.admin.backup.maildir_files import MailFile, lacking_files, link_into_mailbox
-from hamail.admin.backup.missing_mail import Comparison, LostMail, MissingMail
-from hamail.admin.backup.public_folders import live_folders, saved_owner
+from hamail.admin.backup.user_restore.public_folders import live_folders, saved_owner
 from hamail.admin.mail_store.census import Census, is_mail_file
 from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.user_list import users_of
 from hamail.admin.mail_store.users import ATTRIBUTES, Dovecot, User, find_user, mail_places, printable, public_folders
+from hamail.admin.mailbox.mail_import import quota_shortage
+from hamail.admin.mailbox.mail_reader import Mail, Mailbox
+from hamail.admin.mailbox.maildir_files import MailFile, lacking_files, link_into_mailbox
+from hamail.admin.mailbox.missing_mail import Comparison, LostMail, MissingMail
 from hamail.admin.restore.adding import add_what_fits
 from hamail.admin.restore.journal import UNPACKED, WORK, Carried, Loss
 from hamail.admin.restore.kept_files import attachment_folders, mail_roots, mailbox_places

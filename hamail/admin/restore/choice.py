@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
 from hamail.admin.backup.protection import WINDOW_MS, describe_pointer, last_before_drop
-from hamail.admin.backup.repository import Backup, Repository, RepositoryError
+from hamail.admin.backup.repositories.repository import Backup, Repository, RepositoryError
 from hamail.admin.mail_store.census import is_mail_file
 from hamail.admin.restore.request import RestoreRequest
 from hamail.services.mail import drops

@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.missing_mail import LostMail
-from hamail.admin.backup.repository import Backup
+from hamail.admin.backup.repositories.repository import Backup
+from hamail.admin.mailbox.missing_mail import LostMail
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.admin.backup.mail_files import is_folder, is_mail_root
 from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.snapshots.mail_files import is_folder, is_mail_root
 from hamail.admin.mail_store.users import ATTACHMENTS, PLACES
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor

@@ -15,14 +15,14 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from hamail.admin.backup.mail_files import ATTACHMENT
-from hamail.admin.backup.mail_reader import PUBLIC, Mail, Mailbox
-from hamail.admin.backup.missing_mail import LostMail
-from hamail.admin.backup.reader_config import ReaderConfig
-from hamail.admin.backup.scratch import scratch_folder
+from hamail.admin.backup.snapshots.mail_files import ATTACHMENT
 from hamail.admin.mail_store.census import is_mail_file
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import PLACES, User, has_dotted_folders
+from hamail.admin.mailbox.mail_reader import PUBLIC, Mail, Mailbox
+from hamail.admin.mailbox.missing_mail import LostMail
+from hamail.admin.mailbox.reader_config import ReaderConfig
+from hamail.admin.mailbox.scratch import scratch_folder
 from hamail.admin.restore.journal import UNPACKED, WORK, Loss
 from hamail.admin.restore.kept_files import link_file
 from hamail.admin.restore.newer_mail import maildir_name

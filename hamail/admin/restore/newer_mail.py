@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from hamail.admin.backup.mail_files import ATTACHMENT
+from hamail.admin.backup.snapshots.mail_files import ATTACHMENT
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 

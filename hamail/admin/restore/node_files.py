@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, Manifest
-from hamail.admin.backup.repository import Backup, Repository
+from hamail.admin.backup.repositories.repository import Backup, Repository
 from hamail.admin.backup.whole_backup import RoomGuard
 
 REPLACED = "replaced"  # This folder has the files and databases that a bare machine had before.

@@ -11,7 +11,7 @@ from hamail.admin.backup import turns, whole_backup
 from hamail.admin.backup.audit import audited
 from hamail.admin.backup.choices import open_repository
 from hamail.admin.backup.manifest import Dump
-from hamail.admin.backup.repository import ID_CHARACTERS, RepositoryError
+from hamail.admin.backup.repositories.repository import ID_CHARACTERS, RepositoryError
 from hamail.admin.backup.whole_backup import RoomGuard
 from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store.store import Store, describe_store, join_store, open_store

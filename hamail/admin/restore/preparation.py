@@ -6,7 +6,7 @@ from pathlib import Path
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.choices import choose_resource, open_repository
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.repository import Backup, RepositoryError
+from hamail.admin.backup.repositories.repository import Backup, RepositoryError
 from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
 from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store import databases, sql_scripts

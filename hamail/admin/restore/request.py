@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.backup.missing_mail import LostMail
-from hamail.admin.backup.repository import Backup
+from hamail.admin.backup.repositories.repository import Backup
+from hamail.admin.mailbox.missing_mail import LostMail
 from hamail.system.errors import SetupError
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from hamail.admin.backup.manifest import DUMPS, FOLDER, TREE
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.repository import Repository
 from hamail.admin.backup.whole_backup import RoomGuard, remove, sync
 from hamail.admin.mail_store.users import User
 from hamail.admin.restore.journal import UNPACKED, WORK, Journal, read_journal

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
-from hamail.admin.backup.mail_reader import is_2_3
+from hamail.admin.mailbox.mail_reader import is_2_3
 
 OWN_KEY = "hamail-set-aside.key"  # The name of that key in an entry's tree.
 

@@ -7,7 +7,7 @@ import string
 from collections.abc import Collection
 from pathlib import Path
 
-from hamail.admin.backup.mail_reader import Mail, Mailbox, queries_for
+from hamail.admin.mailbox.mail_reader import Mail, Mailbox, queries_for
 
 DETAILS = re.compile(r"(?m)^uid=(\d+) date\.received\.unixtime=(\d+) flags=(.*)$")
 PLAIN_GUID = re.compile(rb"[!-9;-~]+")

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.mailboxes import live_secrets
-from hamail.admin.backup.reader_config import ReaderConfig
-from hamail.admin.backup.scratch import handed_over, room_in, scratch_folder, space_for
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import ESCAPE, User
+from hamail.admin.mailbox.mail_reader import Mail, Mailbox
+from hamail.admin.mailbox.reader_config import ReaderConfig
+from hamail.admin.mailbox.scratch import handed_over, room_in, scratch_folder, space_for
 from hamail.admin.set_aside import encryption, entries
 from hamail.admin.set_aside.export import export_folder
 from hamail.admin.set_aside.work_folder import work_folder

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.scratch import room_in
 from hamail.admin.backup.unpacked import Unpacked
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, User, mail_places
+from hamail.admin.mailbox.mail_reader import Mailbox
+from hamail.admin.mailbox.scratch import room_in
 from hamail.admin.set_aside import encryption
 from hamail.admin.set_aside.entries import Entry
 from hamail.admin.set_aside.work_folder import work_folder

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hamail.admin.backup.scratch import ON_STORAGE, PREFIX, private_folder, scratch_places
+from hamail.admin.mailbox.scratch import ON_STORAGE, PREFIX, private_folder, scratch_places
 from hamail.system.errors import SetupError
 
 

@@ -7,7 +7,7 @@ Without an argument, this only completes a sync that a power cut has interrupted
 import sys
 
 from hamail.admin import local_node
-from hamail.admin.backup import handover
+from hamail.admin.backup.setting_up import handover
 from hamail.admin.ssh import single
 from hamail.admin.ssh.peers import require_mail_server
 from hamail.admin.sync import files, peers

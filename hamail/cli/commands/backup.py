@@ -7,9 +7,9 @@ from msgspec import Struct
 
 from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions, RunResult
 from hamail.admin.backup.choices import choose_group, open_repository
-from hamail.admin.backup.held_snapshot import lend_snapshot
-from hamail.admin.backup.repository import Backup
-from hamail.admin.backup.verifier import REPAIR_ADVICE
+from hamail.admin.backup.repositories.repository import Backup
+from hamail.admin.backup.snapshots.held_snapshot import lend_snapshot
+from hamail.admin.backup.verification.verifier import REPAIR_ADVICE
 from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command
 from hamail.cli.backup_options import group_and_repository_options, group_option, progress_line, working_on_store

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from hamail.admin.backup.secret_choice import SetupOptions
-from hamail.admin.backup.setup import BackupSetup, BackupSetupDocument
+from hamail.admin.backup.setting_up.secret_choice import SetupOptions
+from hamail.admin.backup.setting_up.setup import BackupSetup, BackupSetupDocument
 from hamail.admin.procedure.model import Context
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.procedures import dry_run_option, run_procedure, show_plan

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill, RestoreDrillDocument
+from hamail.admin.backup.verification.restore_drill import DrillOptions, RestoreDrill, RestoreDrillDocument
 from hamail.cli.app import App, ExitCode
 from hamail.cli.commands.backup import RunPlanDocument
 from hamail.cli.procedures import run_procedure, show_plan

@@ -8,7 +8,7 @@ import click
 from hamail.admin.far.add import AddFarCopy
 from hamail.admin.far.document import FarDocument
 from hamail.admin.far.leave import LeaveFarCopy
-from hamail.admin.far.merge import MergeFarCopy
+from hamail.admin.far.merging.merge import MergeFarCopy
 from hamail.admin.far.protocol import FarPlan
 from hamail.admin.far.remove import RemoveFarCopy
 from hamail.admin.far.state import FarState

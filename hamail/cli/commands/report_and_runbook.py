@@ -12,7 +12,7 @@ import click
 from msgspec import Struct
 
 from hamail.admin import runbook as admin_runbook
-from hamail.admin.backup.repository import Repository, RepositoryError, read_secret
+from hamail.admin.backup.repositories.repository import Repository, RepositoryError, read_secret
 from hamail.admin.troubleshooting_archive import Redactor, archive_parts, known_secrets, write_archive
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.cli.options import output_option

@@ -8,8 +8,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from hamail.admin.backup.restore_request import Request, RestoreDocument, SeveralDocument
-from hamail.admin.backup.restore_user import RestoreSeveral, RestoreUser
+from hamail.admin.backup.user_restore.restore_request import Request, RestoreDocument, SeveralDocument
+from hamail.admin.backup.user_restore.restore_user import RestoreSeveral, RestoreUser
 from hamail.admin.procedure.model import Context
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_and_repository_options

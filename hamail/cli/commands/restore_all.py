@@ -9,7 +9,7 @@ import click
 from msgspec.structs import replace
 
 from hamail.admin import local_node
-from hamail.admin.backup.repository import ID_CHARACTERS
+from hamail.admin.backup.repositories.repository import ID_CHARACTERS
 from hamail.admin.mail_store.store import choose_group
 from hamail.admin.procedure.model import Context
 from hamail.admin.restore.bare import BareRestore

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.backup import connection
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories import connection
+from hamail.admin.backup.repositories.repository import Repository
 from tests.cluster.backup.restored_pair import Site, check, damage, follow, mails_of, pair, sending
 from tests.cluster.backups import PASSWORD
 from tests.lab.ordinary import until

@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from hamail.admin.backup import restore_user
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.repository import Repository
+from hamail.admin.backup.user_restore import restore_user
 from hamail.admin.mail_store.store import Store
 from hamail.admin.procedure import runner
 from tests.released.releases import WITH_BACKUPS

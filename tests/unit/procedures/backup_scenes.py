@@ -1,11 +1,11 @@
 """Scenes for setting up, making and testing backups, for the restore of one user, and for the restore drill."""
 
-from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions
-from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill
-from hamail.admin.backup.restore_user import Request, RestoreUser
-from hamail.admin.backup.secret_choice import SetupOptions
-from hamail.admin.backup.setup import BackupSetup
+from hamail.admin.backup.setting_up import secret as secret_files
+from hamail.admin.backup.setting_up.secret_choice import SetupOptions
+from hamail.admin.backup.setting_up.setup import BackupSetup
+from hamail.admin.backup.user_restore.restore_user import Request, RestoreUser
+from hamail.admin.backup.verification.restore_drill import DrillOptions, RestoreDrill
 from hamail.admin.storage.accept_drop import AcceptDrop
 from hamail.core.model.group_parts import GroupParts
 from hamail.services.mail import drops

@@ -4,7 +4,7 @@ from hamail.admin.drills.far_takeover import FarDrill
 from hamail.admin.far import link
 from hamail.admin.far.add import AddFarCopy
 from hamail.admin.far.leave import LeaveFarCopy
-from hamail.admin.far.merge import MergeFarCopy
+from hamail.admin.far.merging.merge import MergeFarCopy
 from hamail.admin.far.remove import RemoveFarCopy
 from hamail.admin.far.state import Mode
 from hamail.admin.far.takeover import FarTakeover

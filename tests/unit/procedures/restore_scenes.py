@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import msgspec
 
 from hamail.admin.backup import whole_backup
-from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
-from hamail.admin.backup.repository import Backup, Repository, RepositoryError
+from hamail.admin.backup.repositories.damage import Damage
+from hamail.admin.backup.repositories.repository import Backup, Repository, RepositoryError
 from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store import store as mail_store
 from hamail.admin.mail_store.users import User

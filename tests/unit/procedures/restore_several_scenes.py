@@ -2,7 +2,7 @@
 
 import shutil
 
-from hamail.admin.backup.restore_user import Request, RestoreSeveral
+from hamail.admin.backup.user_restore.restore_user import Request, RestoreSeveral
 from tests.unit.procedures.backup_scenes import BackupScene
 
 

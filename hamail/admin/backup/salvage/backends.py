@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
-from hamail.admin.backup import restic
-from hamail.admin.backup.restic_errors import RepositoryError, without_password
+from hamail.admin.backup.repositories import restic
+from hamail.admin.backup.repositories.restic_errors import RepositoryError, without_password
 from hamail.services.backup.secret_format import ADDRESS, CA
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically

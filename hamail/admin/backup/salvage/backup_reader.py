@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hamail.admin.backup.catalogue import Backup, Catalogue
-from hamail.admin.backup.restic_errors import RepositoryError
+from hamail.admin.backup.repositories.catalogue import Backup, Catalogue
+from hamail.admin.backup.repositories.restic_errors import RepositoryError
 from hamail.admin.backup.salvage.formats import Blob, Node, id_of
 from hamail.admin.backup.salvage.reader import Reader, Span
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from hamail.admin.backup import catalogue
-from hamail.admin.backup.restic_errors import RepositoryError
+from hamail.admin.backup.repositories import catalogue
+from hamail.admin.backup.repositories.restic_errors import RepositoryError
 from hamail.admin.backup.salvage import formats, snapshot_files
 from hamail.admin.backup.salvage.backends import INDEXES, PACKS, SNAPSHOTS
 from hamail.admin.backup.salvage.backup_reader import BackupReader

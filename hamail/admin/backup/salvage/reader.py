@@ -10,7 +10,7 @@ from typing import IO, Any, NamedTuple
 
 import msgspec
 
-from hamail.admin.backup.restic_errors import MAY_BE_DAMAGE, RepositoryError
+from hamail.admin.backup.repositories.restic_errors import MAY_BE_DAMAGE, RepositoryError
 from hamail.admin.backup.salvage import formats, snapshot_files
 from hamail.admin.backup.salvage.backends import Backend
 from hamail.admin.backup.salvage.formats import TREE, Blob, Entry, Index, Node

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from hamail.admin.backup.catalogue import Backup
 from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.repositories.catalogue import Backup
 from hamail.admin.backup.salvage.backup_reader import BackupReader
 
 

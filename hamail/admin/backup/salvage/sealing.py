@@ -10,7 +10,7 @@ from functools import cache
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
-from hamail.admin.backup.restic_errors import RepositoryError
+from hamail.admin.backup.repositories.restic_errors import RepositoryError
 
 BLOCK = 16  # The length of a nonce, of a tag, and of each part of a text that the tag takes as one number.
 OVERHEAD = 2 * BLOCK

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from hamail.admin.backup.catalogue import Backup, Catalogue
-from hamail.admin.backup.damage import Damage
+from hamail.admin.backup.repositories.catalogue import Backup, Catalogue
+from hamail.admin.backup.repositories.damage import Damage
 from hamail.admin.backup.salvage.backup_reader import ROOT, BackupReader
 from hamail.admin.backup.salvage.formats import TREE, Blob, Node
 from hamail.admin.backup.salvage.reader import Reader

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from hamail.admin.backup.restic_errors import RepositoryError
+from hamail.admin.backup.repositories.restic_errors import RepositoryError
 from hamail.admin.backup.salvage import formats
 from hamail.admin.backup.salvage.backends import INDEXES, LOCKS, PACKS, SNAPSHOTS, Backend
 from hamail.admin.backup.salvage.formats import KINDS, Blob, Entry, Index, Pack

@@ -14,9 +14,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamail.admin.backup.mail_reader import Mailbox, queries_for
 from hamail.admin.backup.mailboxes import live_secrets
-from hamail.admin.backup.reader_config import ReaderConfig
 from hamail.admin.far.changes import MDBOX
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror.comparison import Listing, Place, is_marked_damaged
@@ -24,6 +22,8 @@ from hamail.admin.far.mirror.messages import DAMAGED
 from hamail.admin.far.mirror.sides import Sides, in_mailbox
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import ATTRIBUTES, PLACES, User
+from hamail.admin.mailbox.mail_reader import Mailbox, queries_for
+from hamail.admin.mailbox.reader_config import ReaderConfig
 from hamail.admin.set_aside.work_folder import work_folder
 from hamail.services.dovecot.index_files import MAP_INDEX
 from hamail.services.dovecot.uid_reuse_guard import INDEX

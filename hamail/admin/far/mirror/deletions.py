@@ -3,10 +3,10 @@
 from collections import Counter
 from typing import NamedTuple
 
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror.comparison import Folders, can_follow
 from hamail.admin.mail_store.expunges import UNKNOWN_UID, Deletions, read_deletions
+from hamail.admin.mailbox.mail_reader import Mailbox
 
 
 class Fates(NamedTuple):

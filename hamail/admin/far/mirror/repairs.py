@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.admin.backup.mail_reader import Mail, Mailbox, first_error, queries_for
 from hamail.admin.far import changes, dsync, protocol
 from hamail.admin.far.mirror import inventory, scripts
 from hamail.admin.far.mirror.messages import WANTED, Corrections, Folder, Script
 from hamail.admin.far.state import SYNC_DESCRIPTOR, FarState
 from hamail.admin.mail_store.users import KnownUser, find_user
+from hamail.admin.mailbox.mail_reader import Mail, Mailbox, first_error, queries_for
 from hamail.admin.ssh.session import Handler, serve
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.uid_reuse_guard import INDEX, UIDLIST

@@ -4,15 +4,15 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import NamedTuple
 
-from hamail.admin.backup import mail_reader
-from hamail.admin.backup.mail_reader import Mailbox, queries_for
-from hamail.admin.backup.missing_mail import MissingMail
 from hamail.admin.far import protocol
 from hamail.admin.far.dsync import Mail
 from hamail.admin.far.mirror.comparison import Folders
 from hamail.admin.far.mirror.messages import WANTED, Folder
 from hamail.admin.far.mirror.sides import Sides
 from hamail.admin.mail_store.store import Store
+from hamail.admin.mailbox import mail_reader
+from hamail.admin.mailbox.mail_reader import Mailbox, queries_for
+from hamail.admin.mailbox.missing_mail import MissingMail
 from hamail.admin.set_aside.keeping import receiving
 from hamail.system.errors import SetupError
 

@@ -6,11 +6,11 @@ It is an entry of set-aside mail, so it outlasts the copier. The functions raise
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from hamail.admin.backup import mail_reader
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far.mirror.comparison import Listing
 from hamail.admin.far.mirror.sides import Sides, in_mailbox
 from hamail.admin.mail_store.store import Store
+from hamail.admin.mailbox import mail_reader
+from hamail.admin.mailbox.mail_reader import Mailbox
 from hamail.admin.set_aside import entries, reading
 from hamail.admin.set_aside.entries import Entry
 from hamail.admin.set_aside.keeping import keep_mails

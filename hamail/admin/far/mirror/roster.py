@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from hamail.admin.far import changes
-from hamail.admin.far.mailbox_merge import find_new_user
+from hamail.admin.far.merging.mailbox_merge import find_new_user
 from hamail.admin.mail_store.census import Census
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import Dovecot, User, mail_places, printable, public_folders

@@ -7,12 +7,12 @@ from itertools import pairwise
 import msgspec
 from msgspec.structs import replace
 
-from hamail.admin.backup import mail_reader
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.far import closed_folders, dsync, protocol
 from hamail.admin.far.dsync import Mail, UserSync
 from hamail.admin.far.mirror.comparison import Folders, Listing, Place
 from hamail.admin.far.mirror.messages import Folder
+from hamail.admin.mailbox import mail_reader
+from hamail.admin.mailbox.mail_reader import Mailbox
 from hamail.admin.ssh.session import Arguments, Request, Result, Session
 from hamail.system import programs
 from hamail.system.programs import ProgramError

@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.repository import Repository
 from hamail.admin.mail_store.store import Store
 from hamail.config.cluster import parse_cluster
 from tests.unit.admin.backup.room import CLUSTER, MOUNT, Room, back_up, inside

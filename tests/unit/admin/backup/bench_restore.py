@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from hamail.admin.backup import restic
+from hamail.admin.backup.repositories import restic
 from hamail.admin.procedure import runner
 from tests.unit.admin.backup.room import FOLDERS, PASSWORD, WORK, Room, back_up, inside, weaken_key
 from tests.unit.admin.backup.test_restore_user import details, expunge, new_procedure, restore, save

@@ -5,10 +5,10 @@ import os
 import re
 from pathlib import Path
 
-from hamail.admin.backup import mail_reader, reader_config
-from hamail.admin.backup.mail_reader import Mail, Mailbox
-from hamail.admin.backup.reader_config import OUTBOX
 from hamail.admin.mail_store import user_list, users
+from hamail.admin.mailbox import mail_reader, reader_config
+from hamail.admin.mailbox.mail_reader import Mail, Mailbox
+from hamail.admin.mailbox.reader_config import OUTBOX
 from hamail.services.dovecot.mailbox_paths import UserListing
 from hamail.services.dovecot.settings import ConfigBlock
 from hamail.system.programs import ProgramError, Result

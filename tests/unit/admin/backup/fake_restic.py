@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from hamail.admin.backup import restic
-from hamail.admin.backup.restic_errors import Outcome
+from hamail.admin.backup.repositories import restic
+from hamail.admin.backup.repositories.restic_errors import Outcome
 from tests.unit.procedures.kit import kill_point
 
 FULL = "Fatal: no space left on device"

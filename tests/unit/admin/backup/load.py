@@ -15,8 +15,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
-from hamail.admin.backup import snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
+from hamail.admin.backup.snapshots import snapshot
 from tests.unit.admin.backup.room import FORMS, MOUNT, WORK, Room, back_up, inside, tokens_in
 from tests.unit.services.support import sh
 

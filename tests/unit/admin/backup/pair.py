@@ -9,11 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin import local_node
-from hamail.admin.backup import choices, contents, handover, link_tree, scratch, snapshot
-from hamail.admin.backup import secret as secret_files
+from hamail.admin.backup import choices, contents
 from hamail.admin.backup.backup_run import BackupRun, BackupTest, RunOptions
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.repository import Repository
+from hamail.admin.backup.setting_up import handover
+from hamail.admin.backup.setting_up import secret as secret_files
+from hamail.admin.backup.snapshots import link_tree, snapshot
 from hamail.admin.mail_store import databases, served, store
+from hamail.admin.mailbox import scratch
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.admin.procedure.model import Context

@@ -7,11 +7,11 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from hamail.admin.backup import restic
-from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.manifest import FOLDER, TREE
 from hamail.admin.backup.repair import BackupRepair, RepairOptions
-from hamail.admin.backup.repository import Backup, Repository
+from hamail.admin.backup.repositories import restic
+from hamail.admin.backup.repositories.repository import Backup, Repository
+from hamail.admin.backup.setting_up import secret as secret_files
 from hamail.system.programs import SYSTEM_PATH
 from tests.unit.admin.backup.pair import Pair
 from tests.unit.admin.backup.room import suite_layers, weaken_key

@@ -42,7 +42,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
 from hamail.admin.backup import run
-from hamail.admin.backup.repository import Backup, Repository
+from hamail.admin.backup.repositories.repository import Backup, Repository
 from hamail.admin.mail_store.store import Store
 from hamail.admin.procedure.model import Context
 from hamail.config.cluster import parse_cluster

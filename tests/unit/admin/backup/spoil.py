@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from hamail.admin.backup.repository import Backup, Repository
+from hamail.admin.backup.repositories.repository import Backup, Repository
 from hamail.admin.backup.salvage.backup_reader import BackupReader
 from hamail.admin.backup.salvage.formats import TREE, Blob
 

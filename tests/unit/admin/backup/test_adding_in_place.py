@@ -7,12 +7,12 @@ from unittest.mock import patch
 
 import pytest
 
-from hamail.admin.backup import missing_mail
-from hamail.admin.backup.mail_reader import Mailbox
-from hamail.admin.backup.missing_mail import MissingMail, unchanged_mails
-from hamail.admin.backup.scratch import scratch_folder
 from hamail.admin.backup.unpacked import Unpacked, paths_to_fetch
 from hamail.admin.mail_store.users import find_user
+from hamail.admin.mailbox import missing_mail
+from hamail.admin.mailbox.mail_reader import Mailbox
+from hamail.admin.mailbox.missing_mail import MissingMail, unchanged_mails
+from hamail.admin.mailbox.scratch import scratch_folder
 from tests.unit.admin.backup.room import CONFIG, Room, inside, is_2_4, quiet
 from tests.unit.admin.backup.test_restore_user import ODD, back_up_room, details, expunge, save, save_home
 

@@ -6,9 +6,10 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup import backup_run, choices, contents, databases, held_snapshot, run, turns
+from hamail.admin.backup import backup_run, choices, contents, databases, run, turns
 from hamail.admin.backup.backup_run import DAY_S, HOUR_S
 from hamail.admin.backup.manifest import FOLDER
+from hamail.admin.backup.snapshots import held_snapshot
 from hamail.admin.mail_store import store
 from hamail.admin.procedure import runner
 from hamail.core.model.cluster_spec import ResourceSpec

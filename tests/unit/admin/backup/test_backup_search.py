@@ -7,12 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import backup_files, mailbox_restore
-from hamail.admin.backup.backup_files import File
-from hamail.admin.backup.belongings import Standing
-from hamail.admin.backup.empty_folders import with_empty_folders
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.restore_user import Request, RestoreSeveral
+from hamail.admin.backup.repositories.empty_folders import with_empty_folders
+from hamail.admin.backup.user_restore import backup_files, mailbox_restore
+from hamail.admin.backup.user_restore.backup_files import File
+from hamail.admin.backup.user_restore.belongings import Standing
+from hamail.admin.backup.user_restore.restore_user import Request, RestoreSeveral
 from hamail.admin.set_aside.entries import begin_tree
 from tests.unit.admin.backup.fake_dovecot import folder_path
 from tests.unit.admin.backup.pair import REFUSED, exit_code, failure_of

@@ -10,7 +10,7 @@ import pytest
 
 from hamail.admin.backup.manifest import FOLDER, MANIFEST
 from hamail.admin.backup.repair import APPEND_ONLY, NOT_OURS
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.repository import Repository
 from hamail.admin.backup.salvage.mending import Mending
 from hamail.admin.backup.salvage.reader import Reader
 from tests.lab.rest_server import Server

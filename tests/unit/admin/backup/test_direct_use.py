@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from hamail.admin.backup import direct_use
-from hamail.admin.backup import secret as secret_files
+from hamail.admin.backup.setting_up import secret as secret_files
 from hamail.cli.app import App
 from hamail.cli.commands.backup_repair import restic
 

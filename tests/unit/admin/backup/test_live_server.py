@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from hamail.admin.backup import run, tidy, turns
-from hamail.admin.backup.held_snapshot import held_snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.repository import Repository
+from hamail.admin.backup.snapshots.held_snapshot import held_snapshot
 from hamail.admin.backup.turns import Turn
 from hamail.admin.mail_store import store
 from hamail.admin.procedure.exit_codes import CommandFailed

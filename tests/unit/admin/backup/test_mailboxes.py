@@ -5,7 +5,8 @@ import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
-from hamail.admin.backup import restore_drill, run
+from hamail.admin.backup import run
+from hamail.admin.backup.verification import restore_drill
 from hamail.admin.procedure import runner
 from tests.unit.admin.backup.room import (
     CONFIG,

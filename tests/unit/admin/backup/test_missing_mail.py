@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import mail_import, missing_mail, scratch
-from hamail.admin.backup.folder_names import FolderNames
-from hamail.admin.backup.missing_mail import MissingMail
-from hamail.admin.backup.restore_user import Request, RestoreUser
+from hamail.admin.backup.user_restore.restore_user import Request, RestoreUser
+from hamail.admin.mailbox import mail_import, missing_mail, scratch
+from hamail.admin.mailbox.folder_names import FolderNames
+from hamail.admin.mailbox.missing_mail import MissingMail
 from hamail.system import locks
 from tests.unit.admin.backup.fake_dovecot import UNREADABLE, folder_path, mails_in
 from tests.unit.admin.backup.pair import FAILED, REFUSED, exit_code, failure_of

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import near_misses
-from hamail.admin.backup.near_misses import similar_folders, similar_users
+from hamail.admin.backup.user_restore import near_misses
+from hamail.admin.backup.user_restore.near_misses import similar_folders, similar_users
 
 ALICE = "alice@example.test"
 USERS = [ALICE, "bob@example.test", "bob@other.test", "carol"]

@@ -1,7 +1,7 @@
 """No backup holds a repository's secret."""
 
 from hamail.admin.backup import private_files
-from hamail.admin.backup import secret as secret_files
+from hamail.admin.backup.setting_up import secret as secret_files
 from tests.unit.admin.backup.pair import SECRET
 
 

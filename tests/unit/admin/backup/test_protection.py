@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from hamail.admin.backup import earlier_counts
-from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.manifest import FOLDER, MANIFEST
 from hamail.admin.backup.protection import last_before_drop
+from hamail.admin.backup.setting_up import secret as secret_files
 from hamail.admin.storage.accept_drop import AcceptDrop
 from hamail.core.model.jobs import BackupFacts
 from hamail.services.backup import agent

@@ -7,9 +7,9 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup import mail_reader, reader_config, scratch
-from hamail.admin.backup.mail_reader import Mail, Mailbox, digest_of
 from hamail.admin.mail_store.users import User
+from hamail.admin.mailbox import mail_reader, reader_config, scratch
+from hamail.admin.mailbox.mail_reader import Mail, Mailbox, digest_of
 from hamail.system import programs
 from hamail.system.errors import SetupError
 from tests.unit.admin.backup.room import quiet

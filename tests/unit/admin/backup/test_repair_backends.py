@@ -8,8 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.repair import APPEND_ONLY
+from hamail.admin.backup.setting_up import secret as secret_files
 from tests.unit.admin.backup.real_restic import RealPair
 from tests.unit.services.support import sh, until
 

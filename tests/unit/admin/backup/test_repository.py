@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.backup import connection
-from hamail.admin.backup import repository as module
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest
-from hamail.admin.backup.repository import Backup, Repository, RepositoryError
+from hamail.admin.backup.repositories import connection
+from hamail.admin.backup.repositories import repository as module
+from hamail.admin.backup.repositories.repository import Backup, Repository, RepositoryError
 from hamail.system.errors import SetupError
 from tests.lab.rest_server import Server
 from tests.unit.admin.backup.room import weaken_key

@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import cache, restic
-from hamail.admin.backup import repository as module
-from hamail.admin.backup.catalogue import Counts
-from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.manifest import FOLDER, MANIFEST, TREE, Manifest
-from hamail.admin.backup.repository import Repository, read_secret
-from hamail.admin.backup.restic_errors import Outcome, explain
+from hamail.admin.backup.repositories import cache, restic
+from hamail.admin.backup.repositories import repository as module
+from hamail.admin.backup.repositories.catalogue import Counts
+from hamail.admin.backup.repositories.damage import Damage
+from hamail.admin.backup.repositories.repository import Repository, read_secret
+from hamail.admin.backup.repositories.restic_errors import Outcome, explain
 from hamail.system.errors import HamailError
 from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.pair import REFUSED, exit_code, failure_of

@@ -10,9 +10,9 @@ from unittest.mock import patch
 
 import pytest
 
-from hamail.admin.backup import restic
-from hamail.admin.backup.mail_reader import Mailbox
+from hamail.admin.backup.repositories import restic
 from hamail.admin.mail_store.users import find_user
+from hamail.admin.mailbox.mail_reader import Mailbox
 from hamail.admin.procedure import runner
 from hamail.admin.set_aside.keeping import keep_mails
 from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, Room, inside, is_2_4, mail, quiet

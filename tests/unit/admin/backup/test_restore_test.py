@@ -9,9 +9,10 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from hamail.admin.backup import restore_test, run
+from hamail.admin.backup import run
 from hamail.admin.backup.manifest import DUMPS, FOLDER, MANIFEST, TREE, Dump
-from hamail.admin.backup.repository import CACHE, Repository, RepositoryError
+from hamail.admin.backup.repositories.repository import CACHE, Repository, RepositoryError
+from hamail.admin.backup.verification import restore_test
 from hamail.services.backup.settings import BackupRecord
 from tests.unit.admin.backup.room import FORMS, MOUNT, USERS, WORK, Room, inside, quiet
 from tests.unit.admin.backup.test_restore_user import encrypted_room

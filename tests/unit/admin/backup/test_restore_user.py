@@ -10,9 +10,10 @@ from unittest.mock import patch
 
 import pytest
 
-from hamail.admin.backup import missing_mail, restore_user, scratch
-from hamail.admin.backup.missing_mail import MissingMail
-from hamail.admin.backup.restore_user import Request, RestoreUser
+from hamail.admin.backup.user_restore import restore_user
+from hamail.admin.backup.user_restore.restore_user import Request, RestoreUser
+from hamail.admin.mailbox import missing_mail, scratch
+from hamail.admin.mailbox.missing_mail import MissingMail
 from hamail.admin.procedure import runner
 from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.backup.room import (

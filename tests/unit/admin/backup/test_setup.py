@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup import secret as secret_files
+from hamail.admin.backup.setting_up import secret as secret_files
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.services.backup import checks
 from hamail.services.backup.secret_format import digest_of

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail.admin.backup import access, handover
-from hamail.admin.backup import secret as secret_files
-from hamail.admin.backup.handover import HANDOVER, Handover
-from hamail.admin.backup.secret_choice import SetupOptions
-from hamail.admin.backup.setup import BackupSetup
+from hamail.admin.backup.setting_up import access, handover
+from hamail.admin.backup.setting_up import secret as secret_files
+from hamail.admin.backup.setting_up.handover import HANDOVER, Handover
+from hamail.admin.backup.setting_up.secret_choice import SetupOptions
+from hamail.admin.backup.setting_up.setup import BackupSetup
 from hamail.admin.ssh import keys, peers
 from hamail.core.model.group_parts import GroupParts
 from hamail.system.errors import SetupError

@@ -16,11 +16,11 @@ import pytest
 from click.testing import CliRunner
 
 from hamail.admin import local_node
-from hamail.admin.backup import handover
-from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.repository import Repository
-from hamail.admin.backup.setup import BackupSetup
+from hamail.admin.backup.repositories.repository import Repository
+from hamail.admin.backup.setting_up import handover
+from hamail.admin.backup.setting_up import secret as secret_files
+from hamail.admin.backup.setting_up.setup import BackupSetup
 from hamail.admin.configuration import Configuration
 from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.admin.troubleshooting_archive import known_secrets

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.sieve_scripts import LostScripts, ScriptPlaces
 from hamail.admin.backup.unpacked import Unpacked
+from hamail.admin.backup.user_restore.sieve_scripts import LostScripts, ScriptPlaces
 
 
 class Home:

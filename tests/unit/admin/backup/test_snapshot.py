@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from hamail.admin.backup import link_tree, mail_files, snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
+from hamail.admin.backup.snapshots import link_tree, mail_files, snapshot
 from hamail.admin.mail_store.users import ATTACHMENTS, User
 from hamail.admin.setup.migration.folder_copier import FolderCopier
 from hamail.services.dovecot.stale_locks import StaleLockSearch

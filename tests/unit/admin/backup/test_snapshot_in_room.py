@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from hamail.admin.backup import snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
+from hamail.admin.backup.snapshots import snapshot
 from tests.unit.admin.backup import load
 from tests.unit.admin.backup.room import FORMS, MOUNT, inside, quiet
 from tests.unit.services.support import sh

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.backup import held_snapshot, held_space, run, scratch, snapshot_locks, tidy
+from hamail.admin.backup import run, tidy
 from hamail.admin.backup.manifest import FOLDER, TREE
+from hamail.admin.backup.snapshots import held_snapshot, held_space, snapshot_locks
 from hamail.admin.backup.turns import Turn
 from hamail.admin.mail_store import store
+from hamail.admin.mailbox import scratch
 from hamail.admin.set_aside import entries
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
@@ -27,7 +29,7 @@ FULL = FreeSpace(free_bytes=0, all_bytes=10**9, free_inodes=10**6, all_inodes=10
 KILLED_RESTORE = """
 import os, sys
 from pathlib import Path
-from hamail.admin.backup import scratch
+from hamail.admin.mailbox import scratch
 with scratch.private_folder(Path(sys.argv[1]), scratch.PREFIX) as folder:
     (folder / "mail").write_text("decrypted")
     os.killpg(0, 9)

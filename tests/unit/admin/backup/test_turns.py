@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from hamail.admin.backup import held_snapshot as held
 from hamail.admin.backup import turns
-from hamail.admin.backup.restic_errors import RepositoryError
+from hamail.admin.backup.repositories.restic_errors import RepositoryError
+from hamail.admin.backup.snapshots import held_snapshot as held
 from hamail.admin.backup.turns import Turn
 from hamail.admin.mail_store import store
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
@@ -164,7 +164,7 @@ def test_another_tool_saves_the_rest_if_a_file_cannot_be_copied(mail, tmp_path, 
         raise OSError(5, "broken")
 
     (mail.mounts[0] / "index").touch()
-    monkeypatch.setattr("hamail.admin.backup.link_tree.LinkTree._copy", fail)
+    monkeypatch.setattr("hamail.admin.backup.snapshots.link_tree.LinkTree._copy", fail)
     with pytest.raises(CommandFailed) as failure:
         held.lend_snapshot(mail, ["touch", str(tmp_path / "ran")], quiet, quiet)
     assert failure.value.code == ExitCode.FAILED and (tmp_path / "ran").exists()

@@ -9,11 +9,14 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.backup import databases, restore_drill, restore_test, scratch, snapshot
-from hamail.admin.backup.damage import Damage
+from hamail.admin.backup import databases
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Dump
-from hamail.admin.backup.repository import Repository
-from hamail.admin.backup.restore_drill import DrillOptions, RestoreDrill
+from hamail.admin.backup.repositories.damage import Damage
+from hamail.admin.backup.repositories.repository import Repository
+from hamail.admin.backup.snapshots import snapshot
+from hamail.admin.backup.verification import restore_drill, restore_test
+from hamail.admin.backup.verification.restore_drill import DrillOptions, RestoreDrill
+from hamail.admin.mailbox import scratch
 from hamail.admin.storage.accept_drop import AcceptDrop
 from tests.unit.admin.backup import fake_restic
 from tests.unit.admin.backup.fake_dovecot import UNREADABLE

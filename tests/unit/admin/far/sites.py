@@ -21,20 +21,17 @@ from hamail.admin.far import (
     enrolment,
     link,
     mail_services,
-    mailbox_merge,
-    merge,
     names,
     plan,
     protocol,
-    queue_transfer,
     recovery,
     remove,
     server,
     takeover_test,
-    two_way,
 )
-from hamail.admin.far.differences import Counts
-from hamail.admin.far.merge_session import MergeSession
+from hamail.admin.far.merging import mailbox_merge, merge, queue_transfer, two_way
+from hamail.admin.far.merging.differences import Counts
+from hamail.admin.far.merging.merge_session import MergeSession
 from hamail.admin.far.readiness import examination, expectation, reach
 from hamail.admin.far.readiness.messages import Expectation, Readiness
 from hamail.admin.far.readiness.regular import RegularTest

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail.admin.backup import mail_reader
-from hamail.admin.far import doubles
-from hamail.admin.far.differences import Counts, Deleted, Listing, decide
-from hamail.admin.far.merge_notes import Origins
+from hamail.admin.far.merging import doubles
+from hamail.admin.far.merging.differences import Counts, Deleted, Listing, decide
+from hamail.admin.far.merging.merge_notes import Origins
 from hamail.admin.far.protocol import MailId
+from hamail.admin.mailbox import mail_reader
 
 FOLDERS = {"INBOX": "i", "Trash": "t"}
 

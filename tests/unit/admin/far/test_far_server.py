@@ -12,19 +12,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import (
-    accounts,
-    dumps,
-    enrolment,
-    far_files,
-    link,
-    merge_session,
-    plan,
-    protocol,
-    recovery,
-    server,
-)
+from hamail.admin.far import accounts, dumps, enrolment, far_files, link, plan, protocol, recovery, server
 from hamail.admin.far.leave import LeaveFarCopy
+from hamail.admin.far.merging import merge_session
 from hamail.admin.far.protocol import StoreRecord
 from hamail.admin.far.remove import RemoveFarCopy
 from hamail.admin.far.state import FarState, Mode

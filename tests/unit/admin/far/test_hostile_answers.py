@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import dsync, link, mailbox_merge, protocol, queue_files, queue_transfer
+from hamail.admin.far import dsync, link, protocol
+from hamail.admin.far.merging import mailbox_merge, queue_files, queue_transfer
 from hamail.admin.far.protocol import FileDigests, SurveyedUser
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.ssh.session import Session

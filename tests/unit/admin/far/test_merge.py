@@ -7,21 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.far import (
-    changes,
-    dsync,
-    link,
-    mailbox_merge,
-    merge_notes,
-    protocol,
-    recovery,
-    restores,
-    takeover_marks,
-    two_way,
-)
-from hamail.admin.far.differences import Counts
-from hamail.admin.far.heartbeat import SharedSession
-from hamail.admin.far.merge import MergeFarCopy
+from hamail.admin.far import changes, dsync, link, protocol, recovery, restores
+from hamail.admin.far.merging import mailbox_merge, merge_notes, takeover_marks, two_way
+from hamail.admin.far.merging.differences import Counts
+from hamail.admin.far.merging.heartbeat import SharedSession
+from hamail.admin.far.merging.merge import MergeFarCopy
 from hamail.admin.far.protocol import FarDeletions
 from hamail.admin.far.state import FarState, Mode
 from hamail.admin.far.unmerged import unmerged_users

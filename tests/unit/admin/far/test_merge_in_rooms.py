@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from hamail.admin.far import two_way
+from hamail.admin.far.merging import two_way
 from hamail.admin.far.unmerged import unmerged_users
 from hamail.admin.set_aside.entries import list_entries
 from hamail.admin.set_aside.reading import open_mailbox

@@ -4,9 +4,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.backup import mail_reader
-from hamail.admin.far import dsync, far_mail, protocol, safety_net, two_way, user_comparison
+from hamail.admin.far import dsync, protocol
+from hamail.admin.far.merging import far_mail, safety_net, two_way, user_comparison
 from hamail.admin.far.protocol import FarDeletions, MailId
+from hamail.admin.mailbox import mail_reader
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.system.errors import HamailError
 from tests.unit.admin.far.sites import user_at

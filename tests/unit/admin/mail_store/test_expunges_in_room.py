@@ -2,9 +2,9 @@
 
 import pytest
 
-from hamail.admin.backup.mail_reader import Mailbox
 from hamail.admin.mail_store.expunges import mark_logs, read_deletions
 from hamail.admin.mail_store.users import find_user
+from hamail.admin.mailbox.mail_reader import Mailbox
 from tests.unit.admin.backup.room import CONFIG, MOUNT, Room, inside, quiet, tokens_in
 
 

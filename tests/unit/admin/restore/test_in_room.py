@@ -12,8 +12,8 @@ import pytest
 
 from hamail.admin.backup import whole_backup
 from hamail.admin.backup.manifest import FOLDER, TREE
-from hamail.admin.backup.missing_mail import MissingMail
 from hamail.admin.mail_store.room import spare_bytes
+from hamail.admin.mailbox.missing_mail import MissingMail
 from hamail.admin.restore import pair
 from hamail.admin.set_aside import entries
 from hamail.services.backup.settings import load_record

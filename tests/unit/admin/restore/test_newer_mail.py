@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from hamail.admin.backup.mail_reader import Mail
+from hamail.admin.mailbox.mail_reader import Mail
 from hamail.admin.restore.carry_over import pair_by_guid
 from hamail.admin.restore.newer_mail import SavedFiles, files_below
 

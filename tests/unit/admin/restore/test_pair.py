@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.backup import whole_backup
-from hamail.admin.backup.repository import RepositoryError
+from hamail.admin.backup.repositories.repository import RepositoryError
 from hamail.admin.mail_store import databases
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of

@@ -11,7 +11,7 @@ import pytest
 
 from hamail.admin.backup import databases, whole_backup
 from hamail.admin.backup.manifest import TREE, Dump, Manifest
-from hamail.admin.backup.repository import Backup, RepositoryError
+from hamail.admin.backup.repositories.repository import Backup, RepositoryError
 from hamail.admin.backup.whole_backup import RoomGuard
 from hamail.admin.mail_store import room, sql_scripts
 from hamail.admin.mail_store.users import User

@@ -1,7 +1,7 @@
 """The questions of backups and restores."""
 
-from hamail.admin.backup.missing_mail import MissingMail
-from hamail.admin.backup.setup import BackupSetup
+from hamail.admin.backup.setting_up.setup import BackupSetup
+from hamail.admin.mailbox.missing_mail import MissingMail
 from hamail.admin.procedure.model import Context
 from hamail.cli import procedures
 from tests.unit.admin.backup.pair import ADDRESS, Pair

@@ -2,7 +2,7 @@
 
 from hamail.admin.drills.far_takeover import FarDrill
 from hamail.admin.far import leave, link, modes
-from hamail.admin.far.mailbox_merge import MailboxMerge
+from hamail.admin.far.merging.mailbox_merge import MailboxMerge
 from hamail.admin.far.remove import RemoveFarCopy
 from hamail.admin.far.takeover import FarTakeover
 from hamail.admin.procedure.model import Context

@@ -3,9 +3,9 @@
 from contextlib import nullcontext
 from unittest.mock import Mock
 
-from hamail.admin.backup.damage import Damage
 from hamail.admin.backup.repair import BackupRepair
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repositories.damage import Damage
+from hamail.admin.backup.repositories.repository import Repository
 from tests.unit.cli.confirmations.backups import on_a_pair
 
 

@@ -1,0 +1,1 @@
+"""A restic repository, and what its snapshots mean as backups."""

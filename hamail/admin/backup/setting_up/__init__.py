@@ -1,0 +1,1 @@
+"""`hamailctl backup setup`, and a repository's secret."""

@@ -1,0 +1,1 @@
+"""`hamailctl restore USER`, which adds the mail that mailboxes have lost."""

@@ -1,0 +1,170 @@
+"""Compares one live mailbox with the backups and the set-aside mail that a restore has chosen."""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from hamail.admin.backup.mailboxes import live_secrets
+from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.repositories.catalogue import Backup
+from hamail.admin.backup.repositories.repository import RepositoryError
+from hamail.admin.backup.user_restore.backup_search import BackupSearch
+from hamail.admin.backup.user_restore.public_folders import saved_owner
+from hamail.admin.backup.user_restore.restore_sources import Sources, origin_of
+from hamail.admin.backup.user_restore.saved_mail import Layout, SavedMail
+from hamail.admin.backup.user_restore.selection import Selection
+from hamail.admin.mail_store.users import User
+from hamail.admin.mailbox.mail_reader import PUBLIC, Mail
+from hamail.admin.mailbox.missing_mail import Comparison, MissingMail
+from hamail.admin.set_aside import reading
+from hamail.admin.set_aside.entries import Entry
+from hamail.system.errors import HamailError
+
+
+class Owner(NamedTuple):
+    """The user or the public namespace whose mail is wanted."""
+
+    name: str
+    user: User | None  # How the mail is stored today. This is None for a user who has been deleted.
+    script_paths: Sequence[Path] = ()
+
+    @property
+    def is_public(self) -> bool:
+        return self.user is not None and PUBLIC in self.user.settings
+
+    def in_manifest(self, manifest: Manifest) -> User | None:
+        """If the user database could not be listed, a backup has the mail of users whom its manifest lacks."""
+        if self.name in manifest.public:
+            return saved_owner(manifest.public[self.name])
+        return manifest.users.get(self.name, self.user)
+
+
+class Found(NamedTuple):
+    saved: SavedMail
+    comparison: Comparison
+    whole: Callable[[], SavedMail]  # This opens the same mailbox with all its folders, if `saved` has only a part.
+
+
+class MailFinder:
+    """`found` has what is worth adding to `mail`, the newest first. It stays open until `resources` is closed."""
+
+    def __init__(
+        self, sources: Sources, owner: Owner, selection: Selection, mail: MissingMail, resources: ExitStack
+    ) -> None:
+        self.found: list[Found] = []
+        self.folder_names: set[str] = set()  # All saved folders that have been seen, whether they were chosen or not.
+        self.former_folders: dict[bytes, str] = {}  # For the GUIDs that a search has seen, their last chosen folder.
+        self.problems: list[str] = []  # One for each backup or entry that could not be read.
+        self._sources = sources
+        self._owner = owner
+        self._selection = selection
+        self._mail = mail
+        self._resources = resources
+        self._progress = mail.live.progress
+        self._entries: list[Entry] = []
+
+    def find(self) -> None:
+        """Raises HamailError."""
+        sources = self._sources
+        self._entries = list(sources.entries)
+        if sources.is_search:
+            self.search(sources.backups, with_whole_newest=True)
+        elif sources.backups:
+            self._compare_backup(sources.backups[0])
+        self._compare_entries(after_ms=0)
+
+    def search(self, backups: Sequence[Backup], *, with_whole_newest: bool) -> None:
+        if not backups:
+            return
+        self._mail.live_copies()
+        for search in self._searches(backups):
+            for finding in search.findings(with_whole_newest=with_whole_newest):
+                self._compare_entries(after_ms=finding.saved.origin.at_ms)
+                outline = None if finding.saved.mailbox.has_real_uids else search.open_outline
+                self._compare(finding.saved, finding.mails, outline and partial(outline, finding.saved.origin))
+            self.folder_names |= search.folder_names
+            self.former_folders = search.former_folders | self.former_folders
+            with_whole_newest = False
+
+    def _searches(self, backups: Sequence[Backup]) -> Iterator[BackupSearch]:
+        """Older backups may have the mailbox in another place. Their manifests are read only if it is not found."""
+        tried: list[list[str]] = []
+        while backups:
+            layout = next((layout for layout in self._layouts(backups) if layout.user.paths not in tried), None)
+            if layout is None:
+                return
+            tried.append(layout.user.paths)
+            search = BackupSearch(self._sources.repository, layout, self._selection, self._mail.live_guids.values())
+            backups = search.look_through(backups, self._sources.store.mounts)
+            yield search
+
+    def _layouts(self, backups: Sequence[Backup]) -> Iterator[Layout]:
+        for manifest in self._sources.sample_manifests(backups):
+            user = self._owner.in_manifest(manifest)
+            if user is not None:
+                yield self._layout(user, manifest)
+        if self._owner.user is not None:
+            yield self._layout(self._owner.user, Manifest.of(self._sources.store))
+
+    def _layout(self, user: User, manifest: Manifest) -> Layout:
+        owner = self._owner
+        secrets = live_secrets(self._sources.store, owner.name)
+        return Layout(owner.name, user, manifest, secrets, owner.script_paths, self._progress, self._resources)
+
+    def _compare_backup(self, backup: Backup) -> None:
+        repository = self._sources.repository
+        try:
+            manifest = self._sources.manifest(backup)
+        except RepositoryError as error:
+            if error.kind != "damaged" or self._owner.user is None:
+                raise
+            manifest = Manifest.of(self._sources.store)  # The mail is most probably where it is today.
+        user = self._owner.in_manifest(manifest)
+        if user is None:
+            return
+        layout = self._layout(user, manifest)
+        sizes = repository.files(backup, layout.paths).values()
+        if not sizes and not repository.has_met_damage:
+            return
+        scratch = layout.scratch(self._sources.store.mounts, sizes)
+        saved = layout.open(backup, scratch, partial(repository.restore, backup, layout.paths))
+        self._compare(saved, saved.guids)
+
+    def _compare_entries(self, after_ms: int) -> None:
+        owner = self._owner
+        while self._entries and self._entries[0].time_ms > after_ms:
+            entry = self._entries.pop(0)
+            if not reading.has_mail_of(self._sources.store, entry, owner.name, owner.user):
+                continue
+            try:
+                saved = self._open_entry(entry)
+            except (HamailError, OSError) as error:
+                self.problems.append(f"{origin_of(entry)} cannot be read: {error}")
+                continue
+            self._compare(saved, saved.guids)
+
+    def _open_entry(self, entry: Entry) -> SavedMail:
+        store = self._sources.store
+        name = self._owner.name
+        resources = self._resources.enter_context(ExitStack())
+        if not entry.is_tree:
+            mailbox = resources.enter_context(reading.open_mailbox(store, entry, name, self._progress))
+            return SavedMail(origin_of(entry), mailbox, resources)
+        user = self._owner.user if self._owner.is_public else entry.users.get(name, self._owner.user)
+        assert user is not None
+        unpacked = resources.enter_context(reading.unpack(store, entry, [user], self._progress))
+        mailbox = resources.enter_context(unpacked.mailbox(name, user, live_secrets(store, name)))
+        return SavedMail(origin_of(entry), mailbox, resources, unpacked)
+
+    def _compare(self, saved: SavedMail, mails: Collection[Mail], whole: Callable[[], SavedMail] | None = None) -> None:
+        self._progress(f"Reading the saved mail of {self._owner.name}")
+        self.folder_names.update(mail.folder for mail in saved.guids)
+        guids = {mail: saved.guids[mail] for mail in mails}
+        comparison = self._mail.compare(saved.mailbox, self._selection.wanted(saved.mailbox, guids), guids=guids)
+        comparison.listing_error = saved.listing_error
+        if self.found and not (comparison.absent or saved.lost_files or saved.listing_error):
+            saved.resources.close()
+        else:
+            self.found.append(Found(saved, comparison, whole or (lambda: saved)))

@@ -1,0 +1,1 @@
+"""The daily restore test and the restore drill."""

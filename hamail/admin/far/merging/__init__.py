@@ -1,0 +1,1 @@
+"""`hamailctl copies merge`, on the main site and on the far server."""

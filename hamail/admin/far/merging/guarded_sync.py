@@ -1,0 +1,35 @@
+"""Becomes the far server's end of a merge's dsync, with the safety net spread. The gate runs this module."""
+
+import os
+import sys
+
+from hamail.admin.far import dsync
+from hamail.admin.far.merging import safety_net
+from hamail.admin.far.state import FarState
+from hamail.admin.mail_store.users import find_user
+from hamail.admin.mailbox.mail_reader import Mailbox
+from hamail.services.base.setup_host import Machine
+from hamail.system import programs
+from hamail.system.errors import HamailError, SetupError
+
+
+def command_for(state: FarState, name: str) -> list[str]:
+    known = find_user(state.store.configs("dovecot"), name)
+    if known is None:
+        raise SetupError(f"Dovecot does not know {name}")
+    options = safety_net.options_for(Mailbox.live(known, lambda _: None))
+    server = ["dsync-server", "-T", dsync.STALL_S, "-u", name]
+    return [*dsync.doveadm(known.dovecot.file), *dsync.NO_LIMITS, *options, *server]
+
+
+def main(name: str) -> None:
+    os.environ["PATH"] = programs.SYSTEM_PATH
+    try:
+        command = command_for(FarState(Machine()), name)
+    except (HamailError, OSError) as error:
+        sys.exit(str(error))
+    os.execvp(command[0], command)  # noqa: S606 - It is doveadm.
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,331 @@
+"""Merges one user's mail, and compares both sides afterwards.
+
+`doveadm sync` cannot tell a lost mail from a deleted one, and would delete both on the other side. So the merge first
+carries out the deletions of clients itself, and gives new UIDs to the mail that one side has lost. dsync then only adds
+mail, and merges flags, folders and Sieve scripts. Each attempt starts from what the mailboxes hold now.
+"""
+
+import copy
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import NamedTuple
+
+from hamail.admin.far import dsync, protocol
+from hamail.admin.far.merging import doubles, far_mail, merge_notes, safety_net
+from hamail.admin.far.merging.differences import Counts, Decision, Listing, namesakes, one_sided, paired
+from hamail.admin.far.merging.heartbeat import SharedSession
+from hamail.admin.far.merging.merge_side import Side, working_prefix
+from hamail.admin.far.merging.user_comparison import UserComparison, ids_of, without_working_folders
+from hamail.admin.far.protocol import MailId
+from hamail.admin.mail_store.expunges import read_deletions
+from hamail.admin.mail_store.store import Store
+from hamail.admin.mail_store.users import User
+from hamail.admin.mailbox.mail_reader import Mailbox
+from hamail.admin.set_aside.keeping import keep_mails
+from hamail.admin.ssh.session import UnknownRequest
+from hamail.admin.ssh.wire import harmless
+from hamail.system.errors import HamailError
+
+MERGE_TRIES = 8
+COMPLAINTS_MAX = 3  # dsync never stops asking for another run if a folder has "%" in its name.
+LISTING_TRIES = 3
+FOLDER_CHARACTERS = 100
+
+
+class Job(NamedTuple):
+    store: Store
+    session: SharedSession
+    syncer: dsync.Dsync
+    name: str
+    user: User
+    was_left_for_later: bool
+    closed: frozenset[str] = frozenset()  # The folders that one side cannot open.
+
+    @property
+    def live(self) -> Mailbox:
+        return Mailbox(self.name, self.user, self.store.configs("dovecot")[0], lambda _: None, closed=self.closed)
+
+    def comparison(self, sides: dsync.UserSync) -> UserComparison:
+        return UserComparison(
+            sides,
+            self.live,
+            self.session,
+            was_left_for_later=self.was_left_for_later,
+            follows_far_deletions=not merge_notes.is_restored_since_beginning(self.store),
+        )
+
+
+class Outcome(NamedTuple):
+    """The folders and mails that cannot be read, or have vanished here meanwhile. All others are merged."""
+
+    unreadable_here: list[str]
+    unreadable_there: list[str]
+
+
+def count(job: Job) -> Counts:
+    """Return what `merge` would do now. Raises HamailError."""
+    with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
+        sides.leave_out_closed_here()
+        sides.leave_out_closed_there()
+        return dsync.with_retries(LISTING_TRIES, job.comparison(sides).decide).counts
+
+
+def notice_lost_files(job: Job) -> None:
+    """mdbox and sdbox keep listing a mail whose file is lost, until they try to read it."""
+    if any(space["mail_driver"].endswith("dbox") for space in job.user.namespaces):
+        for _ in job.live.fetch("hdr"):
+            pass
+
+
+def merge(job: Job, forget_deleted_folders: Callable[[], None], note_set_aside: Callable[[int], None]) -> Outcome:
+    """Give each side what only the other has. Every readable mail of the far side then has the same UID here.
+
+    `forget_deleted_folders` must run the function of that name in `changes` on both sides.
+    Raises HamailError or OSError.
+    """
+    with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
+        sides.leave_out_closed_here()
+        closed_here = sides.closed
+        closed_there = sides.leave_out_closed_there()
+        outcome = UserMerge(job._replace(closed=sides.closed), sides, forget_deleted_folders, note_set_aside).run()
+        if closed_here:  # The far server's folder of that name may have new mail.
+            closed_there |= closed_here & job.comparison(sides).far_folders().keys()
+        return Outcome(
+            unreadable_here=_whole_folders(sides, closed_here) + outcome.unreadable_here,
+            unreadable_there=_whole_folders(sides, closed_there) + outcome.unreadable_there,
+        )
+
+
+def _whole_folders(sides: dsync.UserSync, names: Collection[str]) -> list[str]:
+    own = [name for name in sorted(names) if not sides.is_foreign(name)]
+    return [f"the whole folder {harmless(name, FOLDER_CHARACTERS)}" for name in own]
+
+
+class UserMerge:
+    def __init__(
+        self,
+        job: Job,
+        sides: dsync.UserSync,
+        forget_deleted_folders: Callable[[], None],
+        note_set_aside: Callable[[int], None],
+    ) -> None:
+        self._job = job
+        self._sides = sides
+        self._forget_deleted_folders = forget_deleted_folders
+        self._note_set_aside = note_set_aside
+        self._here = Side(job.live)
+        self._comparison = job.comparison(sides)
+        noted = merge_notes.load_origins(job.store, job.name)
+        self._origins = noted or merge_notes.Origins()
+        self._has_begun = noted is not None
+        self._comparison.to_be_sent = self._origins.here  # It grows with each attempt.
+        self._attempts = 0
+        self._has_far_net = True
+        self._is_first_listing = True
+        self._before_sync: Listing | None = None
+        self._lost: list[str] = []
+
+    def run(self) -> Outcome:
+        try:
+            dsync.with_retries(MERGE_TRIES, self._attempt)
+        finally:
+            self._unpark()
+        merge_notes.forget_origins(self._job.store, self._job.name)
+        return self._outcome()
+
+    def _attempt(self) -> None:
+        self._attempts += 1
+        self._empty_net()
+        self._empty_far_net(Listing(frozenset(), {}))
+        decision = self._decide()
+        self._note_losses(decision.here.mails | decision.there.mails)
+        self._note_origins(decision)
+        self._delete_here(decision)
+        self._delete_there(decision)
+        if decision.deleted_folders or decision.deleted_folders_there:
+            decision = self._comparison.decide()
+            if decision.to_delete:
+                raise dsync.ChangedMeanwhile("clients keep deleting mail")
+        if decision.in_gaps:
+            self._far_mail().bring_back(decision.in_gaps, decision.to_send)
+            self._delete_on_far_server(decision.in_gaps, ())
+        self._here.renumber(decision.to_renumber)
+        self._prepare_folders(decision)
+        try:
+            self._sync(decision)
+        except dsync.ChangedMeanwhile:
+            if self._attempts < COMPLAINTS_MAX or not self._are_sides_equal():
+                raise
+        self._verify(decision)
+
+    def _are_sides_equal(self) -> bool:
+        foreign = self._comparison.foreign_folders
+        return all(mail.folder in foreign for mail in self._sides.our_mails() ^ self._sides.their_mails())
+
+    def _decide(self) -> Decision:
+        """Read the mail that is to be sent, and park what cannot be read.
+
+        The far server only does so after a failure, or before a mail is deleted here because it has moved there.
+        """
+        comparison = self._comparison
+        decision = comparison.decide()
+        if self._is_first_listing and (comparison.has_parked_here or comparison.has_parked_there):
+            self._unpark()  # An interrupted merge has left these mails, and they may be readable by now.
+            decision = comparison.decide()
+        self._is_first_listing = False
+        unreadable = self._here.park_unreadable(decision.to_send)
+        comparison.has_parked_here |= bool(unreadable)
+        is_in_doubt = self._attempts > 1 or bool(decision.moved)
+        if is_in_doubt and decision.to_fetch and not comparison.is_far_server_old:
+            there = self._job.session.ask(protocol.PARK_UNREADABLE, self._job.name, sorted(decision.to_fetch))
+            comparison.has_parked_there |= bool(there)
+            unreadable += there
+        if not unreadable:
+            return decision
+        comparison.spared.update(mail.guid for mail in unreadable)
+        return comparison.decide()
+
+    def _note_origins(self, decision: Decision) -> None:
+        if not self._has_begun:
+            self._origins.copies = doubles.copies_in(decision.here.mails, decision.there.mails)
+        far_guids = namesakes(decision.here, decision.there)
+        ours = {(far_guids.get(mail.folder, mail.folder), mail.guid) for mail in decision.to_send}
+        theirs = {(mail.folder, mail.guid) for mail in decision.to_fetch}
+        self._origins.here |= ours - self._origins.there
+        self._origins.there |= theirs - self._origins.here
+        merge_notes.save_origins(self._job.store, self._job.name, self._origins)
+        self._has_begun = True
+
+    def _delete_here(self, decision: Decision) -> None:
+        located = self._here.locate(decision.to_set_aside)
+        source = replace(self._here.mailbox, contents={})
+        not_kept = keep_mails(self._job.store, source, located.keys(), far_mail.REASON)
+        kept = {located[mail] for mail in located.keys() - set(not_kept)}
+        self._here.delete(kept | (decision.to_delete - decision.to_set_aside), decision.deleted_folders)
+        self._note_set_aside(len(kept))
+        if not_kept:
+            self._comparison.spared.update(located[mail].guid for mail in not_kept)
+            raise HamailError("a mail that was deleted on the far server cannot be set aside")
+
+    def _delete_there(self, decision: Decision) -> None:
+        not_at_home = decision.to_set_aside_there
+        if not_at_home:
+            self._far_mail().set_aside(not_at_home)
+            self._note_set_aside(len(not_at_home))
+        self._delete_on_far_server(decision.to_delete_there, decision.deleted_folders_there)
+
+    def _delete_on_far_server(self, mails: Collection[MailId], folders: Collection[str]) -> None:
+        """With hamail 0.3.0 there, this is left to dsync."""
+        if (mails or folders) and not self._comparison.is_far_server_old:
+            self._job.session.ask(protocol.DELETE, self._job.name, sorted(mails), sorted(folders))
+
+    def _far_mail(self) -> far_mail.FarMail:
+        return far_mail.FarMail(self._job.store, self._job.session, self._sides, self._job.live)
+
+    def _prepare_folders(self, decision: Decision) -> None:
+        """Keep dsync from deleting a folder, and from failing on one that both sides have created."""
+        ours = decision.here.folders
+        if set(ours.values()) != set(decision.there.folders.values()):
+            self._forget_deleted_folders()
+        far_guids = namesakes(decision.here, decision.there)
+        for name, guid in ours.items():
+            if guid in far_guids:
+                self._here.mailbox.change(f"mailbox update --mailbox-guid {far_guids[guid]}", name)
+
+    def _sync(self, decision: Decision) -> None:
+        far_guids = namesakes(decision.here, decision.there)
+        kept = decision.here.mails - decision.to_delete
+        self._before_sync = Listing(
+            mails=frozenset(mail._replace(folder=far_guids.get(mail.folder, mail.folder)) for mail in kept),
+            folders={name: far_guids.get(guid, guid) for name, guid in decision.here.folders.items()},
+        )
+        guarded = copy.copy(self._sides)
+        guarded.doveadm = [*self._sides.doveadm, *safety_net.options_for(self._job.live)]
+        user = self._job.user
+        left_out = ["-x", f"{working_prefix(user)}*"]
+        for prefix in user.ignored:
+            left_out += ["-x", prefix.removesuffix(user.namespaces[0]["separator"]), "-x", f"{prefix}*"]
+        try:
+            guarded.sync(protocol.GUARDED if self._has_far_net else "merge", "-f", *left_out)
+        finally:
+            self._empty_net()
+            kept_there = decision.there.mails - decision.to_delete_there - decision.in_gaps
+            self._empty_far_net(decision.there._replace(mails=kept_there))
+
+    def _empty_net(self) -> None:
+        for mail in safety_net.empty_net(self._here, self._before_sync):
+            self._comparison.former_ids.setdefault((mail.folder, mail.guid), mail)
+
+    def _empty_far_net(self, before: Listing) -> None:
+        """What no client has deleted here returns to its far folder, and the next attempt fetches it as new mail."""
+        job = self._job
+        try:
+            caught = job.session.ask(protocol.CAUGHT, job.name)
+        except UnknownRequest:
+            self._has_far_net = False
+            return
+        if caught is None:
+            return
+        guids = set(caught)
+        ours = ids_of(self._sides.our_mails())
+        expunged = {mail for mail in before.mails if mail.guid in guids} - ours
+        deletions = read_deletions(job.live)
+        deleted = {mail for mail in expunged if deletions.covers(*mail)}
+        unexplained = expunged - deleted
+        lost = unexplained - paired(unexplained, ours - before.mails)  # The others have moved, and the log is gone.
+        deleted_guids = [mail.guid for mail in deleted]
+        job.session.ask(protocol.EMPTY_NET, job.name, sorted(lost), before.folders, deleted_guids)
+
+    def _note_losses(self, present: Collection[MailId]) -> None:
+        """A far server with 0.3.0 has no net. If a file vanishes here just before dsync looks, its copy goes too."""
+        before = self._before_sync
+        self._before_sync = None
+        if before is None:
+            return
+        guids = {mail.guid for mail in present}
+        deletions = read_deletions(self._job.live)
+        lost = [mail for mail in before.mails if mail.guid not in guids and not deletions.covers(*mail)]
+        self._lost += _named(lost, before)
+
+    def _verify(self, decision: Decision) -> None:
+        """The exit code of dsync proves nothing."""
+        foreign = self._comparison.foreign_folders
+        theirs = {mail for mail in self._sides.their_mails() if mail.folder not in foreign}
+        ours = {mail for mail in self._sides.our_mails() if mail.folder not in foreign}
+        self._note_losses(ids_of(ours | theirs))
+        # A double goes only if both sides agree on both mails. Otherwise each side might drop another one.
+        shared = ids_of(theirs) & ids_of(ours)
+        doubled = doubles.twins(shared, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
+        self._here.delete(doubled, ())
+        self._comparison.removed_doubles |= doubled
+        self._delete_on_far_server(doubled, ())
+        not_at_home = ids_of(theirs) - shared
+        known_guids = {mail.guid for mail in decision.here.mails}  # Mail that has just arrived is left to the copier.
+        only_here, _ = one_sided(Listing(ids_of(ours), {}), Listing(ids_of(theirs), {}))
+        not_copied = [mail for mail in only_here if mail.guid in known_guids]
+        twins = doubles.twins(ids_of(ours), self._origins)
+        dsync.require_no_difference(len(not_at_home) + len(not_copied) + len(doubled | twins))
+
+    def _unpark(self) -> None:
+        if self._comparison.has_parked_here:
+            self._here.unpark()
+        if self._comparison.has_parked_there:
+            self._job.session.ask(protocol.UNPARK, self._job.name)
+
+    def _outcome(self) -> Outcome:
+        """The parked mails are back in their folders now, and have new UIDs."""
+        comparison = self._comparison
+        if not comparison.has_parked_here and not comparison.has_parked_there:
+            return Outcome(self._lost, [])
+        decision = dsync.with_retries(LISTING_TRIES, comparison.decide)
+        parked = comparison.spared
+        return Outcome(
+            unreadable_here=self._lost
+            + _named([mail for mail in decision.to_send if mail.guid in parked], decision.here),
+            unreadable_there=_named({mail for mail in decision.to_fetch if mail.guid in parked}, decision.there),
+        )
+
+
+def _named(mails: Collection[MailId], listing: Listing) -> list[str]:
+    names = {guid: name for name, guid in listing.folders.items()}
+    return [f"UID {mail.uid} in {harmless(names.get(mail.folder, ''), FOLDER_CHARACTERS)}" for mail in sorted(mails)]
