@@ -102,10 +102,10 @@ class Backups:
         self.active.run("cat >/root/new.toml", input=source)
         self.ctl("config apply /root/new.toml --yes")
 
-    def record(self, resource: str = "backup") -> dict[str, Any]:
-        """Return the repository's record on the mail disk, or {} if there is none yet."""
+    def record(self, resource: str = "backup", kind: str = "backup") -> dict[str, Any]:
+        """Return the repository's record, or with the kind "job" that of its runs, from the mail disk. It may be {}."""
         with suppress(FileNotFoundError):
-            file = f"/proc/{self.active.init()}/root/srv/mail/.hamail-jobs/{resource}.backup.json"
+            file = f"/proc/{self.active.init()}/root/srv/mail/.hamail-jobs/{resource}.{kind}.json"
             return json.loads(Path(file).read_text())
         return {}
 

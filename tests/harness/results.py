@@ -7,6 +7,7 @@ because its tests share a lab and the mail of that lab is checked at the end.
 
 import functools
 import json
+import re
 import zlib
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.harness.levels import group_of
 
 OUTCOMES = ("passed", "skipped", "failed")  # the worst comes last
 PHASES = ("setup", "call", "teardown")
+CAUSE_CHARACTERS = 600
 
 
 @dataclass
@@ -24,7 +26,7 @@ class Result:
     test: str
     outcome: str = "passed"
     seconds: float = 0.0
-    reason: str = ""  # why the test was skipped
+    reason: str = ""  # why the test was skipped, or where and why it has failed
     sources: str = ""  # identifies the code that was tested
     checksum: int = 0  # of the test's own file
 
@@ -86,6 +88,16 @@ class Selector:
         items[:] = [item for item in items if group_of(item) in unfinished]
 
 
+def _cause_of(report: pytest.TestReport) -> str:
+    """Return the lines of the test's own file that led to the failure, and the error."""
+    file = report.nodeid.partition("::")[0]
+    lines = re.findall(rf"(?m)^{re.escape(file)}:(\d+):", report.longreprtext)
+    crash = getattr(report.longrepr, "reprcrash", None)
+    error = " ".join((crash.message if crash else report.longreprtext).split())
+    place = f"line {', '.join(lines)}: " if lines else ""
+    return place + error[:CAUSE_CHARACTERS]
+
+
 class Recorder:
     """Appends the results. It runs only in the main process, which also learns of a worker that has crashed."""
 
@@ -106,6 +118,7 @@ class Recorder:
         if outcome == "skipped":
             result.reason = report.longrepr[2].removeprefix("Skipped: ")
         if report.failed:
+            result.reason = result.reason or _cause_of(report)
             with self.stage.with_suffix(".failures").open("a") as file:
                 file.write(f"==== {test} ({report.when})\n{report.longreprtext}\n{report.capstdout}\n")
         if report.failed or report.when == "teardown":

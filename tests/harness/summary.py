@@ -51,6 +51,7 @@ def skipped_sentence(results: Iterable[Result]) -> str:
 
 
 def failure_lines(results: Iterable[Result]) -> list[str]:
-    failed = [f"FAILED {result.test}" for result in results if result.outcome == "failed"]
+    """The end of the output may be all that is kept of a run in CI, so each line has the cause."""
+    failed = [f"FAILED {result.test} - {result.reason}" for result in results if result.outcome == "failed"]
     more = len(failed) - FAILURES_SHOWN
     return failed[:FAILURES_SHOWN] + ([f"... and {more} more"] if more > 0 else [])

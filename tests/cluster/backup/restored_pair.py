@@ -134,7 +134,9 @@ def pair(name: str, folder: Path, storage: str = "lun") -> Iterator[Site]:
         ordinary.send_out(ordinary.clients(lab, chosen, floating=True)[0], first, ordinary.DEFERRED, "deferred")
         until(lambda: ordinary.waiting(first, chosen) == [(ordinary.DEFERRED, "deferred")], "a mail is deferred")
         site.set_up()
-        until(lambda: site.record().get("tested_at"), "the first backup is made")
+        # A run that a restore interrupts is repeated, and could then save the damage that a test has just done.
+        until(lambda: site.record(kind="job").get("ended_at"), "the first backup has run to its end")
+        assert site.record()["tested_at"]
         yield site
 
 
