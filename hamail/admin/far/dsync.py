@@ -222,7 +222,7 @@ class UserSync:
 
     def fetch_folder(self, verb: str, box: Mailbox, folder_guid: str, *options: str) -> None:
         """Copy a far folder into a mailbox that has a configuration of its own. The far side is only read."""
-        self._sync_box(verb, box, ["sync", "-1", "-R", "-g", folder_guid, *options])
+        self._sync_box(verb, box, [*_scratch_attributes(box), "sync", "-1", "-R", "-g", folder_guid, *options])
 
     def send_folder(self, box: Mailbox, folder_guid: str, *options: str) -> None:
         """Copy a folder to the far server from a mailbox that has a configuration of its own."""
@@ -266,6 +266,15 @@ class Dsync:
             yield UserSync(self._config, command, name, user)
         finally:
             self._free.put(command)
+
+
+def _scratch_attributes(box: Mailbox) -> list[str]:
+    """dsync fails without a place for a folder's attributes, such as its metadata and its keys of mail_crypt."""
+    file = f"{box.environment['HOME']}/attributes"
+    if mail_reader.is_2_3():
+        return ["-o", f"mail_attribute_dict=file:{file}"]
+    settings = ["dict=file", "dict/file/driver=file", f"dict/file/dict_file_path={file}"]
+    return [word for setting in settings for word in ("-o", f"mail_attribute/{setting}")]
 
 
 def _namespaces(user: User) -> list[str]:

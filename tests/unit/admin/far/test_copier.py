@@ -20,6 +20,7 @@ from hamail.services.mail import drops
 from hamail.system.errors import HamailError
 from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, USERS, WORK, Room, inside, is_2_4, mail, quiet, tokens_in
 from tests.unit.admin.far.two_rooms import FAR_DISK, TwoRooms
+from tests.unit.admin.set_aside.test_in_room import USER_KEYS_2_3, USER_KEYS_2_4
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot")]
@@ -205,6 +206,23 @@ def losses_here(form: str) -> None:
 @FORMS
 def test_mail_that_the_main_site_loses_is_set_aside_and_a_sharp_drop_is_not_followed(form: str) -> None:
     inside(losses_here, form)
+
+
+def lost_with_attributes() -> None:
+    sites = Mirror("sdbox", ["ann"], extra=f"{USER_KEYS_2_4}\n{SIEVE_2_4}" if is_2_4() else USER_KEYS_2_3)
+    for token in ("lost", "kept"):
+        sites.save("ann", token)
+    if is_2_4():
+        subprocess.run(["doveadm", "sieve", "put", "-u", "ann", "-a", "filter"], input=b"keep;", check=True)
+    sites.settle()
+    next(sites.main.home("ann").rglob("u.1")).unlink()
+    sites.do("ann", "force-resync", "*")
+    sites.expect_mirror("ann")
+    assert sites.set_aside("ann") == ["lost"]
+
+
+def test_lost_mail_is_fetched_from_a_folder_with_keys_of_its_own() -> None:
+    inside(lost_with_attributes)
 
 
 def lost_during_sync() -> None:
