@@ -36,6 +36,7 @@ NEW_FILES_S = 0.2  # A check reads one user's new files for this long. The rest 
 READ_AGAIN_S = 3.0
 TAKEOVER_S = 20.0
 NAMES_SHOWN = 5
+NAME_CHARACTERS = 32  # The length of the name of a user's inventory.
 OWNERLESS_MAX = 100
 _REBUILT_BY_DOVECOT = re.compile(r"dovecot\.(list\..*|index\.cache)|maildirsize|.*\.(lock|svbin)")
 
@@ -81,7 +82,7 @@ def _folder(state: FarState) -> Path:
 
 
 def _file(state: FarState, name: str) -> Path:
-    return _folder(state) / hashlib.sha256(name.encode()).hexdigest()[:32]
+    return _folder(state) / hashlib.sha256(name.encode()).hexdigest()[:NAME_CHARACTERS]
 
 
 def _load(file: Path) -> Inventory | None:
@@ -95,23 +96,24 @@ def _save(file: Path, inventory: Inventory) -> None:
     write_atomically(RealDisk(), file, msgspec.msgpack.encode(inventory), durable=False)
 
 
-def _files_below(top: str) -> Iterator[tuple[str, str, os.stat_result]]:
-    """Yield the folder, the name and the status of each file. No link is followed."""
+def _files_below(top: str) -> Iterator[tuple[str, int, str, os.stat_result]]:
+    """Yield the folder, the folder's inode, the name and the status of each file. No link is followed."""
     with suppress(FileNotFoundError, NotADirectoryError):
         for folder, folders, files, descriptor in os.fwalk(top):
             if "cur" in folders and "tmp" in folders:
                 folders.remove("tmp")
+            inode = os.fstat(descriptor).st_ino
             for name in files:
                 status = safe_walk.stat_entry(descriptor, name)
                 if status is not None:
-                    yield folder, name, status
+                    yield folder, inode, name, status
 
 
 def _scan(user: User, known: Mapping[bytes, References]) -> Scan:
     lines = []
     mail = {}
     for top in user.paths:
-        for folder, name, status in _files_below(top):
+        for folder, folder_inode, name, status in _files_below(top):
             path = f"{folder}/{name}"
             size = status.st_size if status.st_uid == user.uid and status.st_mode & stat.S_IRUSR else 0
             file = MailFile(path, StoredFile(path, size, status.st_mtime_ns))
@@ -119,10 +121,11 @@ def _scan(user: User, known: Mapping[bytes, References]) -> Scan:
                 key = f"{folder.rpartition('/')[0]}/{name.partition(':')[0]}"
                 mail[os.fsencode(key)] = file
             elif safe_walk.DBOX_MAIL.fullmatch(name):
-                mail[os.fsencode(path)] = file
+                # With sdbox, a folder that takes the name of a renamed one has other mails under the same paths.
+                mail[os.fsencode(f"{top}/{folder_inode}/{name}")] = file
             elif _REBUILT_BY_DOVECOT.fullmatch(name):
                 continue
-            lines.append(f"{path} {size} {status.st_mtime_ns}")
+            lines.append(f"{path} {folder_inode} {size} {status.st_mtime_ns}")
     references = _references(user, mail, known)
     attached = _attachments(user, mail, references)
     lines += [f"{key!r} {file.size}" for key, file in attached.items()]
@@ -237,8 +240,11 @@ def _read_user_again(file: Path, end_s: float) -> None:
 
 
 def overview(state: FarState, with_amounts: bool) -> Overview:
+    """This also forgets the users who are gone, so that no takeover warns of their mail."""
     store = state.store
     users = changes.list_users(store)
+    for file in set(_folder(state).glob("?" * NAME_CHARACTERS)) - {_file(state, name) for name in users}:
+        file.unlink(missing_ok=True)
     census = Census()
     amounts = {name: census.count_user(user).amount if with_amounts else Amount() for name, user in users.items()}
     paths = changes.ownerless(store, users.values(), changes.queue_folders(store, state.machine.ask))

@@ -1,6 +1,7 @@
 """The far server's check of its files, and the scripts that it takes from the main site."""
 
 import os
+import shutil
 
 import pytest
 from msgspec.structs import replace
@@ -78,6 +79,27 @@ def test_a_takeover_learns_of_a_loss_that_the_copier_has_not_seen(sites, home, u
     assert not inventory.losses(sites.state)
     (home / "cur/old:2,S").unlink()
     assert "ann" in inventory.losses(sites.state)[0]
+
+
+def test_a_new_sdbox_folder_may_take_the_name_of_a_renamed_one(sites, home, user):
+    folder = home / "mailboxes/Archive"
+    write(folder / "dbox-Mails/u.1", "a mail of last year")
+    inspect(sites, user)
+    folder.rename(folder.with_name("Old"))
+    write(folder / "dbox-Mails/u.1", "a new mail")
+    assert not inspect(sites, user).is_damaged
+    os.truncate(folder / "dbox-Mails/u.1", 1)
+    assert inspect(sites, user).is_damaged
+
+
+def test_a_takeover_does_not_warn_of_a_user_who_was_removed(sites, home, user):
+    inspect(sites, user)
+    os.truncate(home / "cur/old", 1)
+    inventory.overview(sites.state, with_amounts=False)
+    assert inventory.losses(sites.state)
+    shutil.rmtree(home)
+    inventory.overview(sites.state, with_amounts=False)
+    assert not inventory.losses(sites.state)
 
 
 def test_scripts_are_replaced_and_no_link_is_followed(sites, home, user, tmp_path):
