@@ -6,6 +6,7 @@ earlier session may then change nothing more.
 
 import math
 import os
+import secrets
 import stat
 from contextlib import ExitStack
 from functools import cached_property
@@ -19,7 +20,7 @@ from hamail.admin.far.mail_services import MailServices
 from hamail.admin.far.merging import safety_net, takeover_marks
 from hamail.admin.far.merging.differences import Listing
 from hamail.admin.far.merging.merge_side import Side, list_folders
-from hamail.admin.far.protocol import FarDeletions, MailId, SurveyedUser
+from hamail.admin.far.protocol import FarDeletions, FileDigests, MailId, SurveyedUser
 from hamail.admin.far.state import FarState, MergeRecord, Mode, remove_file
 from hamail.admin.mail_store.users import User, find_user
 from hamail.admin.mailbox.mail_reader import Mailbox
@@ -30,6 +31,14 @@ from hamail.system.waiting import wait_until
 
 NEXT_SYNC_S = 5.0  # The longest pause between the syncs of a merge.
 REPEAT = "Repeat: hamailctl copies merge"
+
+
+def _survey_user(user: User) -> SurveyedUser:
+    """A user whose files cannot be listed always counts as changed, and does not stop the merge of the others."""
+    try:
+        return SurveyedUser(user, changes.digests_of(user), changes.is_empty_maildir(user))
+    except OSError:
+        return SurveyedUser(user, FileDigests(files=secrets.token_hex(8)), False)
 
 
 class MergeSession:
@@ -114,11 +123,7 @@ class MergeSession:
                 self._begin()
             self._require_own_merge()
             MailServices(self._state).flush_queues()
-            surveyed = {}
-            for name in self.list_users():
-                user = self._users[name]
-                surveyed[name] = SurveyedUser(user, changes.digests_of(user), changes.is_empty_maildir(user))
-            return surveyed
+            return {name: _survey_user(self._users[name]) for name in self.list_users()}
 
     def _begin(self) -> None:
         state = self._state

@@ -1,5 +1,6 @@
 """The guards of a merge, and what the far server does when one breaks off."""
 
+import errno
 import shutil
 import threading
 from pathlib import Path
@@ -105,6 +106,19 @@ def test_mailboxes_that_are_empty_on_one_side_are_filled_from_the_other(apart, s
         file.unlink()
     kept = other.mails()
     assert apart.merge().is_complete and kept <= apart.main.mails()
+
+
+def test_a_far_user_whose_files_cannot_be_listed_does_not_stop_the_merge(apart, monkeypatch):
+    digests_of = changes.digests_of
+
+    def fail_for_ann(user):
+        if user.home.endswith("ann"):
+            raise OSError(errno.EIO, "Input/output error")
+        return digests_of(user)
+
+    monkeypatch.setattr(changes, "digests_of", fail_for_ann)
+    apart.merge()
+    assert_merged(apart)
 
 
 def refuse_after_the_survey(sites, monkeypatch):
