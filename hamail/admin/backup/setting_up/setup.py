@@ -101,6 +101,7 @@ class BackupSetup(Procedure[BackupSetupDocument]):
         self._choose_secret()
         handover.require_usable_folder(self._spec, self._address, shared=bool(self._others))
         self._refuse_same_file_or_address()
+        self._refuse_to_redirect_other_groups()
         self._configuration.check(draft)
         servers = _listed(self._servers)
         verb = "create or open" if self._choice.is_new else "open"
@@ -238,6 +239,15 @@ class BackupSetup(Procedure[BackupSetupDocument]):
                 continue
             if secret_files.is_for(other_secret, self._address):
                 raise SetupError(f"the resource {name} already uses this repository", OWN_REPOSITORY)
+
+    def _refuse_to_redirect_other_groups(self) -> None:
+        """Resources of the same name share their secret, whichever group they are in."""
+        left_out = [group for group in self._spec.groups.values() if group not in self._groups]
+        sharing = [group.name for group in left_out if self._is_configured(group)]
+        installed = secret_files.load(self._file) if sharing else {}
+        if installed and not secret_files.is_for(installed, self._secret[ADDRESS]):
+            reason = f"that would change the repository of {_listed(sharing)} too"
+            raise SetupError(reason, "Leave out --group, or give this group's repository its own --name")
 
     def _contact_others(self) -> None:
         for node in self._others:

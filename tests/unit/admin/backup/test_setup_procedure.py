@@ -71,10 +71,22 @@ def test_both_servers_get_the_same_private_secret_and_a_repetition_changes_nothi
     assert everything(new_pair) == before
 
 
-def test_a_group_that_was_left_out_stays_out_without_an_address(new_pair):
-    source = new_pair.bare_source
+def add_second_group(pair):
+    source = pair.bare_source
     second = source[source.index("[groups.mail]") : source.index("[groups.mail.resources.dovecot]")]
-    new_pair.cluster.configure(source + re.sub(r"([./])mail\b", r"\1lists", second))
+    pair.cluster.configure(source + re.sub(r"([./])mail\b", r"\1lists", second))
+
+
+def test_one_group_does_not_change_the_repository_of_another(new_pair):
+    add_second_group(new_pair)
+    set_up(new_pair, group="mail")
+    assert_refused(new_pair, OTHER, group="lists", replace=True)
+    assert set_up(new_pair, OTHER, group="lists", name="b").created
+    assert secret_on(new_pair, "n1")["RESTIC_REPOSITORY"] == ADDRESS
+
+
+def test_a_group_that_was_left_out_stays_out_without_an_address(new_pair):
+    add_second_group(new_pair)
     assert set_up(new_pair, group="lists").groups == ["lists"]
     assert set_up(new_pair, "").groups == ["lists"] and not backups_of(new_pair)
     assert sorted(set_up(new_pair).groups) == ["lists", "mail"]
