@@ -60,7 +60,7 @@ class FolderNames:
         below = folder + saved_space["separator"]
         if live_space["mail_driver"] == "mbox" and any(other.startswith(below) for other in self._folders):
             parts[-1] += " (mails)"  # With mbox, a folder holds either mails or other folders.
-        return [usual_inbox(part) for part in parts]
+        return [usual_inbox(parts[0]), *parts[1:]]
 
 
 def _space_of(user: User, folder: str) -> dict[str, str]:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from hamail.admin.mailbox.folder_names import usual_inbox
 from hamail.admin.mailbox.mail_reader import UIDS_AT_ONCE, Mail, Mailbox, first_error, is_2_3, queries_for
 from hamail.admin.mailbox.reader_config import OUTBOX
 from hamail.admin.mailbox.scratch import handed_over
@@ -75,6 +76,8 @@ def import_batch(saved: Mailbox, live: Mailbox, batch: Sequence[Mail], target: S
     never apply to the saved files.
     """
     *parents, name = target
+    if parents and name != usual_inbox(name):  # By itself, the name of a folder like "Archive/Inbox" would be INBOX.
+        name = f"{parents.pop()}/{name}"
     (query,) = queries_for(batch)
     outbox = Path(saved.environment["HOME"], OUTBOX)
     separator = live.user.namespaces[0]["separator"]
