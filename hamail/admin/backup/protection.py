@@ -22,9 +22,13 @@ def last_before_drop(backups: Sequence[Backup], chosen: Backup) -> Backup | None
     if chosen.mails is None:
         return None
     for backup in reversed(earlier):
-        if chosen.at_ms - backup.at_ms <= WINDOW_MS and drops.is_sharp(_tally_of(backup), _tally_of(chosen)):
+        if chosen.at_ms - backup.at_ms <= WINDOW_MS and is_sharp_drop(backup, chosen):
             return backup
     return None
+
+
+def is_sharp_drop(before: Backup, after: Backup) -> bool:
+    return drops.is_sharp(_tally_of(before), _tally_of(after))
 
 
 def describe_pointer(before: Backup, chosen: Backup) -> str:

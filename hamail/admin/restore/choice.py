@@ -7,9 +7,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from hamail.admin.backup.protection import WINDOW_MS, describe_pointer, last_before_drop
-from hamail.admin.backup.repositories.repository import Backup, Repository, RepositoryError
-from hamail.admin.mail_store.census import is_mail_file
+from hamail.admin.backup.protection import WINDOW_MS, describe_pointer, is_sharp_drop, last_before_drop
+from hamail.admin.backup.repositories.repository import Backup, Repository, RepositoryError, first_and_more
+from hamail.admin.mail_store.census import is_mail_file, stored_paths
 from hamail.admin.restore.request import RestoreRequest
 from hamail.services.mail import drops
 from hamail.system.errors import SetupError
@@ -35,7 +35,8 @@ def choose_backup(repository: Repository, cluster: str, request: RestoreRequest)
     manifest = _read_manifest(repository, backup, same_group, warnings)
     hint = f"To restore it anyway, add: --backup {backup.short_id}"
     if before := last_before_drop(same_group, backup):
-        is_doubtful = before.is_protected
+        # A backup that lacks one user's mail protects an earlier one too, but is still the best for everybody else.
+        is_doubtful = before.is_protected and (not backup.lacks_mail or is_sharp_drop(before, backup))
     else:
         before = None if request.name else _before_uncounted_drop(repository, same_group, backup)
         is_doubtful = True
@@ -126,7 +127,9 @@ def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
         found.append(f"This backup is incomplete: {'; '.join(manifest.problems) or 'it lacks files'}")
     if backup.is_damaged:
         found.append("This backup is damaged. All that is intact is restored, and the rest is named.")
-    namespaces = (namespace for user in manifest.users.values() for namespace in user.namespaces)
+    namespaces = [namespace for user in manifest.mailboxes().values() for namespace in user.namespaces]
+    if outside := [path for space in namespaces for path in stored_paths(space) if not manifest.in_tree(path)]:
+        found.append(f"What mailboxes have outside the storage is not restored: {first_and_more(outside)}")
     if any(namespace["mail_driver"] == "mbox" for namespace in namespaces):
         found.append(MBOX_WARNING)
     return found

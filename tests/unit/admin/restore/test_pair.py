@@ -253,6 +253,17 @@ def test_a_backup_after_a_sharp_drop_must_be_named(scene):
     assert code_of(scene, name="2" * 8) == ExitCode.DONE
 
 
+def test_one_users_lacking_mail_is_no_drop(scene):
+    protected = backup("1", mails=100, is_protected=True)
+    scene.repository.trees["2" * 64] = SAVED
+    scene.repository.listed = [protected, backup("2", mails=1, lacks_mail=True)]
+    assert_refused(scene)
+    scene.repository.listed = [protected, backup("2", mails=99, lacks_mail=True)]
+    done = scene.run()
+    assert done.backup.id == "2" * 64
+    assert any("1" * 8 in warning for warning in done.warnings)
+
+
 def test_a_drop_between_backups_without_counts_is_noticed(scene):
     scene.repository.listed += [backup("2"), backup("3")]
     scene.repository.trees = {"1" * 64: {f"anna/cur/{number}": b"mail" for number in range(20)}}
