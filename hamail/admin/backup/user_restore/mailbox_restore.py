@@ -96,10 +96,17 @@ class MailboxRestore:
         if self._belongings:
             self._problems += self._belongings.restore()
         self.document = replace(self.document, restored=self.mail.add())
-        if self.is_finished and self._request.selection.is_everything and not self._unopened_folders():
-            for entry in self._sources.entries:
-                stranded.clear(entry.folder(self._sources.store.mounts[0]), self.owner.name)
+        for folder in self.settled_entries():
+            stranded.clear(folder, self.owner.name)
         return self._with_losses()
+
+    def settled_entries(self) -> list[Path]:
+        """Return the set-aside folders that are noted as holding the only copy of some of this mail, but do not."""
+        is_all_seen = not self._finder.problems and not any(found.saved.listing_error for found in self._finder.found)
+        if not (is_all_seen and self.is_finished and self._request.selection.is_everything) or self._unopened_folders():
+            return []
+        folders = [entry.folder(self._sources.store.mounts[0]) for entry in self._sources.entries]
+        return [folder for folder in folders if self.owner.name in stranded.read(folder)]
 
     @property
     def is_finished(self) -> bool:
