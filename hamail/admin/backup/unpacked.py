@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
+from hamail.admin.mail_store.census import Census
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, User
 from hamail.admin.mailbox.mail_reader import Mailbox
@@ -68,6 +69,11 @@ class Unpacked:
     def link_target(self, real_path: str) -> str:
         """Return where a symbolic link has led, even if it has been removed. Return "" for any other path."""
         return self._link_targets.get(self.path(self._manifest.in_backup(real_path)), "")
+
+    def has_hidden_mail(self, user: User) -> bool:
+        """A dbox that has lost an index leaves that mail out without an error, until it is rebuilt."""
+        is_dbox = any(space["mail_driver"].endswith("dbox") for space in user.namespaces)
+        return is_dbox and Census(self.find).count_user(user).has_hidden_mail
 
     @contextmanager
     def mailbox(self, name: str, user: User, secrets: Mapping[str, str]) -> Iterator[Mailbox]:

@@ -35,7 +35,7 @@ class Count:
     mails: int = 0
     size_bytes: int = 0
     indexed: int = 0  # The mails that the indexes of dbox list, even if their files are lost.
-    has_hidden_mail: bool = False  # True if an mdbox has mail that no folder lists, because an index was lost.
+    has_hidden_mail: bool = False  # True if a dbox has mail that no folder lists, because an index was lost.
     links: list[str] = field(default_factory=list)  # The real paths of the symbolic links among the mail.
 
     @property
@@ -147,6 +147,8 @@ class _Walk:
             count.mails += count.indexed
             count.size_bytes += self._mdbox_bytes
             count.has_hidden_mail = self._driver == "mdbox"
+        elif self._driver == "sdbox":
+            count.has_hidden_mail = count.mails > count.indexed
         return count
 
     def _visit(self, parent: int, name: str, path: str) -> None:

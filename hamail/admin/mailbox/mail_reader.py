@@ -98,6 +98,11 @@ class Mailbox:
         if done.code:
             raise SetupError(f"doveadm {command} failed for {self.name}: {first_error(done.stderr, done.code)}")
 
+    def rebuild(self) -> str:
+        """Have Dovecot make the indexes fit the files. Return its first error, or ""."""
+        results = [self.run("force-resync", pattern) for pattern in self._folder_patterns() if pattern.endswith("*")]
+        return next((first_error(done.stderr, done.code) for done in results if done.code), "")
+
     def guids(self, *query: str) -> dict[Mail, bytes]:
         """List the mails that match a search, with their GUIDs. If `error` is set afterwards, some may be missing."""
         for _ in range(TRIES):

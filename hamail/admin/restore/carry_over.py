@@ -230,7 +230,9 @@ class CarryOver:
             reading.unpack(self._store, entry, [candidate.user], self._progress) as unpacked,
             unpacked.mailbox(carried.name, candidate.user, secrets) as former,
         ):
-            listed = dict.fromkeys(indexed_mails(former), b"") | former.all_guids()
+            indexed = indexed_mails(former)
+            reading.reveal_hidden_mail(unpacked, former)
+            listed = dict.fromkeys(indexed, b"") | former.all_guids()
             if former.error and not self._journal.exact:
                 reason = f"the mailbox was damaged before the restore, so newer mail may be missing: {former.error}"
                 carried.lost.append(LostMail(user=carried.name, reason=reason))

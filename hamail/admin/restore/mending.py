@@ -15,8 +15,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.snapshots.mail_files import ATTACHMENT
-from hamail.admin.mail_store.census import is_mail_file
+from hamail.admin.mail_store.census import is_mail_file, stored_paths
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import PLACES, User, has_dotted_folders
 from hamail.admin.mailbox.mail_reader import PUBLIC, Mail, Mailbox
@@ -30,7 +31,7 @@ from hamail.admin.restore.storage import StorageSwap
 from hamail.services.filesystem import restore_detection
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import HamailError
+from hamail.system.errors import HamailError, SetupError
 
 INDEX_FILE = re.compile(r"(?P<stem>dovecot(\.map|\.list)?\.index)(\.log)?")
 # Dovecot makes these files again, and those of the former store would not fit the restored mail.
@@ -40,11 +41,12 @@ _INDEXED = re.compile(r"mailbox-guid=([0-9a-f]{32})\suid=(\d+)")
 
 def mend(swap: StorageSwap, progress: Progress) -> None:
     """Note the losses in the journal. A mailbox that cannot be repaired is noted there too."""
-    if swap.journal.losses is not None or not swap.journal.damaged:
-        return
     mailboxes = swap.journal.manifest.mailboxes()
+    split = [name for name, user in mailboxes.items() if _is_split_dbox(swap.journal.manifest, user)]
+    if swap.journal.losses is not None or not (swap.journal.damaged or split):
+        return
     owners = {place: name for name, user in mailboxes.items() for place in _places(user)}
-    by_owner: dict[str, list[Path]] = defaultdict(list)
+    by_owner: dict[str, list[Path]] = defaultdict(list, {name: [] for name in split})
     problems = []
     for path in map(Path, swap.journal.damaged):
         _remove_rest_of_index(path)
@@ -68,6 +70,12 @@ def mend(swap: StorageSwap, progress: Progress) -> None:
             losses += [_unknown_loss(name, path) for path in paths]
             problems.append(f"The mailbox of {name} is not repaired: {error}. Run: doveadm force-resync -u {name} '*'")
     swap.save(losses=losses, problems=[*swap.journal.problems, *problems])
+
+
+def _is_split_dbox(manifest: Manifest, user: User) -> bool:
+    """What a dbox has outside the storage, such as its indexes, is not replaced, and no longer fits the rest."""
+    paths = [path for space in user.namespaces if space["mail_driver"].endswith("dbox") for path in stored_paths(space)]
+    return {manifest.in_tree(path) is None for path in paths} == {True, False}
 
 
 def _places(user: User) -> list[Path]:
@@ -110,7 +118,8 @@ def _mend_mailbox(swap: StorageSwap, name: str, user: User, paths: list[Path], p
     losses = [_loss_of_path(name, user, path) for path in other_paths]
     with _opened_in_place(swap, name, user, progress) as mailbox:
         before = _first_listing(swap, mailbox) if mdbox_files else []
-        mailbox.change("force-resync", "*")
+        if error := mailbox.rebuild():
+            raise SetupError(error)
         remaining = indexed_mails(mailbox) if mdbox_files else set()
     for mail in sorted(set(before) - remaining):
         lost = LostMail(user=name, folder=mail.folder, uid=mail.uid, reason="it is damaged in the backup")

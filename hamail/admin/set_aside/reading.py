@@ -98,6 +98,13 @@ def open_mailbox(
         yield mailbox
 
 
+def reveal_hidden_mail(unpacked: Unpacked, mailbox: Mailbox) -> None:
+    """In a damaged sdbox, the lost files of one folder can make up for another's hidden ones, so no count helps."""
+    is_sdbox = any(space["mail_driver"] == "sdbox" for space in mailbox.user.namespaces)
+    if (is_sdbox or unpacked.has_hidden_mail(mailbox.user)) and (error := mailbox.rebuild()):
+        raise SetupError(f"Dovecot cannot rebuild the indexes of {mailbox.name}: {error}")
+
+
 def _make_parents(target: Path, root: Path) -> None:
     for parent in reversed(target.relative_to(root).parents):
         safe_walk.make_folder(root / parent, mode=0o711)

@@ -156,6 +156,7 @@ class MailFinder:
         assert user is not None
         unpacked = resources.enter_context(reading.unpack(store, entry, [user], self._progress))
         mailbox = resources.enter_context(unpacked.mailbox(name, user, live_secrets(store, name)))
+        reading.reveal_hidden_mail(unpacked, mailbox)
         return SavedMail(origin_of(entry), mailbox, resources, unpacked)
 
     def _compare(self, saved: SavedMail, mails: Collection[Mail], whole: Callable[[], SavedMail] | None = None) -> None:

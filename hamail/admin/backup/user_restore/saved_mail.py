@@ -109,8 +109,8 @@ class Layout:
                 lost.append(path)
         unpacked = Unpacked(self.manifest, root, self.progress)
         mailbox = resources.enter_context(unpacked.mailbox(self.name, self.user, self.secrets))
-        if any(_DBOX_INDEX.fullmatch(path.name) for path in lost):
-            mailbox.run("force-resync", "*")
+        if any(_DBOX_INDEX.fullmatch(path.name) for path in lost) or unpacked.has_hidden_mail(self.user):
+            mailbox.rebuild()
         return SavedMail(Origin.of(backup), mailbox, resources, unpacked, lost)
 
     def _is_harmless(self, path: Path) -> bool:

@@ -15,10 +15,10 @@ from hamail.admin.backup.manifest import FOLDER, TREE
 from hamail.admin.mail_store.room import spare_bytes
 from hamail.admin.mailbox.missing_mail import MissingMail
 from hamail.admin.restore import pair
-from hamail.admin.set_aside import entries
+from hamail.admin.set_aside import entries, reading, stranded
 from hamail.services.backup.settings import load_record
 from tests.lab.clients import ok, read_folder, selectable
-from tests.unit.admin.backup.room import MOUNT, UID, USERS, Room, inside, is_2_4, mail
+from tests.unit.admin.backup.room import MOUNT, UID, USERS, WORK, Room, inside, is_2_4, mail
 from tests.unit.admin.backup.room_commands import RoomNode, kill_with_children
 from tests.unit.admin.backup.spoil import spoil
 from tests.unit.admin.backup.test_restore_user import QUOTA_2_3, QUOTA_2_4, encrypted_room
@@ -219,6 +219,54 @@ def test_newer_mail_is_linked_or_else_carried_over_as_far_as_it_fits(form):
     inside(newer_mail_that_fits_only_once, form, disk_mb=80)
 
 
+def stranded_in_a_damaged_store() -> None:
+    room = Room("mdbox", users=["ann"], apart=True)
+    room.fill(5)
+    node = RoomNode(room)
+    node.hamailctl("backup", "run").check()
+    expected = all_tokens(room)
+    append(room, "ann", "Sent", "newer")
+    entry = entries.begin_tree([MOUNT], "restore --all", {})
+    (MOUNT / "home").rename(entry.tree(MOUNT) / "home")
+    shutil.rmtree(MOUNT / "index/ann")
+    sh("install", "-d", "-o", str(UID), MOUNT / "home")
+    stranded.note(entry.folder(MOUNT), "ann", "It is not carried over.")
+    search = ("restore", "ann", "--since", "1h", "--in-place", "--yes")
+    with patch.object(reading, "unpack", side_effect=OSError("no room")):
+        assert node.hamailctl(*search).code == 1
+    assert all_tokens(room) == expected
+    assert entries.stranded_mail([MOUNT])
+
+    with patch.object(stranded, "clear"):  # So it is if the command is killed at its very end.
+        node.hamailctl(*search).check()
+    assert room.tokens("ann") == [*expected["ann"], "newer"]
+    node.hamailctl("restore", "ann", "--backup", entry.name, "--in-place").check()
+    assert not entries.stranded_mail([MOUNT])
+
+
+def test_mail_counts_as_stranded_until_its_entry_is_read_and_nothing_is_missing():
+    inside(stranded_in_a_damaged_store, disk_mb=32)
+
+
+def subfolder_called_inbox(separator: str) -> None:
+    room = Room(users=["ann"], extra=f"namespace inbox {{\n separator = {separator}\n}}")
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room)
+    folder = f"Outlook{separator}Inbox"
+    append(room, "ann", folder, "saved")
+    node.hamailctl("backup", "run").check()
+    append(room, "ann", folder, "newer")
+    append(room, "ann", f"{folder}{separator}Work", "below")
+    before = sorted(room.doveadm("fetch", "-u", "ann", "mailbox", "all").split())
+    restore(node)
+    assert sorted(room.doveadm("fetch", "-u", "ann", "mailbox", "all").split()) == before
+
+
+@pytest.mark.parametrize("separator", ["/", "."])
+def test_a_subfolder_called_inbox_keeps_its_spelling(separator):
+    inside(subfolder_called_inbox, separator, disk_mb=32)
+
+
 def folders_with_invalid_names() -> None:
     room, node = node_with_backup("maildir")
     files = [room.home("ann") / "mail" / name / "new/1700000000.M1.host" for name in (".R&D", ".Entwürfe")]
@@ -356,6 +404,72 @@ def damaged_present_store() -> None:
 
 def test_newer_mail_that_is_damaged_is_named_and_stops_nothing():
     inside(damaged_present_store, disk_mb=32)
+
+
+def without_indexes(form: str, pattern: str) -> None:
+    room = Room(form, users=["ann"], apart=True)
+    room.fill(5)
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room)
+    node.hamailctl("backup", "run").check()
+    append(room, "ann", "Sent", "newer")
+    expected = all_tokens(room)
+    sh("sh", "-c", f"rm -r {MOUNT}/index/ann/{pattern}")
+    restore(node)
+    assert all_tokens(room) == expected
+    assert "newer" in room.tokens("ann", "mailbox", "Sent")
+
+
+@pytest.mark.parametrize(
+    ("form", "pattern"), [("mdbox", "*"), ("mdbox", "mailboxes/Sent"), ("sdbox", "mailboxes/Sent")]
+)
+def test_newer_mail_is_carried_over_although_its_index_is_lost(form, pattern):
+    inside(without_indexes, form, pattern, disk_mb=32)
+
+
+def one_user_without_an_index(form: str) -> None:
+    room = Room(form, users=["ann"], apart=True)
+    expected = room.fill(5)
+    node = RoomNode(room)
+    node.hamailctl("backup", "run").check()
+    shutil.rmtree(MOUNT / "index/ann/mailboxes/Sent")
+    node.hamailctl("restore", "ann", "--in-place", "--yes").check()
+    room.doveadm("force-resync", "-u", "ann", "*")
+    assert all_tokens(room) == expected, "doubled"
+
+    shutil.rmtree(MOUNT / "index/ann/mailboxes/Sent")
+    node.hamailctl("backup", "run").check()
+    for folder in (room.home("ann"), MOUNT / "index/ann"):
+        shutil.rmtree(folder)
+    node.hamailctl("restore", "ann", "--yes").check()
+    assert all_tokens(room) == expected, "left out"
+
+
+@pytest.mark.parametrize("form", ["mdbox", "sdbox"])
+def test_a_lost_index_neither_doubles_nor_hides_a_users_mail(form):
+    inside(one_user_without_an_index, form, disk_mb=32)
+
+
+def indexes_outside_the_storage(form: str) -> None:
+    room = Room(form, apart=True)
+    (WORK / "index").mkdir()
+    os.chown(WORK / "index", UID, UID)
+    (MOUNT / "index/ann").symlink_to(WORK / "index")
+    room.fill(5)
+    whole_backup.FILES = Path("/var/lib/hamail-restore")
+    node = RoomNode(room, f'parameters = {{ also = "{WORK}/index" }}\n')
+    node.hamailctl("backup", "run").check()
+    for folder in ("INBOX", "Neu"):
+        append(room, "ann", folder, f"newer{folder}")
+    expected = all_tokens(room)
+    done = restore(node)
+    assert all_tokens(room) == expected
+    assert any(f"{WORK}/index" in warning for warning in done["warnings"])
+
+
+@pytest.mark.parametrize("form", ["mdbox", "sdbox"])
+def test_indexes_outside_the_storage_hide_no_newer_mail(form):
+    inside(indexes_outside_the_storage, form, disk_mb=32)
 
 
 def without_room(form: str) -> None:
