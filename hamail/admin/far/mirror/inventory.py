@@ -26,10 +26,11 @@ from hamail.admin.far.mirror.checksums import Checksums, StoredFile
 from hamail.admin.far.mirror.messages import Inspection, Overview
 from hamail.admin.far.state import FarState
 from hamail.admin.mail_store.census import Census
-from hamail.admin.mail_store.users import ATTACHMENTS, NO_HOME, User, mail_places
+from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, NO_HOME, User, mail_places
 from hamail.services.mail.drops import Amount
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.open_files import open_descriptor
 
 BATCH_S = 1.0  # An answer has as many users as can be checked in this time, and at least one.
 NEW_FILES_S = 0.2  # A check reads one user's new files for this long. The rest is left to `read_again`.
@@ -38,6 +39,8 @@ TAKEOVER_S = 20.0
 NAMES_SHOWN = 5
 NAME_CHARACTERS = 32  # The length of the name of a user's inventory.
 OWNERLESS_MAX = 100
+ATTRIBUTES_BYTES_MAX = 64 << 20
+_CRYPT_KEY = re.compile(rb"/pvt/crypt/privkeys/([0-9a-f]+)\n")
 _REBUILT_BY_DOVECOT = re.compile(r"dovecot\.(list\..*|index\.cache)|maildirsize|.*\.(lock|svbin)")
 
 
@@ -53,6 +56,7 @@ class Inventory(Struct, kw_only=True):
     sizes: dict[bytes, int] = {}  # The largest size that each file of mail has had.
     references: dict[bytes, References] = {}
     checksums: Checksums = field(default_factory=Checksums)
+    crypt_keys: set[bytes] = set()  # All that the user has had.
     is_damaged: bool = False
 
 
@@ -71,6 +75,7 @@ class Scan(NamedTuple):
     mail: dict[bytes, MailFile]
     references: dict[bytes, References]
     lost_attachments: set[bytes]
+    crypt_keys: set[bytes]
 
     @property
     def stored(self) -> dict[bytes, StoredFile]:
@@ -129,11 +134,27 @@ def _scan(user: User, known: Mapping[bytes, References]) -> Scan:
     references = _references(user, mail, known)
     attached = _attachments(user, mail, references)
     lines += [f"{key!r} {file.size}" for key, file in attached.items()]
+    crypt_keys = _crypt_keys(user)
+    lines += map(bytes.decode, crypt_keys)
     stamp = hashlib.blake2b(os.fsencode("\n".join(sorted(lines))), digest_size=16).hexdigest()
     # Without that folder, they may be stored in a way that is unknown here. Then only known ones count as lost.
     has_folder = Path(user.settings.get(ATTACHMENTS, NO_HOME)).is_dir()
     lost = {key for key, file in attached.items() if has_folder and not file.size}
-    return Scan(stamp, mail | attached, references, lost)
+    return Scan(stamp, mail | attached, references, lost, crypt_keys)
+
+
+def _crypt_keys(user: User) -> set[bytes]:
+    """Return the IDs of the keys that mail_crypt has made for the user. The far server makes some of its own."""
+    if ATTRIBUTES not in user.settings:
+        return set()
+    path = Path(user.settings[ATTRIBUTES])
+    with (
+        suppress(OSError),
+        safe_walk.open_folder(path.parent) as folder,
+        open_descriptor(path.name, safe_walk.FILE, dir_fd=folder) as file,
+    ):
+        return set(_CRYPT_KEY.findall(os.pread(file, min(os.fstat(file).st_size, ATTRIBUTES_BYTES_MAX), 0)))
+    return set()
 
 
 def _references(
@@ -163,6 +184,8 @@ def _attachments(
 
 
 def _damaged(scan: Scan, inventory: Inventory) -> list[str]:
+    if not inventory.crypt_keys <= scan.crypt_keys:  # Any mail may need the lost key.
+        return sorted({file.path for file in scan.mail.values()})
     shrunken = {key for key, file in scan.mail.items() if file.size < inventory.sizes.get(key, 0)}
     changed = inventory.checksums.changed & scan.mail.keys()
     return sorted({scan.mail[key].path for key in shrunken | changed | scan.lost_attachments})
@@ -189,6 +212,7 @@ def _inspect(state: FarState, name: str, user: User) -> Inspection:
             sizes={key: max(mail.size, inventory.sizes.get(key, 0)) for key, mail in scan.mail.items()},
             references=scan.references,
             checksums=inventory.checksums,
+            crypt_keys=inventory.crypt_keys | scan.crypt_keys,
             is_damaged=bool(_damaged(scan, inventory)) or _differs_from_index(user),
         )
         _save(file, inventory)

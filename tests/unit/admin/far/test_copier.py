@@ -220,8 +220,11 @@ def lost_with_attributes() -> None:
     sites.expect_mirror("ann")
     assert sites.set_aside("ann") == ["lost"]
 
+    (sites.far.home("ann") / "attributes").unlink()
+    sites.expect_mirror("ann")
 
-def test_lost_mail_is_fetched_from_a_folder_with_keys_of_its_own() -> None:
+
+def test_a_user_with_own_keys_may_lose_mail_here_and_the_keys_there() -> None:
     inside(lost_with_attributes)
 
 
