@@ -32,6 +32,7 @@ def play_seeds(seeds: list[int], folder: str, fault: str = "") -> list[dict]:
         print(f"seed {seed}, {world.name}: {verdict} ({time.monotonic() - began_s:.0f} s)", flush=True)
         if outcome.rule and folder:
             Path(folder, f"{seed}.log").write_text(f"{world.name}\n{json.dumps(outcome.steps)}\n{outcome.log}\n")
+            Path(folder, f"{seed}.dovecot.log").write_text(world.dovecot_errors())
         outcomes.append(asdict(outcome))
     return outcomes
 

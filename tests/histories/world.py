@@ -14,6 +14,7 @@ from tests.unit.services.support import sh
 
 USERS = ("ann", "bob")
 REPOSITORY = WORK / "repository"
+DOVECOT_LOG = Path("/var/log/dovecot.log")
 FIRST_STATE = WORK / "first-state"
 # A few mails share each file of an mdbox.
 SETTINGS = "mdbox_rotate_size = 2k\n"
@@ -44,6 +45,11 @@ class World(TwoRooms):
         self.cluster.cluster_state = self._cluster_state
         self.cluster.react()
         self.far.run("systemctl", "start" if was_copy else "restart", "dovecot.service")
+
+    def dovecot_errors(self) -> str:
+        logs = (DOVECOT_LOG, self.far.path(DOVECOT_LOG))
+        lines = [f"{log}: {line}" for log in logs for line in log.read_text(errors="replace").splitlines(keepends=True)]
+        return "".join(line for line in lines if " Info: " not in line)
 
     def far_has_taken_over(self) -> bool:
         return self.far_serves() or self.far.path(FAR_PLAN.parent / "closed").exists()

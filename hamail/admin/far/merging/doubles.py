@@ -41,8 +41,7 @@ def lookalikes(side: Side, mails: Collection[MailId], origins: Origins) -> set[M
     theirs = {mail for mail in mails if (mail.folder, mail.guid) in origins.there}
     if not ours or not theirs:
         return set()
-    located = side.locate(ours | theirs)
-    digests = {located[mail]: content.digest for mail, content in side.read(located).contents.items()}
+    digests = _digests(side, ours | theirs)
     arrived = defaultdict(list)
     for mail in sorted(theirs & digests.keys()):
         arrived[digests[mail]].append(mail)
@@ -55,3 +54,24 @@ def lookalikes(side: Side, mails: Collection[MailId], origins: Origins) -> set[M
                     found.add(mail)
                     break
     return found
+
+
+def half_moved(
+    side: Side, mails: Collection[MailId], origins: Origins, earlier: Collection[tuple[str, str]]
+) -> set[MailId]:
+    """Return the main site's mails that have appeared since an interruption, and repeat one of the `earlier` ones.
+
+    A Maildir notes the GUID of a renumbered mail only after it has linked the file, so a kill can leave a second one.
+    """
+    ours = {mail for mail in mails if (mail.folder, mail.guid) in origins.here}
+    old = {mail for mail in ours if (mail.folder, mail.guid) in earlier}
+    if not old or old == ours:
+        return set()
+    digests = _digests(side, ours)
+    known = {(mail.folder, digests[mail]) for mail in old & digests.keys()}
+    return {mail for mail in (ours - old) & digests.keys() if (mail.folder, digests[mail]) in known}
+
+
+def _digests(side: Side, mails: Collection[MailId]) -> dict[MailId, bytes]:
+    located = side.locate(mails)
+    return {located[mail]: content.digest for mail, content in side.read(located).contents.items()}

@@ -118,6 +118,7 @@ class UserMerge:
         noted = merge_notes.load_origins(job.store, job.name)
         self._origins = noted or merge_notes.Origins()
         self._has_begun = noted is not None
+        self._noted_earlier = frozenset(self._origins.here)
         self._comparison.to_be_sent = self._origins.here  # It grows with each attempt.
         self._attempts = 0
         self._has_far_net = True
@@ -295,7 +296,11 @@ class UserMerge:
         self._note_losses(ids_of(ours | theirs))
         # A double goes only if both sides agree on both mails. Otherwise each side might drop another one.
         shared = ids_of(theirs) & ids_of(ours)
-        doubled = doubles.twins(shared, self._origins) or doubles.lookalikes(self._here, shared, self._origins)
+        doubled = (
+            doubles.twins(shared, self._origins)
+            or doubles.half_moved(self._here, shared, self._origins, self._noted_earlier)
+            or doubles.lookalikes(self._here, shared, self._origins)
+        )
         self._here.delete(doubled, ())
         self._comparison.removed_doubles |= doubled
         self._delete_on_far_server(doubled, ())

@@ -311,4 +311,6 @@ def _has_lost_mail(inventory: Inventory) -> bool:
         scan = _scan(inventory.user, inventory.references)
     except OSError:
         return True
-    return inventory.is_damaged or bool(_damaged(scan, inventory) or inventory.sizes.keys() - scan.mail.keys())
+    if inventory.is_damaged or _damaged(scan, inventory) or inventory.sizes.keys() - scan.mail.keys():
+        return True
+    return scan.stamp != inventory.stamp and _differs_from_index(inventory.user)

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import time
 from collections import Counter
@@ -322,6 +323,32 @@ def vanishing_at_home(form):
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_mail_that_vanishes_on_the_main_site_during_the_sync_is_caught(form):
     inside(vanishing_at_home, form)
+
+
+def killed_while_renumbering():
+    sites, tokens = copied("maildir", ("ann",))
+    sites.far_hamailctl("takeover", "--yes").check()
+    save(sites, sites.main, "ann", "stray")
+    once = MOUNT / ".hamail-once"
+    renumber = two_way.Side.renumber
+
+    def link_and_die(side, mails):
+        if once.exists():
+            return renumber(side, mails)
+        once.touch()
+        (file,) = files_with(sites.main, "ann", "stray")
+        os.link(file, file.with_name(f"1{file.name}"))
+        return os.kill(os.getpid(), signal.SIGKILL)
+
+    two_way.Side.renumber = link_and_die
+    assert sites.hamailctl("copies", "merge", "--yes").code and once.exists()
+    code, result = merge(sites, "--yes")
+    assert code == 0, result
+    assert sites.main.tokens("ann") == sites.far.tokens("ann") == sorted([*tokens["ann"], "stray"])
+
+
+def test_a_kill_while_a_mail_gets_its_new_uid_does_not_double_it():
+    inside(killed_while_renumbering)
 
 
 def folders_in_conflict(form):
