@@ -33,6 +33,7 @@ class Ledger:
         self._moved: dict[str, set[str]] = defaultdict(set)
         # Dovecot has yet to repair the indexes of these pairs of a site and a user.
         self._without_indexes: set[tuple[str, str]] = set()
+        self.have_lost_indexes: set[tuple[str, str]] = set()  # The same, even if a client has looked since.
 
     def owed(self, place: str, user: str) -> set[str]:
         return {token for token in self.places[place] - self.deleted if self.owners[token] == user}
@@ -49,6 +50,7 @@ class Ledger:
         self.places[site] -= destroyed
         if hits_indexes:
             self._without_indexes.add((site, user))
+            self.have_lost_indexes.add((site, user))
 
     def note_new_folder(self, user: str, folder: str, uid_validity: int) -> None:
         """Dovecot takes UIDVALIDITY from the clock, so it can repeat one when a history is faster than real life."""

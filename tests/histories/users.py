@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from tests.histories.clients import FAILURES, SeenMail
+from tests.histories.clients import FAILURES, Refused, SeenMail
 from tests.histories.ledger import FAR, MAIN, Ledger, Violation
 from tests.histories.world import USERS, World
 
@@ -85,7 +85,11 @@ class Users:
         if mail and mail.folder != folder:
             was_empty = all(seen.folder != folder for seen in self.look(site, user))
             self._ledger.note_move(site, mail.token)
-            self._world.mail_program(site, user).move(mail, folder)
+            try:
+                self._world.mail_program(site, user).move(mail, folder)
+            except Refused:  # sdbox notices a lost index only when a new mail collides with an old file.
+                if (site, user) not in self._ledger.have_lost_indexes:
+                    raise
             if was_empty:
                 self._note_new_folder(site, user, folder)
             self.look(site, user)
