@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hamail.admin.backup.mailboxes import live_secrets
 from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.snapshots.mail_files import is_mbox
 from hamail.admin.backup.unpacked import Unpacked
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, User, mail_places
@@ -25,6 +26,7 @@ from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
 
 CACHE = "dovecot.index.cache"
+LARGE_BYTES = 1 << 20
 
 
 def _in_entry(store: Store, entry: Entry, path: Path) -> Path | None:
@@ -125,12 +127,20 @@ def _copy(source: Path, target: Path, *, links_all: bool) -> None:
             _copy_attributes(old, new)
             pending += [(path, new / path.name) for path in old.iterdir() if path.name != CACHE]
         elif stat.S_ISREG(status.st_mode):
-            _copy_file(old, new, may_link=links_all or _is_message_file(old))
+            _copy_file(old, new, may_link=links_all or _is_message_file(old) or _is_large_stranger(old, status))
 
 
 def _is_message_file(file: Path) -> bool:
     is_in_maildir = file.parent.name in safe_walk.MAILDIR_FOLDERS and safe_walk.MAILDIR_MAIL.fullmatch(file.name)
     return bool(is_in_maildir or safe_walk.DBOX_MAIL.fullmatch(file.name))
+
+
+def _is_large_stranger(file: Path, status: os.stat_result) -> bool:
+    """Of large files, Dovecot rewrites only its indexes and mbox. Others, such as a search index, may not fit twice."""
+    if status.st_size < LARGE_BYTES or file.name.startswith("dovecot"):
+        return False
+    with open_descriptor(file, safe_walk.FILE) as handle:
+        return not is_mbox(handle)
 
 
 def _copy_file(old: Path, new: Path, *, may_link: bool) -> None:
