@@ -71,6 +71,7 @@ class Ledger:
     def note_merge(self, user: str) -> None:
         """The main site must now have all that the far server has."""
         self._deleted_there.clear()
+        self.places[FAR] -= self.deleted  # A restore on the main site does not bring these back there at once.
         if (FAR, user) not in self._without_indexes:
             self.places[MAIN] |= self.owed(FAR, user)
 

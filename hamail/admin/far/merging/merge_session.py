@@ -20,6 +20,7 @@ from hamail.admin.far.mail_services import MailServices
 from hamail.admin.far.merging import safety_net, takeover_marks
 from hamail.admin.far.merging.differences import Listing
 from hamail.admin.far.merging.merge_side import Side, list_folders
+from hamail.admin.far.mirror import inventory
 from hamail.admin.far.protocol import FarDeletions, FileDigests, MailId, SurveyedUser
 from hamail.admin.far.state import FarState, MergeRecord, Mode, remove_file
 from hamail.admin.mail_store.users import User, find_user
@@ -206,6 +207,7 @@ class MergeSession:
         """End the merge, and become a copy again."""
         with self._state.locked():
             self._require_closed()
+            inventory.forget_all(self._state)
             modes.become_copy(self._state)
             remove_file(self._state.merge_file)
         self._release()

@@ -13,6 +13,7 @@ from hamail.admin.far.merging import mailbox_merge, merge_notes, takeover_marks,
 from hamail.admin.far.merging.differences import Counts
 from hamail.admin.far.merging.heartbeat import SharedSession
 from hamail.admin.far.merging.merge import MergeFarCopy
+from hamail.admin.far.mirror import inventory
 from hamail.admin.far.protocol import FarDeletions
 from hamail.admin.far.state import FarState, Mode
 from hamail.admin.far.unmerged import unmerged_users
@@ -63,6 +64,16 @@ def test_the_result_counts_users_and_queued_mails(apart):
     result = apart.merge()
     assert (result.users, result.queued_mails, result.document.names) == (2, 1, ["mail.example.test"])
     assert_merged(apart)
+
+
+def test_the_next_takeover_does_not_take_what_a_merge_has_changed_for_a_loss(apart):
+    home = apart.far.mount / "box/ann"
+    apart.far.deliver("ann", "deleted-later")
+    inventory.inspect(apart.state, {"ann": user_at(home)})
+    next(home.rglob("deleted-later*")).unlink()
+    assert inventory.losses(apart.state)
+    apart.merge()
+    assert not inventory.losses(apart.state)
 
 
 @pytest.mark.parametrize("request_name", ["close", "give_queue", "drop_queue", "resume"])
