@@ -44,11 +44,14 @@ def test_the_shortest_histories_break_no_rule():
         assert not outcome["rule"], outcome["log"]
 
 
-def test_a_restore_does_not_double_the_mail_that_an_mdbox_without_indexes_hides():
+@pytest.mark.parametrize("form", ["mdbox", "sdbox"])
+def test_neither_a_restore_nor_a_merge_doubles_the_mail_that_a_lost_index_hides(form):
     restore = ("restore_user", {"user": "ann", "pick": 0, "in_place": True, "kill_at": None})
     lose_indexes = ("lose_files", {"site": "main", "user": "ann", "kind": "all indexes", "pick": 0})
-    (outcome,) = inside(rooms.play_scripts, "mdbox", [[BACK_UP, lose_indexes, restore]])
-    assert not outcome["rule"], outcome["log"]
+    lose_file = ("lose_files", {"site": "main", "user": "ann", "kind": "a file", "pick": 0})  # Dovecot then rebuilds.
+    scripts = [[BACK_UP, lose_indexes, restore], [lose_indexes, CHANGE_SITES, CHANGE_SITES, lose_file]]
+    for outcome in inside(rooms.play_scripts, form, scripts):
+        assert not outcome["rule"], outcome["log"]
 
 
 @pytest.mark.parametrize("fault", faults.FAULTS)

@@ -112,6 +112,20 @@ def unchanged_mails(saved: Mailbox, live: Mailbox) -> set[Mail]:
     return {mail for mail, guid in saved.guids().items() & live.guids().items() if guid}
 
 
+def reveal_hidden_mail(live: Mailbox) -> bool:
+    """Repair a dbox that has lost an index, and return True if that was needed. Call this before adding saved mail.
+
+    Otherwise its hidden mails would be added again, and be there twice once Dovecot repairs it.
+    """
+    if not any(space["mail_driver"].endswith("dbox") for space in live.user.namespaces):
+        return False
+    # A mail that is just being delivered looks hidden for a moment.
+    if not all(Census().count_user(live.user).has_hidden_mail for _ in range(TRIES)):
+        return False
+    live.rebuild()
+    return True
+
+
 class MissingMail:
     """Collects what `live` lacks from one or more saved mailboxes, and adds it. It never removes or doubles a mail.
 
@@ -220,7 +234,9 @@ class MissingMail:
         """Import the missing mails, check that they have arrived, and return their number. `lost` names the others."""
         if not self.sizes:
             return 0
-        self._reveal_hidden_mail()
+        if reveal_hidden_mail(self.live):
+            self.live.contents.clear()  # The repair may have given the UIDs to other mails.
+            self.compare_again()
         existing = self.live.folders()
         if not self.parent:
             self._clear_stale_indexes(existing)
@@ -240,17 +256,6 @@ class MissingMail:
                 self._import_singly(comparison, mails, existing)
             self.compare_again()
         return total - len(self.sizes)
-
-    def _reveal_hidden_mail(self) -> None:
-        """An mdbox that has lost an index shows that mail again when Dovecot repairs it, which an import may cause."""
-        user = self.live.user
-        if not any(space["mail_driver"] == "mdbox" for space in user.namespaces):
-            return
-        # A mail that is just being delivered looks hidden for a moment.
-        if all(Census().count_user(user).has_hidden_mail for _ in range(TRIES)):
-            self.live.run("force-resync", "INBOX")
-            self.live.contents.clear()  # The repair may have given the UIDs to other mails.
-            self.compare_again()
 
     def _clear_stale_indexes(self, existing: Collection[str]) -> None:
         """A lost folder's index may have survived in another place, and comes back with the folder.

@@ -21,6 +21,7 @@ from hamail.admin.mail_store.expunges import read_deletions
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.users import User
 from hamail.admin.mailbox.mail_reader import Mailbox
+from hamail.admin.mailbox.missing_mail import reveal_hidden_mail
 from hamail.admin.set_aside.keeping import keep_mails
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
@@ -71,7 +72,8 @@ def count(job: Job) -> Counts:
 
 
 def notice_lost_files(job: Job) -> None:
-    """mdbox and sdbox keep listing a mail whose file is lost, until they try to read it."""
+    """mdbox and sdbox keep listing a mail whose file is lost, until they try to read it. A lost index hides mail."""
+    reveal_hidden_mail(job.live)
     if any(space["mail_driver"].endswith("dbox") for space in job.user.namespaces):
         for _ in job.live.fetch("hdr"):
             pass

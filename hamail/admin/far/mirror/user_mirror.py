@@ -345,7 +345,9 @@ class UserMirror:
         done = rescue(
             self._store, self._sides, lost, theirs.folders, bring_home=bring_home, on_both_sides=on_both_sides
         )
-        self._memory.rescued.update((mail.folder, mail.guid) for mail in lost)
+        # A mail that is back in the mailbox can be lost again, so it must not count as safe.
+        at_home = _guids(self._sides.our_listing()) - _guids(ours) if bring_home else set()
+        self._memory.rescued.update((mail.folder, mail.guid) for mail in lost if mail.guid not in at_home)
         if done.brought_home:
             task.log(f"mails that only the far copy had, and that are back in the mailbox: {done.brought_home}")
         if done.set_aside:
@@ -467,6 +469,10 @@ def _stamp_if_whole(inspection: Inspection) -> str:
     if inspection.is_damaged:
         raise dsync.SidesDiffer("files on the far server are damaged")
     return inspection.stamp
+
+
+def _guids(listing: Listing) -> set[str]:
+    return {mail.guid for mail in listing.mails}
 
 
 def _has_holes(ours: Listing, theirs: Listing) -> bool:

@@ -230,6 +230,24 @@ def test_in_a_sharp_drop_only_new_mail_is_copied(pair):
     assert pair.mirror().is_held and not pair.events and len(pair.there.mails) == 21
 
 
+def test_a_mail_that_came_home_during_a_drop_is_fetched_again_if_it_is_lost_again(pair, monkeypatch):
+    def bring_back(*_, **__):
+        pair.here.mails[21] = lost._replace(uid=21)
+        pair.here.next_uid = 22
+        return Rescue(0, 1, [])
+
+    lost = pair.here.mails.pop(3)
+    pair.delete(4)
+    pair.drop = "a drop"
+    with monkeypatch.context() as patch:
+        patch.setattr(user_mirror, "rescue", bring_back)
+        assert pair.compare(bring_home=True).is_held
+    pair.drop = None
+    del pair.here.mails[21]
+    pair.compare()
+    assert ("aside", 3) in pair.events
+
+
 def test_in_a_sharp_drop_a_loss_on_the_far_side_still_makes_the_copy_incomplete(pair):
     pair.drop = "a drop"
     pair.delete(3, 4)
