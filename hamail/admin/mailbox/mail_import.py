@@ -76,7 +76,7 @@ def import_batch(saved: Mailbox, live: Mailbox, batch: Sequence[Mail], target: S
     never apply to the saved files.
     """
     *parents, name = target
-    if parents and name != usual_inbox(name):  # By itself, the name of a folder like "Archive/Inbox" would be INBOX.
+    if parents and name != usual_inbox(name):  # Without its parent, a folder like "Archive/Inbox" would be INBOX.
         name = f"{parents.pop()}/{name}"
     (query,) = queries_for(batch)
     outbox = Path(saved.environment["HOME"], OUTBOX)
