@@ -208,6 +208,7 @@ class MergeSession:
         with self._state.locked():
             self._require_closed()
             inventory.forget_all(self._state)
+            takeover_marks.note_merged(self._state)
             modes.become_copy(self._state)
             remove_file(self._state.merge_file)
         self._release()

@@ -4,6 +4,7 @@ import time
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.admin.far.protocol import FarDeletions, MailId
 from hamail.admin.far.state import FarState, write_file
@@ -16,6 +17,7 @@ class TakeoverMarks(Struct, frozen=True, kw_only=True):
     turn: int  # That of the store's record, which grows again once the server is a copy.
     copied_ms: int  # All mail from before this Unix time was copied. It is 0 if no such time is known.
     logs: Marks
+    is_merged: bool = False  # True once a merge has brought these deletions home.
 
 
 def load(state: FarState) -> TakeoverMarks | None:
@@ -33,7 +35,7 @@ def are_current(state: FarState, marks: TakeoverMarks) -> bool:
 def mark(state: FarState) -> list[str]:
     """Call this while Dovecot is stopped. A server that only reopens keeps its marks. Return any warnings."""
     earlier = load(state)
-    if earlier is not None and are_current(state, earlier):
+    if earlier is not None and are_current(state, earlier) and not earlier.is_merged:
         return []
     record = state.store_record()
     try:
@@ -42,6 +44,13 @@ def mark(state: FarState) -> list[str]:
     except OSError as error:
         return [f"Mail that users delete here will come back in the merge: {error}"]
     return []
+
+
+def note_merged(state: FarState) -> None:
+    """The next takeover needs its own marks, or its merge would delete again what a restore has brought back."""
+    marks = load(state)
+    if marks is not None:
+        write_file(state.folder / FILE, msgspec.json.encode(replace(marks, is_merged=True)))
 
 
 def deletions_since(marks: TakeoverMarks, mailbox: Reader, mails: list[MailId]) -> FarDeletions:

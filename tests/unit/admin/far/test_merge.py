@@ -263,6 +263,14 @@ def test_the_marks_of_a_takeover_outlast_a_reopening_and_end_with_the_next_copy(
     assert takeover_marks.load(apart.state).logs.sizes
 
 
+def test_a_takeover_right_after_a_merge_gets_its_own_marks(apart):
+    first = takeover_marks.load(apart.state).logs
+    (apart.far.mount / "box/ann/dovecot.index.log").write_bytes(b"later")
+    apart.merge()
+    apart.take_over()
+    assert takeover_marks.load(apart.state).logs != first
+
+
 @pytest.mark.parametrize(
     ("request_", "arguments"),
     [(protocol.DELETE, ([], [])), (protocol.TAG, ([],)), (protocol.PARK_UNREADABLE, ([],)), (protocol.UNPARK, ())],
