@@ -234,6 +234,10 @@ class Deletions:
         """True if a client has expunged this mail from a folder that still exists, or has moved it away."""
         return not self._changes_in(folder_guid).expunged.isdisjoint({(uid, hashed_guid(mail_guid)), (uid, NO_GUID)})
 
+    def names_as_expunged(self, folder_guid: str, uid: int, mail_guid: str) -> bool:
+        """Like `is_expunged`, but the log must have the GUID, because that UID may have belonged to another mail."""
+        return (uid, hashed_guid(mail_guid)) in self._changes_in(folder_guid).expunged
+
     def lost_arrivals(self) -> set[tuple[str, int]]:
         """Return the folder and UID of each mail that has arrived and was then lost, or UNKNOWN_UID in doubt.
 

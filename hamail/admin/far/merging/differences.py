@@ -152,6 +152,7 @@ class Deleted(NamedTuple):
     folders: set[str]
     # True if that side has lost mail or folders, so that any of these mails may only have been moved.
     is_doubtful: bool = False
+    mistaken: frozenset[MailId] = frozenset()  # These only have the UID of a deleted mail, which is enough for dsync.
 
 
 def decide(
@@ -193,7 +194,7 @@ def decide(
         to_delete_there=to_delete_there,
         to_send=only_here - to_delete,
         to_fetch=arriving,
-        expunged_here=by_main.mails,
+        expunged_here=by_main.mails | by_main.mistaken,
         deleted_folders=by_far.folders & set(here.folders.values()),
         deleted_folders_there=by_main.folders & set(there.folders.values()),
     )

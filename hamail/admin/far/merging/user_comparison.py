@@ -54,6 +54,7 @@ class UserComparison:
         self._was_left_for_later = was_left_for_later
         self._follows_far_deletions = follows_far_deletions
         self._copied_s = math.inf  # The far server has had every folder from before this Unix time.
+        self._far_namesakes: set[str] = set()  # These far folders have given out their UIDs independently of ours.
         self.is_far_server_old = False  # True once it has turned out to have hamail 0.3.0.
         self.has_parked_here = False
         self.has_parked_there = False
@@ -152,13 +153,17 @@ class UserComparison:
         deletions = read_deletions(self._live)
         folders = deletions.folders
         own_guids = {theirs: ours for ours, theirs in namesakes(here, there).items()}
+        self._far_namesakes.update(own_guids)
         deleted = set()
+        mistaken = set()
         for mail in mails:
-            # dsync reads the log of a folder's namesake too.
-            is_expunged = deletions.is_expunged(own_guids.get(mail.folder, mail.folder), mail.uid, mail.guid)
-            if is_expunged or (mail.folder in folders and mail.uid < UID_GAP):
+            own = mail._replace(folder=own_guids.get(mail.folder, mail.folder))  # dsync reads a namesake's log too.
+            is_expunged = deletions.is_expunged(*own)
+            if is_expunged and mail.folder in self._far_namesakes and not deletions.names_as_expunged(*own):
+                mistaken.add(mail)
+            elif is_expunged or (mail.folder in folders and mail.uid < UID_GAP):
                 deleted.add(mail)
         if not deleted:
-            return Deleted(deleted, folders)
+            return Deleted(deleted, folders, mistaken=frozenset(mistaken))
         never_copied = deletions.lost_arrivals() - {(mail.folder, mail.uid) for mail in there.mails}
-        return Deleted(deleted, folders, is_doubtful=bool(never_copied))
+        return Deleted(deleted, folders, is_doubtful=bool(never_copied), mistaken=frozenset(mistaken))

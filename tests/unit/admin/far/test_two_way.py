@@ -25,6 +25,7 @@ class World:
         self.far_guid = GUID
         self.deletions = FarDeletions()
         self.expunged_here = set()
+        self.logs_guids = True
         side = self.calls.side
         side.mailbox = mail_reader.Mailbox("ann", user_at("/srv/ann"), "config", print)
         side.park_unreadable.return_value = []
@@ -44,6 +45,7 @@ class World:
         patch.setattr(safety_net, "options_for", lambda _: ["the-net"])
         patch.setattr(safety_net, "empty_net", lambda *_: [])
         logs.covers = logs.is_expunged
+        logs.names_as_expunged = lambda *mail: self.logs_guids and logs.is_expunged(*mail)
         for module in (two_way, user_comparison):
             patch.setattr(module, "read_deletions", lambda _: logs)
         patch.setattr(
@@ -117,6 +119,15 @@ def test_the_log_here_also_counts_for_a_far_folder_that_was_made_again(world):
     world.expunged_here = {A}
     world.calls.side.mailbox.change = world.calls.change
     assert world.order("far_mail.bring_back", "far_mail.set_aside", "sides.sync")[0] != "sides.sync"
+
+
+def test_a_uid_alone_does_not_show_that_a_mail_of_another_folder_with_that_name_was_deleted(world):
+    world.far_guid = "f" * 32
+    world.there = {A._replace(folder=world.far_guid)}
+    world.expunged_here = {A}
+    world.logs_guids = False
+    world.calls.side.mailbox.change = world.calls.change
+    assert world.order("far_mail.bring_back", "far_mail.set_aside") == ["far_mail.bring_back"]
 
 
 def test_nothing_is_deleted_here_for_a_far_server_of_0_3_0(world):
