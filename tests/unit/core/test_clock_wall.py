@@ -31,7 +31,7 @@ ALLOWED = {
     "hamail/admin/backup/": "stamps of backups and tests, names of folders, and ages of files",
     "hamail/admin/far/": "ages of files, the daily comparison, and stamps for the person who takes over",
     "hamail/admin/set_aside/": "when mail was set aside, and when it expires",
-    "hamail/admin/mailbox/folder_names.py": "the date in the name of a folder with restored mail",
+    "hamail/admin/mailbox/folder_names.py": "dated folders for restored mail",
     "hamail/admin/mail_store/expunges.py": "compared with the times in Dovecot's logs on the same machine",
     "hamail/admin/restore/newer_mail.py": "ages of files",
     "hamail/admin/certificates/": "validity of certificates",
