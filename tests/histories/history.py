@@ -187,18 +187,14 @@ class History:
         if done.code == REFUSED:
             self.users.look_at_all(MAIN)
             return
-        if exact:
-            self._expect_exact_state(backup)
+        newer = self.ledger.places[MAIN] - self.ledger.places[backup] if exact else set()
+        self.ledger.places[MAIN] -= newer
         mails = self.users.look_at_all(MAIN, revives=True)
+        self.ledger.places[ASIDE] |= newer - self.ledger.places[MAIN]  # Some have arrived after the exchange.
         if not self._has_damage and any(not mail.token for mail in mails):
             raise Violation("phantom", str(mails))
         for user in USERS:
             self._require_restored(done, user, self.ledger.owed(backup, user))
-
-    def _expect_exact_state(self, backup: str) -> None:
-        newer = self.ledger.places[MAIN] - self.ledger.places[backup]
-        self.ledger.places[ASIDE] |= newer
-        self.ledger.places[MAIN] -= newer
 
     def lose_disk(self, keeps_hidden: bool, kill_at: Interruption) -> None:
         """The mail disk is emptied or replaced, and the administrator follows the manual."""
