@@ -16,7 +16,7 @@ from tests.steady import SteadyClock
 pytest_plugins = [
     "tests.screens",
     "tests.messages",
-    *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs", "loopback", "mounts")),
+    *(f"tests.harness.{name}" for name in ("levels", "debian", "needs", "results", "labs", "loopback", "mounts")),
     "tests.unit.procedures.plugin",
 ]
 

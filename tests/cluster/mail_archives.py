@@ -6,8 +6,8 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.lab import apt
-from tests.lab.image import ARCHIVES, MAIL_PACKAGES, SUITE
+from tests.lab import apt, debian
+from tests.lab.image import ARCHIVES, MAIL_PACKAGES
 from tests.lab.node import Node
 
 TIMEOUT_S = 300
@@ -15,11 +15,12 @@ TIMEOUT_S = 300
 
 def fetched(folder: Path, packages: Sequence[str] = MAIL_PACKAGES) -> list[Path]:
     """Kept in `folder`, which is made when it is not there."""
-    kept = folder / f"packages-{packages[0]}-{SUITE}"
+    release = debian.chosen()
+    kept = folder / f"packages-{packages[0]}-{release.suite}"
     if not kept.is_dir():
         work = kept.with_suffix(".partial")
         shutil.rmtree(work, ignore_errors=True)
-        apt.update(work)
+        apt.update(work, release)
         (work / "files").mkdir()
         apt.apt_get(work, Path(os.devnull), work / "files", ["download", *packages])
         shutil.move(work / "files", kept)

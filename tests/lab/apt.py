@@ -7,16 +7,17 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-SUITE = os.environ.get("HAMAIL_LAB_SUITE") or "bookworm"  # the same for every command to one lab
+from tests.lab.debian import Debian
+
 KEYS = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 TIMEOUT_S = 600
 
 
-def update(lists: Path) -> None:
+def update(lists: Path, release: Debian) -> None:
     """Fetch the package lists into a new folder."""
     (lists / "lists/partial").mkdir(parents=True)
     signed = f"deb [signed-by={KEYS}] " if KEYS.exists() else "deb "  # the host may only trust its own release
-    (lists / "sources.list").write_text("".join(f"{line.replace('deb ', signed, 1)}\n" for line in mirrors()))
+    (lists / "sources.list").write_text("".join(f"{line.replace('deb ', signed, 1)}\n" for line in mirrors(release)))
     apt_get(lists, Path(os.devnull), lists, ["update", "--error-on=any"])
 
 
@@ -51,8 +52,8 @@ def apt_get(lists: Path, status: Path, target: Path, words: Sequence[str]) -> No
             shutil.move(archive, target)
 
 
-def mirrors() -> list[str]:
-    """APT source lines for SUITE by the mirrors that the host itself uses; none where it uses no Debian mirror."""
+def mirrors(release: Debian) -> list[str]:
+    """APT source lines for a release by the mirrors that the host itself uses; none if it uses no Debian mirror."""
     form = "$(SITE) $(CODENAME) $(ORIGIN)"
     command = ["apt-get", "indextargets", "--format", form]
     listing = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
@@ -62,7 +63,7 @@ def mirrors() -> list[str]:
         if origin != "Debian" or "backports" in codename:
             continue
         pocket = codename.partition("-")[2]
-        lines.append(f"deb {site} {SUITE}{'-' + pocket if pocket else ''} main")
+        lines.append(f"deb {site} {release.suite}{'-' + pocket if pocket else ''} main")
     return sorted(set(lines))
 
 

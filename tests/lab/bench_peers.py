@@ -11,7 +11,7 @@ from functools import partial
 
 from tests.lab import cluster, instruments, pdu
 from tests.lab.bench_costs import Figures, Meter, until
-from tests.lab.image import POSTFIX_UNIT
+from tests.lab.debian import postfix_unit
 from tests.lab.lab import Lab
 from tests.lab.node import Node
 
@@ -58,11 +58,11 @@ vrrp_instance mail {{
 """
 MAIL_SCRIPT = f"""#!/bin/sh
 case $1 in
-start) mount /dev/lun /srv/mail && systemctl start dovecot {POSTFIX_UNIT} && touch /run/mail-active ;;
-stop) rm -f /run/mail-active /run/mail-spare; systemctl stop dovecot {POSTFIX_UNIT}; umount /srv/mail ;;
+start) mount /dev/lun /srv/mail && systemctl start dovecot {postfix_unit()} && touch /run/mail-active ;;
+stop) rm -f /run/mail-active /run/mail-spare; systemctl stop dovecot {postfix_unit()}; umount /srv/mail ;;
 spare) $0 stop; touch /run/mail-spare ;;
 leave) $0 stop && echo 1 >/run/mail-leave && sleep 3 && echo 0 >/run/mail-leave ;;
-check) [ ! -e /run/mail-active ] || {{ systemctl is-active dovecot && systemctl is-active {POSTFIX_UNIT}; }} ;;
+check) [ ! -e /run/mail-active ] || {{ systemctl is-active dovecot && systemctl is-active {postfix_unit()}; }} ;;
 esac
 """
 COROSYNC = """\
@@ -169,7 +169,7 @@ def set_up_pacemaker(lab: Lab, tuned: bool) -> None:
         nodes="".join(f'<node id="{number}" uname="{name}"/>' for number, name in numbered),
         fence=primitive("60s", "pdu", "stonith", "fence_lab", **login, **plugs),
         storage=watched("storage", "ocf", "Filesystem", device="/dev/mail", directory="/srv/mail", fstype="ext4"),
-        services=watched("dovecot", "systemd", "dovecot") + watched("postfix", "systemd", POSTFIX_UNIT),
+        services=watched("dovecot", "systemd", "dovecot") + watched("postfix", "systemd", postfix_unit()),
         vip=watched("vip", "ocf", "IPaddr2", ip=lab.addresses.vip, cidr_netmask="24", nic="eth0"),
         witness=cluster.WITNESS,
     )
@@ -231,7 +231,7 @@ def _settled(peer: Peer, lab: Lab) -> str:
     """The active node, once the other one could take over."""
 
     def serving() -> list[str]:
-        test = f"systemctl is-active {POSTFIX_UNIT} && ip address | grep -F ' {lab.addresses.vip}/'"
+        test = f"systemctl is-active {postfix_unit()} && ip address | grep -F ' {lab.addresses.vip}/'"
         return [name for name in cluster.MAIL_NODES if not lab.run(name, test, check=False).returncode]
 
     until(lambda: len(serving()) == 1, "one node serves mail")

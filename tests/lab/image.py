@@ -1,9 +1,9 @@
 """Root file systems of the nodes, in cached layers: base (Debian), and hamail, installed from its package.
 
 Each layer is a folder, the upper side of an overlay over the one below, and is named by a hash of what went into it:
-the same input is built once on a machine. So is the package. Packages come by the host's own package sources and pip
-configuration. A profile has other layers over the base: software (its Debian packages), server (its configuration)
-and installed (hamail).
+the same input is built once on a machine. So is the package. Each Debian release has its own folder of layers.
+Packages come by the host's own package sources and pip configuration. A profile has other layers over the base:
+software (its Debian packages), server (its configuration) and installed (hamail).
 """
 
 import datetime
@@ -19,14 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.lab import apt, mailhost
-from tests.lab.apt import SUITE, acquire_settings, mirrors
+from tests.lab import apt, debian, mailhost
+from tests.lab.apt import acquire_settings, mirrors
 from tests.lab.profile import PROFILES, Profile
 
 SOURCE = Path(__file__).resolve().parents[2]
 FILES = Path(__file__).parent / "files"
-PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
-POSTFIX_UNIT = "postfix@-.service" if SUITE == "bookworm" else "postfix.service"  # the one that runs it
 PACKAGES = (
     "systemd systemd-sysv dbus postfix dovecot-imapd dovecot-lmtpd python3 iproute2 iputils-arping "
     "iputils-ping ifupdown nftables procps psmisc e2fsprogs util-linux libcap2-bin resource-agents libxml2-utils"
@@ -48,8 +46,9 @@ PACKAGE_PLACE = "/var/cache/hamail"  # on the nodes: the package that they were 
 BUILD_TIMEOUT_S = 900
 MAIL_PACKAGES = ("postfix", "dovecot-core", "dovecot-imapd", "dovecot-lmtpd")
 ARCHIVES = "/var/cache/mail-packages"  # on the nodes of a profile: the packages of Postfix and Dovecot
-KEPT = {"base": 2, "package": 8, "hamail": 8, "lists": 2, "software": 14, "server": 14, "installed": 14}
-KEPT |= {"kernel": 2, "machine": 4, "names": 2}
+# How many layers of each kind stay for each release. A whole run of the tests must not drop one that it needs again.
+KEPT = {"base": 2, "package": 8, "hamail": 20, "lists": 2, "software": 30, "server": 20, "installed": 20}
+KEPT |= {"kernel": 2, "machine": 4, "names": 2, "disk": 2, "booted": 2}
 RECENT_S = 1800  # another work tree may be about to mount a layer that it has just built or looked up
 
 SOFTWARE = f"""
@@ -87,15 +86,15 @@ def _build_of(layer: Path) -> str:
 
 
 class Images:
-    """The cache of layers in one folder. `say` gets a line before each thing that takes time."""
+    """The cache of layers of one release, by default the chosen one. `say` gets a line before anything slow."""
 
-    def __init__(self, folder: Path, say: Callable[[str], None]) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, say: Callable[[str], None], release: debian.Debian | None = None) -> None:
+        self.release = release or debian.chosen()
+        self.folder = folder / self.release.suite
         self.say = say
 
     def layers(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         """All layers of a node, the top one first; built where they are not cached."""
-        self.folder.mkdir(parents=True, exist_ok=True)
         base = self._cached("base", self._base_key(), self._build_base)
         package = self.package()
         content = hashlib.sha256(next(package.glob("*.deb")).read_bytes()).hexdigest()
@@ -109,7 +108,6 @@ class Images:
 
     def software(self, packages: Sequence[str]) -> list[Path]:
         """The layers of a Debian with the mail services and these packages, but without hamail."""
-        self.folder.mkdir(parents=True, exist_ok=True)
         return self._software(self._cached("base", self._base_key(), self._build_base), packages)
 
     def _server(self, profile: Profile, base: Path) -> list[Path]:
@@ -131,13 +129,13 @@ class Images:
             self._run_in_layer(target, [base], Path(archives), SOFTWARE)
 
     def _lists(self) -> Path:
-        return self._cached("lists", [SUITE, str(datetime.datetime.now(datetime.UTC).date())], apt.update)
+        today = datetime.datetime.now(datetime.UTC).date()
+        return self._cached("lists", [self.release.suite, str(today)], lambda to: apt.update(to, self.release))
 
     def storage_machine(self) -> Path:
         """The folder with what a storage machine boots; built where it is not cached."""
         from tests.lab import storage_image  # it imports hamail, which the lab's small servers cannot
 
-        self.folder.mkdir(parents=True, exist_ok=True)
         base = self._cached("base", self._base_key(), self._build_base)
 
         def fetch(target: Path) -> None:
@@ -151,7 +149,6 @@ class Images:
 
     def name_servers(self) -> list[Path]:
         """The layers of a root with Debian's name servers, which are only unpacked; built where they are not cached."""
-        self.folder.mkdir(parents=True, exist_ok=True)
         base = self._cached("base", self._base_key(), self._build_base)
 
         def build(target: Path) -> None:
@@ -164,12 +161,11 @@ class Images:
 
     def package(self) -> Path:
         """The folder with hamail's package, as `make deb` builds it; built where it is not cached."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        return self._cached("package", [PYTHONS[SUITE], source_hash()], self._build_package)
+        return self._cached("package", [self.release.python, source_hash()], self._build_package)
 
     def _base_key(self) -> list[str]:
         year, week, _ = datetime.datetime.now(datetime.UTC).isocalendar()
-        return [SUITE, *PACKAGES, f"{year}-{week}"]
+        return [self.release.suite, *PACKAGES, f"{year}-{week}"]
 
     def _cached(self, kind: str, key: list[str], build: Callable[[Path], None]) -> Path:
         layer = self.folder / f"{kind}-{hashlib.sha256(repr(key).encode()).hexdigest()[:16]}"
@@ -190,6 +186,7 @@ class Images:
 
     @contextmanager
     def _locked(self, kind: str) -> Iterator[None]:
+        self.folder.mkdir(parents=True, exist_ok=True)
         with (self.folder / f"{kind}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
@@ -213,7 +210,7 @@ class Images:
         # How the host reaches its mirrors is the host's business; and no name server means no waiting for one.
         command.append('--customize-hook=cd "$1"; rm -f etc/apt/apt.conf.d/99mmdebstrap; : >etc/apt/sources.list')
         command.append('--customize-hook=cd "$1"; rm -f etc/apt/sources.list.d/*; : >etc/resolv.conf; : >etc/hostname')
-        command += [SUITE, str(target), *mirrors()]
+        command += [self.release.suite, str(target), *mirrors(self.release)]
         log = self.folder / "base.log"
         with log.open("w") as output:
             result = subprocess.run(
@@ -225,7 +222,7 @@ class Images:
 
     def _build_package(self, target: Path, source: Path = SOURCE, python: str = sys.executable) -> None:
         self.say("building hamail's package")
-        choice = {"PYTHON": python, "TARGET_PYTHON": PYTHONS[SUITE], "COMPRESSION": "none"}
+        choice = {"PYTHON": python, "TARGET_PYTHON": self.release.python, "COMPRESSION": "none"}
         result = subprocess.run(
             ["tools/deb.sh", str(target)],
             check=False,

@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.lab import lun
+from tests.lab import debian, lun
 from tests.lab.cgroup import HIERARCHIES, Cgroup
 from tests.lab.fuse import unmount
-from tests.lab.image import SOURCE, SUITE
+from tests.lab.image import SOURCE
 from tests.lab.switch import Switch, run
 
 LOCK_TIMEOUT_S = 60.0
@@ -28,10 +28,6 @@ BOOT_TIMEOUT_S = 90.0
 RUN_TIMEOUT_S = 60.0
 POLL_S = 0.02
 REBOOT_STATUS = 133  # of systemd-nspawn --keep-unit when somebody inside has called reboot(2)
-# nspawn would give a node the control groups of the host; systemd from Debian 13 on wants the new ones only.
-NSPAWN = {"SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"} | (
-    {} if SUITE == "bookworm" else {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
-)
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8", "TERM": "xterm-256color"}
 
 
@@ -55,6 +51,12 @@ class Node:
         self.machine = Cgroup(f"{prefix}-{name}")
         self.path = Cgroup(f"{prefix}-{name}.lun")
         self.watchdog = Cgroup(f"{prefix}-{name}.watchdog")
+
+    @property
+    def release(self) -> debian.Debian:
+        """The Debian release of its image. Every process finds it here, whatever release it would choose itself."""
+        base = Path((self.folder / "layers").read_text().split()[-1])
+        return debian.BY_NUMBER[int((base / "etc/debian_version").read_text().partition(".")[0])]
 
     # Power
 
@@ -332,6 +334,10 @@ class Node:
     def _spawn(self, group: Cgroup, command: list[str]) -> subprocess.Popen[bytes]:
         """Start something that outlives this process, in its cgroup before its first own step."""
         group.create()
+        environment = {**os.environ, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network", "PYTHONDONTWRITEBYTECODE": "1"}
+        if self.release != debian.BOOKWORM:
+            # nspawn would give the node the host's control groups, but a newer systemd only works with version 2.
+            environment["SYSTEMD_NSPAWN_UNIFIED_HIERARCHY"] = "1"
         enter = "".join(f"echo $$ >{root}/{group.name}/cgroup.procs; " for root in HIERARCHIES)
         with self.log.open("ab") as log:
             return subprocess.Popen(
@@ -341,7 +347,7 @@ class Node:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                env={**os.environ, **NSPAWN, "PYTHONDONTWRITEBYTECODE": "1"},
+                env=environment,
             )
 
     def _boot_state(self) -> str:

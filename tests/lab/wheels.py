@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from hamail import __version__
-from tests.lab.apt import SUITE
-from tests.lab.image import BUILD_TIMEOUT_S, PYTHONS, SOURCE
+from tests.lab import debian
+from tests.lab.image import BUILD_TIMEOUT_S, SOURCE
 from tests.lab.lab import Lab
 
 PACKAGES = ("python3-venv", "pipx", "git", "make")
@@ -71,13 +71,14 @@ def _gather(folder: Path) -> None:
 
 def _dependencies() -> Path:
     """The locked files for the nodes' Python, downloaded once."""
+    release = debian.chosen()
     key = hashlib.sha256(b"".join(lock.read_bytes() for lock in LOCKS)).hexdigest()[:16]
-    folder = SOURCE / "build" / f"wheels-{SUITE}-{key}"
+    folder = SOURCE / "build" / f"wheels-{release.suite}-{key}"
     if not folder.is_dir():
         folder.parent.mkdir(exist_ok=True)
         partial = tempfile.mkdtemp(dir=folder.parent)
         words = ["download", "--no-deps", "--no-build-isolation", "--prefer-binary", "--require-hashes", "-d", partial]
-        words += ["--python-version", PYTHONS[SUITE], *(f"--requirement={lock}" for lock in LOCKS)]
+        words += ["--python-version", release.python, *(f"--requirement={lock}" for lock in LOCKS)]
         _run(sys.executable, "-m", "pip", *words)
         Path(partial).chmod(0o755)
         Path(partial).rename(folder)

@@ -2,10 +2,9 @@
 
 import shutil
 from pathlib import Path
-from unittest import mock
 
 from tests.cluster.world import BUILD
-from tests.lab import apt
+from tests.lab import apt, debian
 from tests.lab.image import ARCHIVES
 from tests.manual.reader import Reader
 
@@ -25,8 +24,7 @@ def archives(root: Path) -> Path:
     if not kept.is_dir():
         work = kept.with_suffix(".partial")
         shutil.rmtree(work, ignore_errors=True)
-        with mock.patch.object(apt, "SUITE", "trixie"):
-            apt.update(work)
+        apt.update(work, debian.TRIXIE)
         (work / "files").mkdir()
         apt.download(work, root, PACKAGES, work / "files")
         shutil.move(work / "files", kept)

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.lab.apt import SUITE
+from tests.lab import debian
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.image import SOURCE
 from tests.lab.node import NodeError
@@ -110,7 +110,7 @@ def play_all(stage: Stage, chosen: list[Case], idle: bool, folder: Path) -> bool
 def main() -> int:
     top = parser()
     options = top.parse_args()
-    if SUITE != "bookworm":
+    if debian.chosen() != debian.BOOKWORM:
         top.error("the mail server and the cases are written for Debian 12")
     words = options.words or ["nights", "days", "idle"]
     try:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.lab.cluster import MAIL_NODES, WITNESS
-from tests.lab.image import POSTFIX_UNIT
+from tests.lab.debian import BOOKWORM
 from tests.lab.lab import Lab
 from tests.lab.node import ENVIRONMENT, Node
 from tests.lab.switch import ip_batch
@@ -19,7 +19,7 @@ PLACE = "usr/local/lib/nights"  # where the nodes have FILES
 PACKAGES = ("dnsmasq", "dovecot-sieve", "logrotate", "opendkim", "postgrey", "rsyslog")
 LAB_SETTINGS = re.compile(r"(?m)^(quarantine|failovers|power_on_after_fence|watchdog_timeout) =.*\n")
 SERVICES = {
-    "postfix": POSTFIX_UNIT,
+    "postfix": BOOKWORM.postfix_unit,
     "dovecot": "dovecot.service",
     "opendkim": "opendkim.service",
     "postgrey": "postgrey.service",

@@ -10,8 +10,8 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.lab import profile
-from tests.lab.image import PYTHONS, SOURCE, SUITE
+from tests.lab import debian, profile
+from tests.lab.image import SOURCE
 from tests.profiles.journey import LOGS, STEPS, started
 from tests.profiles.steady import Steady
 
@@ -19,7 +19,7 @@ from tests.profiles.steady import Steady
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.profiles", description=__doc__)
     parser.add_argument("--profiles", nargs="+", choices=profile.names(), default=profile.names())
-    parser.add_argument("--suites", nargs="+", choices=[*PYTHONS], default=[*PYTHONS])
+    parser.add_argument("--suites", nargs="+", choices=[*debian.BY_SUITE], default=[*debian.BY_SUITE])
     parser.add_argument("--jobs", type=int, choices=range(1, 9), default=2, help="labs at the same time")
     parser.add_argument("--keep", action="store_true", help="leave the labs running (see `python -m tests.lab list`)")
     parser.add_argument("--steady", type=float, metavar="MINUTES", help="load and chores instead of the journey")
@@ -57,14 +57,14 @@ def stay(options: argparse.Namespace) -> int:
     with started(options.lab, profile.load(options.child), options.keep, "-steady") as journey:
         journey.before()
         journey.pair()
-        steady = Steady(journey, lambda line: print(f"{options.child} on {SUITE}: {line}\n", end="", flush=True))
+        title = f"{options.child} on {debian.chosen().suite}"
+        steady = Steady(journey, lambda line: print(f"{title}: {line}\n", end="", flush=True))
         return 0 if steady.run(options.steady, options.pause) else 1
 
 
 def run_child(name: str, suite: str, stdout: int | None) -> subprocess.CompletedProcess[str]:
-    """The lab's modules are bound to one release, hence the process."""
     command = [sys.executable, "-m", "tests.profiles", *sys.argv[1:], "--child", name]
-    env = {**os.environ, "HAMAIL_LAB_SUITE": suite}
+    env = {**os.environ, debian.VARIABLE: suite}
     return subprocess.run(command, cwd=SOURCE, env=env, stdout=stdout, stderr=subprocess.PIPE, text=True, check=False)
 
 

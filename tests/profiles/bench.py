@@ -9,9 +9,9 @@ import random
 import sys
 import time
 
-from tests.lab import ordinary, profile
+from tests.lab import debian, ordinary, profile
 from tests.lab.clients import Client, message, ok
-from tests.lab.image import SOURCE, SUITE
+from tests.lab.image import SOURCE
 from tests.lab.lab import Lab
 from tests.lab.node import Node
 from tests.profiles import administrator
@@ -92,7 +92,8 @@ def main() -> int:
     finally:
         lab.down()
     RESULT.parent.mkdir(exist_ok=True)
-    RESULT.write_text(json.dumps({"release": SUITE, "gigabytes": options.gb, **found}, indent=2) + "\n")
+    release = debian.chosen().suite
+    RESULT.write_text(json.dumps({"release": release, "gigabytes": options.gb, **found}, indent=2) + "\n")
     met = found["pair_s"] < PAIR_S and max(found["smtp_outage_s"], found["imap_outage_s"]) < OUTAGE_S
     print(f"{RESULT.read_text()}A pair within {PAIR_S} s, an outage under {OUTAGE_S} s: {'met' if met else 'MISSED'}")
     return 0 if met else 1

@@ -262,7 +262,7 @@ def names_cause(alert: Alert, fault: Fault) -> bool:
 
 def try_on_one_pair(lab_name: str, waiting: list[Fault], outcomes: dict[str, str]) -> None:
     """Take faults from `waiting` until none is left, or until one spoils the pair."""
-    with started(lab_name, profile.load(waiting[0].profile)) as journey:
+    with started(lab_name, profile.load(waiting[0].profile), log_suffix="-faults") as journey:
         journey.before()
         journey.pair()
         trial = Trial(journey)

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.lab import fenced, instruments, ordinary
+from tests.lab import debian, fenced, instruments, ordinary
 from tests.lab.cluster import MAIL_NODES, WITNESS
-from tests.lab.image import ARCHIVES, SOURCE, SUITE
+from tests.lab.image import ARCHIVES, SOURCE
 from tests.lab.lab import Lab
 from tests.lab.ordinary import DEFERRED, HELD, until
 from tests.lab.profile import Profile, address
@@ -170,7 +170,7 @@ class Journey:
 @contextmanager
 def started(lab_name: str, profile: Profile, keep: bool = False, log_suffix: str = "") -> Iterator[Journey]:
     """A journey in a lab of its own. What was typed and the nodes' journals stay in LOGS."""
-    logs = LOGS / f"{profile.name}-{SUITE}{log_suffix}"
+    logs = LOGS / f"{profile.name}-{debian.chosen().suite}{log_suffix}"
     logs.mkdir(parents=True, exist_ok=True)
     began_s = time.monotonic()
     with ExitStack() as cleanup:

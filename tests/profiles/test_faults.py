@@ -7,12 +7,11 @@ import pytest
 
 from tests.cluster.conftest import NAME, missing
 from tests.lab import features
-from tests.lab.image import SOURCE, SUITE
+from tests.lab.image import SOURCE
 from tests.lab.lab import Missing, top_folder
 from tests.profiles.faults import PROFILES
 
-# The group is that of the profile's journey, because both write to the same logs.
-CASES = [pytest.param(name, marks=pytest.mark.xdist_group(f"profile {name} on {SUITE}")) for name in PROFILES]
+CASES = [pytest.param(name, marks=pytest.mark.xdist_group(f"profile {name} faults")) for name in PROFILES]
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.lab import cluster, features
-from tests.lab.image import PYTHONS, SOURCE, SUITE, Images
+from tests.lab.image import SOURCE, Images
 from tests.lab.lab import Lab, Missing, silent, top_folder
 from tests.lab.node import ENVIRONMENT, Node
 from tests.lab.profile import Profile
@@ -55,7 +55,7 @@ class ReleasedImages(Images):
         self.commit = release.commit
 
     def package(self) -> Path:
-        return self._cached("package", [PYTHONS[SUITE], self.commit], self._build_released)
+        return self._cached("package", [self.release.python, self.commit], self._build_released)
 
     def _build_released(self, target: Path) -> None:
         archive = subprocess.run(["git", "archive", self.commit], cwd=SOURCE, check=True, capture_output=True).stdout

@@ -6,7 +6,7 @@ from hamail.core.wording.render import quote
 from tests.cluster.reasons import mentions
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES
-from tests.lab.image import POSTFIX_UNIT
+from tests.lab.debian import postfix_unit
 from tests.lab.probe import outage
 
 FATAL = 'unknown inet_protocols value "ip9"'
@@ -56,7 +56,7 @@ def test_restarts_through_systemd_are_accepted(world: World) -> None:
         before = world.main_pid(active, "dovecot")
         node.run("systemctl restart dovecot")
         assert world.main_pid(active, "dovecot") != before
-    node.run(f"systemctl restart {POSTFIX_UNIT}")
+    node.run(f"systemctl restart {postfix_unit()}")
     for service in ("postfix", "dovecot"):
         world.until_recorded("trouble.remark", detail=mentions(service, "systemd"))
     world.until(lambda: set(resources(world).values()) == {"up"}, 5, "all is up")

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.lab.image import POSTFIX_UNIT
+from tests.lab.debian import postfix_unit
 from tests.lab.lab import Lab
 
 # A mount namespace of the agents' own would hide the mail store from the services, which rules out most of the options
@@ -42,16 +42,16 @@ def test_what_the_agents_unit_mounts_is_seen_by_postfix_and_dovecot(bare: Lab) -
     try:
         node.run("systemctl start hamail-agents.service")
         assert "ext4" in node.run("findmnt -no FSTYPE /srv/mail").stdout
-        node.run(f"systemctl start {POSTFIX_UNIT} dovecot.service")
-        for service in (POSTFIX_UNIT, "dovecot.service"):
+        node.run(f"systemctl start {postfix_unit()} dovecot.service")
+        for service in (postfix_unit(), "dovecot.service"):
             group = f"$(systemctl show -P ControlGroup {service})/cgroup.procs"  # below one of the two, by the host
             first = f"cat /sys/fs/cgroup/systemd{group} /sys/fs/cgroup{group} 2>/dev/null | head -n 1"
             table = node.run(f"cat /proc/$({first})/mountinfo").stdout
             assert " /srv/mail " in table, f"{service} does not see the mount"
-        node.run(f"systemctl stop {POSTFIX_UNIT} dovecot.service && systemctl stop hamail-agents.service")
+        node.run(f"systemctl stop {postfix_unit()} dovecot.service && systemctl stop hamail-agents.service")
         assert node.run("mountpoint -q /srv/mail", check=False).returncode
     finally:
-        node.run(f"systemctl stop {POSTFIX_UNIT} dovecot.service 'hamail-agents.*'", check=False)
+        node.run(f"systemctl stop {postfix_unit()} dovecot.service 'hamail-agents.*'", check=False)
         node.run(f"rm -rf {place}; systemctl daemon-reload; mountpoint -q /srv/mail && umount /srv/mail", check=False)
 
 

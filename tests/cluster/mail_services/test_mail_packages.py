@@ -4,7 +4,7 @@ import pytest
 
 from tests.cluster.mail_archives import fetched, reinstall
 from tests.cluster.world import BUILD, World
-from tests.lab.image import POSTFIX_UNIT
+from tests.lab.debian import postfix_unit
 from tests.lab.instruments import other
 
 BACK_S = 60.0
@@ -31,7 +31,7 @@ def test_a_reinstall_on_the_active_node_moves_nothing(world: World) -> None:
     assert not done.returncode, done.stdout + done.stderr
     world.wait_healthy(BACK_S)
     assert (world.active, world.epoch()) == (active, epoch) and not world.moves(), world.story()
-    for unit in (POSTFIX_UNIT, "dovecot.service"):
+    for unit in (postfix_unit(), "dovecot.service"):
         assert node.run(f"systemctl is-active {unit}").stdout.strip() == "active"
 
 

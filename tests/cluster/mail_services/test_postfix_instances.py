@@ -9,13 +9,12 @@ import pytest
 
 from tests.cluster.mail_archives import fetched, reinstall
 from tests.cluster.world import BUILD, World
-from tests.lab.image import SUITE
+from tests.lab import debian
 from tests.lab.instruments import other
 
 PAGE = Path(__file__).parents[3] / "docs/mail-settings.md"
 PAIR = ("n1", "n2")
 WAIT_S = 60.0
-OUT, LOCAL = (f"postfix@{'postfix-' if SUITE == 'bookworm' else ''}{name}" for name in ("out", "local"))
 INSTANCES = """set -e
 instance() {
     mkdir $1
@@ -41,6 +40,10 @@ after = ["storage"]
 """
 
 
+def unit_of(instance: str) -> str:
+    return f"postfix@postfix-{instance}" if debian.chosen() == debian.BOOKWORM else f"postfix@{instance}"
+
+
 @pytest.fixture(autouse=True)
 def with_local_instances(world: World) -> Iterator[None]:
     """The recorder takes any Postfix for the group's, so here storage, address and Dovecot show who is active."""
@@ -49,7 +52,7 @@ def with_local_instances(world: World) -> Iterator[None]:
         world.nodes[name].run("cp -p /etc/postfix/main.cf /root/main.cf.before")
     yield
     for name in PAIR:
-        world.nodes[name].run(f"systemctl stop {LOCAL} hamail-system-mail", check=False)
+        world.nodes[name].run(f"systemctl stop {unit_of('local')} hamail-system-mail", check=False)
         world.nodes[name].run("cp -p /root/main.cf.before /etc/postfix/main.cf; systemctl daemon-reload")
         world.nodes[name].run("rm -rf /etc/postfix-out /etc/postfix-local /etc/oddmail")
     world.nodes[world.active].run("systemctl reload postfix")
@@ -76,7 +79,7 @@ def test_instances_move_with_the_group_and_a_local_one_stays(world: World) -> No
     source, first, second = world.source(), other(world.active), world.active
     for name in PAIR:
         world.nodes[name].run(INSTANCES, timeout_s=WAIT_S)
-    world.nodes[first].run(f"systemctl start {LOCAL}", timeout_s=WAIT_S)
+    world.nodes[first].run(f"systemctl start {unit_of('local')}", timeout_s=WAIT_S)
     local = {"queue-local": masters(world, first)["queue-local"]}
     moved = {"queue", "queue-out", "queue-odd"}
     world.apply(source + RESOURCE.format("out", "/etc/postfix-out") + RESOURCE.format("odd", "/etc/oddmail"))
@@ -85,12 +88,12 @@ def test_instances_move_with_the_group_and_a_local_one_stays(world: World) -> No
         switch(world)
         assert set(masters(world, first)) == moved | set(local)
         switch(world)
-        world.nodes[first].run(f"systemctl start postfix {OUT}")
+        world.nodes[first].run(f"systemctl start postfix {unit_of('out')}")
         assert masters(world, first) == local
         running = masters(world, second)
         assert set(running) == moved
         node = world.nodes[second]
-        node.run(f"systemctl reload postfix && systemctl status postfix && systemctl status {OUT}")
+        node.run(f"systemctl reload postfix && systemctl status postfix && systemctl status {unit_of('out')}")
         node.run(f"grep 'NoNewPrivs:.0' /proc/{running['queue-odd']}/status")
         node.run("cmp /etc/hosts /srv/mail/queue-out/etc/hosts")
         world.ctl(second, "restart mail postfix --yes --reason test")

@@ -7,7 +7,7 @@ from hamail.core.wording.catalogue import TEMPLATES
 from tests.cluster.reasons import find, says
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
-from tests.lab.image import POSTFIX_UNIT
+from tests.lab.debian import postfix_unit
 from tests.lab.instruments import other
 
 
@@ -171,7 +171,7 @@ def test_json_of_every_looking_command(world: World) -> None:
 def test_the_distribution_s_tools_tell_the_truth(world: World) -> None:
     active = world.active
     for node, state in ((active, "active"), (other(active), "inactive")):
-        for unit in (POSTFIX_UNIT, "dovecot.service"):
+        for unit in (postfix_unit(), "dovecot.service"):
             assert world.nodes[node].run(f"systemctl is-active {unit}", check=False).stdout.strip() == state
-    shown = world.nodes[active].run(f"systemctl status {POSTFIX_UNIT} dovecot.service").stdout
+    shown = world.nodes[active].run(f"systemctl status {postfix_unit()} dovecot.service").stdout
     assert shown.count("active (running)") == 2
