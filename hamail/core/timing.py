@@ -19,6 +19,8 @@ MARGIN_MS = 100
 RESET_LATENCY_MS = 1000
 DETECTION_MS_MIN = 200
 DETECTION_MS_MAX = 30_000
+# Up to this value of `detection`, times that protect no safety rule are fixed. Above it, they grow in proportion.
+STRETCH_ABOVE_MS = 5000
 WATCHDOG_S_MIN = 2
 WATCHDOG_S_MAX = 60
 LEASE_MS_MIN = 4000  # The shortest lease. It must outlast a restart of hamaild on a busy machine.
@@ -45,6 +47,11 @@ GUEST_WATCHDOG_EXTRA_S = 5
 def with_drift_margin(duration_ms: int) -> int:
     """Lengthen a duration, so that when the result has passed on a fast clock, the input has passed on a slow one."""
     return -(-duration_ms * (100 + RATE_ERROR_PERCENT) // (100 - RATE_ERROR_PERCENT))
+
+
+def stretched_ms(duration_ms: int, detection_ms: int) -> int:
+    """Lengthen a time for the slow machines that a long `detection` stands for. At 30 s, it is six times as long."""
+    return duration_ms * max(detection_ms, STRETCH_ABOVE_MS) // STRETCH_ABOVE_MS
 
 
 def round_up_to_ticks(duration_ms: int, t: Timings) -> int:
@@ -107,7 +114,7 @@ def guest_detection_ms(hoster: str = "") -> int:
 
 
 def guest_watchdog_s(detection_ms: int) -> int:
-    """Return the shortest safe watchdog timeout for a virtual machine.
+    """Return the shortest safe watchdog timeout for a machine that may stand still, such as a virtual one.
 
     A shorter timeout could reset the machine during a pause that is too brief to cause a failover.
     """

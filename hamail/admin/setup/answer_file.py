@@ -21,6 +21,7 @@ from hamail.config.rules.addresses import parse_floating_addresses, standard_add
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, did_you_mean_hint, parse_ip, path_problem, read_toml
 from hamail.core.model.hosting_provider import PROVIDER_PARAMETERS
 from hamail.core.model.mailtest import RECIPIENT_PATTERN
+from hamail.core.timing import DETECTION_MS_MAX, DETECTION_MS_MIN
 from hamail.system.errors import SetupError
 from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import looks_secret
@@ -69,6 +70,7 @@ class AnswerFile(Struct, frozen=True, kw_only=True):
     fencing: tuple[FenceAnswers, ...]
     no_fencing: str
     watchdog: str
+    detection: int  # In milliseconds.
     apply_mail_settings: bool
     test_mail_to: str
     probe_user: str
@@ -174,6 +176,7 @@ def _read_answers(root: TomlSection) -> AnswerFile:
         fencing=tuple(_read_fence(name, section) for name, section in root.tables("fencing")),
         no_fencing=root.optional_text("no_fencing", free=True) or "",
         watchdog=root.optional_text("watchdog") or "",
+        detection=root.optional_duration_ms("detection", f"{DETECTION_MS_MIN}ms", f"{DETECTION_MS_MAX // 1000}s") or 0,
         apply_mail_settings=root.boolean("apply_mail_settings", False),
         test_mail_to=root.optional_text("test_mail_to") or "",
         probe_user=root.optional_text("probe_user") or "",
@@ -381,6 +384,7 @@ apply_mail_settings = true          # change Postfix and Dovecot, and move the m
 # fstype = "ext4"                   # default: what is on the disk
 # database = ["postgresql"]         # replicate these: "mariadb", "postgresql" or "postgresql:15/main"
 # watchdog = "/dev/watchdog"        # or "none"; default: what the first server has
+# detection = "5s"                  # how long a node may be silent; default: what suits the machines
 # no_fencing = "a test system"      # instead of [fencing.NAME]: why a failover may wait for you
 # test_mail_to = "anna@example.org" # who gets the test mail; if set, a failed test is an error
 # probe_user = "hamail-test"        # login name of a mailbox that exists only for hamail's regular checks

@@ -11,6 +11,7 @@ from hamail.config.rules.addresses import parse_floating_addresses, vip_resource
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, ResourceSpec
 from hamail.core.model.group_parts import GroupParts
+from hamail.core.wording.render import format_exact_duration
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import settings
@@ -33,6 +34,9 @@ def cluster_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
             yield from _compare(("nodes", name, key), getattr(node, key), getattr(known, key) or "")
         if answers.watchdog and not known.witness:
             yield from _compare(("watchdog",), answers.watchdog, known.watchdog_device or NO_WATCHDOG)
+    if answers.detection:
+        answered = format_exact_duration(answers.detection)
+        yield from _compare(("detection",), answered, format_exact_duration(spec.detection_ms))
     yield from _address_differences(answers, spec)
     yield from _storage_differences(answers, spec)
     for key in (key for key in ("probe_user", "probe_address") if getattr(answers, key)):

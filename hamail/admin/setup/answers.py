@@ -69,6 +69,7 @@ class Answers(Struct, frozen=True, kw_only=True):
     fstype: str
     fences: tuple[FenceAnswers, ...] = ()
     watchdog: str = ""
+    detection_ms: int = 0  # 0 lets `init` choose a value that suits the machines.
     virtual: bool = False
     hoster: str = ""  # The hosting provider of the virtual machine; see `hamail.services.vip.settings`.
     unsafe_reason: str = ""

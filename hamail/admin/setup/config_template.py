@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from hamail.admin.setup.answers import Answers, FenceAnswers
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
-from hamail.core.timing import guest_detection_ms, guest_watchdog_s
+from hamail.core.timing import STRETCH_ABOVE_MS, guest_detection_ms, guest_watchdog_s
+from hamail.core.wording.render import format_exact_duration
 
 CLUSTER = """\
 # {title}: a pair of mail servers and a witness. Written by `hamailctl init`; the same on every node.
@@ -22,13 +23,17 @@ CLUSTER = """\
 [cluster]
 name = {cluster}
 """
-DETECTION = """\
+DEFAULT_DETECTION = """\
 # detection = "1s"          # a node silent for this long counts as lost. Derived timings: hamailctl timing
 """
-GUEST_DETECTION = """\
+GUEST_REMARK = """\
 # A snapshot or a migration pauses a virtual machine for seconds. With a lower value, a healthy one counts as lost.
-{detection} # a node silent for this long counts as lost. Derived timings: hamailctl timing
-watchdog_timeout = "{watchdog_s}s"
+"""
+DETECTION = """\
+{setting:<27} # a node silent for this long counts as lost. Derived timings: hamailctl timing
+"""
+WATCHDOG_TIMEOUT = """\
+watchdog_timeout = "{timeout_s}s"
 """
 SITE_DETECTION = """\
 detection = "3s"            # a node silent for this long counts as lost. Less is too little between data centres
@@ -112,8 +117,7 @@ def cluster_toml(answers: Answers) -> str:
     if answers.drbd and not answers.drbd_resource:  # The answers are validated before the disks are inspected.
         answers = replace(answers, drbd_resource="mail", drbd_device="/dev/drbd0")
     parts = [CLUSTER.format(title=answers.cluster, cluster=toml_string(answers.cluster))]
-    usual = SITE_DETECTION if answers.spans_sites else DETECTION
-    parts.append(_vm_detection_settings(answers.hoster) if answers.virtual else usual)
+    parts.append(_time_settings(answers))
     for name, address in answers.nodes.items():
         parts.append(MAIL_NODE.format(name=name, address=toml_string(address)) + _location(answers, name))
         if answers.watchdog:
@@ -204,10 +208,17 @@ def _name_instances(folders: tuple[str, ...]) -> dict[str, str]:
     return named
 
 
-def _vm_detection_settings(hoster: str) -> str:
-    detection_ms = guest_detection_ms(hoster)
-    setting = f'detection = "{detection_ms // 1000}s"'
-    return GUEST_DETECTION.format(detection=f"{setting:<27}", watchdog_s=guest_watchdog_s(detection_ms))
+def _time_settings(answers: Answers) -> str:
+    """Return the lines for `detection`, and for a watchdog timeout that outlasts the pauses which it allows."""
+    if not answers.detection_ms and not answers.virtual:
+        return SITE_DETECTION if answers.spans_sites else DEFAULT_DETECTION
+    detection_ms = answers.detection_ms or guest_detection_ms(answers.hoster)
+    duration = format_exact_duration(detection_ms).replace(" ", "")
+    text = "" if answers.detection_ms else GUEST_REMARK
+    text += DETECTION.format(setting=f'detection = "{duration}"')
+    if answers.virtual or detection_ms > STRETCH_ABOVE_MS:
+        text += WATCHDOG_TIMEOUT.format(timeout_s=guest_watchdog_s(detection_ms))
+    return text
 
 
 def _fence_section(fence: FenceAnswers) -> str:

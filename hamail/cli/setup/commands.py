@@ -23,10 +23,13 @@ from hamail.admin.setup.new_node.unattended import InitFromFile, JoinFromFile, L
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.commands.join_tokens import read_token_or_abort
 from hamail.cli.commands.mailtest import validate_recipient
+from hamail.cli.options import DurationMs
 from hamail.cli.procedures import SomeProcedure, dry_run_option, run_procedure, show_plan
 from hamail.cli.root_command_helpers import abort_on_bad_config
 from hamail.cli.setup import conclusions
 from hamail.cli.setup.terminal import SetupTerminal
+from hamail.core.timing import WATCHDOG_S_MIN, setting_problems
+from hamail.core.wording.render import render_reason
 from hamail.pki.enrolment.tokens import Token
 from hamail.system import work_records
 from hamail.system.errors import SetupError
@@ -60,6 +63,12 @@ answers_option = click.option(
     help="Take all answers from this file and ask nothing. Running it again changes nothing.",
 )
 start_option = click.option("--no-start", is_flag=True, help="Write all files, but start nothing.")
+
+
+def _validate_detection(_context: click.Context, _option: click.Parameter, detection_ms: int | None) -> int | None:
+    if detection_ms is not None and (why := setting_problems(detection_ms, WATCHDOG_S_MIN).get("detection")):
+        raise click.BadParameter(render_reason(why))
+    return detection_ms
 
 
 @click.command(
@@ -135,6 +144,13 @@ start_option = click.option("--no-start", is_flag=True, help="Write all files, b
     metavar="PATH",
     default=None,
     help="Watchdog device of both mail servers; '' for none.  [default: this machine's]",
+)
+@click.option(
+    "--detection",
+    type=DurationMs(),
+    callback=_validate_detection,
+    help="How long a node may be silent before it counts as lost, up to 30s. Above 5s, other time limits grow with it,"
+    " which suits slow machines.  [default: 1s; two sites: 3s; virtual machines: 5s or more]",
 )
 @click.option(
     "--prepare-storage",

@@ -137,6 +137,7 @@ class InitQuestions:
         if self._interactive:
             fences, reason = self._ask_fencing(nodes, drbd)
         provider = given.get("provider")
+        detection_ms = given.get("detection")
         return Answers(
             cluster=cluster,
             nodes=nodes,
@@ -152,6 +153,7 @@ class InitQuestions:
             watchdog=machine.watchdog_device()
             if given["watchdog"] is None
             else self._optional_answer("Watchdog", given["watchdog"]),
+            detection_ms=detection_ms if isinstance(detection_ms, int) else 0,
             virtual=machine.is_virtual(),
             hoster=machine.hosting_provider(),
             unsafe_reason=reason,

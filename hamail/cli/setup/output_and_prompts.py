@@ -16,7 +16,7 @@ from hamail.cli.views import layout
 from hamail.cli.views.text_formatting import join_with_and, pluralize
 from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
 from hamail.core.timing import timings_of
-from hamail.core.wording.render import format_bytes, format_elapsed, format_two_units
+from hamail.core.wording.render import format_bytes, format_elapsed, format_exact_duration, format_two_units
 from hamail.services.filesystem.setup import CandidateDisk
 from hamail.services.mail.setup import BACKUP_FOLDER, MailPlan
 from hamail.system.errors import SetupError
@@ -44,6 +44,8 @@ def show_answers(app: App, answers: Answers, me: str) -> None:
         "watchdog": [answers.watchdog],
         "test account": [answers.probe.user] if answers.probe else [],
     }
+    if answers.detection_ms:
+        rows["detection"] = [format_exact_duration(answers.detection_ms)]
     for title, values in rows.items():
         app.print(f"  {title:<18}{', '.join(values) or 'none'}")
 

@@ -228,6 +228,7 @@ def _as_options(answers: AnswerFile, me: str) -> dict[str, object]:
         "fences": answers.fencing,
         "provider": answers.provider,
         "watchdog": "" if watchdog == NO_WATCHDOG else watchdog,
+        "detection": answers.detection,
         "interface": answers.interface,
         "drbd": answers.drbd,
         "mount": answers.mount,
