@@ -214,17 +214,17 @@ class Executor:
 
     async def run(self) -> None:
         """Feed the watchdog and scan the node for stray resources, until the task is cancelled."""
-        ticks = max(1, round(TICK_S / self.watchdog.feed_interval_s))
-        pause_s = TICK_S / ticks
         count = 0
         while True:
             self.feed()
+            # The interval can change, because a watchdog that appears late may have another timeout than configured.
+            ticks = max(1, round(TICK_S / self.watchdog.feed_interval_s))
             if count % ticks == 0 and self._is_stray_scan_due():
                 self._begin_stray_scan()
             if count % ticks == 0:
                 self._review_holds()
             count += 1
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(TICK_S / ticks)
 
     def _held_resources(self) -> list[ResourceSpec]:
         resources = (resource for driver in self._drivers.values() for resource in driver.resources.values())

@@ -25,9 +25,11 @@ from hamail.system.tasks import Worker
 from hamail.system.watchdog_nowayout import has_nowayout
 
 WDIOC_GETSUPPORT = 0x80285700
+WDIOC_GETBOOTSTATUS = 0x80045702
 WDIOC_KEEPALIVE = 0x80045705
 WDIOC_SETTIMEOUT = 0xC0045706
 WDIOC_GETTIMEOUT = 0x80045707
+CARD_RESET = 0x0020  # A flag of the boot status: the watchdog has caused the last boot.
 ALARM_ONLY = 0x0400  # An option flag: the watchdog only raises an alarm, and does not reset the machine.
 # An option flag: the watchdog stops only if "V" is written before the device is closed. So the watchdog keeps running
 # if the executor crashes.
@@ -35,7 +37,9 @@ MAGIC_CLOSE = 0x0100
 _SUPPORT = struct.Struct("=II32s")
 _INT = struct.Struct("=i")
 _MAGIC = b"V"
+CONSOLE = "/dev/console"
 FEED_INTERVAL_MAX_S = 1.0
+SHORTEST_TIMEOUT_S = 1  # The kernel counts timeouts in whole seconds.
 # A warning is logged if the time between two feeds exceeds this fraction of the watchdog's timeout.
 LATE_FEED_FRACTION = 0.6
 # How long the event loop waits for the watchdog device to open or close. This is shorter than the time after which
@@ -56,7 +60,7 @@ Ioctl = Callable[[int, int, bytes], bytes]
 
 
 class Watchdog:
-    """Arms, feeds and disarms a watchdog device. The device is opened only once."""
+    """Arms, feeds and disarms a watchdog device. A device that appears late, or is busy at first, is armed then."""
 
     def __init__(
         self,
@@ -70,7 +74,9 @@ class Watchdog:
         self._submit = hand or Worker("watchdog").submit
         # The time at which the currently running call to the device began, or None if no call is running.
         self._pending_since_s: float | None = None
+        self._is_wanted = False  # True from `arm` to `disarm`, even if the device could not be opened yet.
         self._fd = -1
+        self._caused_boot = False
         self._timeout_s = timeout_s
         self._identity = ""
         self._detail = "no watchdog device is configured" if not device else "not opened yet"
@@ -79,7 +85,8 @@ class Watchdog:
 
     def arm(self) -> None:
         """Open the device, which starts it, and set its timeout. After a failure, `status().detail` has the reason."""
-        if self._device and not self._run_in_thread(self._open, OPEN_WAIT_S):
+        self._is_wanted = bool(self._device)
+        if self._is_wanted and not self._run_in_thread(self._open, OPEN_WAIT_S):
             log.error("watchdog %s does not answer; it is armed as soon as it does", self._device)
 
     def _run_in_thread(self, work: Callable[[], None], wait_s: float) -> bool:
@@ -102,57 +109,96 @@ class Watchdog:
         try:
             descriptor = os.open(self._device, os.O_WRONLY | os.O_CLOEXEC)
         except OSError as error:
-            self._detail = f"watchdog {self._device} cannot be opened: {error.strerror}"
-            if isinstance(error, FileNotFoundError):
-                self._detail += " (load its driver, e.g. softdog, or correct watchdog_device)"
-            log.error("%s", self._detail)  # noqa: TRY400 - the message is enough without a traceback
+            self._report_failed_open(error)
             return
         self._fed_at_s = time.monotonic()
         try:
             objection = self._configure(descriptor)
         except OSError as error:
             self._detail = f"watchdog {self._device} does not support the watchdog ioctls: {error.strerror}"
-            self._fd = descriptor
-            log.error("%s; it is fed, but does not count as armed", self._detail)  # noqa: TRY400
-            return
-        self._detail = f"watchdog {self._device} ({self._identity}) {objection}" if objection else ""
+        else:
+            self._detail = f"watchdog {self._device} ({self._identity}) {objection}" if objection else ""
+        self._read_boot_status(descriptor)
         self._fd = descriptor
-        if objection:
+        if self._detail:
             log.error("%s; it is fed, but does not count as armed", self._detail)
         else:
             log.info("watchdog %s (%s) armed with %d s", self._device, self._identity, self._timeout_s)
+
+    def _report_failed_open(self, error: OSError) -> None:
+        detail = f"watchdog {self._device} cannot be opened: {error.strerror}"
+        if isinstance(error, FileNotFoundError):
+            detail += " (load its driver, e.g. softdog, or correct watchdog_device)"
+        if detail != self._detail:
+            log.error("%s; it is armed as soon as it can be opened", detail)
+        self._detail = detail
 
     def _configure(self, descriptor: int) -> str:
         """Set the timeout. Return why the watchdog would not reset this machine, or "". Raises OSError."""
         options, _version, identity = _SUPPORT.unpack(self._ioctl(descriptor, WDIOC_GETSUPPORT, bytes(_SUPPORT.size)))
         self._identity = identity.split(b"\0")[0].decode(errors="replace")
-        wanted = self._timeout_s
-        self._ioctl(descriptor, WDIOC_SETTIMEOUT, _INT.pack(wanted))
-        # Drivers round the timeout to a value that they support, so it must be read back.
-        (self._timeout_s,) = _INT.unpack(self._ioctl(descriptor, WDIOC_GETTIMEOUT, _INT.pack(0)))
-        if self._timeout_s != wanted:
-            log.warning("watchdog %s accepted %d s instead of %d s", self._device, self._timeout_s, wanted)
+        try:
+            self._set_timeout(descriptor)
+        except OSError as error:
+            return f"does not report its timeout ({error.strerror}): use another one"
         return why_no_reset_after_crash(self._device or "", self._identity, options)
+
+    def _set_timeout(self, descriptor: int) -> None:
+        """Request the configured timeout, and adopt the one that the driver really uses. Raises OSError.
+
+        A driver may round the value, or refuse it and keep its own. hamaild does not rely on a watchdog whose real
+        timeout is longer than the other nodes wait.
+        """
+        wanted_s = self._timeout_s
+        outcome = "has rounded it"
+        try:
+            self._ioctl(descriptor, WDIOC_SETTIMEOUT, _INT.pack(wanted_s))
+        except OSError as error:
+            outcome = f"has refused it ({error.strerror})"
+        self._timeout_s = self._read_number(descriptor, WDIOC_GETTIMEOUT)
+        if self._timeout_s != wanted_s:
+            text = "watchdog %s resets after %d s: watchdog_timeout is %d s, but the driver %s"
+            log.warning(text, self._device, self._timeout_s, wanted_s, outcome)
+
+    def _read_boot_status(self, descriptor: int) -> None:
+        with suppress(OSError):  # Some drivers do not know why the machine has booted.
+            self._caused_boot = bool(self._read_number(descriptor, WDIOC_GETBOOTSTATUS) & CARD_RESET)
+        if self._caused_boot:
+            log.warning("watchdog %s (%s) has caused the last boot of this machine", self._device, self._identity)
+
+    def _read_number(self, descriptor: int, request: int) -> int:
+        (number,) = _INT.unpack(self._ioctl(descriptor, request, _INT.pack(0)))
+        return int(number)
 
     @property
     def feed_interval_s(self) -> float:
-        return min(FEED_INTERVAL_MAX_S, self._timeout_s / 4)
+        # While the device is being opened, its real timeout is not known yet.
+        is_opening = self._fd < 0 and self._pending_since_s is not None
+        timeout_s = SHORTEST_TIMEOUT_S if is_opening else self._timeout_s
+        return min(FEED_INTERVAL_MAX_S, timeout_s / 4)
 
     def feed(self, until_ns: int | None = None) -> None:
-        """Feed the watchdog, which postpones the reset by one timeout.
+        """Feed the watchdog, which postpones the reset by one timeout. Open the device if `arm` could not.
 
         Do nothing if `starve` has been called, or if the device does not answer. `until_ns` is the CLOCK_BOOTTIME time
         from which the watchdog must not be fed.
         """
-        if self._fd < 0 or self._starved or self._pending_since_s is not None:
+        if not self._is_wanted or self._starved or self._pending_since_s is not None:
             return
         expires_ns = boottime_ns() + FEED_PERMISSION_NS
         last_ns = expires_ns if until_ns is None else min(until_ns, expires_ns)
-        self._run_in_thread(lambda: self._keep_alive(last_ns), FEED_WAIT_S)
+        self._run_in_thread(lambda: self._feed_before(last_ns), FEED_WAIT_S)
 
-    def _keep_alive(self, last_ns: int) -> None:
+    def _feed_before(self, last_ns: int) -> None:
+        # Opening the device feeds it too, so both need the permission.
         if self._starved or boottime_ns() >= last_ns:
             return
+        if self._fd < 0:
+            self._open()
+        else:
+            self._keep_alive()
+
+    def _keep_alive(self) -> None:
         now_s = time.monotonic()
         late_s = now_s - self._fed_at_s
         if late_s > LATE_FEED_FRACTION * self._timeout_s:
@@ -178,7 +224,9 @@ class Watchdog:
             log.critical("%s; there is no armed watchdog to reset this machine", why)
         else:
             log.critical("%s; the watchdog is not fed any more and resets this machine in %d s", why, self._timeout_s)
-            _write_to_console(f"hamail: {why}; this machine is reset in {self._timeout_s} s\n")
+            last_words = f"hamail: {why}; this machine is reset in {self._timeout_s} s\n"
+            # A serial console can block for seconds, and the event loop may still have groups to stop.
+            self._submit(lambda: _write_to_console(last_words))
 
     @property
     def will_reset(self) -> bool:
@@ -187,12 +235,16 @@ class Watchdog:
 
     def disarm(self) -> None:
         """Switch the watchdog off with a "magic close". Do nothing if a reset is already intended (`starve`)."""
-        if self._fd < 0 or self._starved:
+        if not self._is_wanted or self._starved:
             return
+        self._is_wanted = False
+        # The thread may be opening the device just now, so only the thread can find out whether it is open.
         if not self._run_in_thread(self._close, OPEN_WAIT_S):
             log.critical("watchdog %s does not answer: it may still reset this machine", self._device)
 
     def _close(self) -> None:
+        if self._fd < 0:
+            return
         left_s = self._set_shutdown_timeout()
         try:
             os.write(self._fd, _MAGIC)
@@ -224,6 +276,7 @@ class Watchdog:
             identity=self._identity,
             detail=detail,
             starved=self.will_reset and not trouble,
+            caused_boot=self._caused_boot,
         )
 
 
@@ -273,7 +326,7 @@ def _read_setting(path: Path) -> str:
 def _write_to_console(line: str) -> None:
     """Write a line to the console, because the journal may not reach the disk before the reset."""
     try:
-        descriptor = os.open("/dev/console", os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = os.open(CONSOLE, os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
         return
     try:

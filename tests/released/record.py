@@ -87,6 +87,8 @@ def people(recorder: Recorder) -> None:
     enter(c.AdoptEdition(at_ms=1, edition=recorder.state.edition))
     for armed in (False, True):
         enter(c.WatchdogReported(at_ms=1, target="n1", life=recorder.state.node("n1").incarnation_index, armed=armed))
+    for boot in ("an earlier one", *[recorder.state.node("n1").boot_token] * 2):
+        enter(c.ReportWatchdogReset(at_ms=1, node="n1", boot=boot))
     order = enter(kill)
     enter(c.DrillDone(at_ms=2, node="n2", order=order, result="done"))
     enter(c.DrillDone(at_ms=2, node="n1", order=order, result="done"))

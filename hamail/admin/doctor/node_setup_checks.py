@@ -5,6 +5,7 @@ from collections import defaultdict
 from hamail.admin.doctor.completeness import untested_groups
 from hamail.config.rules import copies
 from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING, NotifySpec, RequiredProof
+from hamail.core.model.executor_messages import WatchdogStatus
 from hamail.core.model.machine_facts import UNIT_UNKNOWN, MachineFacts
 from hamail.core.model.resource_reports import describe_flaws
 from hamail.core.timing import guest_detection_ms, guest_watchdog_s
@@ -188,16 +189,13 @@ def check_watchdog(f: Findings) -> CheckResults:
             yield unknown(node, "its hamaild has no connection to its executor", "systemctl status hamail-executor")
         elif not report.watchdog.armed:
             why = report.watchdog.detail or "nothing feeds it"
-            remedy = f"on {node}: wdctl {device}; another program may hold it (systemd's RuntimeWatchdogSec, watchdog)"
-            yield fail(node, f"{device} is not armed: {why}", f"{remedy}; then restart hamail-executor")
+            yield fail(node, f"{device} is not armed: {why}", _step_to_arm_watchdog(node, report.watchdog))
         elif report.watchdog.timeout_s and report.watchdog.timeout_s != f.spec.watchdog_timeout_s:
             real = report.watchdog.timeout_s
             wanted = f.spec.watchdog_timeout_s
-            yield fail(
-                node,
-                f"{device} resets after {real} s, but the other nodes expect {wanted} s",
-                f"set watchdog_timeout = {real}s in cluster.toml and node.toml: the driver does not support {wanted} s",
-            )
+            text = f"{device} resets after {real} s, but the other nodes expect {wanted} s"
+            step = f'set watchdog_timeout = "{real}s" in cluster.toml and node.toml'
+            yield fail(node, text, f"{step}: the driver does not accept {wanted} s")
         elif SOFTDOG_IDENTITY in report.watchdog.identity.lower():
             yield from _check_softdog(node, device, report.machine, copies.need_no_fence(f.spec, node))
         elif report.watchdog.identity == IPMI_IDENTITY and _failover_relies_on_watchdog(f, node):
@@ -206,6 +204,16 @@ def check_watchdog(f: Findings) -> CheckResults:
         else:
             what = report.watchdog.identity or "a watchdog"
             yield ok(node, f"{device} ({what}) is armed, {report.watchdog.timeout_s} s")
+
+
+def _step_to_arm_watchdog(node: str, watchdog: WatchdogStatus) -> str:
+    # The executor reports a timeout only for a device that it has opened.
+    if watchdog.timeout_s:
+        return f"on {node}: journalctl -u hamail-executor; after a change, restart that unit while it is the spare"
+    return (
+        f"on {node}: load the driver, or stop the program that holds the device (systemd's RuntimeWatchdogSec, "
+        "watchdog); hamail then arms it automatically"
+    )
 
 
 def _check_softdog(node: str, device: str, machine: MachineFacts | None, enough: bool) -> CheckResults:

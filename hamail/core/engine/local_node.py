@@ -258,6 +258,7 @@ class LocalNode:
         self.cleaning.step()
         self.maintenance.step(departing=bool(self.shutdown.how))
         self._join()
+        self._report_watchdog_reset()
         if self.macs and self.macs != ctx.state.node(ctx.me).macs:
             ctx.propose("macs", c.ReportMacs(at_ms=ctx.at_ms, node=ctx.me, macs=self.macs))
         self.expected.step()
@@ -381,6 +382,14 @@ class LocalNode:
             cleaned=self.cleaning.cleaned,
         )
         self.ctx.propose(f"join {self.incarnation.executor_id} {join.after}", join)
+
+    def _report_watchdog_reset(self) -> None:
+        """Add to the history that the watchdog has caused this boot. A late watchdog reports that after the join."""
+        if not self.watchdog.caused_boot or self.incarnation is None or not self.joined:
+            return
+        ctx, boot = self.ctx, self.incarnation.boot_token
+        if ctx.state.node(ctx.me).watchdog_boot != boot:
+            ctx.propose("watchdog reset", c.ReportWatchdogReset(at_ms=ctx.at_ms, node=ctx.me, boot=boot))
 
     def _update_leases(self) -> None:
         ctx = self.ctx

@@ -65,7 +65,10 @@ KINDS_OF_EDITION_2: tuple[type[c.Command], ...] = (
     c.ReportMacs,
 )
 # The commands that were added in edition 3 of the log format. hamail 0.3.0 cannot read them.
-KINDS_OF_EDITION_3: tuple[type[c.Command], ...] = (c.FenceOutcomeFound,)
+KINDS_OF_EDITION_3: tuple[type[c.Command], ...] = (
+    c.FenceOutcomeFound,
+    c.ReportWatchdogReset,
+)
 
 Payload = TypeVar("Payload", bound=Struct)
 

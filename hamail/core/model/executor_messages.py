@@ -61,6 +61,7 @@ class WatchdogStatus(Struct, frozen=True, kw_only=True):
     identity: str = ""
     detail: str = ""
     starved: bool = False  # True if the executor has stopped feeding the watchdog, so this machine will be reset.
+    caused_boot: bool = False  # True if the driver reports that the watchdog has caused the last boot.
 
 
 class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):

@@ -96,6 +96,13 @@ class WatchdogReported(Command, frozen=True, kw_only=True, tag="watchdog_told"):
     armed: bool
 
 
+class ReportWatchdogReset(Command, frozen=True, kw_only=True, tag="watchdog_reset"):
+    """A node reports that its watchdog has caused its last boot. `boot` is its `Incarnation.boot_token`."""
+
+    node: NodeName
+    boot: str
+
+
 class Leave(Command, frozen=True, kw_only=True, tag="leave"):
     """A node announces a clean shutdown of its machine or of hamail, so its groups move to other nodes.
 
@@ -775,6 +782,7 @@ AnyCommand: TypeAlias = (
     | RequestPowerOn
     | TrustFence
     | WatchdogReported
+    | ReportWatchdogReset
     | MarkCopyOld
     | MarkCopyCurrent
     | ChangeCopy

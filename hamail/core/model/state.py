@@ -257,6 +257,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     fence_failure_cause: Reason | None = None
     fenced_at: LogIndex = 0
     watchdog_armed: bool = False  # True if the node's watchdog is armed.
+    watchdog_boot: str = ""  # The id of the last boot that the node's watchdog is known to have caused.
     # For each group, the log index of the configuration that the node used when it last removed the group's leftovers.
     cleaned: dict[GroupName, LogIndex] = {}
     standby_term: TimedSetting | None = None  # Who put the node into standby, and until when.

@@ -121,6 +121,7 @@ HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
     c.FenceRefuted: fence_trust_and_power_on.fence_refuted,
     c.TrustFence: fence_trust_and_power_on.trust_fence,
     c.WatchdogReported: fence_trust_and_power_on.watchdog_reported,
+    c.ReportWatchdogReset: fence_trust_and_power_on.watchdog_reset_reported,
     c.RequestPowerOn: fence_trust_and_power_on.request_power_on,
     c.OrderPowerOn: fence_trust_and_power_on.order_power_on,
     c.PowerOnDone: fence_trust_and_power_on.power_on_done,

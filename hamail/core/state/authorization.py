@@ -43,6 +43,7 @@ RULES: dict[type[c.AnyCommand], CommandRule] = {
         "A group that provably no node holds goes to the first node, in the configured order, without a veto.",
     ),
     c.ReportMacs: CommandRule(Permission.SUBJECT),
+    c.ReportWatchdogReset: CommandRule(Permission.SUBJECT),
     c.GroupStarted: CommandRule(Permission.SUBJECT),
     c.StartFailed: CommandRule(Permission.SUBJECT),
     c.GroupFailed: CommandRule(Permission.SUBJECT),

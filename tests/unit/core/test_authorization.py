@@ -46,6 +46,7 @@ ABOUT_N1 = [
     c.Leave(at_ms=0, node="n1", how="reboot"),
     c.CancelLeave(at_ms=0, node="n1"),
     c.ReportMacs(at_ms=0, node="n1", macs=()),
+    c.ReportWatchdogReset(at_ms=0, node="n1", boot="b"),
     c.AckVoters(at_ms=0, node="n1", since=3),
     c.MarkCopyOld(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),
     c.MarkCopyCurrent(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),

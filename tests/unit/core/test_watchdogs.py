@@ -1,9 +1,13 @@
 """What the log knows of watchdogs follows the devices: a takeover may rely on it."""
 
 import pytest
+from msgspec.structs import replace
 
+from hamail.core.engine.upgrade_compatibility import why_command_needs_upgrade
 from hamail.core.model import executor_messages as a
+from hamail.core.model import log_commands as c
 from hamail.core.model.state import Phase
+from hamail.core.state.apply import apply
 from simulator.scenario import Script
 from tests.unit.reasons import because
 
@@ -23,7 +27,7 @@ class Case:
     def world(self):
         return self.script.world
 
-    def dog_of_n1(self, *, armed: bool, starved: bool = False) -> None:
+    def dog_of_n1(self, *, armed: bool, starved: bool = False, caused_boot: bool = False) -> None:
         machine = self.world.machines["n1"]
         machine.watchdog.armed = armed or starved
         status = a.WatchdogStatus(
@@ -32,6 +36,7 @@ class Case:
             timeout_s=self.world.spec.watchdog_timeout_s,
             detail="" if armed else "a word for people",
             starved=starved,
+            caused_boot=caused_boot,
         )
         machine.daemon.notice(a.WatchdogChanged(watchdog=status))
 
@@ -85,3 +90,31 @@ def test_what_is_in_doubt_follows_the_watchdog(phase):
     case.dog_of_n1(armed=phase is Phase.BLOCKED)
     case.run("wait 25s\n")
     assert case.state().group("mail").phase is not phase
+
+
+def test_the_history_names_each_boot_that_the_watchdog_has_caused_once():
+    case = Case("n1,n2")
+
+    def resets() -> int:
+        return sum(event.sentence == because("event.watchdog_reset", node="n1") for event in case.state().events)
+
+    assert resets() == 0
+    for _report in range(2):
+        case.dog_of_n1(armed=True, caused_boot=True)
+        case.run("wait 1s\n")
+        assert resets() == 1
+    case.run("cut n1\nwait 1s\npower on n1\nwait 5s\n")
+    assert resets() == 1
+    case.dog_of_n1(armed=True, caused_boot=True)
+    case.run("wait 1s\n")
+    assert resets() == 2
+
+
+def test_a_reset_is_recorded_only_for_the_current_boot_and_when_all_nodes_can_read_it():
+    state = Case("n1,n2").state()
+    report = c.ReportWatchdogReset(at_ms=0, node="n1", boot=state.node("n1").boot_token)
+    assert why_command_needs_upgrade(replace(state, edition=2), report)
+    assert not apply(state, state.applied + 1, replace(report, boot="an earlier one"))[1].accepted
+    state, outcome = apply(state, state.applied + 1, report)
+    assert outcome.accepted
+    assert not apply(state, state.applied + 1, report)[1].accepted

@@ -1,5 +1,6 @@
 """The watchdog through the real ioctls of a FUSE file, and what happens when the device is missing or odd."""
 
+import asyncio
 import errno
 import os
 import struct
@@ -13,8 +14,11 @@ from unittest.mock import Mock
 import pytest
 
 from hamail.executor import watchdog as module
+from hamail.executor.executor import Executor
 from hamail.executor.watchdog import (
+    CONSOLE,
     FEED_WAIT_S,
+    WDIOC_GETBOOTSTATUS,
     WDIOC_GETSUPPORT,
     WDIOC_GETTIMEOUT,
     WDIOC_KEEPALIVE,
@@ -38,6 +42,14 @@ def no_hurry(monkeypatch):
     monkeypatch.setattr(module, "boottime_ns", lambda: NOW_NS)
     monkeypatch.setattr(module, "OPEN_WAIT_S", PATIENCE_S)
     monkeypatch.setattr(module, "FEED_WAIT_S", PATIENCE_S)
+
+
+@pytest.fixture(autouse=True)
+def console(tmp_path, monkeypatch):
+    path = tmp_path / "console"
+    path.touch()
+    monkeypatch.setattr(module, "CONSOLE", str(path))
+    return path
 
 
 @pytest.fixture
@@ -105,6 +117,8 @@ def test_busy_device(device, expect_message):
     expect_message(second.status().detail)
     assert "busy" in second.status().detail
     first.disarm()
+    wait_for(lambda: second.feed() or second.status().armed)
+    second.disarm()
 
 
 def test_missing_device_and_none(tmp_path, expect_message):
@@ -290,3 +304,130 @@ def test_a_softdog_that_only_writes_to_the_log_does_not_count(tmp_path, file, te
     expect_message(why_no_reset_after_crash("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path))
     (tmp_path / file).write_text(text.replace("soft_noboot=1", "soft_noboot=0"))
     assert why_no_reset_after_crash("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path) == ""
+
+
+class Driver:
+    """A driver of the kernel's watchdog framework. Its device appears with `load`."""
+
+    def __init__(self, folder, timeout_s=30, refusal=0, boot_status=0):
+        self.path = folder / "watchdog"
+        self.timeout_s = timeout_s  # With 0, the driver does not know its timeout.
+        self.refusal = refusal  # The error with which it refuses every new timeout.
+        self.boot_status = boot_status  # With None, it lacks that ioctl.
+        self.answers = threading.Event()
+        self.answers.set()
+        self.watchdog = Watchdog(str(self.path), 5, self.ioctl)
+
+    def load(self):
+        self.path.touch()
+
+    def ioctl(self, _fd, request, data):
+        self.answers.wait(PATIENCE_S)
+        if request == WDIOC_GETSUPPORT:
+            return struct.pack("=II32s", 0x8180, 0, b"driver")
+        if request == WDIOC_GETBOOTSTATUS and self.boot_status is None:
+            raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
+        if request == WDIOC_GETBOOTSTATUS:
+            return struct.pack("=i", self.boot_status)
+        if request == WDIOC_SETTIMEOUT and self.refusal:
+            raise OSError(self.refusal, os.strerror(self.refusal))
+        if request == WDIOC_SETTIMEOUT:
+            (self.timeout_s,) = struct.unpack("=i", data)
+        if request == WDIOC_GETTIMEOUT and not self.timeout_s:
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+        return struct.pack("=i", self.timeout_s)
+
+
+def test_a_device_that_appears_late_is_armed_then(tmp_path, caplog):
+    driver = Driver(tmp_path)
+    driver.watchdog.arm()
+    driver.watchdog.feed()
+    driver.watchdog.feed()
+    assert not driver.watchdog.status().armed
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    driver.load()
+    driver.watchdog.feed()
+    status = driver.watchdog.status()
+    assert (status.armed, status.detail, status.timeout_s, driver.timeout_s) == (True, "", 5, 5)
+
+
+@pytest.mark.parametrize("why", ["never armed", "deadline passed", "starved", "disarmed"])
+def test_a_late_device_is_not_opened_when_it_must_not_be_fed(tmp_path, why):
+    driver = Driver(tmp_path)
+    if why != "never armed":
+        driver.watchdog.arm()
+    if why == "starved":
+        driver.watchdog.starve("a test")
+    if why == "disarmed":
+        driver.watchdog.disarm()
+    driver.load()
+    driver.watchdog.feed(NOW_NS if why == "deadline passed" else None)
+    assert (driver.timeout_s, driver.watchdog.status().identity) == (30, "")
+
+
+def test_a_device_that_is_being_opened_is_disarmed_too(tmp_path, monkeypatch):
+    """Otherwise it would reset a machine on which hamail was stopped in good order."""
+    monkeypatch.setattr(module, "FEED_WAIT_S", 0)
+    driver = Driver(tmp_path)
+    driver.watchdog.arm()
+    driver.load()
+    driver.answers.clear()
+    driver.watchdog.feed()
+    assert driver.watchdog.feed_interval_s < 1, "its timeout may turn out to be a second"
+    monkeypatch.setattr(module, "OPEN_WAIT_S", 0)
+    driver.watchdog.disarm()
+    driver.answers.set()
+    wait_for(lambda: driver.path.read_bytes() == b"V")
+
+
+def test_the_executor_feeds_a_late_device_as_often_as_its_real_timeout_needs(tmp_path, monkeypatch):
+    driver = Driver(tmp_path, timeout_s=1, refusal=errno.EINVAL)
+    driver.watchdog.arm()
+    pauses_s = []
+
+    async def pause(seconds):
+        pauses_s.append(seconds)
+        if driver.path.exists():
+            raise InterruptedError
+        driver.load()
+
+    monkeypatch.setattr(asyncio, "sleep", pause)
+    with pytest.raises(InterruptedError):
+        asyncio.run(Executor.run(Mock(watchdog=driver.watchdog, feed=driver.watchdog.feed)))
+    assert pauses_s == [1, 0.25]
+
+
+@pytest.mark.parametrize("refusal", [errno.EINVAL, errno.EOPNOTSUPP])
+def test_a_driver_that_refuses_the_timeout_is_reported_with_its_own(tmp_path, caplog, expect_message, refusal):
+    driver = Driver(tmp_path, refusal=refusal)
+    driver.load()
+    driver.watchdog.arm()
+    status = driver.watchdog.status()
+    assert (status.armed, status.timeout_s) == (True, 30)
+    expect_message(logged(caplog, "WARNING"), "30", "5")
+
+
+def test_a_driver_that_does_not_know_its_timeout_does_not_count(tmp_path):
+    driver = Driver(tmp_path, timeout_s=0, refusal=errno.EOPNOTSUPP)
+    driver.load()
+    driver.watchdog.arm()
+    assert not driver.watchdog.status().armed
+
+
+@pytest.mark.parametrize(("boot_status", "caused"), [(0, False), (0x20, True), (0x01, False), (None, False)])
+def test_the_boot_status_shows_whether_the_watchdog_has_reset_the_machine(tmp_path, boot_status, caused):
+    driver = Driver(tmp_path, boot_status=boot_status)
+    driver.load()
+    driver.watchdog.arm()
+    status = driver.watchdog.status()
+    assert (status.armed, status.caused_boot) == (True, caused)
+
+
+def test_the_reason_for_a_reset_goes_to_the_console_which_the_unit_allows(tmp_path, console):
+    driver = Driver(tmp_path)
+    driver.load()
+    driver.watchdog.arm()
+    driver.watchdog.starve("a-reason")
+    wait_for(lambda: "a-reason" in console.read_text())
+    unit = (ROOT / "systemd/hamail-executor.service").read_text().splitlines()
+    assert f"DeviceAllow={CONSOLE} w" in unit

@@ -163,6 +163,17 @@ def watchdog_reported(tx: Transaction, command: log_commands.WatchdogReported) -
     _choose_proof_of_stop_again(tx, target, text)
 
 
+def watchdog_reset_reported(tx: Transaction, command: log_commands.ReportWatchdogReset) -> None:
+    """Record in the history, once for each boot, that a node's watchdog has reset it."""
+    node = require_node(tx, command.node)
+    if node.incarnation is None or command.boot != node.incarnation.boot_token:
+        raise Rejected(reason("refused.other_incarnation", node=command.node))
+    if command.boot == node.watchdog_boot:
+        raise Rejected(reason("refused.watchdog_known", node=command.node))
+    tx.set_node(command.node, watchdog_boot=command.boot)
+    tx.event("node", reason("event.watchdog_reset", node=command.node), node=command.node, severity=Severity.WARNING)
+
+
 def fence_refuted(tx: Transaction, command: log_commands.FenceRefuted) -> None:
     node = require_node(tx, command.target)
     if node.cut is None or node.cut.since != command.cut or node.cut.life != command.life:

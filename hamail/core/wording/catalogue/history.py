@@ -83,6 +83,9 @@ WORDING = {
     ),
     "event.watchdog_armed": "{node} has an armed watchdog now.",
     "event.watchdog_disarmed": "{node} has no armed watchdog any more.",
+    "event.watchdog_reset": (
+        "The watchdog of {node} has caused its last boot. To find out why, run journalctl -b -1 -e on {node}."
+    ),
     "event.devices_trusted": "{actor} has corrected the fence devices of {node}: failovers rely on them again.",
     "event.power_on_requested": "{actor} wants {node} switched on.",
     "event.power_on_ordered": "{by} will switch {node} on again with {devices:and}.",
