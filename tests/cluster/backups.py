@@ -23,14 +23,20 @@ from typing import Any
 from tests.cluster.ask import ask
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab.cluster import MAIL_NODES, WITNESS
-from tests.lab.image import SOURCE
-from tests.lab.lab import Lab, Missing
+from tests.lab.image import SOURCE, Images
+from tests.lab.lab import Lab, Missing, top_folder
 from tests.lab.node import Node
 from tests.lab.ordinary import until
 
 PORT = 8000
 PASSWORD = "the lab's password"
 COMMAND_S = 180
+
+
+def lend_restic(node: Node) -> None:
+    """Copy the restic of the node's Debian release onto it. That saves building another layer for each profile."""
+    layer = Images(top_folder() / "images", print, node.release).software(["restic"])[0]
+    shutil.copy(os.environ.get("HAMAIL_RESTIC") or layer / "usr/bin/restic", node.root / "usr/bin/restic")
 
 
 class RestServer:

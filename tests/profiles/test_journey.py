@@ -1,4 +1,4 @@
-"""Every profile becomes a pair and a single server again, on each Debian release. A healthy pair stays calm."""
+"""Each profile becomes a pair and a single server again. A healthy pair stays calm."""
 
 import subprocess
 import sys
@@ -6,19 +6,21 @@ import sys
 import pytest
 
 from tests.cluster.conftest import NAME, missing
-from tests.lab import debian, features, profile
+from tests.lab import features, profile
 from tests.lab.image import SOURCE
 from tests.lab.lab import Missing, top_folder
 
-CASES = [
-    pytest.param(
-        name,
-        id=f"{name}-{release.suite}",
-        marks=[pytest.mark.debian(release.number), pytest.mark.xdist_group(f"profile {name} on {release.suite}")],
-    )
-    for release in debian.BY_SUITE.values()
-    for name in profile.names()
-]
+# The journeys that differ most on Debian 12: mbox under Dovecot 2.3, the units of Postfix instances, and the older
+# databases. The other profiles become pairs on Debian 12 in test_faults.py and in the tests of backups and restores.
+ALSO_ON_DEBIAN_12 = ("debian", "instances", "mariadb", "postgresql")
+
+
+def case(name: str, release: int) -> object:
+    marks = [pytest.mark.debian(release), pytest.mark.xdist_group(f"profile {name} on Debian {release}")]
+    return pytest.param(name, id=f"{name}-{release}", marks=marks)
+
+
+CASES = [case(name, 13) for name in profile.names()] + [case(name, 12) for name in ALSO_ON_DEBIAN_12]
 
 
 @pytest.mark.parametrize("name", CASES)

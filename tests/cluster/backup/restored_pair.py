@@ -3,7 +3,6 @@
 import hashlib
 import os
 import re
-import shutil
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from tests.cluster.backups import Backups, serving
+from tests.cluster.backups import Backups, lend_restic, serving
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab import ordinary, profile
 from tests.lab.clients import Folder, message
@@ -93,9 +92,8 @@ def mails_of(folders: dict[str, Folder]) -> dict:
 
 
 def furnish(lab: Lab, node: Node, chosen: Profile) -> None:
-    """The host lends its restic, which saves building another layer for each profile."""
     ordinary.furnish(lab, node, chosen)
-    shutil.copy(os.environ.get("HAMAIL_RESTIC") or shutil.which("restic"), node.root / "usr/bin/restic")
+    lend_restic(node)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.backups import Backups, pair
 from tests.lab.node import Node
 
-pytestmark = pytest.mark.lab
+pytestmark = pytest.mark.debian(13)
 
 UNIT = "[Service]\nExecStart=/bin/sh -c 'test -e /srv/mail/fixed || { echo no such widget >&2; exit 1; }'\n"
 JOB = """

@@ -17,6 +17,8 @@ from tests.cluster.backup.restored_pair import (
 from tests.lab import ordinary
 from tests.lab.ordinary import until
 
+pytestmark = pytest.mark.debian(13)
+
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:

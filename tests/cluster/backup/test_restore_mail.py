@@ -1,15 +1,13 @@
 """On an ordinary server that has become a pair, a user loses mail, and gets it back on the other node."""
 
 import json
-import os
-import shutil
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.backups import Backups, serving
+from tests.cluster.backups import Backups, lend_restic, serving
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab import cluster, ordinary, profile
 from tests.lab.clients import Client, Mail, ok
@@ -22,8 +20,8 @@ def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Bac
     lab, chosen = Lab(f"{NAME[:7]}r", **SAY), profile.load(request.param)
     try:
         ordinary.up(lab, chosen)
-        for name in cluster.MAIL_NODES:  # The host lends its restic, which saves building a layer for each profile.
-            shutil.copy(os.environ.get("HAMAIL_RESTIC", "/usr/bin/restic"), lab.nodes[name].root / "usr/bin/restic")
+        for name in cluster.MAIL_NODES:
+            lend_restic(lab.nodes[name])
         make_pair(lab, chosen)
         with serving(lab, tmp_path) as repositories:
             yield Backups(lab, repositories), ordinary.clients(lab, chosen, floating=True)[0]

@@ -13,6 +13,8 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.names import NAME, TTL_S, NameServers
 
+pytestmark = pytest.mark.debian(13)
+
 
 @pytest.fixture(scope="module")
 def worlds() -> Iterator[list[World]]:

@@ -14,6 +14,8 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.senders import send, undelivered
 
+pytestmark = pytest.mark.debian(13)
+
 
 @pytest.fixture(scope="module")
 def worlds() -> Iterator[list[World]]:

@@ -1,8 +1,12 @@
 """Another target of systemd is entered: mail is wanted by none, since hamail starts it."""
 
+import pytest
+
 from tests.cluster.world import World
 from tests.lab import fenced
 from tests.lab.instruments import other
+
+pytestmark = pytest.mark.debian(13)
 
 
 def test_multi_user_mode_leaves_mail_alone(world: World) -> None:

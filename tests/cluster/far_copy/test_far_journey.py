@@ -20,6 +20,8 @@ from tests.lab.node import Node
 from tests.lab.ordinary import until
 from tests.profiles.administrator import witness
 
+pytestmark = pytest.mark.debian(13)
+
 FEW_USERS = USERS[:3]
 FAR_STATE = "var/lib/hamail-far"
 # While this file is there, Dovecot's unit on the far server does not finish stopping. Both commands stop it once the

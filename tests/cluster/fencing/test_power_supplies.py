@@ -9,6 +9,8 @@ from tests.cluster.world import World
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 
+pytestmark = pytest.mark.debian(13)
+
 TARGETS = re.compile(r"targets = \{.*\}")
 TWO_OUTLETS = 'targets = { n1 = ["n1-a", "n1-b"], n2 = ["n2-a", "n2-b"] }'
 CHECK_S = 70.0  # every device is asked once a minute

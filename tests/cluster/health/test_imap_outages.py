@@ -1,7 +1,11 @@
 """Dovecot greets, but serves nobody. These tests show that its checks also work under hamail's own units."""
 
+import pytest
+
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES
+
+pytestmark = pytest.mark.debian(13)
 
 CONFIG = "/etc/dovecot/dovecot.conf"
 AGENT = 'agent = "hamail:dovecot"\n'

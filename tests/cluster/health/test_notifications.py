@@ -18,6 +18,8 @@ from tests.lab import receivers
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
 
+pytestmark = pytest.mark.debian(13)
+
 TOKEN = "canary-T0K3N-9f2c"
 QUIET_S = 12  # longer than an alert must last below, so a second message would have come
 SLOW_S = 18  # longer than hamaild waits for a confirmation before it goes on

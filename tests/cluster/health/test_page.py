@@ -98,6 +98,8 @@ def test_a_failover_is_seen_live_from_the_witness(world: World, tab: browser.Bro
     assert not listening(world, WITNESS) and not tab.complaints
 
 
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("status page on Debian 13")
 def test_on_the_floating_address_it_follows_the_group_and_hinders_no_move(world: World, tab: browser.Browser) -> None:
     active, vip = world.active, world.lab.addresses.vip
     urls = {status_page.enable(world.lab, node, vip) for node in MAIL_NODES}

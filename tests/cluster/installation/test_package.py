@@ -3,11 +3,15 @@
 import json
 import time
 
+import pytest
+
 from tests.cluster.package import LATER, installed, make_later
 from tests.cluster.world import World
 from tests.lab.image import PACKAGE_PLACE
 from tests.lab.instruments import other
 from tests.lab.lab import Lab
+
+pytestmark = pytest.mark.debian(13)
 
 WATCHED_S = 7.0  # longer than a lease of the default settings, and than the watchdog
 PAUSE_S = 15.0  # one stop and one start, on a machine that is busy with much else

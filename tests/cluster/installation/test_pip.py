@@ -176,6 +176,8 @@ def with_make(node: Node) -> str:
     return "/usr/bin"
 
 
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("pip on Debian 13")
 def test_from_git_pipx_and_make_install_to_a_cluster_and_on_to_the_package(lab: Lab) -> None:
     ways = {"n1": from_git, "n2": with_pipx, "n3": with_make}
     with ThreadPoolExecutor() as pool:

@@ -3,10 +3,14 @@
 import re
 import time
 
+import pytest
+
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import other
 from tests.lab.probe import outage
+
+pytestmark = pytest.mark.debian(13)
 
 PAUSE_S = 15.0  # one stop and one start, on a machine that is busy with much else
 WATCHED_S = 8.0  # longer than a lease of the default settings

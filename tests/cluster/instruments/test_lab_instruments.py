@@ -58,6 +58,8 @@ def in_client(lab: Lab, body: str) -> str:
     return lab.run("client", ["/usr/bin/env", "python3", "-c", textwrap.dedent(body)], timeout_s=30).stdout
 
 
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("instruments on Debian 13")
 def test_nodes_are_real_machines(bare: Lab) -> None:
     boot_ids = set()
     for name, node in bare.nodes.items():
@@ -94,6 +96,8 @@ def test_cut_and_on_may_be_asked_for_twice(bare: Lab) -> None:
     assert bare.nodes["n2"].generation == generation
 
 
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("instruments on Debian 13")
 def test_reboot_from_inside(bare: Lab) -> None:
     node = bare.nodes["n3"]
     generation = node.generation
@@ -110,6 +114,8 @@ def test_power_off_from_inside_is_off(bare: Lab) -> None:
     node.on()
 
 
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("instruments on Debian 13")
 def test_mail_through_the_distribution_s_units(bare: Lab) -> None:
     node, vip = bare.nodes["n1"], bare.addresses.vip
     node.run(MOUNT)

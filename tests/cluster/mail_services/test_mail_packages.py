@@ -7,6 +7,8 @@ from tests.cluster.world import BUILD, World
 from tests.lab.debian import postfix_unit
 from tests.lab.instruments import other
 
+pytestmark = pytest.mark.debian(13)
+
 BACK_S = 60.0
 
 

@@ -14,6 +14,8 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.probe import NS_PER_MS, Attempt, outage
 
+pytestmark = pytest.mark.debian(13)
+
 MAIL = "--to user1@example.test --user user1@example.test --password-file /root/pw --plain --mail-every 250ms"
 SERVICES = ("smtp", "imap")
 

@@ -12,6 +12,8 @@ from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab, Missing
 
+pytestmark = pytest.mark.debian(13)
+
 RESOURCE_FILE = "/etc/drbd.d/r0.res"
 
 

@@ -11,6 +11,8 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.node import Node
 
+pytestmark = pytest.mark.debian(13)
+
 SCHEMA = """mariadb -e "CREATE DATABASE mail; CREATE TABLE mail.notes (id BIGINT PRIMARY KEY);
 GRANT ALL ON mail.* TO writer@'%' IDENTIFIED BY 'secret'" """
 CLIENT = ["mariadb", "--skip-ssl", "--user=writer", "--password=secret", "--connect-timeout=1", "--skip-reconnect"]

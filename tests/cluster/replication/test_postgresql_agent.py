@@ -10,6 +10,8 @@ import pytest
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab.lab import Lab, Missing
 
+pytestmark = pytest.mark.debian(13)
+
 AGENT = "/usr/lib/ocf/resource.d/hamail/postgresql"
 PREPARE = "/usr/lib/hamail/bin/python -m hamail.setup.replication.postgresql"
 PSQL = ["runuser", "-u", "postgres", "--", "psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c"]

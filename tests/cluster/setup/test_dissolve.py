@@ -31,6 +31,8 @@ def pair() -> Iterator[World]:
         world.lab.down()
 
 
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("dissolve on Debian 13")
 def test_one_server_serves_all_mail_without_hamail(pair: World) -> None:
     keep = pair.active
     spare, command, server = other(keep), f"dissolve --keep {keep} --yes", pair.nodes[keep]

@@ -17,6 +17,8 @@ from tests.lab.node import Node
 from tests.lab.ordinary import PATIENCE_S, until
 from tests.profiles.administrator import make_pair
 
+pytestmark = pytest.mark.debian(13)
+
 PROFILE = profile.load("maildir")
 AGAIN = ["hamailctl", "init", "--yes", "--wait-for-witness", "--test-mail-to", "carol@example.test"]
 # init calls `postfix check` when mail is stopped, the links are made and the settings are changed.

@@ -17,6 +17,8 @@ from tests.manual_labs.sites import PUBLIC, separate
 from tests.profiles import administrator
 from tests.profiles.administrator import ask, run
 
+pytestmark = pytest.mark.debian(13)
+
 ROUND_TRIP_MS = 30
 FIREWALL = (
     "add table ip wall; add chain ip wall in { type filter hook input priority 0; }; "

@@ -10,6 +10,8 @@ from tests.lab.clients import message
 from tests.lab.lab import Lab
 from tests.lab.ordinary import until
 
+pytestmark = pytest.mark.debian(13)
+
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:

@@ -160,9 +160,13 @@ def suite_layers(suite: str) -> str:
     """Return the folders that are laid over /usr, or "" if this machine's own programs are used."""
     if not suite:
         return ""
-    words = [sys.executable, "-m", "tests.lab.software_layers", "restic", "dovecot-sieve"]
-    layers = subprocess.check_output(words, env=os.environ | {"HAMAIL_LAB_SUITE": suite}, cwd=ROOT, text=True)
-    return ":".join(f"{layer}/usr" for layer in layers.splitlines())
+    # Each room imports this module too, and should not have to load the lab.
+    from tests.lab.debian import BY_SUITE
+    from tests.lab.image import Images
+    from tests.lab.lab import top_folder
+
+    images = Images(top_folder() / "images", lambda line: print(line, file=sys.stderr), BY_SUITE[suite])
+    return ":".join(f"{layer}/usr" for layer in images.software(["restic", "dovecot-sieve"]))
 
 
 def inside(
