@@ -8,7 +8,7 @@ from typing import Any
 from tests.lab.node import Node
 
 SOCKET = "run/hamail/control.sock"
-TIMEOUT_S = 1.0  # a frozen node accepts the connection and never answers
+TIMEOUT_S = 5.0  # On a busy machine, an answer can take a while.
 
 
 class NoAnswer(Exception):
@@ -31,6 +31,8 @@ def ask(node: Node, path: str) -> dict[str, Any]:
     init = node.init()
     if not init:
         raise NoAnswer(f"{node.name} is off")
+    if node.machine.frozen():  # It would accept the connection and never answer.
+        raise NoAnswer(f"{node.name} is frozen")
     connection = _Connection(f"/proc/{init}/root/{SOCKET}")
     try:
         connection.request("GET", f"/v1/{path}")

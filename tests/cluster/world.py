@@ -27,13 +27,14 @@ from tests.lab.lab import Lab, LabError
 from tests.lab.mail import MailLoad
 from tests.lab.node import Node, NodeOff
 from tests.lab.oracle import Sent, Verdict
-from tests.lab.probe import INTERVAL_MS, Probe
+from tests.lab.probe import Probe
 from tests.lab.recorder import Recorder
+from tests.lab.waiting import looks
 
 DETECTION = "1s"
 BUILD = Path(__file__).resolve().parents[2] / "build"
 MAIL_RATE = 2.0
-POLL_S = 0.02
+PROBE_EVERY_MS = 50  # Each greeting costs the servers a millisecond or two, and an outage lasts longer than this.
 SMTP_SERVERS = 40
 HEALTHY_S = 45.0
 RECOVERED_S = 45.0  # after a test, with all faults taken back
@@ -132,18 +133,24 @@ class World:
 
     def ask(self, path: str, node: str = "") -> dict[str, Any]:
         """From `node`, or from one that has a quorum, or from any. Raises NoAnswer."""
-        return ask(self.nodes[node or self._teller()], path)
+        if not node:
+            node, status = self._teller()
+            if path == "status":
+                return status
+        return ask(self.nodes[node], path)
 
-    def _teller(self) -> str:
-        """Who is to be asked: the witness is hardly ever hit by a fault, and a cut-off node knows old things only."""
+    def _teller(self) -> tuple[str, dict[str, Any]]:
+        """Return the best node to ask, and its status. Faults rarely hit the witness, and a cut-off node lags."""
         answering, errors = [], []
         for name in (WITNESS, *MAIL_NODES):
             try:
-                if ask(self.nodes[name], "status")["quorum"]:
-                    return name
-                answering.append(name)
+                status = ask(self.nodes[name], "status")
             except NoAnswer as error:
                 errors.append(str(error))
+                continue
+            if status["quorum"]:
+                return name, status
+            answering.append((name, status))
         if not answering:
             raise NoAnswer("; ".join(errors))
         return answering[0]
@@ -252,11 +259,11 @@ class World:
         return "" if len(owners) == 1 else f"nodes disagree about the owner: {sorted(owners)}"
 
     def wait_healthy(self, seconds: float) -> None:
-        deadline_s = time.monotonic() + seconds
-        while why := self.unhealthy():
-            if time.monotonic() > deadline_s:
-                raise LabError(f"the cluster is not healthy after {seconds:.0f} s: {why}")
-            time.sleep(POLL_S)
+        for _ in looks(seconds):
+            why = self.unhealthy()
+            if not why:
+                return
+        raise LabError(f"the cluster is not healthy after {seconds:.0f} s: {why}")
 
     def devices_ready(self) -> bool:
         """Would every way to fence a mail node work? If not, ask them again; by itself hamail does that each minute."""
@@ -279,11 +286,10 @@ class World:
     def until(self, condition: Callable[[], Any], seconds: float, what: str = "") -> float:
         """Wait for it; returns how many seconds that took. Fails the test when it takes longer."""
         started_s = time.monotonic()
-        while not condition():
-            waited_s = time.monotonic() - started_s
-            assert waited_s < seconds, f"not within {seconds} s: {what}\n{self.story()}"
-            time.sleep(POLL_S)
-        return time.monotonic() - started_s
+        for _ in looks(seconds):
+            if condition():
+                return time.monotonic() - started_s
+        raise AssertionError(f"not within {seconds} s: {what}\n{self.story()}")
 
     def until_active(self, node: str, seconds: float = 10) -> float:
         return self.until(lambda: self.active == node, seconds, f"the group active on {node}")
@@ -295,10 +301,8 @@ class World:
 
     def never(self, condition: Callable[[], Any], seconds: float, what: str) -> None:
         """Watch for so long that it does not happen."""
-        end_s = time.monotonic() + seconds
-        while time.monotonic() < end_s:
+        for _ in looks(seconds):
             assert not condition(), f"{what}\n{self.story()}"
-            time.sleep(POLL_S)
 
     def story(self) -> str:
         """What happened in this test, for the report of a failure."""
@@ -356,7 +360,7 @@ class World:
     # What clients see
 
     @contextmanager
-    def probing(self, name: str, interval_ms: float = INTERVAL_MS) -> Iterator[Probe]:
+    def probing(self, name: str, interval_ms: float = PROBE_EVERY_MS) -> Iterator[Probe]:
         with instruments.probe(self.lab, BUILD / f"cluster-probe-{name}.txt", interval_ms) as probe:
             assert probe.wait_until_up(("smtp", "imap"), HEALTHY_S), "clients are not served to begin with"
             yield probe

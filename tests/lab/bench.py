@@ -174,7 +174,7 @@ class Bench:
 
     def _fresh(self, setting: str) -> None:
         with self._doing(f"{setting}: booting a lab with detection = {DETECTION[setting]}"):
-            self.lab.up(detection=DETECTION[setting])
+            self.lab.up(detection=DETECTION[setting], volatile=False)
             active = self.lab.wait_healthy(HEALTHY_LIMIT_S)
         self.console.print(f"{setting}: cluster healthy, active on {active}")
 

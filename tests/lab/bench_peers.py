@@ -212,7 +212,7 @@ PEERS = {
 def measure(peer: Peer, meter: Meter) -> Figures:
     """Boots the lab anew, without hamail."""
     lab = meter.lab
-    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES)
+    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES, volatile=False)
     peer.set_up(lab)
     active = _settled(peer, lab)
     yield from meter.idle(active, peer.units)

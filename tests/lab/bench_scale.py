@@ -48,7 +48,7 @@ def _switch(lab: Lab, active: str) -> None:
 def mails(meter: Meter) -> Figures:
     """Outages and idle costs with a million mails on the disk and 20,000 in the queue."""
     lab = meter.lab
-    lab.up(lun_bytes=LUN_BYTES)
+    lab.up(lun_bytes=LUN_BYTES, volatile=False)
     active = lab.wait_healthy(PATIENCE_S)
     for node in cluster.MAIL_NODES:
         lab.run(node, DEFER)
@@ -68,7 +68,7 @@ def mails(meter: Meter) -> Figures:
 def clients(meter: Meter) -> Figures:
     """Outages with a thousand IMAP clients in IDLE, and the time until all of them have their INBOX open again."""
     lab = meter.lab
-    lab.up(lun_bytes=LUN_BYTES)
+    lab.up(lun_bytes=LUN_BYTES, volatile=False)
     for node in cluster.MAIL_NODES:
         lab.nodes[node].run("cat >>/etc/dovecot/dovecot.conf", input=MANY_SESSIONS)
     _switch(lab, lab.wait_healthy(PATIENCE_S))

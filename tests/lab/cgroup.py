@@ -42,7 +42,8 @@ class Cgroup:
         _move(self.name)
 
     def processes(self) -> Iterator[int]:
-        for folder, _, _ in os.walk(V2 / self.name):
+        for folder, below, _ in os.walk(V2 / self.name):
+            below.sort()  # A node's init.scope then comes before its services, so a search for its init ends early.
             try:
                 yield from (int(line) for line in Path(folder, "cgroup.procs").read_text().split())
             except OSError:

@@ -203,8 +203,8 @@ def _namespace_pids(pid: str) -> list[str]:
 def children(pid: int) -> list[str]:
     """Direct children; empty when the process is gone."""
     try:
-        with open(f"/proc/{pid}/task/{pid}/children") as file:
-            return file.read().split()
+        with open(f"/proc/{pid}/task/{pid}/children", "rb", buffering=0) as file:
+            return file.read().decode().split()
     except OSError:
         return []
 

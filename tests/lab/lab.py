@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from tests.cluster.ask import NoAnswer, ask
 from tests.lab import cgroup, cluster, drbd, features, lun, mailhost, pdu
 from tests.lab.cgroup import HIERARCHIES, Cgroup
 from tests.lab.fuse import unmount
@@ -24,12 +25,12 @@ from tests.lab.image import SOURCE, Images
 from tests.lab.node import ENVIRONMENT, RUN_TIMEOUT_S, Node
 from tests.lab.profile import Profile
 from tests.lab.switch import HOSTS, Addresses, Switch
+from tests.lab.waiting import looks
 
 NAME_PATTERN = re.compile(r"[a-z0-9]{1,8}")  # no dash: a name may not be the beginning of another's prefix
 LAB_NUMBERS = 256
 PDU_TIMEOUT_S = 10.0
 HEALTHY_TIMEOUT_S = 60.0
-POLL_S = 0.05
 NEWCOMER = "n4"
 STORAGES = ("lun", "drbd", "drbd-empty")
 
@@ -97,7 +98,7 @@ class Lab:
         furnish: Callable[[Node], None] | None = None,
         profile: Profile | None = None,
         lun_bytes: int = lun.SIZE_BYTES,
-        volatile: bool = False,
+        volatile: bool = True,
         packages: Sequence[str] = (),
         storage: str = "lun",
         newcomer: bool = False,
@@ -365,12 +366,10 @@ class Lab:
         return result
 
     def status(self, node: str) -> dict[str, Any] | None:
-        """`hamailctl status --json` of a node; None where it gives none. 1: a critical alert is pending."""
+        """Return the status that the node's hamaild gives, or None if it does not answer."""
         try:
-            result = self.nodes[node].run(["hamailctl", "status", "--json"], check=False, timeout_s=10)
-            return json.loads(result.stdout) if result.returncode in (0, 1) else None
-        except Exception as error:
-            self.say(f"{node}: no status: {error}")
+            return ask(self.nodes[node], "status")
+        except NoAnswer:
             return None
 
     def unhealthy(self) -> str:
@@ -397,12 +396,11 @@ class Lab:
 
     def wait_healthy(self, timeout_s: float = HEALTHY_TIMEOUT_S) -> str:
         """Until every node sees all nodes ready and the group active; returns the active node's name."""
-        deadline_s = time.monotonic() + timeout_s
-        while why := self.unhealthy():
-            if time.monotonic() > deadline_s:
-                raise LabError(f"the cluster is not healthy after {timeout_s:.0f} s: {why}")
-            time.sleep(POLL_S)
-        return self.active()
+        for _ in looks(timeout_s):
+            why = self.unhealthy()
+            if not why:
+                return self.active()
+        raise LabError(f"the cluster is not healthy after {timeout_s:.0f} s: {why}")
 
     def active(self) -> str:
         """The owner of the mail group as some node sees it; empty if nobody says."""

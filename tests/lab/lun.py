@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.lab.arrivals import Arrivals
-from tests.lab.fuse import DIRECT_IO, FSYNC, OPEN, READ, WRITE, FuseFile
+from tests.lab.fuse import DIRECT_IO, OPEN, READ, WRITE, FuseFile
 
 SIZE_BYTES = 256 << 20
 LOOP_CLR_FD = 0x4C01
@@ -42,9 +42,7 @@ class LunPath(FuseFile):
             written = os.pwrite(self.image, data, offset)
             self.arrivals.note(data)
             return struct.pack("<II", written, 0)
-        if opcode == FSYNC:
-            os.fdatasync(self.image)
-        return b""
+        return b""  # A sync has nothing to do: what the host has cached survives a node's power cut.
 
 
 def create(image: Path, content: Path | None, mmp: bool, size_bytes: int = SIZE_BYTES, block: int = 0) -> None:

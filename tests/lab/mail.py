@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import hashlib
 import imaplib
+import itertools
 import json
 import random
 import re
@@ -120,7 +121,7 @@ class Load:
 
     async def run(self) -> None:
         self.note("start", run=self.run_id, rate=self.rate)
-        readers = [asyncio.create_task(self.read_back(mailbox)) for mailbox in self.mailboxes]
+        reader = asyncio.create_task(self.read_back())
         started, number = time.monotonic(), 0
         while not self.stop.is_set():
             with contextlib.suppress(TimeoutError):
@@ -134,7 +135,7 @@ class Load:
                 task.add_done_callback(self.tasks.discard)
         if self.tasks:
             await asyncio.wait(self.tasks)
-        await asyncio.gather(*readers)
+        await reader
         self.note("end", sent=number)
 
     async def send(self, number: int) -> None:
@@ -152,12 +153,16 @@ class Load:
             outcomes.append(outcome)
         self.note("sent", id=message_id, outcome=final(outcomes), attempts=len(outcomes), why=why)
 
-    async def read_back(self, mailbox: str) -> None:
-        """What arrives in a mailbox, by its id, as an IMAP client sees it that looks once a second."""
-        seen = 0
-        while not self.stop.is_set():
+    async def read_back(self) -> None:
+        """Note the ids of what arrives, as an IMAP client sees it that looks into another mailbox each second."""
+        seen = dict.fromkeys(self.mailboxes, 0)
+        for mailbox in itertools.cycle(self.mailboxes):
+            if self.stop.is_set():
+                return
             try:
-                new, seen = await asyncio.to_thread(fetch_new, self.host, self.imap_port, mailbox, seen)
+                new, seen[mailbox] = await asyncio.to_thread(
+                    fetch_new, self.host, self.imap_port, mailbox, seen[mailbox]
+                )
             except (OSError, imaplib.IMAP4.error) as error:
                 self.note("unread", mailbox=mailbox, why=f"{type(error).__name__} {error}".strip())
             else:
@@ -315,7 +320,8 @@ def verdict(load: MailLoad, sent: Sequence[Sent], run: Callable[[str], str], lim
         except RuntimeError:
             if time.monotonic() > end:
                 raise
-            continue  # a mailbox may be locked for a while after a failover
+            time.sleep(1)  # A mailbox may be locked for a while after a failover.
+            continue
         if not missing or time.monotonic() > end:
             break
         run("postqueue -f")

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -12,6 +11,7 @@ from tests.lab.instruments import netns
 from tests.lab.lab import Lab, LabError
 from tests.lab.node import Node
 from tests.lab.profile import Profile, address
+from tests.lab.waiting import looks
 
 T = TypeVar("T")
 PATIENCE_S = 180.0  # less than the five minutes after which Postfix retries a deferred mail
@@ -144,9 +144,7 @@ def wait_for_filters(server: Node, profile: Profile) -> None:
 
 
 def until(condition: Callable[[], T], what: str) -> T:
-    deadline_s = time.monotonic() + PATIENCE_S
-    while not (result := condition()):
-        if time.monotonic() > deadline_s:
-            raise LabError(f"not within {PATIENCE_S:.0f} s: {what}")
-        time.sleep(POLL_S)
-    return result
+    for _ in looks(PATIENCE_S):
+        if result := condition():
+            return result
+    raise LabError(f"not within {PATIENCE_S:.0f} s: {what}")
