@@ -26,7 +26,9 @@ from tests.lab.node import ENVIRONMENT, Node
 
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "2"))
 WRITERS = int(os.environ.get("HAMAIL_WRITERS", "4"))
-PAUSE_S = 0.01
+IS_MEASURED = "HAMAIL_ROUNDS" in os.environ  # Then the writers work at full speed, which takes most of a core.
+PAUSE_S = 0.01 if IS_MEASURED else 0.05
+RECONNECT_S = 0.3 if IS_MEASURED else 1.0
 GIVE_UP_S = 3.0  # a client leaves a connection that says nothing
 PATIENCE_S = 120.0
 REFUSED_S = 8.0  # for how long an old copy is watched
@@ -95,7 +97,7 @@ class Writers:
                     while self._going.is_set() and self._insert(client):
                         time.sleep(PAUSE_S)
                 client.kill()
-            time.sleep(0.3)
+            time.sleep(RECONNECT_S)
 
     def _insert(self, client: subprocess.Popen) -> bool:
         number = next(self._numbers)

@@ -4,7 +4,6 @@ import json
 import os
 import shlex
 import subprocess
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +11,7 @@ from hamail.executor.resources.promotable import NOT_PRIMARY
 from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab
+from tests.lab.waiting import looks
 
 AGENT = "/usr/lib/ocf/resource.d/hamail/drbd"
 PATIENCE_S = 90.0
@@ -53,10 +53,8 @@ class Pair:
         return drbd.state(self.lab.nodes[node])
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        end_s = time.monotonic() + PATIENCE_S
-        while not condition():
-            assert time.monotonic() < end_s, f"{what}: {[self.state(node) for node in MAIL_NODES]}"
-            time.sleep(0.2)
+        reached = any(condition() for _ in looks(PATIENCE_S))
+        assert reached, f"{what}: {[self.state(node) for node in MAIL_NODES]}"
 
     def in_sync(self) -> None:
         self.until(lambda: all(self.state(node).endswith(IN_SYNC) for node in MAIL_NODES), "both disks in sync")

@@ -26,7 +26,6 @@ PROGRAMS = ("hamaild", "hamail-executor", "hamail-agents")
 DATABASE = '\n[groups.mail.resources.database]\nagent = "hamail:{}"\n'
 PAUSE_S = 0.5
 HASTY_S, FOR_EVER_S = 3.0, 3600.0
-POLL_S = 0.25  # The emulators need the processors more than a test that asks all the time.
 
 
 @dataclass(frozen=True)
@@ -101,7 +100,7 @@ class Unfenced(World):
         return True
 
     def patiently(self, condition: Callable[[], object], what: str) -> None:
-        self.until(lambda: condition() or time.sleep(POLL_S), PATIENCE_S, what)
+        self.until(condition, PATIENCE_S, what)
 
     def until_whole(self) -> None:
         self.patiently(lambda: self.group(WITNESS).get("copies") and not self.unhealthy(), "all copies are current")

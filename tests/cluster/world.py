@@ -34,7 +34,6 @@ from tests.lab.waiting import looks
 DETECTION = "1s"
 BUILD = Path(__file__).resolve().parents[2] / "build"
 MAIL_RATE = 2.0
-PROBE_EVERY_MS = 50  # Each greeting costs the servers a millisecond or two, and an outage lasts longer than this.
 SMTP_SERVERS = 40
 HEALTHY_S = 45.0
 RECOVERED_S = 45.0  # after a test, with all faults taken back
@@ -360,7 +359,7 @@ class World:
     # What clients see
 
     @contextmanager
-    def probing(self, name: str, interval_ms: float = PROBE_EVERY_MS) -> Iterator[Probe]:
+    def probing(self, name: str, interval_ms: float = instruments.PROBE_EVERY_MS) -> Iterator[Probe]:
         with instruments.probe(self.lab, BUILD / f"cluster-probe-{name}.txt", interval_ms) as probe:
             assert probe.wait_until_up(("smtp", "imap"), HEALTHY_S), "clients are not served to begin with"
             yield probe

@@ -211,7 +211,8 @@ class Bench:
         move = moves.latest(self.lab)
         for node in self.lab.nodes.values():
             node.firmware_s = FIRMWARE_S if scenario in ENDINGS else 0.0
-        with instruments.probe(self.lab, self.build / f"probe-{setting}-{scenario}-{number}.txt") as watch:
+        file = self.build / f"probe-{setting}-{scenario}-{number}.txt"
+        with instruments.probe(self.lab, file, probe.INTERVAL_MS) as watch:
             self._undisturbed(watch)
             start = time.monotonic_ns()
             SCENARIOS[scenario](self.lab, active)

@@ -85,7 +85,7 @@ class Meter:
 
     def outage(self, fault: Callable[[], object]) -> tuple[float, float, float]:
         """Milliseconds without SMTP, without IMAP, and from the return of both until `fault` returned."""
-        with instruments.probe(self.lab, self.build / "probe-costs.txt") as watch:
+        with instruments.probe(self.lab, self.build / "probe-costs.txt", probe.INTERVAL_MS) as watch:
             if not watch.wait_until_up(instruments.SERVICES, PATIENCE_S):
                 raise LabError("the services do not answer before the fault")
             start = time.monotonic_ns()

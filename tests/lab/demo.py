@@ -29,7 +29,7 @@ from tests.lab.lab import Lab, LabError, Missing, top_folder
 from tests.lab.live import Events, Live
 from tests.lab.node import NodeError
 from tests.lab.oracle import Sent, Verdict
-from tests.lab.probe import Attempt, Probe, outage
+from tests.lab.probe import INTERVAL_MS, Attempt, Probe, outage
 
 BUILD = Path(__file__).resolve().parents[2] / "build"
 STEADY_S = 4.0  # of undisturbed service before and after each scenario
@@ -91,7 +91,7 @@ class Demo:
         standby, rate = instruments.other(active), MAIL_RATE[self.storage]
         with ExitStack() as stack:
             recorder = stack.enter_context(instruments.recorder(self.lab, self.build / "demo-evidence.jsonl"))
-            probe = stack.enter_context(instruments.probe(self.lab, self.build / "demo-probe.txt"))
+            probe = stack.enter_context(instruments.probe(self.lab, self.build / "demo-probe.txt", INTERVAL_MS))
             load = stack.enter_context(instruments.mail_load(self.lab, self.build / "demo-mail.jsonl", rate))
             events = Events(self.lab)
             stack.callback(events.close)

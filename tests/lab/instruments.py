@@ -6,10 +6,12 @@ from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab
 from tests.lab.mail import MailLoad
-from tests.lab.probe import INTERVAL_MS, Probe
+from tests.lab.probe import Probe
 from tests.lab.recorder import Recorder
 
 SERVICES = ("smtp", "imap")
+# Tests only need to notice an outage, and each greeting costs processor time. Measurements probe more often.
+PROBE_EVERY_MS = 50
 
 
 def netns(lab: Lab, host: str) -> str:
@@ -22,7 +24,7 @@ def recorder(lab: Lab, path: Path) -> Recorder:
     return Recorder(path, places, (lab.addresses.vip, lab.addresses.vip6), netns(lab, "sw"), lun=device)
 
 
-def probe(lab: Lab, path: Path, interval_ms: float = INTERVAL_MS) -> Probe:
+def probe(lab: Lab, path: Path, interval_ms: float = PROBE_EVERY_MS) -> Probe:
     vip = lab.addresses.vip
     return Probe(netns(lab, "client"), {"smtp": (vip, 25), "imap": (vip, 143)}, path, interval_ms)
 

@@ -33,8 +33,8 @@ MAILBOXES = tuple(f"user{i}@example.test" for i in range(1, 5))
 PASSWORD = "any"  # the lab's mailboxes take every password
 CONNECT_TIMEOUT_S = 1.0
 REPLY_TIMEOUT_S = 5.0
-RETRY_S = 0.1
-FULL_RETRY_S = 10.0  # after "452 Insufficient system storage": else the retries of a minute take the whole machine
+FIRST_RETRY_S = 0.1
+LONGEST_RETRY_S = 3.0  # The pause doubles, or the senders of a long outage would take the whole machine.
 GIVE_UP_S = 60.0
 IN_FLIGHT_LIMIT = 500
 BODY_BYTES = (500, 4000)
@@ -146,9 +146,11 @@ class Load:
         self.note("send", id=message_id, sha256=sha256)
         give_up = time.monotonic() + GIVE_UP_S
         outcomes, why = [], ""
+        pause_s = FIRST_RETRY_S
         while not outcomes or (outcomes[-1] is not Outcome.OK and time.monotonic() < give_up):
             if outcomes:
-                await asyncio.sleep(FULL_RETRY_S if "452" in why else RETRY_S)
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, LONGEST_RETRY_S)
             outcome, why = await deliver(self.host, self.smtp_port, recipient, message)
             outcomes.append(outcome)
         self.note("sent", id=message_id, outcome=final(outcomes), attempts=len(outcomes), why=why)

@@ -8,12 +8,12 @@ from typing import TextIO
 
 from tests.lab.lab import Lab, LabError
 from tests.lab.node import NodeError
+from tests.lab.waiting import looks
 from tests.manual import labs, output
 from tests.manual.pages import Command, Part, Step
 from tests.manual.terminal import Stuck, Terminal
 
 COMMAND_S = 240
-POLL_S = 0.5
 TOKEN_SHOWN = 16
 YES_OR_NO = re.compile(r"\[y/n\]:? ?(\w*)$", re.IGNORECASE)
 EDITOR = "/usr/local/bin/manual-editor"
@@ -155,8 +155,7 @@ class Reader:
         return text
 
     def step_until(self, node: str, text: str, command: str) -> None:
-        deadline_s = time.monotonic() + labs.PATIENCE_S
-        while True:
+        for _ in looks(labs.PATIENCE_S):
             try:
                 printed = self.step_run(node, command, check=False)
             except NodeError as error:
@@ -164,9 +163,7 @@ class Reader:
             else:
                 if self.for_lab(text) in " ".join(printed.split()):
                     return
-            if time.monotonic() > deadline_s:
-                raise Stuck(f"`{command}` does not print {text!r}:\n{printed}")
-            time.sleep(POLL_S)
+        raise Stuck(f"`{command}` does not print {text!r}:\n{printed}")
 
     def step_cut(self, node: str) -> None:
         self.lab.cut(node)

@@ -60,7 +60,7 @@ def _furnish(lab: Lab, node: Node) -> None:
 
 
 def _group(lab: Lab, node: str) -> dict:
-    return next(iter(administrator.ask(lab, node, "status").get("groups", ())), {})
+    return next(iter((lab.status(node) or {}).get("groups", ())), {})
 
 
 def _wait_until_whole(lab: Lab, node: str) -> dict:

@@ -2,12 +2,12 @@
 
 import json
 import subprocess
-import time
 
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab.lab import Lab, Missing
+from tests.lab.waiting import looks
 
 pytestmark = pytest.mark.lab
 
@@ -31,10 +31,7 @@ BY_HAND = "from hamail.services.job.units import *; join_group('mail'); os.syste
 
 
 def until(condition, what):
-    end_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end_s, what() if callable(what) else what
-        time.sleep(0.3)
+    assert any(condition() for _ in looks(60)), what() if callable(what) else what
 
 
 def sleeps(node, seconds):

@@ -7,6 +7,7 @@ from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
+from tests.lab.recorder import BEAT_NS
 
 LEASE_S = 5.0  # with detection = 1s: see hamailctl timing
 WATCHDOG_S = 5.0
@@ -115,9 +116,16 @@ def test_node_that_was_paused_beyond_its_lease_and_could_not_be_fenced(world: Wo
     world.lab.pdu_mode = Mode.FAIL
     world.lab.freeze(active, pause_watchdog=True)
     world.never(lambda: world.holds(other(active)), LEASE_S + SLACK_S, "started elsewhere without a fence")
+    woken_ns = time.monotonic_ns()
     world.lab.thaw(active)
+
+    def has_let_go() -> bool:
+        """The recorder is asked, because the node may get the group again before the next look."""
+        evidence = world.evidence()
+        return any(start < woken_ns < end < evidence.until - 2 * BEAT_NS for start, end in evidence.spans(active))
+
     # The first thing that it does is to stop; where systemd ends the stalled executor, the next one does it at once.
-    world.until(lambda: not world.holds(active), WATCHDOG_S + SLACK_S, "stopped, or else reset by the watchdog")
+    world.until(has_let_go, WATCHDOG_S + SLACK_S, "stopped, or else reset by the watchdog")
     world.until(lambda: world.active and world.epoch() > epoch, 20, "and only then the group is granted anew")
     assert world.dead_man_acted(active) or node.generation > generation
 

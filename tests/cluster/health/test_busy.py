@@ -16,7 +16,7 @@ import pytest
 
 from tests.cluster.world import BUILD, MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES
-from tests.lab.instruments import netns, other
+from tests.lab.instruments import PROBE_EVERY_MS, netns, other
 from tests.lab.probe import Probe, outage
 
 LONG = os.environ.get("HAMAIL_LONG") == "1"
@@ -75,7 +75,7 @@ def left_alone(world: World, name: str, *, imap_served: bool = True) -> Iterator
     masters = f"cat {MASTER_PID} /run/dovecot/master.pid"
     before = node.run(masters).stdout
     services = {"imap": (world.lab.addresses.vip, 143)}
-    with Probe(netns(world.lab, "client"), services, BUILD / f"cluster-probe-{name}.txt") as probe:
+    with Probe(netns(world.lab, "client"), services, BUILD / f"cluster-probe-{name}.txt", PROBE_EVERY_MS) as probe:
         assert not imap_served or probe.wait_until_up(("imap",), OVER_S)
         fault_ns = time.monotonic_ns()
         yield active

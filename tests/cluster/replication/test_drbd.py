@@ -1,7 +1,6 @@
 """Mail on DRBD, under the real hamail: no acknowledged mail is lost, and an old copy is never served."""
 
 import os
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -55,12 +54,6 @@ def current(world: World, node: str, by: str = "") -> bool:
     return next(copy["current"] for copy in world.group(by)["copies"] if copy["node"] == node)
 
 
-def slowly(reached: bool) -> bool:
-    """The emulators need the processors more than a test that asks all the time."""
-    time.sleep(0 if reached else 0.5)
-    return reached
-
-
 def mail_flows(world: World) -> None:
     before = world.load.progress().acknowledged
     world.until(lambda: world.load.progress().acknowledged > before + 2, PATIENCE_S, "mail is accepted")
@@ -94,9 +87,9 @@ def test_power_cuts_of_the_primary_under_load(pair: World) -> None:
         mail_flows(pair)
         lost = pair.active
         pair.lab.cut(lost)
-        pair.until(lambda: slowly(pair.group(WITNESS)["owner"] != lost), PATIENCE_S, "the takeover")
+        pair.until(lambda: pair.group(WITNESS)["owner"] != lost, PATIENCE_S, "the takeover")
         pair.lab.on(lost)
-        pair.until(lambda: slowly(not pair.unhealthy()), PATIENCE_S, "both copies are current")
+        pair.until(lambda: not pair.unhealthy(), PATIENCE_S, "both copies are current")
         assert pair.active == other(lost)
         print(f"power cut {turn + 1}: {pair.load.progress().acknowledged} mails acknowledged", flush=True)
 
@@ -127,12 +120,12 @@ def test_after_a_shutdown_of_the_site_the_server_that_began_first_starts_mail(pa
     last = other(first)
     mail_flows(pair)
     pair.nodes[first].run("systemctl poweroff", check=False)
-    pair.until(lambda: slowly(bool(pair.view(first, by=WITNESS)["left"])), PATIENCE_S, "its shutdown is recorded")
+    pair.until(lambda: pair.view(first, by=WITNESS)["left"], PATIENCE_S, "its shutdown is recorded")
     pair.until_active(last, PATIENCE_S)
     pair.nodes[last].run(WRITE.format(role), timeout_s=PATIENCE_S)
     for name in (last, WITNESS):
         pair.nodes[name].run("systemctl poweroff", check=False)
-    pair.until(lambda: slowly(not any(node.powered for node in pair.nodes.values())), PATIENCE_S, "all are off")
+    pair.until(lambda: not any(node.powered for node in pair.nodes.values()), PATIENCE_S, "all are off")
     for name in (WITNESS, first):
         pair.lab.on(name)
     pair.until_active(first, PATIENCE_S)
@@ -147,7 +140,7 @@ def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World, turn: 
     pair.lab.pdu_mode = Mode.FAIL  # nobody else can end it; its clients still reach it
     pair.lab.partition(active, [standby, WITNESS])
     assert node.run(WRITE.format("unsafe"), check=False, timeout_s=PATIENCE_S).returncode, "acknowledged"
-    pair.until(lambda: slowly(pair.group(active).get("held") is False), PATIENCE_S, "it verifies its stop")
+    pair.until(lambda: pair.group(active).get("held") is False, PATIENCE_S, "it verifies its stop")
     assert node.generation == generation, "its watchdog has reset it"
     assert not pair.holds(active) and "Primary/" not in drbd.state(node)
     since_detach = drbd.run(node, "dmesg").rpartition("disk( UpToDate -> ")[2]

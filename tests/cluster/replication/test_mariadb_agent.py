@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -12,6 +11,7 @@ from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.replication.test_mariadb import MARIADB
 from tests.lab.instruments import other
 from tests.lab.lab import Lab, Missing
+from tests.lab.waiting import looks
 
 AGENT = "/usr/lib/ocf/resource.d/hamail/mariadb"
 MODULES = "from hamail.services.mariadb.setup import *; from hamail.services.mariadb.checks import mistakes"
@@ -19,10 +19,7 @@ PATIENCE_S = 60
 
 
 def until(condition: Callable[[], object], what: str) -> None:
-    end_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end_s, f"not within {PATIENCE_S} s: {what}"
-        time.sleep(0.1)
+    assert any(condition() for _ in looks(PATIENCE_S)), f"not within {PATIENCE_S} s: {what}"
 
 
 class Two:

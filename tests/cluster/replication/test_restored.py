@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster.conftest import BARE_NAME, SAY, missing
 from tests.cluster.reasons import find
-from tests.cluster.replication.test_drbd import DETECTION, PATIENCE_S, current, mail_flows, slowly
+from tests.cluster.replication.test_drbd import DETECTION, PATIENCE_S, current, mail_flows
 from tests.cluster.world import BUILD, REFUSED, World
 from tests.lab import drbd
 from tests.lab.clients import in_netns, message, ok
@@ -56,7 +56,7 @@ def pair(cluster: World, request: pytest.FixtureRequest) -> Iterator[World]:
 
 
 def whole(pair: World) -> None:
-    pair.until(lambda: slowly(not pair.unhealthy()), PATIENCE_S, "both copies are current")
+    pair.until(lambda: not pair.unhealthy(), PATIENCE_S, "both copies are current")
     assert drbd.state(pair.nodes[pair.active]) == IN_SYNC
 
 
@@ -77,7 +77,7 @@ def revert(node: Node) -> None:
         shutil.rmtree(node.folder / folder)
     (node.folder / "saved").rename(node.folder / "upper")
     (node.folder / "saved.img").rename(node.image)
-    node.mount_root()
+    node.mount_root(volatile=True)
 
 
 def change_behind_drbd(node: Node, count: int) -> None:
@@ -93,7 +93,7 @@ def test_a_reverted_spare_is_copied_in_full_before_it_is_current(pair: World) ->
     digest = pair.nodes[active].run("sha256sum /srv/mail/since").stdout
     time.sleep(12)  # the youngest snapshot that is sure to be noticed
     revert(pair.nodes[spare])
-    pair.until(lambda: slowly(not current(pair, spare, by=active)), PATIENCE_S, "the spare is missed")
+    pair.until(lambda: not current(pair, spare, by=active), PATIENCE_S, "the spare is missed")
     pair.lab.on(spare)
     whole(pair)
     assert pair.recorded("event.seeded", node=spare)
@@ -122,8 +122,8 @@ def test_a_disk_that_differs_cannot_take_over_until_it_is_seeded(pair: World) ->
     pair.nodes[active].run("drbdsetup disk-options 0 --c-plan-ahead=0 --resync-rate=1500k")
     change_behind_drbd(pair.nodes[spare], 6 << 20)
     pair.ctl(active, "copies verify", 1, PATIENCE_S)
-    pair.until(lambda: slowly(bool(pair.alert("copy-diverged", active))), PATIENCE_S, "the alert")
-    pair.until(lambda: slowly(not current(pair, spare, by=active)), PATIENCE_S, "the copy is old")
+    pair.until(lambda: pair.alert("copy-diverged", active), PATIENCE_S, "the alert")
+    pair.until(lambda: not current(pair, spare, by=active), PATIENCE_S, "the copy is old")
     pair.ctl(active, "switchover mail --yes", REFUSED)
     pair.ctl(active, "copies verify", REFUSED)
     pair.ctl(active, f"copies seed mail {spare} --yes", timeout_s=PATIENCE_S)
@@ -142,7 +142,7 @@ def test_a_restored_claim_is_noticed_and_repaired(pair: World) -> None:
     active = pair.active
     claim = json.dumps({"cluster": "former", "group": "mail", "epoch": 10**6, "node": "old"})
     pair.nodes[active].run("cat >/srv/mail/new && mv /srv/mail/new /srv/mail/.hamail-claim", input=claim)
-    pair.until(lambda: slowly(bool(pair.alert("storage-claim", active))), PATIENCE_S, "the alert")
+    pair.until(lambda: pair.alert("storage-claim", active), PATIENCE_S, "the alert")
     assert find(pair.refusal(active, "switchover mail --yes"), "check.foreign_claim")
     pair.ctl(active, "storage reclaim --yes", timeout_s=PATIENCE_S)
     assert not pair.alert("storage-claim", active) and not pair.alert("storage-restored", active)
@@ -173,7 +173,7 @@ def deliver(pair: World, subject: str) -> dict[tuple[bytes, int], str]:
         smtp = smtplib.SMTP(pair.lab.addresses.vip, 25, "client.lab", timeout=PATIENCE_S)
     with smtp:
         smtp.sendmail("friend@client.lab", [USER], message("friend@client.lab", USER, subject))
-    pair.until(lambda: slowly(subject in inbox(pair).values()), PATIENCE_S, "the delivery")
+    pair.until(lambda: subject in inbox(pair).values(), PATIENCE_S, "the delivery")
     return inbox(pair)
 
 
@@ -185,7 +185,7 @@ def test_after_copies_use_no_uid_names_another_mail(pair: World) -> None:
     before = deliver(pair, "lost")
     pair.lab.cut(active)
     pair.lab.on(spare)
-    pair.until(lambda: slowly(bool(pair.alert("only-old-copy", WITNESS))), PATIENCE_S, "the alert")
+    pair.until(lambda: pair.alert("only-old-copy", WITNESS), PATIENCE_S, "the alert")
     pair.ctl(spare, f"copies use mail {spare} --yes", timeout_s=PATIENCE_S)
     pair.until_active(spare, PATIENCE_S)
     after = deliver(pair, "new")

@@ -12,7 +12,7 @@ from tests.cluster import databases
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.databases import PATIENCE_S, Pair
 from tests.cluster.reasons import find
-from tests.cluster.replication.test_drbd import DETECTION, WRITE, slowly
+from tests.cluster.replication.test_drbd import DETECTION, WRITE
 from tests.cluster.replication.test_mariadb import MARIADB
 from tests.cluster.replication.test_postgresql import POSTGRESQL
 from tests.cluster.world import BUILD, REFUSED
@@ -39,8 +39,8 @@ class MirroredPair(Pair):
         file.write_text(file.read_text() + DATABASE)
         self.database.furnish(node)
 
-    def slowly_until(self, condition: Callable[[], object], what: str) -> float:
-        return self.until(lambda: slowly(bool(condition())), PATIENCE_S, what)
+    def patiently(self, condition: Callable[[], object], what: str) -> float:
+        return self.until(condition, PATIENCE_S, what)
 
     def old(self) -> set[tuple[str, str]]:
         return {(copy["resource"], copy["node"]) for copy in self.group()["copies"] if not copy["current"]}
@@ -64,7 +64,7 @@ def pair(cluster: MirroredPair, request: pytest.FixtureRequest) -> Iterator[Mirr
     kept = {name: cluster.kept(name) for name in MAIL_NODES}
     yield cluster
     try:
-        cluster.slowly_until(lambda: not cluster.unhealthy(), "both copies are current")
+        cluster.patiently(lambda: not cluster.unhealthy(), "both copies are current")
         assert drbd.state(cluster.nodes[cluster.active]) == "Connected Primary/Secondary UpToDate/UpToDate"
         assert not cluster.recorded("event.copy_forced")
         assert kept == {name: cluster.kept(name) for name in MAIL_NODES}, "a database was copied in full"
@@ -81,14 +81,14 @@ def fail_over_in_vain(pair: MirroredPair, name: str) -> str:
         pair.until_written()
         pair.nodes[first].run(WRITE.format(name), timeout_s=PATIENCE_S)
         pair.lab.cut(first)
-    pair.slowly_until(lambda: pair.recorded("group.start_failed", node=other(first)), "the spare fails")
+    pair.patiently(lambda: pair.recorded("group.start_failed", node=other(first)), "the spare fails")
     return first
 
 
 def take_back(pair: MirroredPair, first: str, name: str) -> None:
     began_s = time.monotonic()
     pair.lab.on(first)
-    pair.slowly_until(lambda: pair.active == first, f"{first} has the group again")
+    pair.patiently(lambda: pair.active == first, f"{first} has the group again")
     print(f"{name}: active {time.monotonic() - began_s:.0f} s after it was switched on", flush=True)
     assert pair.nodes[first].run(f"cat /srv/mail/{name}").stdout == f"{name}\n"
     with pair.writers.writing():
@@ -103,7 +103,7 @@ def fail_over_without_address(pair: Pair) -> str:
         pair.until_written()
         pair.lab.run(WITNESS, f"ip address add {address}")
         pair.lab.cut(first)
-    pair.until(lambda: slowly(bool(pair.recorded("move.resource_error", resource="vip"))), PATIENCE_S, "no address")
+    pair.until(lambda: pair.recorded("move.resource_error", resource="vip"), PATIENCE_S, "no address")
     pair.ctl(WITNESS, f"standby {other(first)} --force --yes --no-wait --reason test")
     pair.until(lambda: pair.group()["phase"] == "idle", PATIENCE_S, "the spare tries no more")
     pair.lab.run(WITNESS, f"ip address del {address}")
@@ -174,12 +174,12 @@ def test_mail_runs_from_the_other_disk_until_the_spare_is_able(pair: MirroredPai
     first, second, epoch = pair.active, other(pair.active), pair.epoch()
     pair.ctl(first, f"copies suspend mail {second} database", timeout_s=PATIENCE_S)
     drbd.lose_disk(pair.nodes[first])
-    pair.slowly_until(lambda: ("disk", first) in pair.old() and pair.alert("primary-disk-failed"), "the alert")
-    pair.never(lambda: not slowly(False) and pair.failures(), 15, "a resource has failed")
+    pair.patiently(lambda: ("disk", first) in pair.old() and pair.alert("primary-disk-failed"), "the alert")
+    pair.never(pair.failures, 15, "a resource has failed")
     pair.nodes[first].run(WRITE.format("diskless"), timeout_s=PATIENCE_S)
     assert (pair.active, pair.epoch()) == (first, epoch)
     pair.refusal(first, f"copies suspend mail {second} disk")
     pair.ctl(first, f"copies resume mail {second}")
-    pair.slowly_until(lambda: pair.active == second, "mail moves")
+    pair.patiently(lambda: pair.active == second, "mail moves")
     assert pair.nodes[second].run("cat /srv/mail/diskless").stdout == "diskless\n"
     pair.nodes[first].run("drbdadm attach r0")
