@@ -5,7 +5,6 @@ import fcntl
 import hashlib
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -15,13 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.harness import summary
-from tests.harness.levels import LAB_FOLDERS, LEVELS, Level, Stage
+from tests.harness import durations, summary
+from tests.harness.levels import LEVELS, Level
+from tests.harness.run import INTERRUPTED, Run
 from tools import programs
 
 NOT_SOURCES = ("build", "dist", "__pycache__")
-INTERRUPTED = 130
-HANG_S = 1800  # A test that takes longer ends the run with a traceback of where it hangs.
 # With these statuses pytest has reported every test that it was given, so the recorded results tell the whole story.
 COMPLETE = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 
@@ -66,42 +64,6 @@ def environment(level: Level, folder: Path) -> dict[str, str]:
     if programs.provide(folder / "programs", level.packages):
         changed["PATH"] = str(folder / "programs")
     return changed
-
-
-def command(stage: Stage, folder: Path, sources: str, arguments: list[str]) -> list[str]:
-    words = [sys.executable, "-m", "pytest", "-m", stage.markers, f"--numprocesses={stage.workers}", "--dist=loadgroup"]
-    # If the harness is terminated or killed, pytest stops as it does after Ctrl-C.
-    words = ["setpriv", "--pdeathsig=INT", *words]
-    words += [f"--results={folder / stage.name}", f"--sources={sources}", "--max-worker-restart=0", "--tb=short"]
-    words += ["-o", f"faulthandler_timeout={HANG_S}", "-o", "faulthandler_exit_on_timeout=true"]
-    if stage.lab:
-        words += ["-o", f"testpaths={' '.join(LAB_FOLDERS)}"]
-        return [*words, "--no-loadscope-reorder", "-vv", *arguments]
-    # The labs measure real time, so they get the processors first.
-    return ["nice", *words, *arguments]
-
-
-def run(level: Level, folder: Path, sources: str, arguments: list[str]) -> list[int]:
-    """Run the stages and return their exit statuses. Ctrl-C reaches pytest directly, which then removes its labs."""
-    interrupts: list[int] = []
-    signal.signal(signal.SIGINT, lambda number, _frame: interrupts.append(number))
-    env = environment(level, folder)
-    processes: list[subprocess.Popen] = []
-    for stage in level.stages:
-        words = command(stage, folder, sources, arguments)
-        if level.side_by_side and processes:
-            with (folder / f"{stage.name}.log").open("w") as log:
-                processes.append(subprocess.Popen(words, cwd=ROOT, env=env, stdout=log, stderr=log))
-        elif not interrupts:
-            processes.append(subprocess.Popen(words, cwd=ROOT, env=env))
-        if not level.side_by_side:
-            processes[-1].wait()
-    statuses = [process.wait() for process in processes]
-    for stage, status in zip(level.stages, statuses):
-        log = folder / f"{stage.name}.log"
-        if status and log.exists() and not interrupts:
-            print(log.read_text())
-    return [*statuses, INTERRUPTED] if interrupts else statuses
 
 
 def report(name: str, folder: Path, statuses: list[int], seconds: float) -> int:
@@ -150,7 +112,8 @@ def main() -> int:
             return status
         sources, started_s = hash_of_sources(ROOT), time.monotonic()
         prepare(folder, level, sources, options.keep)
-        statuses = run(level, folder, sources, arguments)
+        statuses = Run(ROOT, folder, sources, arguments, environment(level, folder)).of(level)
+        durations.write(folder / "durations.tsv", durations.measured(folder / stage.name for stage in level.stages))
         return report(options.level, folder, statuses, time.monotonic() - started_s)
 
 

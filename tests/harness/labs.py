@@ -1,4 +1,4 @@
-"""A pytest plugin that names the labs of each worker, and removes those that an interrupted run has left behind."""
+"""A pytest plugin that names the labs of each job, and removes those that an interrupted run has left behind."""
 
 import hashlib
 import os
@@ -12,8 +12,20 @@ from tests.lab.lab import Lab, labs
 # A lab's name has at most eight characters, and tests add up to two. By default the name is derived from the
 # checkout's path, so that runs in two checkouts leave each other's labs alone.
 BASE = os.environ.get("HAMAIL_TEST_LAB", "t" + hashlib.sha256(bytes(ROOT)).hexdigest()[:3])[:4]
-WORKER = os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")
-NAME = f"{BASE}w{WORKER}"
+SLOT_VARIABLE = "HAMAIL_TEST_SLOT"
+
+
+def name_in(slot: int | str) -> str:
+    return f"{BASE}w{slot}"
+
+
+NAME = name_in(os.environ.get(SLOT_VARIABLE) or os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+
+
+def remove_labs(prefix: str) -> None:
+    for name in labs():
+        if name.startswith(prefix):
+            Lab(name).down()
 
 
 class Cleaner:
@@ -27,9 +39,7 @@ class Cleaner:
 
     def pytest_unconfigure(self) -> None:
         if self.used and os.getuid() == 0:
-            for name in labs():
-                if name.startswith(f"{BASE}w"):
-                    Lab(name).down()
+            remove_labs(name_in(os.environ.get(SLOT_VARIABLE, "")))
 
 
 def pytest_configure(config: pytest.Config) -> None:

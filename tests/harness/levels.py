@@ -1,7 +1,7 @@
 """Says which tests belong to which level. This module is also the pytest plugin that marks and groups them.
 
-A test that needs no lab is part of `make test` unless it has the marker `slow` or is listed in LONG_TESTS. A test on
-real nodes is slow unless its file is listed in QUICK_LAB_FILES.
+A test that needs no lab is part of `make test` unless it has the marker `slow` or `release`, or is listed in
+LONG_TESTS. A test on real nodes is slow unless its file is listed in QUICK_LAB_FILES.
 """
 
 from dataclasses import dataclass
@@ -14,7 +14,6 @@ LAB_FOLDERS = ("tests/cluster/", "tests/profiles/")
 QUICK_LAB_FILES = ("test_failover.py", "test_fencing_proof.py", "test_reboot.py")
 
 # These files guard users' data and the promises of released versions, so CI runs them for every commit.
-# The longest come first, which lets both labs finish at about the same time.
 RELEASE_FILES = (
     "test_drbd.py",
     "test_far_journey.py",
@@ -90,38 +89,39 @@ LONG_TESTS = (
 
 @dataclass(frozen=True)
 class Stage:
-    """One call of pytest."""
+    """The tests that one expression of markers selects. All stages of a level run side by side."""
 
     name: str
     markers: str
-    workers: int
     lab: bool = False
+    jobs_per_core: float = 1  # only for tests without a lab
 
 
 @dataclass(frozen=True)
 class Level:
-    """The stages of one `make` target, and the lists in tools/setup.sh that they need."""
+    """The stages of one `make` target, the lists in tools/setup.sh that they need, and their record of durations."""
 
     stages: tuple[Stage, ...]
     packages: tuple[str, ...]
-    side_by_side: bool = False
+    record: str
     resumable: bool = False
 
 
-# Many tests without a lab wait for a process or a timer, so three workers fit on two cores. Two busy labs fill them.
-QUICK = Stage("no-lab", "not lab and not slow", workers=3)
-EVERY_LAB_TEST = Stage("lab", "lab", workers=2, lab=True)
+# Many tests without a lab wait for a process or a timer, so a core can carry more than one job of them.
+QUICK = Stage("no-lab", "not lab and not slow", jobs_per_core=2)
+EVERY_LAB_TEST = Stage("lab", "lab", lab=True)
 EVERY_PACKAGE = ("tests", "lab", "drbd", "databases", "slow")
 
 LEVELS = {
-    "unit-test": Level((QUICK,), ("tests",)),
-    "test": Level((QUICK, Stage("lab", "lab and not slow", workers=1, lab=True)), ("tests", "lab"), side_by_side=True),
+    "unit-test": Level((QUICK,), ("tests",), record="test"),
+    "test": Level((QUICK, Stage("lab", "lab and not slow", lab=True)), ("tests", "lab"), record="test"),
     "release-test": Level(
-        (Stage("no-lab", "release and not lab", workers=3), Stage("lab", "release and lab", workers=2, lab=True)),
+        (Stage("no-lab", "release and not lab", jobs_per_core=1.5), Stage("lab", "release and lab", lab=True)),
         ("tests", "lab", "drbd", "databases"),
+        record="release-test",
     ),
-    "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, resumable=True),
-    "test-all": Level((Stage("no-lab", "not lab", workers=3), EVERY_LAB_TEST), EVERY_PACKAGE, resumable=True),
+    "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, record="test-all", resumable=True),
+    "test-all": Level((Stage("no-lab", "not lab"), EVERY_LAB_TEST), EVERY_PACKAGE, record="test-all", resumable=True),
 }
 
 
@@ -149,17 +149,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if item.path.name in RELEASE_FILES:
                 item.add_marker("release")
         elif item.nodeid.startswith(LONG_TESTS) and not item.get_closest_marker("slow"):
-            item.add_marker("slow")
             item.add_marker("release")
+        if item.get_closest_marker("release"):
+            item.add_marker("slow")
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group))
 
     # Keep the tests of each lab together, so that a worker never runs two labs at once.
     first_seen = {group: number for number, group in enumerate(dict.fromkeys(map(group_of, items)))}
 
-    def position(item: pytest.Item) -> tuple[int, int, str]:
-        listed = item.get_closest_marker("lab") and item.path.name in RELEASE_FILES
-        rank = RELEASE_FILES.index(item.path.name) if listed else len(RELEASE_FILES)
-        return rank, first_seen[group_of(item)], shared_lab_of(item)
-
-    items.sort(key=position)
+    items.sort(key=lambda item: (first_seen[group_of(item)], shared_lab_of(item)))

@@ -1,6 +1,7 @@
 """A pytest plugin that writes down each result as soon as it is known, so that a run can be resumed and summed up.
 
 With `--results FOLDER/STAGE`, it writes the selected tests to STAGE.plan and appends their results to STAGE.results.
+With `--groups NAME.groups`, it runs only the groups that this file lists, and its plan is STAGE.NAME.plan.
 A group of tests is left out if all of them already have a result. A group that was interrupted runs again as a whole,
 because its tests share a lab and the mail of that lab is checked at the end.
 """
@@ -14,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.cpu_time import ProcessorClock
 from tests.harness.levels import group_of
 
 OUTCOMES = ("passed", "skipped", "failed")  # the worst comes last
-PHASES = ("setup", "call", "teardown")
 CAUSE_CHARACTERS = 600
 
 
@@ -26,6 +27,7 @@ class Result:
     test: str
     outcome: str = "passed"
     seconds: float = 0.0
+    processor_seconds: float = 0.0
     reason: str = ""  # why the test was skipped, or where and why it has failed
     sources: str = ""  # identifies the code that was tested
     checksum: int = 0  # of the test's own file
@@ -39,8 +41,10 @@ def checksum_of(file: str) -> int:
 
 def read_plan(stage: Path) -> dict[str, str]:
     """Return the group of each selected test."""
-    file = stage.with_suffix(".plan")
-    return json.loads(file.read_text()) if file.exists() else {}
+    plan = {}
+    for file in sorted(stage.parent.glob(f"{stage.name}.*plan")):
+        plan |= json.loads(file.read_text())
+    return plan
 
 
 def read_results(stage: Path) -> dict[str, Result]:
@@ -58,33 +62,38 @@ def read_results(stage: Path) -> dict[str, Result]:
     return results
 
 
+def _still_counts(result: Result, sources: str) -> bool:
+    """False for a failure with other sources than these, and for the result of an earlier version of the test."""
+    if result.outcome == "failed" and result.sources != sources:
+        return False
+    return result.checksum in (0, checksum_of(result.test.partition("::")[0]))
+
+
 def unfinished_groups(plan: dict[str, str], results: dict[str, Result], sources: str) -> set[str]:
-    """Return the groups in which a test has not run yet, or has failed with other sources than these."""
-    return {
-        group
-        for test, group in plan.items()
-        if test not in results or (results[test].outcome == "failed" and results[test].sources != sources)
-    }
+    """Return the groups in which a test has no result that still counts."""
+    return {group for test, group in plan.items() if test not in results or not _still_counts(results[test], sources)}
 
 
 class Selector:
-    """Leaves out finished groups. It runs wherever pytest collects tests, and so in every worker."""
+    """Writes the plan, and leaves out the groups that are finished or that belong to another job."""
 
-    def __init__(self, stage: Path, sources: str) -> None:
+    def __init__(self, stage: Path, sources: str, groups_file: Path | None) -> None:
         self.stage = stage
         self.sources = sources
+        self.groups_file = groups_file
 
     @pytest.hookimpl(trylast=True)
-    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         plan = {item.nodeid: group_of(item) for item in items}
-        if getattr(config, "workerinput", {}).get("workerid", "gw0") == "gw0":
+        if self.groups_file:
+            own = set(json.loads(self.groups_file.read_text()))
+            plan = {test: group for test, group in plan.items() if group in own}
+            self.stage.with_suffix(f".{self.groups_file.stem}.plan").write_text(json.dumps(plan))
+        else:
+            timed = {group_of(item) for item in items if item.get_closest_marker("timed")}
+            self.stage.with_suffix(".timed").write_text(json.dumps(sorted(timed)))
             self.stage.with_suffix(".plan").write_text(json.dumps(plan))
-        results = read_results(self.stage)
-        unfinished = unfinished_groups(plan, results, self.sources)
-        for item in items:
-            result = results.get(item.nodeid)
-            if result and result.checksum not in (0, checksum_of(item.nodeid.partition("::")[0])):
-                unfinished.add(group_of(item))  # The result is that of an earlier version of this test.
+        unfinished = unfinished_groups(plan, read_results(self.stage), self.sources)
         items[:] = [item for item in items if group_of(item) in unfinished]
 
 
@@ -99,17 +108,20 @@ def _cause_of(report: pytest.TestReport) -> str:
 
 
 class Recorder:
-    """Appends the results. It runs only in the main process, which also learns of a worker that has crashed."""
+    """Appends the results. A test that ends the process gets none, so the run is not complete."""
 
     def __init__(self, stage: Path, sources: str) -> None:
         self.stage = stage
         self.sources = sources
         self.running: dict[str, Result] = {}
+        self.clock = ProcessorClock()
+        self.counted_s = 0.0
+
+    def pytest_runtest_logstart(self) -> None:
+        self.counted_s = self.clock.seconds()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         test = report.nodeid
-        if report.when not in PHASES:  # The report of a crashed worker has the test's group appended to its name.
-            test = {f"{name}@{group}": name for name, group in read_plan(self.stage).items()}.get(test, test)
         fresh = Result(test, sources=self.sources, checksum=checksum_of(test.partition("::")[0]))
         result = self.running.setdefault(test, fresh)
         result.seconds += report.duration
@@ -122,6 +134,7 @@ class Recorder:
             with self.stage.with_suffix(".failures").open("a") as file:
                 file.write(f"==== {test} ({report.when})\n{report.longreprtext}\n{report.capstdout}\n")
         if report.failed or report.when == "teardown":
+            result.processor_seconds = self.clock.seconds() - self.counted_s
             with self.stage.with_suffix(".results").open("a") as file:
                 file.write(f"\n{json.dumps(asdict(result))}")
 
@@ -129,11 +142,12 @@ class Recorder:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--results", type=Path, help="record the results under this name, and leave out finished tests")
     parser.addoption("--sources", default="", help="identifies the tested code in the recorded results")
+    parser.addoption("--groups", type=Path, help="run only the groups that this JSON file lists")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if stage := config.getoption("results"):
-        config.pluginmanager.register(Selector(stage, config.getoption("sources")))
+        config.pluginmanager.register(Selector(stage, config.getoption("sources"), config.getoption("groups")))
         # With --setup-only or --setup-plan, pytest reports success for tests that it has not called.
-        if not hasattr(config, "workerinput") and not (config.option.setuponly or config.option.setupplan):
+        if not (config.option.setuponly or config.option.setupplan):
             config.pluginmanager.register(Recorder(stage, config.getoption("sources")))

@@ -26,10 +26,12 @@ def by_row(stages: Iterable[Path]) -> dict[str, list[Result]]:
 def table(rows: dict[str, list[Result]]) -> list[str]:
     rows = {**rows, "total": [result for results in rows.values() for result in results]}
     width = max(map(len, rows))
-    lines = [" " * width + "".join(f"{heading:>9}" for heading in (*COLUMNS, "seconds"))]
+    lines = [" " * width + "".join(f"{heading:>9}" for heading in (*COLUMNS, "seconds", "CPU"))]
     for name, results in rows.items():
         counts = Counter(result.outcome for result in results)
-        cells = [*(counts[column] or "-" for column in COLUMNS), round(sum(result.seconds for result in results))]
+        cells = [counts[column] or "-" for column in COLUMNS]
+        cells.append(round(sum(result.seconds for result in results)))
+        cells.append(round(sum(result.processor_seconds for result in results)))
         lines.append(name.ljust(width) + "".join(f"{cell:>9}" for cell in cells))
     return lines
 

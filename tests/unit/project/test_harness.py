@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import select
 import socket
 import subprocess
 import sys
@@ -107,14 +106,6 @@ def test_a_file_cannot_vanish_by_skipping_itself(project):
     assert project.run()[1] == 1
 
 
-def test_a_test_that_ends_its_worker_has_failed(tmp_path):
-    project = Project(tmp_path, {"test_a.py": "import os\ndef test_a(): os._exit(0)"})
-    assert project.run("-p", "xdist.plugin", "-n1", "--dist=loadgroup", "--max-worker-restart=0")[1] == 1
-    assert {test: result.outcome for test, result in read_results(project.stage).items()} == {
-        "test_a.py::test_a": "failed"
-    }
-
-
 def test_a_test_that_was_only_set_up_has_not_passed(project):
     assert project.run("--setup-only") == ("", 1)
 
@@ -136,21 +127,6 @@ def test_options_in_the_environment_do_not_reach_pytest(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_ADDOPTS", "-k nothing")
     monkeypatch.setattr(harness.programs, "provide", lambda *_: False)
     assert "PYTEST_ADDOPTS" not in harness.environment(levels.LEVELS["test"], tmp_path)
-
-
-def test_pytest_does_not_outlive_a_harness_that_is_killed(tmp_path):
-    text = "import os, time\ndef test_a():\n    print('pid', os.getpid(), flush=True)\n    time.sleep(120)"
-    Project(tmp_path, {"test_a.py": text})
-    words = harness.command(levels.Stage("no-lab", "", workers=0), tmp_path, "one", ["-qs", "-p", "xdist.plugin"])
-    code = "import signal, subprocess, sys; signal.signal(signal.SIGINT, print); subprocess.run(sys.argv[1:])"
-    env = {"PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    with subprocess.Popen(
-        [sys.executable, "-c", code, *words], cwd=tmp_path, env=env, stdout=subprocess.PIPE
-    ) as parent:
-        pid = next(int(line.split()[1]) for line in parent.stdout if line.startswith(b"pid"))
-        with open(os.pidfd_open(pid), "rb") as ended:
-            parent.kill()
-            assert select.select([ended], [], [], 60)[0]
 
 
 def test_each_lab_test_is_in_one_level(tmp_path):

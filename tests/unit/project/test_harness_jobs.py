@@ -1,0 +1,161 @@
+"""How the harness divides tests into jobs and runs them, tried on a small project of its own."""
+
+import os
+import select
+import subprocess
+import sys
+
+import pytest
+
+from tests import ROOT
+from tests.harness import durations, jobs, scheduler
+from tests.harness.cpu_time import ProcessorClock
+from tests.harness.durations import Duration
+from tests.harness.jobs import Job
+from tests.harness.levels import EVERY_LAB_TEST, LEVELS, QUICK
+
+CONFTEST = """
+import pytest
+pytest_plugins = ["tests.harness.levels", "tests.harness.results"]
+
+@pytest.fixture
+def step(request):
+    with open("ran", "a") as file:
+        print(request.node.name.removeprefix("test_"), file=file)
+"""
+RUN = """
+import os, sys
+from pathlib import Path
+from tests.harness import __main__ as harness, run
+from tests.harness.levels import LEVELS
+folder = Path("results").resolve()
+harness.prepare(folder, LEVELS["test-all"], "one", keep=False)
+statuses = run.Run(Path.cwd(), folder, "one", sys.argv[1:], dict(os.environ)).of(LEVELS["test-all"])
+sys.exit(harness.report("test-all", folder, statuses, 0))
+"""
+TWO_GROUPS = """
+import pytest
+def test_b(step): pass
+@pytest.mark.xdist_group("other")
+def test_c(step): pass
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    files = {
+        "conftest.py": CONFTEST,
+        "pytest.ini": "[pytest]\naddopts = --import-mode=importlib -W ignore",
+        "tests/unit/test_a.py": "def test_a(step): pass",
+        "tests/cluster/test_b.py": TWO_GROUPS,
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    return tmp_path
+
+
+def start(project, *arguments):
+    (project / "ran").write_text("")
+    env = {"PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    env["HAMAIL_TEST_LAB"] = "none"  # The harness removes the labs with this name.
+    return subprocess.Popen([sys.executable, "-c", RUN, *arguments], cwd=project, env=env)
+
+
+def run(project, *arguments):
+    status = start(project, *arguments).wait()
+    return sorted((project / "ran").read_text().split()), status
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("arguments", "ran"), [((), "abc"), (("-k", "test_a or test_c"), "ac")])
+def test_each_selected_test_runs_once(project, arguments, ran):
+    assert run(project, *arguments) == (list(ran), 0)
+
+
+@pytest.mark.release
+def test_a_test_that_ends_its_process_fails_the_run_and_only_its_group_runs_again(project):
+    (project / "tests/cluster/test_d.py").write_text("import os\ndef test_d(step): os._exit(0)")
+    assert run(project) == (list("abcd"), 1)
+    assert run(project) == (["d"], 1)
+    stages = [project / "results" / stage.name for stage in LEVELS["test-all"].stages]
+    assert set(durations.measured(stages)) == {"tests/unit/test_a.py", "tests/cluster/test_b.py", "other"}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("folder", ["unit", "cluster"])
+def test_a_file_that_cannot_be_imported_fails_the_run(project, folder):
+    (project / f"tests/{folder}/test_d.py").write_text("import no_such_module")
+    assert run(project)[1] == 1
+
+
+@pytest.mark.release
+def test_pytest_does_not_outlive_a_harness_that_is_killed(project):
+    os.mkfifo(project / "pid")
+    text = "import os, pathlib, time\ndef test_a():\n    pathlib.Path('pid').write_text(str(os.getpid()))\n"
+    (project / "tests/unit/test_a.py").write_text(f"{text}    time.sleep(120)")
+    with start(project, "tests/unit") as parent:
+        pid = int((project / "pid").read_text())
+        with open(os.pidfd_open(pid), "rb") as ended:
+            parent.kill()
+            assert select.select([ended], [], [], 60)[0]
+
+
+def test_every_file_is_in_one_share_and_the_shares_are_even():
+    recorded = {name: Duration(seconds) for name, seconds in {"a": 90, "b": 50, "c": 40, "gone": 500}.items()}
+    shares = jobs.shares(QUICK, ["new", "c", "b", "a"], recorded, count=2)
+    assert [job.files for job in shares] == [("a", "new"), ("b", "c")]
+    assert len(jobs.shares(QUICK, ["a"], recorded, count=2)) == 1
+
+
+def test_labs_that_measure_time_start_first_and_then_the_longest():
+    plan = {"a.py::x": "short", "b.py::x": "long", "c.py::x": "long", "d.py::x": "timed", "e.py::x": "new"}
+    recorded = {"short": Duration(10), "long": Duration(900), "timed": Duration(5)}
+    labs = jobs.labs(EVERY_LAB_TEST, plan, recorded, timed={"timed"})
+    assert [job.name for job in labs] == ["timed", "long", "new", "short"]
+    assert labs[1].files == ("b.py", "c.py")
+
+
+KINDS = {
+    "lab": Job("lab", EVERY_LAB_TEST, (), (), 0),
+    "timed": Job("timed", EVERY_LAB_TEST, (), (), 0, timed=True),
+    "share": Job("share", QUICK, (), (), 0),
+}
+
+
+@pytest.mark.parametrize(
+    ("job", "running", "spare_cores", "starts"),
+    [
+        ("lab", "lab share share", 0, True),
+        ("share", "lab lab", 0, True),
+        ("lab", "lab lab", 0.2, False),
+        ("lab", "lab lab", 1, True),
+        ("lab", "lab timed", 1, False),
+        ("timed", "lab lab", 1, False),
+        ("lab", "lab " * 10, 2, False),
+    ],
+)
+def test_more_labs_than_cores_run_only_while_there_is_time_to_spare(job, running, spare_cores, starts):
+    assert scheduler.has_room(KINDS[job], [KINDS[name] for name in running.split()], spare_cores, cores=2) == starts
+
+
+def test_a_record_of_durations_can_be_read_again(tmp_path):
+    written = {'a "group"': Duration(1.5, 0.5)}
+    durations.write(tmp_path / "record", written)
+    assert durations.read(tmp_path / "record") == written
+
+
+@pytest.mark.privileged
+def test_the_processor_time_of_a_detached_process_counts():
+    clock = ProcessorClock()
+    burn = "import time\nwhile time.process_time() < 0.2: pass"
+    subprocess.run(["setsid", "--fork", sys.executable, "-c", burn], stdout=subprocess.PIPE, check=True)
+    refused = clock.seconds() == 0
+    assert refused or clock.seconds() >= 0.15
+
+
+def test_every_file_of_screens_has_its_tests():
+    """A job sees only its own files, so it cannot notice that a file of tests has been removed."""
+    files = list((ROOT / "tests").rglob("screens/*.ambr"))
+    assert files
+    assert [file for file in files if not (file.parent.parent / f"{file.stem}.py").exists()] == []
