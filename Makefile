@@ -9,7 +9,7 @@ IN_SITES = $(if $(SITES),--sites $(SITES))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all release-test unit-test model cluster-test profiles nights bench-migration histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all release-test unit-test model cluster-test profiles nights machines bench-migration histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -63,6 +63,10 @@ profiles: packages venv ## ordinary mail servers become pairs and go back (PROFI
 
 nights: packages venv ## bad nights and ordinary days from public reports, on real nodes (CASES='nights days idle' or names; LAB=name SHARE=1/2 KEEP=1; PROVE=1: test the cases themselves)
 	@$(BIN)/python -m tests.nights $(CASES) --lab $(if $(filter file,$(origin LAB)),nights,$(LAB)) $(if $(SHARE),--share $(SHARE)) $(if $(KEEP),--keep) $(if $(PROVE),--prove)
+
+machines: packages venv ## the guide for rented servers on three whole machines under QEMU, with reboots and power cuts; run it alone (KEEP=1 FROM=step UNTIL=step)
+	@tools/setup.sh packages drbd machines
+	@exec $(BIN)/python -m tests.machines $(if $(KEEP),--keep) $(if $(FROM),--from $(FROM)) $(if $(UNTIL),--until $(UNTIL))
 
 bench-migration: packages venv ## time and outage while a running server becomes a pair (GB=10 LUN_GB=15.5)
 	@$(BIN)/python -m tests.profiles.bench --gb $(or $(GB),10) $(if $(LUN_GB),--lun-gb $(LUN_GB))

@@ -1,6 +1,6 @@
 #!/bin/sh
 # What the make targets need on a Debian-like machine, installed only where it is missing.
-#   setup.sh packages LIST...      the Debian packages of these lists: tests, lab, drbd, databases, slow (needs root)
+#   setup.sh packages LIST...      the Debian packages of these lists: tests, lab, drbd, machines, databases, slow (needs root)
 #   setup.sh require_python PYTHON a Python that can make environments
 #   setup.sh venv PYTHON FOLDER    Python environment with the project and its development tools
 set -eu
@@ -49,6 +49,12 @@ nsenter:util-linux
 PACKAGES_drbd="
 qemu-system-x86_64:qemu-system-x86
 zstd:zstd
+"
+
+# Whole machines have disks that are saved and copied, and take their commands over SSH.
+PACKAGES_machines="
+qemu-img:qemu-utils
+ssh:openssh-client
 "
 
 # A restore adds newer rows to real database servers.
@@ -100,7 +106,7 @@ packages() {
     missing=""
     for list in "$@"; do
         # A machine that cannot create namespaces cannot host a lab, whatever is installed.
-        case $list in lab | drbd) unshare --mount --net true 2>/dev/null || continue ;; esac
+        case $list in lab | drbd | machines) unshare --mount --net true 2>/dev/null || continue ;; esac
         eval "pairs=\$PACKAGES_$list"
         for pair in $pairs; do
             sign=${pair%%:*} package=${pair##*:}
