@@ -27,6 +27,7 @@ from hamail.core.model.status import Status
 from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.system import patience
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_s
 
 if TYPE_CHECKING:
     from hamail.core.model.api_requests import AnyOrder
@@ -53,7 +54,7 @@ class HttpExchange:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
 
     def connect(self) -> None:
-        self.sock.settimeout(min(CONNECT_TIMEOUT_S, self.timeout_s))
+        self.sock.settimeout(min(stretched_s(CONNECT_TIMEOUT_S), self.timeout_s))
         self.sock.connect(str(self._path))
         self.sock.settimeout(self.timeout_s)
 
@@ -285,7 +286,7 @@ class ControlClient:
             raise InvalidRequest(f"{path}: the command is not UTF-8 text; it was not sent") from error
         if len(raw) > BODY_BYTES_MAX:
             raise InvalidRequest(f"{path}: {len(raw)} bytes are more than the {BODY_BYTES_MAX} that hamaild accepts")
-        connection = HttpExchange(self._path, timeout_ms / 1000)
+        connection = HttpExchange(self._path, stretched_s(timeout_ms / 1000))
         try:
             self._connect(connection)
             self._send(connection, method, f"{PREFIX}/{path}", raw, request)

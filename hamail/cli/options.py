@@ -10,6 +10,7 @@ import click
 from msgspec import Struct
 
 from hamail.cli.app import App, Decorator, json_command, stack_decorators, yes_option
+from hamail.system.patience import stretched_limit_ms
 from hamail.system.text.durations import parse_duration
 from hamail.system.text.past_times import parse_past
 from hamail.system.text.times import parse_time
@@ -156,7 +157,20 @@ def with_preflight_options(timeout_ms: int = MOVE_TIMEOUT_MS) -> Decorator:
 def timeout_option(default_ms: int = MOVE_TIMEOUT_MS) -> Decorator:
     text = "Stop waiting after this long; the command still runs."
     default = f"{default_ms // 1000}s"
-    return click.option("--timeout", "timeout_ms", type=DurationMs(), default=default, show_default=True, help=text)
+    return click.option(
+        "--timeout",
+        "timeout_ms",
+        type=DurationMs(),
+        default=default,
+        show_default=True,
+        help=text,
+        callback=_stretch_default,
+    )
+
+
+def _stretch_default(context: click.Context, option: click.Parameter, timeout_ms: int) -> int:
+    is_default = context.get_parameter_source(option.name or "") is click.core.ParameterSource.DEFAULT
+    return stretched_limit_ms(timeout_ms) if is_default else timeout_ms
 
 
 def wait_options(timeout_ms: int = MOVE_TIMEOUT_MS) -> Decorator:

@@ -8,6 +8,9 @@ certain to end later if
     W >= L * (1 + rate) / (1 - rate) + margins
 
 `setting_problems` refuses settings that break this rule, so a mistake in `derive` cannot reach a cluster.
+
+A `detection` above STRETCH_ABOVE_MS stands for machines that can be very slow. So the times that are otherwise fixed
+grow in proportion to it: with `stretched_ms` in the core, and with `hamail.system.patience.stretched_s` elsewhere.
 """
 
 from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof, Timings
@@ -29,7 +32,7 @@ LEASE_MS_MIN = 4000  # The shortest lease. It must outlast a restart of hamaild 
 # for one and a half times `detection`, which is longer than a fence would wait.
 LONG_LEASE_TENTHS, SHORT_LEASE_TENTHS = 50, 25
 STOP_BUDGET_MS_MIN = 1000
-# The longest heartbeat interval. It is short, because up to one interval adds to any gap that a pause causes.
+# The longest heartbeat interval before stretching. It is short, because up to one interval adds to a pause's gap.
 HEARTBEAT_MS_MAX = 250
 SETTLE_MS_MIN = 5000
 # The usual upper limit on how long a cluster waits for missing nodes after a cold start. Mail is down during this wait.
@@ -52,6 +55,10 @@ def with_drift_margin(duration_ms: int) -> int:
 def stretched_ms(duration_ms: int, detection_ms: int) -> int:
     """Lengthen a time for the slow machines that a long `detection` stands for. At 30 s, it is six times as long."""
     return duration_ms * max(detection_ms, STRETCH_ABOVE_MS) // STRETCH_ABOVE_MS
+
+
+def stretch_factor(detection_ms: int) -> float:
+    return max(detection_ms, STRETCH_ABOVE_MS) / STRETCH_ABOVE_MS
 
 
 def round_up_to_ticks(duration_ms: int, t: Timings) -> int:
@@ -81,7 +88,7 @@ def derive(detection_ms: int, watchdog_timeout_s: int, *, short_lease: bool = Fa
 
     If a user supplied these values, check them with `setting_problems` first.
     """
-    tick = min(50, max(15, detection_ms // 20))
+    tick = min(stretched_ms(50, detection_ms), max(15, detection_ms // 20))
     lease = max(detection_ms * (SHORT_LEASE_TENTHS if short_lease else LONG_LEASE_TENTHS) // 10, LEASE_MS_MIN)
     stop_budget = max(STOP_BUDGET_MS_MIN, lease // 4)
     wait = with_drift_margin(lease) + MARGIN_MS + tick
@@ -89,7 +96,7 @@ def derive(detection_ms: int, watchdog_timeout_s: int, *, short_lease: bool = Fa
     settle = max(min(10 * detection_ms, SETTLE_MS_USUAL), 2 * detection_ms)
     return Timings(
         detection_ms=detection_ms,
-        heartbeat_ms=min(detection_ms // 6, HEARTBEAT_MS_MAX),
+        heartbeat_ms=min(detection_ms // 6, stretched_ms(HEARTBEAT_MS_MAX, detection_ms)),
         tick_ms=tick,
         lease_ms=lease,
         renew_ms=lease // 8,
@@ -99,12 +106,12 @@ def derive(detection_ms: int, watchdog_timeout_s: int, *, short_lease: bool = Fa
         watchdog_wait_ms=wait + watchdog_reset_delay_ms(watchdog_timeout_s),
         restart_grace_ms=lease - lease // 8 - stop_budget,
         settle_ms=max(settle, SETTLE_MS_MIN),
-        raft_append_ms=75,
-        election_min_ms=300,
-        election_max_ms=600,
-        leader_fallback_ms=600,
+        raft_append_ms=stretched_ms(75, detection_ms),
+        election_min_ms=stretched_ms(300, detection_ms),
+        election_max_ms=stretched_ms(600, detection_ms),
+        leader_fallback_ms=stretched_ms(600, detection_ms),
         fence_check_ms=60_000,
-        propose_ms=5000,
+        propose_ms=stretched_ms(5000, detection_ms),
     )
 
 

@@ -29,6 +29,7 @@ from hamail.daemon.consensus.journal import JournalError, JournalMissing
 from hamail.daemon.consensus.raft_log import SyncObjConsensus
 from hamail.daemon.engine_shell import EngineShell, boottime_ns, wall_ms
 from hamail.daemon.executor_link import ExecutorLink, ExecutorRpc
+from hamail.daemon.limits import LimitAnnouncer
 from hamail.daemon.mail_checks import MailBannerProber, MailTestRunner
 from hamail.daemon.manual_takeover import ManualTakeover
 from hamail.daemon.node_reports import ReportCollector
@@ -52,7 +53,6 @@ from hamail.system.systemd import notifier_from_environment
 from hamail.system.text.times import utc_offset_s
 
 WATCHDOG_INTERVAL_S = 1.0
-STOP_TIMEOUT_EXTENSION_US = 10_000_000
 ANNOUNCEMENT_FLUSH_S = 0.05
 INITIALISE_HINT = (
     "As root: hamaild --initialise --replaced-disk (without --replaced-disk if this node is new), then restart hamaild"
@@ -91,6 +91,7 @@ class Daemon:
         )
         self.engine.lead.failback_timers.utc_offset_s = utc_offset_s
         self.systemd = notifier_from_environment()
+        self._limits = LimitAnnouncer(node.run_dir, self.systemd)
         self._disk = tasks.Worker("journal")
         self._watchdog_fed_s = 0.0
         self._status_at_tick = 0
@@ -177,6 +178,7 @@ class Daemon:
 
     async def start(self) -> None:
         """Start all parts. Raises OSError or LookupError if a port or the control socket cannot be opened."""
+        self._limits.step(self.engine.timings.detection_ms, is_departing=False)
         self.revocations.load()
         self.certificates.own = await self.transport.start()
         self.certificates.start()
@@ -233,9 +235,8 @@ class Daemon:
         if now_s - self._watchdog_fed_s >= WATCHDOG_INTERVAL_S:
             self._watchdog_fed_s = now_s
             self.systemd.send("WATCHDOG=1")
-            if self.engine.local.shutdown.began_within(int(DEPARTURE_LIMIT_S * 1000)):
-                # While this node's groups move away, extend systemd's stop timeout, which is too short for a move.
-                self.systemd.send(f"EXTEND_TIMEOUT_USEC={STOP_TIMEOUT_EXTENSION_US}")
+            is_departing = self.engine.local.shutdown.began_within(int(DEPARTURE_LIMIT_S * 1000))
+            self._limits.step(self.engine.timings.detection_ms, is_departing=is_departing)
             # Check for due notifications whenever the decision engine has re-evaluated the cluster. The check runs as a
             # separate callback, so that an exception in the notifier cannot stop the engine.
             if self.engine.pacer.full_ticks != self._status_at_tick:

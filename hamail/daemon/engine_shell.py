@@ -112,7 +112,7 @@ def tick_consensus(consensus: Consensus, engine: Engine, now_ns: int, *, disk_fu
     """Run one tick of the replicated log, and report the log's health to the engine."""
     # Update the engine's clock before the Raft tick, because applying an entry may start a timer in the engine.
     engine.now_ns = max(engine.now_ns, now_ns)
-    consensus.allow_pause(engine.pacer.log_pause_ms)
+    consensus.set_times(engine.heartbeats.timings, engine.pacer.log_pause_ms)
     restoration = engine.local.copies.restoration
     consensus.set_copies_state(
         present=any(g.copies for g in engine.state.groups.values()), settled=restoration.is_complete

@@ -26,6 +26,7 @@ from hamail.core.model.executor_messages import (
 from hamail.executor import message_encoding
 from hamail.system import patience
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 RETRY_S = 0.1
@@ -144,6 +145,7 @@ class ExecutorRpc:
 
         If the executor accepts the query within `limit_s`, the wait goes on for as long as `longer_while` is true.
         """
+        limit_s = stretched_s(limit_s)
         waiting: asyncio.Future[AnyNotice] = asyncio.get_running_loop().create_future()
         keys: set[int | str] = {request.id, request.device} if isinstance(request, CheckFence) else {request.id}
         self._waiting |= dict.fromkeys(keys, waiting)
@@ -167,14 +169,15 @@ class ExecutorRpc:
 
     @staticmethod
     async def _wait_for_work(answer: asyncio.Future[AnyNotice], is_at_work: Callable[[], bool]) -> None:
+        limit_s = stretched_s(patience.EXECUTOR_ANSWER_S)
         try:
-            async with asyncio.timeout(patience.EXECUTOR_ANSWER_S):
+            async with asyncio.timeout(limit_s):
                 while not answer.done():
                     if not is_at_work():
                         raise ExecutorFailed("its executor has stopped before it answered")
                     await asyncio.wait([answer], timeout=CONNECTION_CHECK_S)
         except TimeoutError:
-            raise ExecutorFailed(f"its executor has not finished within {patience.EXECUTOR_ANSWER_S:g} s") from None
+            raise ExecutorFailed(f"its executor has not finished within {limit_s:g} s") from None
 
 
 async def call_socket_service(path: Path, order: object, kind: type[Answer], limit_s: float) -> Answer:
@@ -182,7 +185,7 @@ async def call_socket_service(path: Path, order: object, kind: type[Answer], lim
 
     Raises TimeoutError, OSError, ValueError or msgspec.DecodeError.
     """
-    async with asyncio.timeout(limit_s):
+    async with asyncio.timeout(stretched_s(limit_s)):
         reader, writer = await asyncio.open_unix_connection(path)
         with contextlib.closing(writer):
             writer.write(msgspec.json.encode(order) + b"\n")

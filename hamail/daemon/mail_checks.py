@@ -41,6 +41,7 @@ from hamail.daemon.peer_rpc import PeerRpc, PeerTooOld, PeerUnavailable
 from hamail.daemon.transport.dialer import CONNECT_MAX_MS
 from hamail.monitoring.probe import connection, port_check
 from hamail.monitoring.probe.connection import ProbedService
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import BackgroundLoop, Supervisor
 
 TRY_EVERY_S = 0.05
@@ -129,7 +130,7 @@ class MailBannerProber(BackgroundLoop):
             report = None
             if not waiting.done():
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(OWNER_REPORT_S):
+                    async with asyncio.timeout(stretched_s(OWNER_REPORT_S)):
                         report = await self._reports.node_report(owner)
             if report is not None and report.machine:
                 self._owner_reports[spec.name] = report
@@ -164,7 +165,7 @@ async def _wait_for_banner(service: ProbedService, tasks: Supervisor) -> bool:
     The conversation is finished in the background, because fail2ban counts clients that hang up.
     """
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(GIVE_UP_S):
+        async with asyncio.timeout(stretched_s(GIVE_UP_S)):
             while True:
                 knocked = await port_check.knock(service.host, service.port, CONNECT_TIMEOUT_S)
                 if knocked.state is PortState.WORKS:

@@ -49,6 +49,7 @@ from hamail.daemon.engine_shell import MS, boottime_ns
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.monitoring.notify import compose, decide, ledger
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 EARLY_POLL_S = 0.3
@@ -575,7 +576,7 @@ class NotificationSender:
     async def _call_notify_service(self, order: SendOrder) -> AsyncIterator[SendResult]:
         """Yield the final result, and before it a pending one if the receiver is slow."""
         result = SendResult()
-        limit_s = SERVICE_TIMEOUT_S
+        limit_s = stretched_s(SERVICE_TIMEOUT_S)
         try:
             reader, writer = await asyncio.wait_for(asyncio.open_unix_connection(self._socket), limit_s)
             with contextlib.closing(writer):
@@ -587,7 +588,7 @@ class NotificationSender:
                         return
                     limit_s += CONFIRM_LIMIT_S
         except TimeoutError:
-            why = f"hamail-notify did not answer within {limit_s} s"
+            why = f"hamail-notify did not answer within {limit_s:g} s"
         except (FileNotFoundError, ConnectionRefusedError, PermissionError) as error:
             why = f"{self._socket}: {error.strerror}. Run: systemctl restart hamail-notify.socket"
         except (OSError, msgspec.DecodeError, ValueError):

@@ -20,6 +20,7 @@ from hamail.core.engine.engine import Engine
 from hamail.core.model import peer_messages as m
 from hamail.core.model.base import NodeName
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 AnyRequest = (
@@ -111,6 +112,7 @@ class PeerRpc:
         if not self.understands(peer, edition):
             version = known.heartbeat.version or "of an unknown version"
             raise PeerTooOld(f"{name} runs hamail {version}, this node {__version__}")
+        limit_s = stretched_s(limit_s)
         key = (peer, nonce := next(self._nonces), kind)
         response: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self._waiting[key] = response

@@ -18,6 +18,7 @@ from hamail.config.problem import ConfigError
 from hamail.daemon.package_hooks import CONFIG, EXECUTOR, HAMAILD, print_lines, require_hamaild_startable
 from hamail.system import log_priority, programs
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_s
 
 SHUTDOWN_TARGETS = ("reboot", "poweroff", "halt", "kexec", "soft-reboot", "exit", "rescue", "emergency")
 # How long to wait for `systemctl list-jobs`. This is long enough for an overloaded machine, but shorter than the
@@ -91,7 +92,7 @@ def move_groups_away(client: ControlClient, how: str) -> DepartureResult:
             waits_for = client.post("departure", DepartureRequest(how=how), DepartureAnswer).waits_for
             heard_s = time.monotonic()
         except DaemonDown:
-            if time.monotonic() - heard_s >= RESTART_WAIT_S:
+            if time.monotonic() - heard_s >= stretched_s(RESTART_WAIT_S):
                 return DepartureResult(False, "hamaild is not running, so the other nodes are not informed")
             time.sleep(PAUSE_S)
             continue

@@ -21,6 +21,7 @@ from hamail.core.model.machine_facts import FACTS_BYTES_MAX, MachineFacts
 from hamail.executor.allowlist import Policy
 from hamail.executor.runner.overtime import granting_overtime
 from hamail.system import patience
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 TIMEOUT_S = patience.HANG_S
@@ -91,7 +92,7 @@ class FactGatherer:
             start_new_session=True,
         )
         try:
-            async with asyncio.timeout(TIMEOUT_S) as limit:
+            async with asyncio.timeout(stretched_s(TIMEOUT_S)) as limit:
                 with granting_overtime(limit, lambda: child.pid):
                     return await _ask(child, question)
         finally:

@@ -15,6 +15,7 @@ from hamail.core.model.fence_kinds import STRIP, is_unknown_agent
 from hamail.executor.agent_server import peer_uid
 from hamail.executor.executor import Executor
 from hamail.executor.message_encoding import WireError, encode, notice_for_version, read_request
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 SERVICE_USER = "hamail"
@@ -118,7 +119,7 @@ class ExecutorServer:
             if refused:
                 log.warning("connection refused: %s", refused)
                 return
-            async with asyncio.timeout(GREETING_TIMEOUT_S):
+            async with asyncio.timeout(stretched_s(GREETING_TIMEOUT_S)):
                 hello = await read_request(reader)
             if not isinstance(hello, a.Hello):
                 log.warning("connection refused: it does not begin with a greeting")

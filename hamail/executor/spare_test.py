@@ -44,6 +44,7 @@ from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResul
 from hamail.executor.runner.overtime import granting_overtime
 from hamail.ocf.disk_space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
 from hamail.system import patience
+from hamail.system.patience import stretched_limit_ms, stretched_s
 from hamail.system.tasks import Supervisor
 
 PREEMPTING_REQUESTS = (
@@ -170,7 +171,7 @@ class SpareChecks:
         flaws: dict[GroupName, tuple[SpareFlaw, ...]] = {}
         unfinished = ""
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with asyncio.timeout(stretched_s(CHECK_TIMEOUT_S)):
                 disks = () if request.proposed else await self._test_disks()
                 for group in request.groups:
                     found = await self._test_group(group, here=group.name in held)
@@ -179,7 +180,7 @@ class SpareChecks:
         except TimeoutError:
             faults = {}
             flaws = {}
-            unfinished = f"it took more than {CHECK_TIMEOUT_S:g} s"
+            unfinished = f"it took more than {stretched_s(CHECK_TIMEOUT_S):g} s"
         self._request = None
         self._task = None
         self._send_notice(messages.SpareChecked(id=request.id, faults=faults, flaws=flaws, unfinished=unfinished))
@@ -249,7 +250,8 @@ class SpareChecks:
         path = agents.locate(spec.agent)
         processes = self._tools.sets.get(_process_set_name(group, spec))
         context = self._context(group.name, 0, SPARE).with_mounts(group)
-        environment = action_environment(path, spec, context, action, timeout_ms=ACTION_TIMEOUT_MS, interval_ms=0)
+        timeout_ms = stretched_limit_ms(ACTION_TIMEOUT_MS)
+        environment = action_environment(path, spec, context, action, timeout_ms=timeout_ms, interval_ms=0)
         if self._request is not None and (self._request.wanted or self._request.proposed):
             environment["OCF_RESKEY_CRM_meta_hamail_wanted"] = "1"
         job = Job(
@@ -257,7 +259,7 @@ class SpareChecks:
             arguments=(action,),
             environment=environment,
             processes=processes,
-            timeout_ms=ACTION_TIMEOUT_MS,
+            timeout_ms=timeout_ms,
             grace_ms=GRACE_MS,
             niceness=0 if urgent else NICENESS,
             overtime=not urgent,
@@ -281,7 +283,7 @@ class SpareChecks:
             env={"LC_ALL": "C", "PATH": "/usr/bin:/bin"},
         )
         try:
-            async with asyncio.timeout(DF_TIMEOUT_S) as limit:
+            async with asyncio.timeout(stretched_s(DF_TIMEOUT_S)) as limit:
                 with granting_overtime(limit, lambda: child.pid):
                     table, _ = await child.communicate()
                 return full_disks(table.decode(errors="replace"))

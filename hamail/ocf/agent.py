@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from hamail.ocf.codes import LONG_ACTIONS, SHORTAGE, Code, Failure
 from hamail.ocf.parameters import DIGITS_MAX, PREFIX, Parameter, Value, parse
+from hamail.system.patience import ExactLimit, within_action
 from hamail.system.processes import Process, printable
 
 STANDARD = "1.1"
@@ -108,6 +109,10 @@ class Call:
         value = self.values[name]
         assert isinstance(value, int), name
         return value
+
+    def limit_s(self, name: str) -> float:
+        """Return a parameter that is a time limit. Only its default grows with a long `detection`."""
+        return ExactLimit(self.number(name)) if self.given(name) else self.number(name)
 
     def flag(self, name: str) -> bool:
         value = self.values[name]
@@ -255,7 +260,8 @@ class Agent:
         is_monitor = name in MONITORS
         try:
             call = Call(name, environ, parse(self.parameters, environ), action.timeout_s * 1000)
-            return action.run(call) or Code.SUCCESS
+            with within_action(call.remaining_s):
+                return action.run(call) or Code.SUCCESS
         except Failure as failure:
             _print_facts_about(failure)
             reason = failure.reason

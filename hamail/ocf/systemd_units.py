@@ -11,6 +11,7 @@ from pathlib import Path
 from hamail.ocf import commands, unit_inhibit
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.saved_state import read_note, write_note
+from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s, find
 from hamail.system.programs import Result
 
@@ -186,7 +187,7 @@ def begin_stop(unit: str, *, alone: bool = False) -> None:
 
 def wait_until_settled(unit: str, seconds: float) -> UnitState:
     """Wait until the unit is neither starting nor stopping, or until the time is up, and return its state."""
-    end_s = boottime_s() + seconds
+    end_s = boottime_s() + stretched_s(seconds)
     while True:
         state = query_state(unit)
         if state.active not in {"activating", "deactivating"} or boottime_s() > end_s:

@@ -14,6 +14,7 @@ from typing import TypeAlias
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.saved_state import delete_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
+from hamail.system.patience import stretched_s
 from hamail.system.processes import PROC, Process, boottime_s, read_proc_lines
 
 FoundCause: TypeAlias = tuple[str, str]  # A cause's code (a key of `hamail.ocf.trouble.CAUSES`) and a message.
@@ -22,7 +23,7 @@ NO_CAUSE: FoundCause = ("", "")
 
 def first_cause(searches: Sequence[Callable[[], FoundCause]], seconds: float) -> FoundCause:
     """Return the first cause that any of the searches finds. No search is started after `seconds` have passed."""
-    end_s = boottime_s() + seconds
+    end_s = boottime_s() + stretched_s(seconds)
     for search in searches:
         if boottime_s() >= end_s:
             break
@@ -134,8 +135,8 @@ def classify_unresponsive_service(name: str, symptom: str, processes: Sequence[P
     if cause:
         record_answer(name)
         return Trouble(cause, f"{symptom}: {why}")
-    if seconds_unresponsive(name) > SILENCE_MAX_S:
-        return Failure(Code.GENERIC, f"{symptom}, and this has lasted {SILENCE_MAX_S / 60:.0f} minutes")
+    if seconds_unresponsive(name) > stretched_s(SILENCE_MAX_S):
+        return Failure(Code.GENERIC, f"{symptom}, and this has lasted {stretched_s(SILENCE_MAX_S) / 60:.0f} minutes")
     return Trouble("slow", f"{symptom}, and no cause was found")
 
 

@@ -10,6 +10,7 @@ from typing import Self
 
 from hamail.system.errors import HamailError
 from hamail.system.mail_socket import connect, proxy_header, unverified_tls_context
+from hamail.system.patience import stretched_s
 from hamail.system.processes import boottime_s
 
 LINE_BYTES = 4096
@@ -49,8 +50,8 @@ class MailSession:
 
     def __init__(self, endpoint: str, seconds: float, *, proxy: bool = False, tls: bool = False) -> None:
         self.endpoint = endpoint
-        self._deadline_s = boottime_s() + seconds
-        self._seconds = seconds
+        self._seconds = stretched_s(seconds)
+        self._deadline_s = boottime_s() + self._seconds
         self._buffer = b""
         self._reply: list[str] = []
         self._socket = self._connect()
@@ -76,7 +77,7 @@ class MailSession:
 
     def allow(self, seconds: float) -> None:
         """Extend the deadline, so that at least `seconds` are left."""
-        self._deadline_s = max(self._deadline_s, boottime_s() + seconds)
+        self._deadline_s = max(self._deadline_s, boottime_s() + stretched_s(seconds))
 
     def offers(self, keyword: str) -> bool:
         """True if the last SMTP reply, which must be that to EHLO, lists this extension."""
@@ -212,7 +213,7 @@ def wait_for(
     A NoAnswer is retried only if its kind is in `worth`, and is otherwise raised at once. When the time is up, the last
     NoAnswer is raised.
     """
-    end_s = boottime_s() + seconds
+    end_s = boottime_s() + stretched_s(seconds)
     while True:
         try:
             check()

@@ -3,12 +3,18 @@
 The limit of a program does not count the time in which that program waits for a processor. So a hang is noticed as soon
 as ever on an idle machine, and a busy or small machine gets the time that it needs. Each process that only passes the
 result on waits for as long as the next one is alive.
+
+Limits are written for usual machines. A cluster with a long `detection` has slower ones, so hamaild publishes a factor,
+and `stretched_s` applies it. Call that where the waiting is done, so that no limit is stretched twice. The functions of
+`hamail.system` that run a program or wait for something already do.
 """
 
+import math
 import os
 import time
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from hamail.system.processes import PROC, STAT_STATE, read_proc_text, stat_fields
 
@@ -27,6 +33,77 @@ ACTION_LIMIT_VARIABLE = "OCF_RESKEY_CRM_meta_timeout"
 # The fields of /proc/<pid>/stat with the processor time of a process, and of the children that it has waited for.
 STAT_PROCESSOR_TIMES = slice(11, 15)
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+
+FACTOR_FILE = Path("/run/hamail/stretch")
+FACTOR_MAX = 6.0  # The factor of the longest `detection`. Root reads the file, but the unprivileged hamaild writes it.
+FACTOR_BYTES_MAX = 32
+
+
+class ExactLimit(float):
+    """A limit in seconds that is never stretched, for example because an administrator has chosen it."""
+
+
+class _ThisProcess:
+    assumed_factor = 1.0
+    action_left_s: Callable[[], float] | None = None
+
+
+_this_process = _ThisProcess()
+
+
+def publish_factor(run_dir: Path, factor: float) -> bool:
+    """Write the factor for all of hamail's programs on this node, and return whether that has worked."""
+    new = run_dir / f"{FACTOR_FILE.name}.new"
+    try:
+        new.write_text(f"{factor}\n")
+        new.chmod(0o644)
+        new.replace(run_dir / FACTOR_FILE.name)
+    except OSError:
+        return False
+    return True
+
+
+def assume_factor(factor: float) -> None:
+    """Use this factor until hamaild has published one. This is for the set-up of a node."""
+    _this_process.assumed_factor = factor
+
+
+def current_factor() -> float:
+    try:
+        # With these flags, neither a link nor a FIFO in the file's place does any harm.
+        descriptor = os.open(FACTOR_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            factor = float(os.read(descriptor, FACTOR_BYTES_MAX))
+        finally:
+            os.close(descriptor)
+    except (OSError, ValueError):
+        return _this_process.assumed_factor
+    return factor if 1 <= factor <= FACTOR_MAX else _this_process.assumed_factor
+
+
+@contextmanager
+def within_action(left_s: Callable[[], float]) -> Iterator[None]:
+    """Let no limit grow beyond half of the time that an agent's action has left, so that the agent can still react."""
+    outer = _this_process.action_left_s
+    _this_process.action_left_s = left_s
+    try:
+        yield
+    finally:
+        _this_process.action_left_s = outer
+
+
+def stretched_s(limit_s: float) -> float:
+    """Return a limit that is long enough for this cluster's machines. It is never shorter than `limit_s`."""
+    factor = current_factor()
+    if factor == 1 or isinstance(limit_s, ExactLimit):
+        return limit_s
+    left_s = _this_process.action_left_s
+    room_s = math.inf if left_s is None else left_s() / 2
+    return max(limit_s, round(min(limit_s * factor, room_s), 2))
+
+
+def stretched_limit_ms(limit_ms: int) -> int:
+    return round(stretched_s(limit_ms / 1000) * 1000)
 
 
 def may_grant_overtime() -> bool:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from hamail.system.errors import HamailError
-from hamail.system.patience import Overtime, may_grant_overtime
+from hamail.system.patience import Overtime, may_grant_overtime, stretched_s
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # Programs whose output is parsed get this environment, so that the caller's language and PATH do not matter.
@@ -84,6 +84,7 @@ def run(
     not write its output if the disk were full.
     """
     name = str(argv[0])
+    timeout_s = None if timeout_s is None else stretched_s(timeout_s)
     try:
         with _memory_file(stdin) as given, _memory_file() as stdout, _memory_file() as stderr:
             with subprocess.Popen(argv, stdin=given, stdout=stdout, stderr=stderr, env=env, **options) as child:

@@ -11,6 +11,8 @@ import struct
 from collections.abc import Iterable
 from pathlib import Path
 
+from hamail.system.patience import stretched_s
+
 SOCKET = Path("/run/systemd/private")
 TIMEOUT_S = 1.0
 MESSAGE_BYTES_MAX = 64 << 10
@@ -37,7 +39,7 @@ async def unit_properties(unit: str, names: Iterable[str]) -> dict[str, str | in
     """
     writer = None
     try:
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(stretched_s(TIMEOUT_S)):
             reader, writer = await asyncio.open_unix_connection(SOCKET, limit=MESSAGE_BYTES_MAX)
             wanted = list(names)
             calls = b"".join(_encode_call(serial, unit, name) for serial, name in enumerate(wanted, start=1))

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s, find
 
 ANSWER_BYTES = 64 * 1024
@@ -34,6 +35,7 @@ class ProbeHung(Exception):
 
 def run_with_deadline(probe: Callable[[], str | None], seconds: float) -> str:
     """Run `probe` in a child and return its text. Raises ProbeFailed, or ProbeHung if the outcome is unknown."""
+    seconds = stretched_s(seconds)
     read_end, write_end = os.pipe()
     pid = os.fork()
     if pid == 0:

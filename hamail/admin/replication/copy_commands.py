@@ -5,6 +5,7 @@ from hamail.core.model.state import ClusterState, Event
 from hamail.core.model.status import CopyView, GroupView, Status
 from hamail.monitoring.alerts.missing_spares import why_owner_not_lost_yet
 from hamail.services.far.agent import FAR_PLAN
+from hamail.system.patience import ExactLimit
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.25
@@ -59,4 +60,4 @@ def wait_until_owner_lost(cluster: ControlClient, group: str) -> None:
     """Wait until the silent active node counts as lost, or answers again."""
     timings = cluster.timings().timings
     limit_ms = timings.settle_ms + timings.restart_grace_ms + timings.detection_ms
-    wait_until(lambda: silent_owner(cluster, group) is None, limit_ms / 1000, POLL_S)
+    wait_until(lambda: silent_owner(cluster, group) is None, ExactLimit(limit_ms / 1000), POLL_S)

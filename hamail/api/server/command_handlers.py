@@ -39,6 +39,7 @@ from hamail.core.model.notifications import TEST_PATH, NotifyTest, NotifyTestReq
 from hamail.core.model.reason import reason
 from hamail.core.model.state import ClusterState
 from hamail.core.wording import render_reason
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 # How long to wait for a command's result. This is much longer than hamaild's timeout for a Raft proposal.
@@ -83,7 +84,7 @@ class OrderSubmitter:
             if answered is not None:
                 return self._order_result(request, answered, repeated=True)
             task = self._start_submission(request, prepare)
-        done, _ = await asyncio.wait({task}, timeout=self._submit_timeout_ms / 1000)
+        done, _ = await asyncio.wait({task}, timeout=stretched_s(self._submit_timeout_ms / 1000))
         # The wait timed out, but the task that submits the command keeps running. A retry waits for that task.
         if not done:
             raise http_server.unknown_outcome(f"no outcome after {self._submit_timeout_ms / 1000:g} s", request)

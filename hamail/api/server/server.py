@@ -36,6 +36,7 @@ from hamail.api.server.previews import PreviewHandlers
 from hamail.api.server.query_handlers import QueryHandlers, StatusChangeFeed, adapt_for_old_client
 from hamail.core.model import mailtest
 from hamail.system import patience
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 from hamail.system.text.names import clean_one_line
 
@@ -110,7 +111,7 @@ def _describe_result(response: http_server.Response) -> str:
 async def _describe_request(request: http_server.Request) -> tuple[str, str]:
     """Return the request as text, and the administrator's reason for it. Long values are replaced by their hash."""
     try:
-        async with asyncio.timeout(BODY_WAIT_S):
+        async with asyncio.timeout(stretched_s(BODY_WAIT_S)):
             body = msgspec.json.decode(await request.read())
     except Exception:  # noqa: BLE001 - The request must be recorded even if its body is unreadable.
         body = None
@@ -327,7 +328,9 @@ class ControlServer:
 
         If the client disconnects, this handler is cancelled. A command that was already submitted still continues.
         """
-        limit = asyncio.timeout(MAILTEST_TIMEOUT_S if request.path == MAILTEST_ROUTE else REQUEST_TIMEOUT_S)
+        limit = asyncio.timeout(
+            stretched_s(MAILTEST_TIMEOUT_S if request.path == MAILTEST_ROUTE else REQUEST_TIMEOUT_S)
+        )
         try:
             self._authorise(request)
             async with limit:

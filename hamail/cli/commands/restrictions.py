@@ -41,6 +41,7 @@ from hamail.core.model.status import NodeView
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_elapsed, format_two_units
 from hamail.monitoring.alerts.missing_spares import describe_duration_and_author
+from hamail.system.patience import stretched_limit_ms
 
 TIMEOUT_MS = 20_000
 UNSUCCESSFUL_RESULTS = ("rolled back", "cancelled", "failed")
@@ -107,7 +108,7 @@ def maintenance(app: App, options: OrderOptions, state: str, group: str, node: s
     node that loses the majority still stops its groups. `status` shows what is in maintenance.
     """
     if state == "status":
-        if group or node or for_ms or options != OrderOptions(timeout_ms=TIMEOUT_MS):
+        if group or node or for_ms or options != OrderOptions(timeout_ms=stretched_limit_ms(TIMEOUT_MS)):
             app.abort(ExitCode.USAGE, "`maintenance status` lists all maintenance, and takes no option but --json")
         _show_maintenance(app)
         return

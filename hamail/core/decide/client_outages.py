@@ -24,6 +24,7 @@ from hamail.core.model.client_access import (
 from hamail.core.model.reason import Reason, as_reason, reason, reason_code
 from hamail.core.model.state import ClusterState, Event, Move, Phase, Trigger
 from hamail.core.state import failure_policy, placement_vetoes
+from hamail.core.timing import stretched_ms
 
 MOVE_AFTER_MS = 40_000  # An outage moves the group only after this time, in which a slow restart can end.
 CONFIRM_AHEAD_MS = 10_000  # The checks that confirm an outage may begin this long before the move.
@@ -183,13 +184,13 @@ def outage_verdict(
     )
     if back:
         return OutageVerdict(why, target, is_confirmed=True)
-    due_ms = max(first.since_ms, access.disturbed_ms) + MOVE_AFTER_MS
-    return OutageVerdict(why, target, due_ms, is_confirmed(access, due_ms, facts.at_ms))
+    due_ms = max(first.since_ms, access.disturbed_ms) + stretched_ms(MOVE_AFTER_MS, state.spec.detection_ms)
+    return OutageVerdict(why, target, due_ms, is_confirmed(access, due_ms, facts.at_ms, state.spec.detection_ms))
 
 
-def is_confirmed(access: ClientAccess, due_ms: int, at_ms: int) -> bool:
+def is_confirmed(access: ClientAccess, due_ms: int, at_ms: int, detection_ms: int) -> bool:
     """True if the checks and the spares' tests have been repeated for a move that is due at that time."""
-    return access.confirmed_ms >= max(due_ms - CONFIRM_AHEAD_MS, at_ms - CONFIRMED_FOR_MS)
+    return access.confirmed_ms >= max(due_ms - CONFIRM_AHEAD_MS, at_ms - stretched_ms(CONFIRMED_FOR_MS, detection_ms))
 
 
 def _is_caused_by_switchover(state: ClusterState, move: Move, began_ms: int, recorded: list[tuple[int, int]]) -> bool:

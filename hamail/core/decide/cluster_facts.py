@@ -11,6 +11,7 @@ from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.plan import NodeFacts
 from hamail.core.model.state import ClusterState, NodeState
 from hamail.core.quorum.lease import MS
+from hamail.core.timing import stretched_ms
 
 
 class Facts(Struct, frozen=True, kw_only=True):
@@ -72,7 +73,7 @@ def is_owner_stuck(state: ClusterState, facts: Facts, group: GroupName, node: No
     """
     holds = facts.node(node).holds
     empty = holds is not None and group not in holds and node not in state.maintenance.suspended
-    limit_ms = max(STUCK_EMPTY_OWNER_MS, 2 * state.spec.detection_ms) if empty else STUCK_OWNER_MS
+    limit_ms = stretched_ms(STUCK_EMPTY_OWNER_MS if empty else STUCK_OWNER_MS, state.spec.detection_ms)
     return min(facts.behind_ms.get(node, 0), facts.unserved_ms.get(group, 0)) > limit_ms
 
 

@@ -22,7 +22,7 @@ from hamail.core.quorum.lease import MS
 from hamail.core.state import placement_vetoes, proof_of_stop
 from hamail.core.state.changes.drills import nodes_cut_off
 from hamail.core.state.proof_of_stop import HELD_PHASES, lease_expiry_proves_stop, owner_may_keep_group
-from hamail.core.timing import watchdog_reset_delay_ms
+from hamail.core.timing import stretched_ms, watchdog_reset_delay_ms
 
 # The most time-limited settings, such as bans, that one tick may end. The rest are ended in later ticks.
 EXPIRIES_MAX = 16
@@ -200,7 +200,8 @@ def _assign_group_or_retry_start(
     could_come = preferred not in g.failed_on and not state.node(preferred).standby
     if cold and node != preferred and could_come and not facts.settled:
         return []  # All nodes have just started, so give the preferred node time to come up.
-    just_back = g.evidence is Evidence.REJOINED and abs(facts.at_ms - g.since_ms) < READY_AFTER_JOIN_MS
+    ready_ms = stretched_ms(READY_AFTER_JOIN_MS, state.spec.detection_ms)
+    just_back = g.evidence is Evidence.REJOINED and abs(facts.at_ms - g.since_ms) < ready_ms
     if just_back and node != g.target and name in facts.node(node).unable:
         # Wait, because the chosen node cannot start the group, and the rejoined former owner may soon be ready.
         return []

@@ -10,6 +10,7 @@ from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.state import ClusterState, NodeState, Phase
 from hamail.core.state.proof_of_stop import HELD_PHASES
 from hamail.core.state.replica_eligibility import copies_on
+from hamail.core.timing import stretched_ms
 
 # How long a shutdown waits to see whether other nodes are shutting down too. Simultaneous shutdowns begin at slightly
 # different times.
@@ -56,6 +57,7 @@ def _longest_wait_ms(state: ClusterState, facts: Facts, group: GroupName) -> int
     spread_ms = _spread_ms(state.node(facts.me))
     others = [name for name in state.spec.groups[group].nodes if name != facts.me and facts.node(name).alive]
     if g.owner in others and g.phase in HELD_PHASES:
-        return spread_ms + (STOP_WAIT_MS if g.phase is Phase.STOPPING else RELEASE_WAIT_MS)
+        release_ms = stretched_ms(RELEASE_WAIT_MS, state.spec.detection_ms)
+        return spread_ms + (STOP_WAIT_MS if g.phase is Phase.STOPPING else release_ms)
     may_start = g.owner is None and g.stopped is None and any(state.node(name).left is None for name in others)
     return spread_ms if may_start else 0

@@ -4,6 +4,7 @@ The usual duration is the median of this cluster's recent moves, which the repli
 """
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 
 from msgspec import Struct
@@ -15,6 +16,7 @@ from hamail.core.model.fence_kinds import finds_vm_on_any_host
 from hamail.core.model.preflight import PhaseBudget
 from hamail.core.model.state import ClusterState, Move, Trigger
 from hamail.core.state.proof_of_stop import why_lease_expiry_is_no_proof
+from hamail.core.timing import stretched_ms
 
 MOVES_SAMPLED = 10  # The number of recent moves from which a phase's median duration is computed.
 OWNER_LOST_TRIGGERS = (Trigger.NODE_LOST, Trigger.NODE_STUCK, Trigger.FENCE_REQUESTED, Trigger.FAILOVER)
@@ -114,18 +116,18 @@ def _span_ms(begin: int | None, end: int | None) -> int | None:
     return None if begin is None or end is None or end < begin else end - begin
 
 
-def start_timeout_ms(r: ResourceSpec) -> int | None:
+def start_timeout_ms(r: ResourceSpec, detection_ms: int = 0) -> int | None:
     """Return the resource's configured start time-out.
 
     If none is configured, return the default for hamail's own agents and None for third-party agents.
     """
     service = registry.BY_AGENT.get(r.agent)
-    return r.start_timeout_ms or (service.start_timeout_s * 1000 if service else None)
+    return r.start_timeout_ms or (stretched_ms(service.start_timeout_s * 1000, detection_ms) if service else None)
 
 
-def stop_timeout_ms(r: ResourceSpec) -> int | None:
+def stop_timeout_ms(r: ResourceSpec, detection_ms: int = 0) -> int | None:
     service = registry.BY_AGENT.get(r.agent)
-    return r.stop_timeout_ms or (service.stop_timeout_s * 1000 if service else None)
+    return r.stop_timeout_ms or (stretched_ms(service.stop_timeout_s * 1000, detection_ms) if service else None)
 
 
 # Extra time, on top of the fence device's time-outs, before an unanswered fence request is given up.
@@ -187,11 +189,11 @@ def wait_limit_ms(state: ClusterState, group: GroupName, t: Timings) -> int:
 
 
 def stop_limit_ms(state: ClusterState, group: GroupName) -> int | None:
-    return longest_chain_ms(state.spec.groups[group], stop_timeout_ms)
+    return longest_chain_ms(state.spec.groups[group], partial(stop_timeout_ms, detection_ms=state.spec.detection_ms))
 
 
 def start_limit_ms(state: ClusterState, group: GroupName) -> int | None:
-    return longest_chain_ms(state.spec.groups[group], start_timeout_ms)
+    return longest_chain_ms(state.spec.groups[group], partial(start_timeout_ms, detection_ms=state.spec.detection_ms))
 
 
 def longest_chain_ms(group: GroupSpec, timeout_ms: Callable[[ResourceSpec], int | None]) -> int | None:

@@ -142,7 +142,7 @@ class Engine:
 
     def wake(self, now_ns: int, at_ms: int) -> list[Effect]:
         """Do the work that is due. Call this at `pacer.due_ns`, after delivering all pending events."""
-        self.clocks.update(at_ms, now_ns)
+        self.clocks.update(at_ms, now_ns, self.timings.detection_ms)
         self._read_clocks(now_ns, at_ms)
         self.served.step()
         self.members = failure_detector.tick(self.members, now_ns, self.timings)

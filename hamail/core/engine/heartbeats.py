@@ -5,10 +5,12 @@ from msgspec.structs import replace
 from hamail.core.engine import upgrade_compatibility
 from hamail.core.engine.local_node import LocalNode
 from hamail.core.model.base import NodeName
+from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.node.engine_interfaces import EngineContext, Send
 from hamail.core.quorum import failure_detector
 from hamail.core.quorum.lease import MS
+from hamail.core.timing import STRETCH_ABOVE_MS
 
 # The Raft leader sends its heartbeat this much earlier than the followers do. Each follower can then send its own
 # heartbeat together with its Raft reply.
@@ -30,6 +32,11 @@ class HeartbeatSender:
         self._urgent_content: object = None
         self._content: Heartbeat | None = None
 
+    @property
+    def timings(self) -> Timings:
+        """The timings by which this node wakes up and sends its heartbeats and Raft's messages."""
+        return failure_detector.sending_timings(self.ctx.members, self.ctx.timings)
+
     def step(self, wall_ms: int, *, force: bool = False) -> None:
         """Send a heartbeat if one is due, a peer has just become unreachable, or a field such as readiness changed."""
         ctx = self.ctx
@@ -38,7 +45,7 @@ class HeartbeatSender:
         self._content = beat = self._compose()
         health = (beat.ready, beat.detail, beat.spare, beat.disks, beat.gateway, beat.first_network)
         urgent = (health, beat.resources, beat.troubles, beat.clients, _copy_roles(beat))
-        due_ns = min(self.due_ns, self._sent_ns + ctx.timings.heartbeat_ms * MS)
+        due_ns = min(self.due_ns, self._sent_ns + self.timings.heartbeat_ms * MS)
         if force or ctx.now_ns >= due_ns or ctx.missed_nodes() - self._missed or urgent != self._urgent_content:
             self._urgent_content = urgent
             self.send_now(wall_ms)
@@ -50,7 +57,7 @@ class HeartbeatSender:
         self._sent_ns, self._missed = now_ns, ctx.missed_nodes()
         self.due_ns = (
             now_ns
-            + (failure_detector.heartbeat_interval_ms(ctx.timings) - (LEADER_EARLY_MS if ctx.leading else 0)) * MS
+            + (failure_detector.heartbeat_interval_ms(self.timings) - (LEADER_EARLY_MS if ctx.leading else 0)) * MS
         )
         self._sequence += 1
         beat = replace(
@@ -76,6 +83,7 @@ class HeartbeatSender:
 
     def _compose(self) -> Heartbeat:
         me = self._local.own_facts()
+        detection_ms = self.ctx.timings.detection_ms
         return Heartbeat(
             sequence=0,
             incarnation=self._local.incarnation,
@@ -84,6 +92,7 @@ class HeartbeatSender:
             ready=me.ready,
             fence_ready=me.fence_ready,
             stalled_ms=self.ctx.stalled_ms,
+            stretched_for_ms=detection_ms if detection_ms > STRETCH_ABOVE_MS else 0,
             version=self._local.older_version or self._version,
             edition=upgrade_compatibility.edition_of_version(self._local.older_version),
             detail=me.detail,

@@ -40,7 +40,7 @@ class WakeupScheduler:
         )  # A callback that notifies the engine's caller that the next wake-up (`due_ns`) has become earlier.
         self.pace = Pace.BUSY
         # How long the Raft leader may go without sending Raft messages. The engine's caller passes this to
-        # `Consensus.allow_pause`.
+        # `Consensus.set_times`.
         self.log_pause_ms = 0
         self.full_ticks = 0
         self._next_full_tick_ns = 0
@@ -56,7 +56,7 @@ class WakeupScheduler:
     def request_tick(self) -> None:
         """Schedule all the engine's checks for `tick_ms` after the last wake-up, because something has changed."""
         self.pace = Pace.BUSY
-        self._wake_by(self.ctx.members.ticked_ns + self.ctx.timings.tick_ms * MS)
+        self._wake_by(self.ctx.members.ticked_ns + self.heartbeats.timings.tick_ms * MS)
 
     def request_heartbeat(self) -> None:
         """Make a heartbeat due now, because a peer has a new connection and may have missed the last heartbeats."""
@@ -87,7 +87,7 @@ class WakeupScheduler:
     def schedule_wake(self) -> None:
         """Compute the time of the next wake-up (`due_ns`). This is the last step of every wake-up."""
         if self.pace is Pace.BUSY:
-            due_ns = self.ctx.now_ns + self.ctx.timings.tick_ms * MS
+            due_ns = self.ctx.now_ns + self.heartbeats.timings.tick_ms * MS
         else:
             due_ns = self.local.next_renewal_ns(self.heartbeats.due_ns)
         self.due_ns = failure_detector.next_deadline_ns(self.ctx.members, self.ctx.now_ns, due_ns, self.ctx.timings)
@@ -152,7 +152,8 @@ def log_pause_ms(ctx: EngineContext) -> int:
     A pause delays elections, so the result is 0 in three cases: a group is moving, an election could outlast
     `detection`, or a node may run hamail 0.1.0, whose election time-outs are fixed.
     """
-    t, pause_ms = ctx.timings, failure_detector.heartbeat_interval_ms(ctx.timings)
+    t = failure_detector.sending_timings(ctx.members, ctx.timings)
+    pause_ms = failure_detector.heartbeat_interval_ms(t)
     return (
         pause_ms
         if ctx.state.edition and t.election_max_ms + pause_ms <= t.detection_ms and _all_groups_active(ctx)

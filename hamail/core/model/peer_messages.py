@@ -45,6 +45,8 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     # If not 0, the sender's hamaild is about to restart, and will send no heartbeats for at most this long.
     restarting_ms: int = 0
     stalled_ms: int = 0  # How long writes to the sender's Raft log have been blocked by its disk.
+    # The sender's `detection`, if it stretches its times for it, and so bears slower messages. Otherwise 0.
+    stretched_for_ms: int = 0
     version: str = ""
     # The newest version of the log's rules that the sender supports (for hamail 0.1.0, see `upgrade_compatibility`).
     edition: int = 1

@@ -21,6 +21,7 @@ from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.quorum.lease import MS
 from hamail.core.state.changes.pending_resource_changes import monitored_resources
 from hamail.core.state.proof_of_stop import HELD_PHASES
+from hamail.core.timing import stretched_ms
 
 RESTARTING_CAUSE = "restarting"  # The cause reported when another program stops or restarts a resource.
 STALL_MS = 500
@@ -64,7 +65,7 @@ class LastServedTracker:
         ctx = self.ctx
         if not self.host.held or not self.host.connected or self._executor_stopping:
             return
-        if ctx.now_ns - ctx.members.ticked_ns > STALL_MS * MS:
+        if ctx.now_ns - ctx.members.ticked_ns > stretched_ms(STALL_MS, ctx.timings.detection_ms) * MS:
             return  # Record nothing, because this process was stalled and its view of the groups may be outdated.
         for group, status in self.host.held.items():
             if (

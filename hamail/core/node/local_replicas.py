@@ -17,6 +17,7 @@ from hamail.core.node.restored_node import RestoredCopyGuard
 from hamail.core.quorum.lease import MS
 from hamail.core.state import placement_vetoes, replica_eligibility
 from hamail.core.state.proof_of_stop import HELD_PHASES, RUNNING_PHASES
+from hamail.core.timing import stretched_ms
 
 
 def report_synced_replicas_of_idle_group(
@@ -310,7 +311,8 @@ class CopyManager:
         hurry = (unwell and now_ns - t.changed_ns < FAST_MONITOR_PERIOD_MS * MS) or (
             t.primary is not None and t.primary.has_pending_change
         )
-        t.next_monitor_ns = now_ns + (FAST_MONITOR_MS if hurry else MONITOR_MS) * MS
+        pause_ms = FAST_MONITOR_MS if hurry else MONITOR_MS
+        t.next_monitor_ns = now_ns + stretched_ms(pause_ms, self.ctx.timings.detection_ms) * MS
 
     def _finish_job(self, t: LocalCopy, asked: RunCopyJob, n: CopyJobResult) -> None:
         """Record the result of a replica job.

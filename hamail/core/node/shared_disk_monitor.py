@@ -17,6 +17,7 @@ from hamail.core.quorum.lease import MS
 from hamail.core.state.changes.pending_resource_changes import monitored_resources
 from hamail.core.state.decision_record import ellipsize
 from hamail.core.state.proof_of_stop import HELD_PHASES
+from hamail.core.timing import stretched_ms
 
 TEST_INTERVAL_MS = 3_000
 RETRY_MS = 500  # The pause before retrying a disk test that the executor was too busy to run.
@@ -62,7 +63,7 @@ class SharedDiskMonitor:
         specs = (ctx.state.spec.groups[name] for name in wanted)
         groups = tuple(replace(spec, resources=self._disks(spec.name)) for spec in specs)
         self._request = self.host.next_id()
-        self._due_ns = ctx.now_ns + len(wanted) * ANSWER_TIMEOUT_MS * MS
+        self._due_ns = ctx.now_ns + len(wanted) * self._answer_limit_ns
         # Set `proposed` if the disk problem is new. The executor then interrupts any routine test instead of making
         # this test wait.
         self.host.ask_executor(CheckSpare(id=self._request, groups=groups, proposed=bool(new)))
@@ -123,9 +124,9 @@ class SharedDiskMonitor:
             return DiskTest(
                 asks=self._requests_tests(group), problem=fault.detail or fault.resource, lasting=fault.lasting
             )
-        return DiskTest(
-            asks=self._requests_tests(group), passed=at_ns is not None and self.ctx.now_ns - at_ns < PASS_VALID_MS * MS
-        )
+        valid_ns = stretched_ms(PASS_VALID_MS, self.ctx.timings.detection_ms) * MS
+        has_passed = at_ns is not None and self.ctx.now_ns - at_ns < valid_ns
+        return DiskTest(asks=self._requests_tests(group), passed=has_passed)
 
     def faults(self) -> dict[GroupName, SpareFault]:
         """Map each group whose shared disk has just failed its test on this node to the fault that was found."""
@@ -155,7 +156,11 @@ class SharedDiskMonitor:
         # True if all other nodes have failed the disk test and only this node's result is missing. That happens while
         # this node stops a group, because its executor runs no tests then.
         nobody_else = missing == [ctx.me] and len(found) > 1
-        return recovering or nobody_else or waited_ns < max(1, len(self._groups_to_test)) * ANSWER_TIMEOUT_MS * MS
+        return recovering or nobody_else or waited_ns < max(1, len(self._groups_to_test)) * self._answer_limit_ns
+
+    @property
+    def _answer_limit_ns(self) -> int:
+        return stretched_ms(ANSWER_TIMEOUT_MS, self.ctx.timings.detection_ms) * MS
 
     def delays_stop_failure_report(self, group: GroupName) -> bool:
         """True if a failed stop must not be reported yet, because the shared disk is at fault.

@@ -16,6 +16,7 @@ from hamail.core.quorum import failure_detector
 from hamail.core.quorum.lease import MS
 from hamail.core.state.proof_of_stop import HELD_PHASES
 from hamail.core.state.shutdown_reasons import describe_in_progress
+from hamail.core.timing import stretched_ms
 
 APPLIED_LAG_MAX = 8  # A node may be this many log entries behind and still be made the coordinator.
 
@@ -101,7 +102,7 @@ class PlannedShutdown:
         if left is None:
             incarnation = ctx.state.node(ctx.me).incarnation_index
             ctx.propose(f"leave {incarnation}", c.Leave(at_ms=ctx.at_ms, node=ctx.me, how=self.how, life=incarnation))
-            if self._age_ms() < LOG_WAIT_MS:
+            if self._age_ms() < stretched_ms(LOG_WAIT_MS, self.ctx.timings.detection_ms):
                 return
         if self.maintenance.suspended:
             return  # The executor stops nothing in maintenance, so wait until it confirms that it has left maintenance.
@@ -161,11 +162,15 @@ class PlannedShutdown:
             return f"the other nodes do not know yet that {', '.join(owned)} has stopped"
         if awaited := leaving_copies.groups_awaited(ctx.state, ctx.facts(), self._age_ms()):
             return f"its copy of {', '.join(awaited)} is kept current, in case the other nodes shut down too"
-        return self._why_still_needed() if self._age_ms() < WAIT_FOR_OTHERS_MS else ""
+        return (
+            self._why_still_needed()
+            if self._age_ms() < stretched_ms(WAIT_FOR_OTHERS_MS, self.ctx.timings.detection_ms)
+            else ""
+        )
 
     def _is_starting_up(self) -> bool:
         ctx = self.ctx
-        if ctx.now_ns - ctx.members.began_ns > STARTUP_MS * MS:
+        if ctx.now_ns - ctx.members.began_ns > stretched_ms(STARTUP_MS, ctx.timings.detection_ms) * MS:
             return False
         knows_own = self.host.witness or self.host.incarnation is not None
         return not (knows_own and ctx.caught_up and failure_detector.hears_majority(ctx.members, ctx.missed_nodes()))

@@ -19,6 +19,7 @@ from hamail.core.quorum import failure_detector
 from hamail.core.quorum.lease import MS
 from hamail.core.state.decision_record import ellipsize
 from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES, is_silent_without_spare
+from hamail.core.timing import stretched_ms
 from hamail.core.wording import render_reason
 
 DISK_FULL = reason("unready.disk_full")
@@ -149,7 +150,7 @@ class SpareTester:
     def check_times_ns(self) -> list[int]:
         """Return when the next readiness test is due, or when the running test times out. Call this after `step`."""
         if self._open_request is not None:
-            return [self._open_request[1] + ANSWER_TIMEOUT_MS * MS]
+            return [self._open_request[1] + self._stretched_ns(ANSWER_TIMEOUT_MS)]
         return [self._due_ns] if self._groups_to_test() else []
 
     def step(self) -> None:
@@ -166,7 +167,7 @@ class SpareTester:
             self.flaws = {name: which for name, which in self.flaws.items() if name not in held}
             self.differences = {name: text for name, text in self.differences.items() if name not in held}
             self.unable = tuple(name for name in self.unable if name not in held)
-        if self._open_request is not None and now_ns - self._open_request[1] >= ANSWER_TIMEOUT_MS * MS:
+        if self._open_request is not None and now_ns - self._open_request[1] >= self._stretched_ns(ANSWER_TIMEOUT_MS):
             self._open_request = None
         if self._open_request is not None or (now_ns < self._due_ns and not self._test_requested):
             return
@@ -185,7 +186,7 @@ class SpareTester:
             return  # Ignore a result that belongs to another request or has come too late.
         now_ns, self._open_request = self.ctx.now_ns, None
         if n.unfinished:
-            self._due_ns = now_ns + QUICK_RETEST_MS * MS
+            self._due_ns = now_ns + self._stretched_ns(QUICK_RETEST_MS)
             return
         late = frozenset((group, f.resource) for group, faults in n.faults.items() for f in faults if f.late)
         # The resources whose test timed out for the first time. They are not reported as faults yet, because a busy
@@ -217,7 +218,10 @@ class SpareTester:
         )
         self.flaws = _truncate_flaws({group: which for group, which in n.flaws.items() if which and group in found})
         pause_ms = QUICK_RETEST_MS if first else RETEST_MS if any(found.values()) or self.flaws else TEST_INTERVAL_MS
-        self._due_ns = now_ns + pause_ms * MS
+        self._due_ns = now_ns + self._stretched_ns(pause_ms)
+
+    def _stretched_ns(self, duration_ms: int) -> int:
+        return stretched_ms(duration_ms, self.ctx.timings.detection_ms) * MS
 
     def _config_index_and_incarnation(self) -> tuple[LogIndex, Incarnation | None]:
         return self.ctx.state.config.index, self.host.incarnation

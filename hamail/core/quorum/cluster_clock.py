@@ -7,7 +7,7 @@ than this node's wall clock (not counting jumps of the wall clock).
 """
 
 from hamail.core.model.base import NodeName
-from hamail.core.timing import HEARTBEAT_MS_MAX, RATE_ERROR_PERCENT
+from hamail.core.timing import HEARTBEAT_MS_MAX, RATE_ERROR_PERCENT, stretched_ms
 
 MS = 1_000_000
 # A clock this close to the cluster's time counts as correct, because heartbeats deliver readings with a delay.
@@ -51,12 +51,13 @@ class ClusterClock:
             self._heard_ns[sender] = now_ns
             self._gained_at_heartbeat_ms[sender] = self._gained_ms
 
-    def update(self, at_ms: int, now_ns: int) -> None:
+    def update(self, at_ms: int, now_ns: int, detection_ms: int = 0) -> None:
         """Recompute the cluster's time. Call this at each tick, after all waiting heartbeats have been recorded."""
         own = at_ms - now_ns // MS
         set_by_ms = self._jump_ms(at_ms, now_ns)
         self._gained_ms += 0 if self._own_offset_ms is None else own - self._own_offset_ms - set_by_ms
-        heard = len([at_ns for at_ns in self._heard_ns.values() if now_ns - at_ns <= READING_FRESH_MS * MS])
+        fresh_ms = stretched_ms(READING_FRESH_MS, detection_ms)
+        heard = len([at_ns for at_ns in self._heard_ns.values() if now_ns - at_ns <= fresh_ms * MS])
         if self.has_majority and 1 + heard < self._majority:
             self._wall_ahead_ms += set_by_ms
             ahead_ms = max(own - self._cluster_offset_ms, self._wall_ahead_ms)
@@ -65,7 +66,7 @@ class ClusterClock:
             self.has_majority = len(reached) >= self._majority
             self._cluster_offset_ms = reached[self._majority - 1] if self.has_majority else own
             self._wall_ahead_ms = ahead_ms = own - self._cluster_offset_ms
-            watched_ms = min((now_ns - self._updated_ns) // MS, READING_FRESH_MS)  # A pause of this node shows nothing.
+            watched_ms = min((now_ns - self._updated_ns) // MS, fresh_ms)  # A pause of this node shows nothing.
             self._seemed_ahead_ms = self._seemed_ahead_ms + max(1, watched_ms) if ahead_ms > TOLERANCE_MS else 0
         self._own_offset_ms, self._updated_ns = own, now_ns
         self.shift_ms = -ahead_ms if abs(ahead_ms) > TOLERANCE_MS else 0

@@ -18,7 +18,7 @@ from msgspec import Struct
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.peer_messages import Heartbeat
-from hamail.core.timing import round_up_to_ticks
+from hamail.core.timing import STRETCH_ABOVE_MS, derive, round_up_to_ticks, stretched_ms
 
 MS = 1_000_000
 # This node counts as cut off once it has had no heartbeats from a majority for this many heartbeat intervals.
@@ -164,7 +164,7 @@ def allow_time_for_daemon_restart(m: Membership, node: NodeName, t: Timings) -> 
         return m
     again = peer.crashed_ns and peer.spoke_ns - peer.crashed_ns < t.settle_ms * MS
     # True if this process was stalled, so a heartbeat from the peer may still be unread.
-    catching_up = peer.spoke_ns - m.ticked_ns > STALL_MS * MS
+    catching_up = peer.spoke_ns - m.ticked_ns > stretched_ms(STALL_MS, t.detection_ms) * MS
     if peer.heartbeat is None or again or catching_up or has_heartbeat_timed_out(m, node, m.ticked_ns, t):
         return m
     until_ns = max(peer.excused_until_ns, peer.sent_ns + t.restart_grace_ms * MS)
@@ -191,6 +191,24 @@ def allow_for_shorter_detection(m: Membership, before: Timings, now_ns: int, t: 
         n: msgspec.structs.replace(p, excused_until_ns=max(p.excused_until_ns, until_ns)) for n, p in m.peers.items()
     }
     return msgspec.structs.replace(m, peers=peers)
+
+
+def sending_timings(m: Membership, t: Timings) -> Timings:
+    """Return the timings with intervals that are short enough for every peer.
+
+    A peer expects messages sooner if it has not yet applied a longer `detection`, or if its version stretches no times.
+    The limits for the messages that this node receives stay as they are.
+    """
+    if t.detection_ms <= STRETCH_ABOVE_MS:
+        return t
+    announced = [peer.heartbeat.stretched_for_ms for peer in m.peers.values() if peer.heartbeat is not None]
+    shortest_ms = max(min(announced, default=t.detection_ms), STRETCH_ABOVE_MS)
+    if shortest_ms >= t.detection_ms:
+        return t
+    quick = derive(shortest_ms, 0)
+    return msgspec.structs.replace(
+        t, heartbeat_ms=quick.heartbeat_ms, tick_ms=quick.tick_ms, raft_append_ms=quick.raft_append_ms
+    )
 
 
 def heartbeat_interval_ms(t: Timings) -> int:

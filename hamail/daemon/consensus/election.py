@@ -13,11 +13,9 @@ MS = 1_000_000
 
 class Election:
     def __init__(self, node: NodeName, majority: int, min_ms: int, max_ms: int, rng: Random) -> None:
-        assert 0 < min_ms < max_ms
         self._node = node
         self.majority = majority
-        self._min_ns = min_ms * MS
-        self._max_ns = max_ms * MS
+        self.set_timeouts(min_ms, max_ms)
         self._rng = rng
         self._deadline_ns = 0
         self._heard_ns: int | None = None
@@ -28,6 +26,11 @@ class Election:
         self._opened_ns: int | None = None
         # The nodes that have said yes in this node's current PreVote round. None if no round is in progress.
         self._granted: set[NodeName] | None = None
+
+    def set_timeouts(self, min_ms: int, max_ms: int) -> None:
+        assert 0 < min_ms < max_ms
+        self._min_ns = min_ms * MS
+        self._max_ns = max_ms * MS
 
     @property
     def heard_ns(self) -> int | None:

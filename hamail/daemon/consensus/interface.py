@@ -10,6 +10,7 @@ from typing import Protocol, TypeAlias
 from msgspec import Struct
 
 from hamail.core.model.base import LogIndex, NodeName
+from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.log_commands import AnyCommand, Outcome, UnknownOutcome
 
 ResultCallback: TypeAlias = Callable[[Outcome | UnknownOutcome], None]
@@ -92,10 +93,10 @@ class Consensus(Protocol):
     def due_ns(self) -> int:
         """Return when the next tick is due if no message arrives. Call this after each tick."""
 
-    def allow_pause(self, pause_ms: int) -> None:
-        """Allow an idle leader to send nothing for `pause_ms` without causing an election.
+    def set_times(self, timings: Timings, pause_ms: int) -> None:
+        """Use these timings from now on, and let an idle leader send nothing for `pause_ms` without an election.
 
-        A value of 0 restores the default. All nodes must use the same value.
+        With a `pause_ms` of 0, the leader does not pause. All nodes must use the same value.
         """
 
     def set_copies_state(self, *, present: bool, settled: bool) -> None:

@@ -28,12 +28,15 @@ class PendingProposal(Struct, kw_only=True):
 
 class ProposalTracker:
     def __init__(self, timeout_ms: int, retry_ms: int) -> None:
-        self._timeout_ns = timeout_ms * MS
-        self._retry_ns = retry_ms * MS
+        self.set_times(timeout_ms, retry_ms)
         self._number = 0
         self._waiting: dict[int, PendingProposal] = {}  # Unfinished proposals, the earliest deadline first.
         self._unsent: deque[PendingProposal] = deque()
         self._finished: deque[tuple[ResultCallback, Outcome | UnknownOutcome]] = deque()
+
+    def set_times(self, timeout_ms: int, retry_ms: int) -> None:
+        self._timeout_ns = timeout_ms * MS
+        self._retry_ns = retry_ms * MS
 
     def next_number(self) -> int:
         self._number += 1

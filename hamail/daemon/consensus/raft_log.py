@@ -95,8 +95,6 @@ class SyncObjConsensus:
         self._cluster, self._path, self._disk = cluster, path, disk
         self._machine = machine
         self._timings = timings
-        # The interval between append messages, rounded up to whole ticks.
-        self._append_ms = (timings.raft_append_ms // timings.tick_ms + 1) * timings.tick_ms
         self._send = send
         self._clock = now_ns
         self._rng = rng
@@ -222,11 +220,22 @@ class SyncObjConsensus:
         # of the whole process.
         return min(self._election.due_ns, self._ticked_ns + t.election_min_ms * MS * 2 // 3 + slack_ns)
 
-    def allow_pause(self, pause_ms: int) -> None:
+    @property
+    def _append_ms(self) -> int:
+        """The interval between append messages, rounded up to whole ticks."""
+        t = self._timings
+        return (t.raft_append_ms // t.tick_ms + 1) * t.tick_ms
+
+    def set_times(self, timings: Timings, pause_ms: int) -> None:
+        if self._library is None:
+            return
+        self._timings = timings
         slack_ms = max(0, pause_ms - self._append_ms)
-        if self._library is not None and slack_ms * MS != self._election.slack_ns:
-            self._election.slack_ns = slack_ms * MS
-            self._library.conf.leaderFallbackTimeout = (self._timings.leader_fallback_ms + slack_ms) / 1000
+        self._election.slack_ns = slack_ms * MS
+        self._election.set_timeouts(timings.election_min_ms, timings.election_max_ms)
+        self._proposals.set_times(timings.propose_ms, timings.raft_append_ms)
+        self._library.conf.appendEntriesPeriod = timings.raft_append_ms / 1000
+        self._library.conf.leaderFallbackTimeout = (timings.leader_fallback_ms + slack_ms) / 1000
 
     def set_copies_state(self, *, present: bool, settled: bool) -> None:
         if self._library is not None:

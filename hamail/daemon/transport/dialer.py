@@ -31,6 +31,7 @@ from hamail.daemon.transport.sockets import (
     unacknowledged_bytes,
 )
 from hamail.daemon.transport.tls_connection import TlsConnection
+from hamail.system.patience import stretched_s
 
 BACKOFF_FIRST_MS = 50
 # The longest pause between connection attempts. It lets a returning peer be reconnected within half a second.
@@ -201,7 +202,7 @@ class Dialer:
         self._cancel_timer()
         self._attempt_at_ns = self._now_ns()
         self._only_if_stalled = only_if_stalled
-        self._timer = self._loop.call_later(CONNECT_MAX_MS / 1000, self._on_attempt_failed, "no answer")
+        self._timer = self._loop.call_later(stretched_s(CONNECT_MAX_MS / 1000), self._on_attempt_failed, "no answer")
         self._attempt = Connector(
             self._loop,
             self.address,
@@ -221,7 +222,7 @@ class Dialer:
             return
         self._attempt_at_ns = self._now_ns()
         self._timer = self._loop.call_later(
-            HANDSHAKE_MAX_MS / 1000, self._on_attempt_failed, "handshake not finished in time"
+            stretched_s(HANDSHAKE_MAX_MS / 1000), self._on_attempt_failed, "handshake not finished in time"
         )
         try:
             channel = TlsConnection(
@@ -403,7 +404,7 @@ async def _send_probe(address: Address, source: str | None, packet_bytes: int | 
         if source is not None:
             probe.bind((source, 0))
         began_s = loop.time()
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
+        async with asyncio.timeout(stretched_s(PROBE_TIMEOUT_S)):
             await loop.sock_connect(probe, address)
         end_s = loop.time() + PROBE_TIMEOUT_S + 2 * (loop.time() - began_s)
         options = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _OPTIONS_AT + 1)[_OPTIONS_AT]

@@ -13,6 +13,7 @@ from msgspec import Struct
 from hamail.daemon.transport.certificates import describe_error
 from hamail.daemon.transport.sockets import Address, RateLimitedLog, listen, set_tcp_options
 from hamail.daemon.transport.tls_connection import TlsConnection
+from hamail.system.patience import current_factor
 
 HANDSHAKE_MAX_NS = 3 * 1_000_000_000
 HANDSHAKES_MAX = 32
@@ -140,7 +141,7 @@ class Listener:
             connection.close()
             self._log_failed_handshake(host, describe_error(error))
             return
-        self._handshakes[channel] = _PendingHandshake(host, now_ns + HANDSHAKE_MAX_NS)
+        self._handshakes[channel] = _PendingHandshake(host, now_ns + round(HANDSHAKE_MAX_NS * current_factor()))
         channel.start()
 
     def _exceeds_unknown_host_rate(self, now_ns: int) -> bool:

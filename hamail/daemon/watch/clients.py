@@ -37,6 +37,7 @@ from hamail.daemon.watch.port_prober import PORTS_MAX, RETEST_S, PortProber
 from hamail.daemon.watch.public_ports import PublicPorts, can_replace, offers_mail, resource_of
 from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS
 from hamail.system.disturbances import last_disturbed_ms
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import BackgroundLoop
 
 ROUND_S = 30.0  # How often each port is knocked on. The service does not notice that.
@@ -179,7 +180,8 @@ class GroupWatch:
         view = client_outages.client_view(self._engine.state, self._engine.facts(), self._group)
         if view is None or not view.target or now_ms < view.due_ms - client_outages.CONFIRM_AHEAD_MS:
             return False
-        return bool(view.due_ms) and not client_outages.is_confirmed(self._access, view.due_ms, now_ms)
+        detection_ms = self._engine.spec.detection_ms
+        return bool(view.due_ms) and not client_outages.is_confirmed(self._access, view.due_ms, now_ms, detection_ms)
 
     async def _confirm(self) -> None:
         """Repeat the checks here and the tests of the spares. A check that gives no result confirms nothing."""
@@ -289,7 +291,7 @@ class GroupWatch:
         """Return the ports that are talked to in this round, and schedule the next conversations."""
         due: list[MailPort] = []
         if is_survey or now_s >= self._talk_due_s:
-            self._talk_due_s = now_s + TALK_EVERY_S
+            self._talk_due_s = now_s + stretched_s(TALK_EVERY_S)
             self._talks += 1
             due = self._ports_in_turn(ports)
         in_doubt = [port for port in ports if port in self._failing or self._ports.get(port)]
@@ -473,7 +475,7 @@ class GroupWatch:
         earlier = () if again else self._access.retested
         tested = [spare for spare in firewalls if spare not in earlier and (await self._ask(spare, retest=True)).tested]
         if tested:
-            await asyncio.sleep(HEARTBEAT_WAIT_S)
+            await asyncio.sleep(stretched_s(HEARTBEAT_WAIT_S))
         self._note_disturbance()
         self._publish(retested=(*earlier, *tested))
 
@@ -496,7 +498,7 @@ class GroupWatch:
                 closed = known | {spare: firewall.closed}
                 self._suspects = {node: ports for node, ports in closed.items() if ports}
                 self._publish(closed=self._suspects)
-                await asyncio.sleep(HEARTBEAT_WAIT_S)
+                await asyncio.sleep(stretched_s(HEARTBEAT_WAIT_S))
 
     def _spares(self) -> list[NodeName]:
         return [node for node in self._other_nodes() if node in self._spec.nodes]

@@ -21,6 +21,7 @@ from hamail.core.model.group_parts import has_own_mail_agent
 from hamail.core.model.peer_messages import DigestsRequest, DigestsResponse
 from hamail.core.model.state import Phase
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import BackgroundLoop, wait_for_event
 
 COMPARE_EVERY_S = 15.0
@@ -141,11 +142,13 @@ class DifferenceWatch(BackgroundLoop):
         since_s = {}
         for name in found:
             active_has_changed = self._fetched.get(name) is not fetched_before.get(name)
-            grace_s = SYNC_S if active_has_changed else 0.0
+            grace_s = stretched_s(SYNC_S) if active_has_changed else 0.0
             since_s[name] = self._since_s.get(name, now_s + grace_s)
         self._since_s = since_s
         # This node's digests are only as new as its last test, so a later test must confirm a difference.
-        self._lasting = {name: text for name, text in found.items() if self._tested_s >= since_s[name] + LASTING_S}
+        self._lasting = {
+            name: text for name, text in found.items() if self._tested_s >= since_s[name] + stretched_s(LASTING_S)
+        }
 
     def _report(self, now_s: float) -> None:
         """Put the lasting differences and any failing sync into the heartbeats.
@@ -154,7 +157,7 @@ class DifferenceWatch(BackgroundLoop):
         """
         reported = {}
         for (name, node), since_s in self._failing_s.items():
-            if now_s >= since_s + SYNC_FAILING_S:
+            if now_s >= since_s + stretched_s(SYNC_FAILING_S):
                 reported[name] = f"new changes do not arrive, because automatic sync fails on {node}"
         reported |= self._lasting
         if reported != self._tester.differences:
@@ -175,7 +178,7 @@ class DifferenceWatch(BackgroundLoop):
         return self._fetched[group].digests
 
     async def _answer(self, request: DigestsRequest) -> DigestsResponse:
-        await wait_for_event(self.refreshed, MONITORS_WAIT_S)
+        await wait_for_event(self.refreshed, stretched_s(MONITORS_WAIT_S))
         recorded = self._read(request.group)
         digests = {resource: dict(islice(by_name.items(), DIGESTS_MAX)) for resource, by_name in recorded.items()}
         checksum = zlib.crc32(msgspec.json.encode(digests))
@@ -192,7 +195,7 @@ class DifferenceWatch(BackgroundLoop):
         found = {}
         for resource, file in self._files(group).items():
             with contextlib.suppress(OSError, ValueError):
-                if abs(time.time() - file.stat().st_mtime) < VALID_S:
+                if abs(time.time() - file.stat().st_mtime) < stretched_s(VALID_S):
                     found[resource] = msgspec.json.decode(file.read_bytes(), type=RecordedDigests).digests
         with contextlib.suppress(OSError):
             if found and abs(time.time() - (self._folder / SYNC_PENDING).stat().st_mtime) < SYNC_VALID_S:

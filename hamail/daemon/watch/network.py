@@ -28,6 +28,7 @@ from hamail.core.model.thresholds import (
 )
 from hamail.core.node.gateway_reachability import ROUND_MS
 from hamail.daemon.transport.transport import LinkStatus
+from hamail.system.patience import stretched_s
 from hamail.system.programs import read_head
 from hamail.system.tasks import BackgroundLoop, run_in_thread
 
@@ -110,7 +111,7 @@ class GatewayWatch:
             ever_answered = False
             self._unsteady_rounds = 0
             while (now := self._engine.spec.gateway) is not None and now.addresses == check.addresses:
-                async with asyncio.timeout(PING_RESULT_TIMEOUT_S):
+                async with asyncio.timeout(stretched_s(PING_RESULT_TIMEOUT_S)):
                     answered, *addresses = (await reader.readline()).decode().split()
                 before = self._reading_value()
                 self._failures = 0

@@ -21,6 +21,7 @@ from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc
 from hamail.monitoring.probe import connection, port_check
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor, run_in_thread
 
 REACHED_FILE = "ports"  # The file in the state folder that remembers the groups' ports, and which have worked.
@@ -74,7 +75,7 @@ class PortProber:
         spec = self._engine.spec
         ports = request.ports[:PORTS_MAX]
         if request.retest:
-            return PortCheckResponse(nonce=0, tested=await self._reports.test_spare(RETEST_S))
+            return PortCheckResponse(nonce=0, tested=await self._reports.test_spare(stretched_s(RETEST_S)))
         group = spec.groups.get(request.group)
         if request.node in spec.nodes:
             public = public_addresses(spec, group, request.node) if group else []
@@ -129,9 +130,10 @@ class PortProber:
             return task.result()
         now_s = time.monotonic()
         waited_s = now_s - self._waiting_since_s.get(port, now_s)
-        if waited_s < SILENT_S + port.delay_s:
+        silent_s = stretched_s(SILENT_S)
+        if waited_s < silent_s + port.delay_s:
             return PortResult(PortState.BUSY)
-        return PortResult(PortState.SILENT, f"clients wait for an answer for more than {SILENT_S:g} s")
+        return PortResult(PortState.SILENT, f"clients wait for an answer for more than {silent_s:g} s")
 
     def _start_or_continue_talk(self, port: MailPort, epoch: Epoch) -> asyncio.Task[PortResult]:
         earlier = self._talks.get(port)

@@ -23,6 +23,7 @@ from hamail.executor.runner.process_sets import ProcessSet, cgroup_dirs, describ
 from hamail.services.filesystem import claim_file
 from hamail.services.filesystem.claim_file import Claim, ClaimError
 from hamail.system import mounts
+from hamail.system.patience import stretched_s
 from hamail.system.processes import printable
 from hamail.system.tasks import run_in_thread
 
@@ -153,7 +154,7 @@ async def query_storage(subject: str, query: Callable[[], T]) -> T | None:
     do not pile up.
     """
     try:
-        async with asyncio.timeout(STORAGE_TIMEOUT_S):
+        async with asyncio.timeout(stretched_s(STORAGE_TIMEOUT_S)):
             while (earlier := _running_queries.get(subject)) is not None:
                 # Wait for the earlier query, but discard its result, which may be outdated.
                 await asyncio.wrap_future(earlier)

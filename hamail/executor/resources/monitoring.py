@@ -16,6 +16,7 @@ from hamail.core.model.resource_reports import Trouble
 from hamail.executor.clock import wall_ms
 from hamail.executor.runner.agents import ActionResult
 from hamail.ocf.unresponsive import SILENCE_MAX_S, find_overload
+from hamail.system.patience import stretched_s
 from hamail.system.processes import Process
 
 RETRY_S = 5.0
@@ -57,7 +58,7 @@ class InconclusiveMonitors:
         if self._since_s is None:
             self._since_s = now_s - result.took_ms / 1000
             return False
-        return now_s - self._since_s >= SILENCE_MAX_S
+        return now_s - self._since_s >= stretched_s(SILENCE_MAX_S)
 
 
 class _Service(Struct):

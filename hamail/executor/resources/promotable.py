@@ -48,7 +48,7 @@ class PromotableResource(Resource):
         other = {"start": "promote", "stop": "demote"}.get(action)
         if other is None or given:
             return super().timeout_ms(action)
-        return max(self._metadata.timeout_ms(action), self._metadata.timeout_ms(other))
+        return max(self._default_timeout_ms(action), self._default_timeout_ms(other))
 
     async def run_replication_job(self, job: CopyJob, terms: CopyInstructions) -> fx.CopyJobResult:
         """Run an agent action that manages this node's replica.
@@ -123,7 +123,7 @@ class PromotableResource(Resource):
 
     async def _run_replica_action(self, job: CopyJob) -> ActionResult:
         limits = {CopyJob.START: "start", CopyJob.STOP: "stop", CopyJob.MONITOR: "monitor"}
-        timeout_ms = self.timeout_ms(limits[job]) if job in limits else self._metadata.timeout_ms(job)
+        timeout_ms = self.timeout_ms(limits[job]) if job in limits else self._default_timeout_ms(job)
         if job in (CopyJob.START, CopyJob.SEED):
             return await self._start_replica(job, timeout_ms)
         processes = self._tools.sets.get(f"{self._context.group}.{self.spec.name}.tend")

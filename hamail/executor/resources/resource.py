@@ -58,6 +58,7 @@ from hamail.services.filesystem.claim_file import Claim
 from hamail.services.job import units as job_units
 from hamail.system import disturbances
 from hamail.system.holds import FOLDER_NAME, Hold
+from hamail.system.patience import stretched_limit_ms
 from hamail.system.tasks import Supervisor
 
 
@@ -275,7 +276,7 @@ class Resource:
 
     async def prepare_start(self) -> None:
         """Let the agent prepare for a start that may follow soon (see hamail.ocf.saved_state)."""
-        result = await self._run("validate-all", PREPARE_TIMEOUT_MS)
+        result = await self._run("validate-all", stretched_limit_ms(PREPARE_TIMEOUT_MS))
         if result.severity is not Severity.OK:
             log.warning("%s of group %s may not start here: %s", self.spec.name, self._context.group, result.detail)
 
@@ -323,9 +324,10 @@ class Resource:
         result = await self._run("stop", limit_ms, grace_ms=grace_ms)
         self._record_result(result)
         factor = SLOW_STOP_FACTOR if unresponsive.is_short_of_processor() else 1
-        await self._kill_leftovers(factor * TERM_GRACE_MS if budget_ms is None else 0)
+        await self._kill_leftovers(factor * stretched_limit_ms(TERM_GRACE_MS) if budget_ms is None else 0)
         spent_ms = (time.monotonic() - began_s) * 1000
-        rest_ms = factor * VERIFY_WAIT_MS if budget_ms is None else min(VERIFY_WAIT_MS, budget_ms - spent_ms)
+        verify_ms = stretched_limit_ms(VERIFY_WAIT_MS)
+        rest_ms = factor * verify_ms if budget_ms is None else min(verify_ms, budget_ms - spent_ms)
         left = await self._wait_for_release(rest_ms)
         if not left:
             probe_ms = self.timeout_ms("monitor")
@@ -384,7 +386,10 @@ class Resource:
         }[action]
         waits = action != "stop" and self.kind is ResourceKind.ADDRESS and is_hamail_agent(self.spec.agent)
         least_ms = self._context.patience_ms + LINK_RESERVE_MS if waits else 0
-        return max(least_ms, chosen or self._metadata.timeout_ms(action))
+        return max(least_ms, chosen or self._default_timeout_ms(action))
+
+    def _default_timeout_ms(self, action: str) -> int:
+        return stretched_limit_ms(self._metadata.timeout_ms(action))
 
     @property
     def killable(self) -> bool:
@@ -446,7 +451,7 @@ class Resource:
             return False
         processes = self._tools.sets.get(f"{self._context.group}.{self.spec.name}.{CHECK_STOP}")
         facts = {"units": " ".join(units), "running_since": f"{max(since_s, self._main.started_s):.3f}"}
-        result = await self._run_agent(CHECK_STOP, self._metadata.timeout_ms(CHECK_STOP), processes, facts=facts)
+        result = await self._run_agent(CHECK_STOP, self._default_timeout_ms(CHECK_STOP), processes, facts=facts)
         processes.remove()
         return result.exit_code == SUCCESS
 

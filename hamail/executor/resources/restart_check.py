@@ -19,6 +19,7 @@ from hamail.executor.resources import external_restart
 from hamail.executor.resources.health import Health
 from hamail.executor.runner.agents import ActionResult, Severity
 from hamail.system import package_manager
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 ADOPT_S = 10.0  # A service restarted outside hamail must pass its monitor within this time.
@@ -176,7 +177,7 @@ class RestartCheck:
         Return "" if the service works again, or else a message that describes the problem.
         """
         service = self._service()
-        until_s = time.monotonic() + (ADOPT_S if service.comes_back else 0)
+        until_s = time.monotonic() + (stretched_s(ADOPT_S) if service.comes_back else 0)
         while True:
             result = await service.adopt()
             if result.severity is Severity.OK:

@@ -19,6 +19,7 @@ from hamail.executor.runner.metadata import METADATA_BYTES_MAX, BadMetadata, Met
 from hamail.executor.runner.process_sets import ProcessSets
 from hamail.ocf.trouble import CAUSES
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_limit_ms
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
 SUCCESS = 0
@@ -220,7 +221,7 @@ class AgentCatalog:
                 arguments=("meta-data",),
                 environment=base_environment(path),
                 processes=processes,
-                timeout_ms=METADATA_TIMEOUT_MS,
+                timeout_ms=stretched_limit_ms(METADATA_TIMEOUT_MS),
                 stdout_bytes_max=METADATA_BYTES_MAX,
                 overtime=True,
             )

@@ -23,7 +23,7 @@ from hamail.executor.runner import agent_server_protocol
 from hamail.executor.runner.overtime import granting_overtime
 from hamail.executor.runner.process_sets import ProcessSet, describe_process
 from hamail.ocf.codes import Code
-from hamail.system.patience import OVERTIME_VARIABLE
+from hamail.system.patience import OVERTIME_VARIABLE, stretched_s
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
 TICK_S = 1.0
@@ -62,7 +62,7 @@ class AgentServerWatch:
 
     def start(self) -> None:
         self.stop()
-        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._timer = asyncio.get_running_loop().call_later(stretched_s(TICK_S), self._tick)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -100,7 +100,9 @@ class AgentServerWatch:
         The stored pid cannot belong to another process yet, because the server's exit would have closed the connection,
         which clears the pid.
         """
-        log.warning("the agent server has not answered for %d s: sending %s", self._ticks * TICK_S, number.name)
+        log.warning(
+            "the agent server has not answered for %d s: sending %s", self._ticks * stretched_s(TICK_S), number.name
+        )
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
@@ -347,7 +349,7 @@ class JobRunner:
             running.abandoned = True
             _kill(running)
             job.processes.signal(signal.SIGKILL)
-            await asyncio.wait((running.exited,), timeout=KILL_WAIT_MS / 1000)
+            await asyncio.wait((running.exited,), timeout=stretched_s(KILL_WAIT_MS / 1000))
 
     async def _kill_leftovers(self, job: Job, *, keep: bool) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Kill the processes that the job has left behind. Return (those found, those that could not be killed)."""
@@ -480,7 +482,7 @@ def _connect(address: Path) -> socket.socket:
     """Connect to the agent server. Raises OSError if that fails, or if the listening process is not root's."""
     server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        server.settimeout(CONNECT_TIMEOUT_S)
+        server.settimeout(stretched_s(CONNECT_TIMEOUT_S))
         server.connect(str(address))
         if refused := why_peer_untrusted(server):
             raise PermissionError(refused)
@@ -501,7 +503,7 @@ def list_pids(processes: ProcessSet) -> list[int] | None:
 
 async def kill_process_set(processes: ProcessSet, wait_ms: int = KILL_WAIT_MS) -> tuple[str, ...]:
     """Send SIGKILL to a set until it is empty. Return the processes that are still stuck in it after `wait_ms`."""
-    until = time.monotonic() + wait_ms / 1000
+    until = time.monotonic() + stretched_s(wait_ms / 1000)
     while True:
         processes.signal(signal.SIGKILL)
         left = list_pids(processes)

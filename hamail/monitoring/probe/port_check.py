@@ -14,6 +14,7 @@ from hamail.core.model.client_access import PortResult, PortState
 from hamail.core.wording.render import format_time
 from hamail.monitoring.probe import connection
 from hamail.services.mail.certificates import expiry_time
+from hamail.system.patience import stretched_s
 
 # These socket options keep ICMP errors for reading. Python 3.11 does not name them.
 IP_RECVERR = 11
@@ -78,7 +79,7 @@ class Conversation:
     async def run(self) -> PortResult:
         """Return the result, which is SILENT if the service has not answered within TALK_S_MAX."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TALK_S_MAX):
+            async with asyncio.timeout(stretched_s(TALK_S_MAX)):
                 return await self._run()
         return PortResult(PortState.SILENT, "clients get no answer")
 

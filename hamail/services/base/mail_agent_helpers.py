@@ -23,6 +23,7 @@ from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import FoundCause
 from hamail.system.mail_client import QUIT_WAIT_S, MailSession, NoAnswer, NoAnswerKind, split_endpoint
 from hamail.system.mounts import mounted_at
+from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s, send_signal, wait_gone
 from hamail.system.programs import Result
 
@@ -99,7 +100,7 @@ class MailServerProfile:
             return
         call.warn(f"killing {len(left)} processes that a dead {self.name} master left behind")
         send_signal(left, signal.SIGKILL)
-        if still := wait_gone(left, KILL_WAIT_S):
+        if still := wait_gone(left, stretched_s(KILL_WAIT_S)):
             reason = f"cannot kill what is left of {self.name}: {describe_processes(still)} (stuck in the kernel?)"
             raise Failure(Code.GENERIC, reason)
 

@@ -62,6 +62,7 @@ from hamail.services.dovecot.stale_locks import finish_search, remove_stale_lock
 from hamail.services.filesystem import restore_detection
 from hamail.system.mail_client import NoAnswer, NoAnswerKind, endpoint_problem, join_endpoint
 from hamail.system.mounts import mount_of
+from hamail.system.patience import stretched_s
 from hamail.system.processes import (
     STAT_STATE,
     Process,
@@ -282,13 +283,13 @@ def stop_gracefully(call: Call, settings: DovecotSettings, master: Process) -> N
     send_signal(children, signal.SIGTERM)
     if sessions := sum(name in {"imap", "pop3"} for name in children.values()):
         call.warn(f"stopping Dovecot with {sessions} mail sessions open: their clients reconnect automatically")
-    busy_end_s = boottime_s() + min(BUSY_TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 2))
-    end_s = min(boottime_s() + TERM_WAIT_S, busy_end_s)
+    busy_end_s = boottime_s() + min(stretched_s(BUSY_TERM_WAIT_S), call.remaining_s(reserve_s=KILL_WAIT_S + 2))
+    end_s = min(boottime_s() + stretched_s(TERM_WAIT_S), busy_end_s)
     # Wait for the sessions without searching again, which would take the processor from them.
     wait_gone((p for p, name in children.items() if name in {"imap", "pop3"}), end_s - boottime_s())
     while boottime_s() < busy_end_s and any(map(is_runnable, children)):
         wait_gone(children, 10 * POLL_S)
-        end_s = min(boottime_s() + TERM_WAIT_S, busy_end_s)
+        end_s = min(boottime_s() + stretched_s(TERM_WAIT_S), busy_end_s)
     while master.alive() and boottime_s() < end_s:
         if all(program_name(p) == "log" for p in find_processes(settings) if p != master):
             time.sleep(LOG_DRAIN_S)
@@ -298,7 +299,7 @@ def stop_gracefully(call: Call, settings: DovecotSettings, master: Process) -> N
         if master.alive():
             call.warn("Dovecot did not end in time after the stop request; killing it")
     send_signal([master], signal.SIGKILL)
-    wait_gone([master], KILL_WAIT_S)
+    wait_gone([master], stretched_s(KILL_WAIT_S))
     wait_gone([p for p in find_processes(settings) if program_name(p) == "log"], LOG_WAIT_S)
 
 

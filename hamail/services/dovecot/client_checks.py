@@ -24,6 +24,7 @@ from hamail.services.dovecot.login import Account, ServerFault, logged_in
 from hamail.services.dovecot.settings import Listener
 from hamail.services.dovecot.troubles import troubles_of, troubles_within
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, expect_220
+from hamail.system.patience import stretched_s
 from hamail.system.processes import boottime_s
 
 ANSWER_S = 2.0
@@ -84,7 +85,7 @@ class ClientChecks(NamedTuple):
         return f"{self.base}/config"
 
     def run(self, seconds: float) -> list[Trouble]:
-        end_s = boottime_s() + seconds
+        end_s = boottime_s() + stretched_s(seconds)
         if not Path(self.socket).is_socket():
             return []
         loaded = self._loaded_settings()

@@ -59,7 +59,7 @@ def greet_all_listeners(call: Call, settings: DovecotSettings) -> None:
     took_s = []
     for listener in chosen:
         began_s = boottime_s()
-        greet_listener(listener, call.number("greeting_timeout"))
+        greet_listener(listener, call.limit_s("greeting_timeout"))
         took_s.append(boottime_s() - began_s)
     if took_s:
         measurements.record_response_time(call, "greeting_time", max(took_s))

@@ -165,7 +165,7 @@ def check_round_trip(call: Call, settings: DovecotSettings) -> None:
 
     def account() -> Account:
         listener = login_listener(call, settings)
-        return Account(listener, call.text("probe_user"), read_probe_password(call), call.number("login_timeout"))
+        return Account(listener, call.text("probe_user"), read_probe_password(call), call.limit_s("login_timeout"))
 
     note = f"{SERVER.note_name(call)}.trip"
     seconds = call.remaining_s(SEARCH_RESERVE_S)
@@ -236,7 +236,7 @@ def check_login(call: Call, settings: DovecotSettings) -> None:
     began_s = boottime_s()
     user = call.text("probe_user")
     try:
-        open_inbox(login_listener(call, settings), user, read_probe_password(call), call.number("login_timeout"))
+        open_inbox(login_listener(call, settings), user, read_probe_password(call), call.limit_s("login_timeout"))
     except NoAnswer as error:
         if error.kind is not NoAnswerKind.REFUSED and not isinstance(error, PasswordRefused):
             raise

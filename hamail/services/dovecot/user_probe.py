@@ -27,6 +27,7 @@ from hamail.services.dovecot.diagnose import BUSY, EX_TEMPFAIL, UNKNOWN_USER, Ru
 from hamail.services.dovecot.error_log import read_errors
 from hamail.services.dovecot.mailbox_paths import INBOX, MAILBOXES, NO_SUCH_USER, expand_variables, path_templates
 from hamail.services.dovecot.settings import ConfigBlock, password_files, read_settings
+from hamail.system.patience import stretched_s
 from hamail.system.processes import boottime_s
 from hamail.system.programs import CLEAN_ENVIRONMENT, Result, read_head
 
@@ -311,7 +312,7 @@ def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:
     """
     pipe = subprocess.PIPE
     text = ""
-    end_s = boottime_s() + ANSWER_S
+    end_s = boottime_s() + stretched_s(ANSWER_S)
     limit = ("prlimit", f"--as={memory_limit}") if memory_limit and Path(command[0]).exists() else ()
     try:
         child = subprocess.Popen(

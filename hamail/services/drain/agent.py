@@ -16,6 +16,7 @@ from hamail.services.drain import firewall, postfix, sockets, tools
 from hamail.services.postfix.agent import PostfixSettings, find_masters
 from hamail.services.postfix.diagnose import LONG_QUEUE, configured_instance, queue_files
 from hamail.services.postfix.waiting_mail import pausing_setting
+from hamail.system.patience import ExactLimit
 from hamail.system.processes import boottime_s
 from hamail.system.waiting import wait_until
 
@@ -61,7 +62,7 @@ def _hold_after_mail_under_way(call: Call, activity: postfix.Activity, floating:
             return
     firewall.hold(call, activity.listeners, (), int(limit_s) + LINGER_S)
     waited_s = boottime_s() - began_s
-    wait_until(is_quiet, limit_s - waited_s, POLL_S)
+    wait_until(is_quiet, ExactLimit(limit_s - waited_s), POLL_S)
     firewall.hold(call, activity.listeners, floating, LINGER_S)
     if activity.is_receiving(with_handshakes=False):
         call.warn(f"mail was still under way after {limit_s:.0f} s: its senders will try again")

@@ -45,6 +45,7 @@ from hamail.services.filesystem.unmount import (
     unmount,
 )
 from hamail.system.mounts import Mount, device_number, mounted_at, mounts
+from hamail.system.patience import stretched_s
 from hamail.system.programs import CLEAN_ENVIRONMENT
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
@@ -151,7 +152,7 @@ def wait_for_block_device(call: Call) -> tuple[int, int]:
     """Return the device's major and minor number. Wait briefly if the device has not appeared yet."""
     device = call.text("device")
     require_stable_name(call)
-    deadline_s = time.monotonic() + min(DEVICE_WAIT_S, call.remaining_s())
+    deadline_s = time.monotonic() + min(stretched_s(DEVICE_WAIT_S), call.remaining_s())
     while True:
         try:
             if not stat.S_ISBLK(Path(device).stat().st_mode):
@@ -312,7 +313,7 @@ def probe_storage(call: Call, mount: Mount) -> StorageProbeResult:
     Raises Failure if the storage is broken, and Trouble, which only causes an alert, if it is slow.
     """
     stall_s = 0 if call.given("probe_timeout") and not call.given("stall_timeout") else call.number("stall_timeout")
-    return storage_check.probe(mount, call.text("device"), call.number("probe_timeout"), stall_s)
+    return storage_check.probe(mount, call.text("device"), call.limit_s("probe_timeout"), stall_s)
 
 
 def stop(call: Call) -> None:

@@ -56,7 +56,7 @@ def probe(mount: Mount, device: str, seconds: float, stall_s: float = 0.0) -> St
         if hung.child is not None:
             write_note(name, f"{hung.child.pid} {hung.child.start_ticks}")
         raise _slow_write_error(
-            mount, f"a synced write on {directory} did not end within {seconds:g} s", before, stall_s
+            mount, f"a synced write on {directory} did not end within {hung.seconds:g} s", before, stall_s
         ) from None
     except ProbeFailed as failed:
         raise Failure(Code.GENERIC, f"a synced write on {directory} failed: {failed}") from None

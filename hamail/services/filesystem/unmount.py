@@ -33,6 +33,7 @@ from hamail.system.mounts import (
     unescape,
 )
 from hamail.system.open_files import file_system_users, open_descriptor, run_process_search_in_child
+from hamail.system.patience import stretched_s
 from hamail.system.processes import (
     PROC,
     Process,
@@ -152,7 +153,7 @@ def _evict_users(mount: Mount, device: str, others: "OtherMounts", end_s: float,
         if victims:
             warn(f"{mount.point} is busy: {describe_processes(victims)}; sending {signum.name}")
             send_signal(victims, signum)
-            wait_gone(victims, min(wait_s, left_s()))
+            wait_gone(victims, min(stretched_s(wait_s), left_s()))
             killed.update(victims if signum is signal.SIGKILL else ())
         if released():
             return
@@ -200,7 +201,7 @@ def _verify_released(mount: Mount, device: str, others: "OtherMounts") -> None:
     A mount namespace that is being created or destroyed briefly holds a copy of the mount, which cannot be unmounted.
     Waiting for that copy to disappear is better than failing the stop, which would get this node fenced.
     """
-    end_s = boottime_s() + RELEASE_WAIT_S
+    end_s = boottime_s() + stretched_s(RELEASE_WAIT_S)
     if _is_device_still_in_use(mount, device) and mounted_at(mount.point) is None:
         mountpoint.recreate(mount.point)
     while _is_device_still_in_use(mount, device):

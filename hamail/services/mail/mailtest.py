@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import secrets
+import signal
 import socket
 import time
 from collections.abc import Container, Iterator, Sequence
@@ -28,6 +29,7 @@ from hamail.core.model.mailtest import (
 from hamail.services.dovecot.mailtest import Doveadm, StoredMail
 from hamail.services.postfix.mailtest import Entry, PostfixTools, QueuedMail, submit
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_s
 from hamail.system.programs import SYSTEM_PATH, ProgramError, Result, run
 from hamail.system.trusted_files import Untrusted, trusted_path
 
@@ -35,6 +37,7 @@ LISTEN_DESCRIPTOR = 3
 REQUEST_BYTES_MAX = 16384
 REQUEST_TIMEOUT_S = 10
 PROGRAM_TIMEOUT_S = 30
+RUN_S_MAX = TIMEOUT_S + 30
 
 
 def run_checked(*words: str, stdin: bytes = b"", codes: Container[int] = (0,)) -> Result:
@@ -250,12 +253,12 @@ class MailTestRun:
         retries = 0
         deferral = ""
         while True:
-            time.sleep(PAUSE_S * (1 + retries))
+            time.sleep(stretched_s(PAUSE_S * (1 + retries)))
             if copies := self._dovecot.find_new_mail(user, self._message_id, before):
                 if retries:
                     self._steps.append(f"deferred at first, and tried again: {deferral[:WHY_CHARS_MAX]}")
                 return copies
-            late = time.monotonic() - self._began_s > DELIVERY_S
+            late = time.monotonic() - self._began_s > stretched_s(DELIVERY_S)
             waiting = [(p, mail) for p in self._instances for mail in p.find_in_queue(self._message_id, self._since_s)]
             for postfix, mail in waiting:
                 if mail.queue == "deferred" and retries < RETRIES_MAX and not late:
@@ -300,10 +303,11 @@ def handle_request(line: bytes) -> MailTest:
 
 
 def main() -> None:
+    signal.alarm(round(stretched_s(RUN_S_MAX)))  # systemd then ends the programs that this one has started.
     with socket.socket(fileno=LISTEN_DESCRIPTOR) as listener:
         listener.setblocking(True)
         connection, _ = listener.accept()
-    connection.settimeout(REQUEST_TIMEOUT_S)
+    connection.settimeout(stretched_s(REQUEST_TIMEOUT_S))
     with connection, connection.makefile("rb") as stream, contextlib.suppress(ConnectionError, TimeoutError):
         connection.sendall(msgspec.json.encode(handle_request(stream.readline(REQUEST_BYTES_MAX))) + b"\n")
 

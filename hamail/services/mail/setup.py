@@ -31,6 +31,7 @@ from hamail.services.postfix.settings import CONFIG, PostfixInstance
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.host import Host, is_below
+from hamail.system.patience import stretched_s
 from hamail.system.programs import ProgramError
 
 UNITS = ("postfix.service", "postfix@-.service", *registry.BY_NAME["dovecot"].units)
@@ -141,7 +142,7 @@ class MailPlanner:
         proposal = self._new_proposal()
         instances = self._read_postfix_instances(proposal)
         plan = self._build_plan(proposal, instances)
-        end = time.monotonic() + FILTER_START_S
+        end = time.monotonic() + stretched_s(FILTER_START_S)
         while (silent := postfix_setup.filters_not_listening(proposal, instances)) and time.monotonic() < end:
             # Wait and check again, because systemd reports some mail filters as started before they listen.
             time.sleep(0.1)

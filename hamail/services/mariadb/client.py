@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from hamail.ocf.codes import Code, Failure
+from hamail.system.patience import stretched_s
 
 Row = dict[str, str]  # Maps column names to values. NULL becomes "".
 
@@ -96,7 +97,7 @@ class Session:
             self._close()
 
     def query(self, statement: str, seconds: float | None = None) -> list[Row]:
-        self._socket.settimeout(seconds or self._seconds)
+        self._socket.settimeout(stretched_s(seconds or self._seconds))
         self._sequence_number = 0
         self._send(QUERY + statement.encode())
         if self._receive()[0] == OK:
@@ -125,7 +126,7 @@ class Session:
         return {row["Variable_name"][len(pattern) :]: row["Value"] for row in rows}
 
     def _connect(self, path: str) -> None:
-        self._socket.settimeout(self._seconds)
+        self._socket.settimeout(stretched_s(self._seconds))
         try:
             self._socket.connect(path)
             credentials = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))

@@ -36,6 +36,7 @@ from hamail.services.mariadb.settings import (
     server_process,
     would_start_on_connect,
 )
+from hamail.system.patience import stretched_s
 from hamail.system.processes import PROC, Process, boottime_s, send_signal, wait_gone
 from hamail.system.programs import Result
 
@@ -260,7 +261,7 @@ def shut_down(place: MariadbPaths, server: Process | None, primary: bool, second
 
 def kill(server: Process) -> None:
     send_signal([server], signal.SIGKILL)
-    if wait_gone([server], KILL_WAIT_S):
+    if wait_gone([server], stretched_s(KILL_WAIT_S)):
         raise Failure(Code.GENERIC, f"MariaDB's process {server.describe()} does not end, even after SIGKILL")
 
 

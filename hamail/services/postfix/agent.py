@@ -78,6 +78,7 @@ from hamail.system.mail_client import (
     wait_for,
 )
 from hamail.system.mounts import mount_of
+from hamail.system.patience import stretched_s
 from hamail.system.processes import (
     Process,
     boottime_s,
@@ -415,7 +416,7 @@ def await_banner(call: Call, settings: PostfixSettings) -> None:
             warning = diagnose.last_warning(settings.unit)
             raise Failure(Code.GENERIC, f"Postfix was started, but its master has died: {warning}")
         return
-    seconds = POSTSCREEN_START_WAIT_S if listener.delay_s else call.number("banner_timeout")
+    seconds = POSTSCREEN_START_WAIT_S if listener.delay_s else call.limit_s("banner_timeout")
     check = partial(check_smtp_greeting, listener.endpoint, seconds, proxy=listener.proxy, tls=listener.tls)
     try:
         wait_for(check, call.remaining_s(reserve_s=2.0), CONNECTION_FAILURES | {NoAnswerKind.UNASKED})
@@ -466,10 +467,10 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
     found = find_masters(settings)
     send_signal(found, signal.SIGTERM)
     wait_s = min(TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 1))
-    if stuck := wait_gone(found, wait_s):
+    if stuck := wait_gone(found, stretched_s(wait_s)):
         call.warn(f"Postfix's master {describe_processes(stuck)} did not end within {wait_s:.1f} s: killing it")
     elif found:
-        wait_gone(find_processes(settings), CHILDREN_WAIT_S)
+        wait_gone(find_processes(settings), stretched_s(CHILDREN_WAIT_S))
     kill_orphaned_children(call, settings)
     SERVER.verify_stopped(find_processes(settings))
     units_and_chroot.stop_wrapper_unit(settings.unit)
@@ -638,7 +639,9 @@ def probe_smtp(call: Call, settings: PostfixSettings) -> None:
         return
     if problem := dependency_probes.dovecot_problem(listener.sasl, settings.queue):
         raise DovecotUnreachable(problem, NoAnswerKind.LATE if isinstance(problem, Late) else NoAnswerKind.SAID)
-    seconds = call.number("banner_timeout") + (0 if call.given("banner_timeout") else listener.delay_s)
+    seconds = call.limit_s("banner_timeout")
+    if not call.given("banner_timeout"):
+        seconds += listener.delay_s
     began_s = boottime_s()
     with MailSession(listener.endpoint, seconds, proxy=listener.proxy, tls=listener.tls) as talk:
         expect_220(talk)
@@ -657,7 +660,7 @@ def try_recipient(call: Call, talk: MailSession) -> None:
     instance = diagnose.configured_instance(call.text("config_dir"))
     if named == DEFAULT_RECIPIENT and any(flaws.entrances(instance)):
         return
-    talk.allow(min(call.number("banner_timeout"), call.remaining_s(SEARCH_RESERVE_S)))
+    talk.allow(min(call.limit_s("banner_timeout"), call.remaining_s(SEARCH_RESERVE_S)))
     # Postfix looks nothing up for an address without a domain.
     recipient = f"{named}@{instance.value('myhostname') or 'localhost'}" if named == DEFAULT_RECIPIENT else named
     for command in ("EHLO localhost", "MAIL FROM:<> SIZE=2000", f"RCPT TO:<{recipient}>"):

@@ -18,6 +18,7 @@ from hamail.services.base.listen_addresses import is_loopback
 from hamail.services.base.mail_agent_helpers import is_taken, log_lines
 from hamail.system.mail_client import join_endpoint
 from hamail.system.mail_socket import connect
+from hamail.system.patience import stretched_s
 from hamail.system.processes import PROC, boottime_s, read_proc_text
 from hamail.system.programs import read_head
 
@@ -74,6 +75,7 @@ def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, s
         problems[helper] = problem
 
     threads = [Thread(target=ask, args=(helper,), daemon=True) for helper in helpers]
+    seconds = stretched_s(seconds)
     end_s = boottime_s() + seconds
     for thread in threads:
         thread.start()
@@ -232,7 +234,7 @@ def _ask_name_server(server: str, seconds: float) -> None:
     """Raise OSError unless the name server sends any answer, even a refusal."""
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as link:
-        link.settimeout(seconds)
+        link.settimeout(stretched_s(seconds))
         link.connect((server, DNS_PORT))
         link.send(DNS_QUESTION)
         link.recv(512)

@@ -16,6 +16,7 @@ from hamail.services.postfix.settings import Listener, PostfixInstance
 from hamail.system import mail_socket
 from hamail.system.errors import HamailError
 from hamail.system.mail_client import split_endpoint
+from hamail.system.patience import stretched_s
 from hamail.system.programs import ProgramError, Result
 
 SMTP_TIMEOUT_S = 30
@@ -179,7 +180,7 @@ def _accepts_outside_mail(listener: Listener) -> bool:
 class _SmtpClient(smtplib.SMTP):
     def __init__(self, listener: Listener, hostname: str) -> None:
         self._proxy = listener.proxy
-        super().__init__(*split_endpoint(listener.endpoint), hostname, SMTP_TIMEOUT_S)
+        super().__init__(*split_endpoint(listener.endpoint), hostname, stretched_s(SMTP_TIMEOUT_S))
 
     def _get_socket(self, host: str, port: int, timeout: float) -> socket.socket:
         return mail_socket.connect((host, port), timeout, proxy=self._proxy)

@@ -27,6 +27,7 @@ from hamail.services.postfix.log_attempts import LogReader, Routing, Target
 from hamail.services.postfix.memory import MailPath
 from hamail.services.postfix.settings import PostfixInstance, split_list_value
 from hamail.services.postfix.trials import Result
+from hamail.system.patience import stretched_s
 from hamail.system.processes import boottime_s
 from hamail.system.programs import read_head
 
@@ -58,7 +59,7 @@ class Round:
         self.target_of = cache(self._find_target)
         self._resolver = recipients.Resolver(instance)
         self._group = group
-        self._end_s = boottime_s() + seconds
+        self._end_s = boottime_s() + stretched_s(seconds)
         self._attempts: dict[MailPath, list[Attempt]] = {path: [] for path in MailPath}
 
     def has_time(self) -> bool:

@@ -4,6 +4,7 @@ import socket
 import struct
 
 from hamail.system.errors import HamailError
+from hamail.system.patience import stretched_s
 
 HEADER = struct.Struct("!cI")
 PROTOCOL = 3 << 16
@@ -21,7 +22,7 @@ class Session:
 
     def __init__(self, path: str, user: str, seconds: float) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._socket.settimeout(seconds)
+        self._socket.settimeout(stretched_s(seconds))
         self._reader = self._socket.makefile("rb")
         options = {"user": user, "database": "postgres", "application_name": "hamail", "search_path": "pg_catalog"}
         options |= {"statement_timeout": "0", "jit": "off"}

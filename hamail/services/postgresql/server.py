@@ -16,6 +16,7 @@ from hamail.services.base.database_agent_helpers import read_or_empty, write_if_
 from hamail.services.postgresql.client import QueryFailed, Session
 from hamail.services.postgresql.settings import AGENT_ROLE, PostgresCluster, format_settings, write_role
 from hamail.system import processes as system_processes
+from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s
 from hamail.system.programs import CLEAN_ENVIRONMENT
 
@@ -222,7 +223,7 @@ def kill(cluster: PostgresCluster) -> None:
         if not left:
             return
         system_processes.send_signal(left, signal.SIGKILL)
-        system_processes.wait_gone(left, KILL_WAIT_S)
+        system_processes.wait_gone(left, stretched_s(KILL_WAIT_S))
     if left := cluster_processes(cluster):
         raise Failure(Code.GENERIC, f"{cluster} does not end: {', '.join(p.describe() for p in left[:5])}")
 

@@ -10,6 +10,7 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.parameters import Parameter
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import find_overload
+from hamail.system.patience import stretched_s
 from hamail.system.processes import send_signal, wait_gone
 
 TRANSITIONAL_STATES = frozenset({"activating", "deactivating", "reloading", "refreshing"})
@@ -84,7 +85,7 @@ def stop(call: Call) -> None:
         # With KillMode=process or none, a unit can be "inactive" while its processes still run.
         call.warn(f"{state.name} is {state.active} but has left {len(left)} processes: killing them")
         send_signal(left, signal.SIGKILL)
-        left = wait_gone(left, KILL_WAIT_S)
+        left = wait_gone(left, stretched_s(KILL_WAIT_S))
     if left or not state.down:
         shown = ", ".join(p.describe() for p in left[:10])
         raise Failure(

@@ -94,6 +94,20 @@ def test_the_template_has_a_key_for_every_option() -> None:
     assert options - keys == only_options | {"dry_run"}
 
 
+@pytest.mark.parametrize("text", ["30s", "0s", "199ms", "31s", "5", "-5s", "soon", ""])
+def test_detection_is_checked_before_anything_is_planned(server: Server, text: str) -> None:
+    options = "--cluster c --node n1=10.0.0.11 --node n2=10.0.0.12 --witness n3=10.0.0.13 --vip 10.0.0.100/24"
+    words = ["init", *options.split(), "--device", "/dev/vg/mail", "--drbd", "--dry-run", "--detection", text]
+    with_option = CliRunner().invoke(cli, words)
+    server.change('# detection = "5s"', f'detection = "{text}"')
+    with_file = server.run("init")
+    if text == "30s":
+        assert [answers.detection_ms for answers, _ in server.planned] == [30_000, 30_000]
+    else:
+        assert (with_option.exit_code, with_file.exit_code, server.planned) == (2, 2, [])
+        assert "detection" in with_option.output and "detection" in with_file.output
+
+
 def test_every_answer_reaches_init(server: Server) -> None:
     server.text = re.sub(r"(?m)^# (?!no_fencing|database|node |together)(\w+ = |\[provider)", r"\1", server.text)
     server.patch.setattr("hamail.system.trusted_files.read_secret", lambda _: "canary")
@@ -107,7 +121,7 @@ def test_every_answer_reaches_init(server: Server) -> None:
     ((answers, choices),) = server.planned
     assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("203.0.113.10/32",))
     assert (answers.drbd, answers.device, answers.meta_device) == (True, "/dev/vg/mail", "/dev/vg/meta")
-    assert (answers.interface, answers.watchdog) == ("eth0", "/dev/watchdog")
+    assert (answers.interface, answers.watchdog, answers.detection_ms) == ("eth0", "/dev/watchdog", 5000)
     vip = parse_cluster(cluster_toml(answers), "").groups["mail"].resources[-2].parameters
     assert (vip["provider"], vip["servers"], vip["interface"]) == ("hetzner-cloud", "n1=4711 n2=4712", "eth0")
     probe = answers.probe
@@ -258,6 +272,7 @@ def test_a_second_run_changes_nothing(server: Server, command: str, screen) -> N
         ('n2 = "2"', 'n2 = "5"', ("targets.n2", "'5'", "'2'")),
         ("10.0.0.250", "10.0.0.251", ("parameters.ip", "'10.0.0.251'")),
         ("pdu.password", "etc/node.toml", ("secret_files", "etc/node.toml")),
+        ("# detection", "detection", ("'5 s'", "'1 s'")),
     ],
 )
 def test_a_file_that_disagrees_is_reported(server: Server, old: str, new: str, named: tuple[str, ...], screen) -> None:

@@ -24,7 +24,7 @@ class Log:
     def set_copies_state(self, *, present: bool, settled: bool) -> None:
         pass
 
-    def allow_pause(self, pause_ms: int) -> None:
+    def set_times(self, timings: object, pause_ms: int) -> None:
         pass
 
     def due_ns(self) -> int:

@@ -123,6 +123,7 @@ class World:
         config = SimpleNamespace(
             node=name,
             state_dir=directory,
+            run_dir=directory,
             cluster_file=directory / "cluster.toml",
             certificates=self.root / "pki" / name,
             executor_socket=directory / "executor.sock",

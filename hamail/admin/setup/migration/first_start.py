@@ -5,6 +5,7 @@ import time
 from hamail.api.client import ControlClient, ControlError
 from hamail.core.model.api_requests import ClearRequest
 from hamail.core.model.state import Phase
+from hamail.system.patience import stretched_s
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.25
@@ -15,7 +16,7 @@ WAIT_S_MAX = 300
 
 def wait_for_first_start(cluster: ControlClient, detection_ms: int) -> str:
     """Wait until hamail serves mail, and retry a failed start once. Return "" on success, or else the reason."""
-    watch = _StartWatch(cluster, STALL_TIMEOUT_S + EXTRA_DETECTION_PERIODS * detection_ms / 1000)
+    watch = _StartWatch(cluster, stretched_s(STALL_TIMEOUT_S) + EXTRA_DETECTION_PERIODS * detection_ms / 1000)
     wait_until(watch.has_ended, WAIT_S_MAX, POLL_S)
     return watch.why_not_served
 

@@ -24,9 +24,11 @@ from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import InitDocument, SetupResult
 from hamail.core.model.cluster_spec import ClusterSpec, NodeSpec
 from hamail.core.model.mailtest import MailTest
+from hamail.core.timing import stretch_factor
 from hamail.core.wording.render import format_elapsed, format_two_units
 from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import MailPlanner
+from hamail.system import patience
 from hamail.system.errors import SetupError
 from hamail.system.safe_walk import FolderSurvey
 
@@ -134,6 +136,7 @@ class Init(SetupProcedure[SetupResult]):
         return self._proposal
 
     def _check_answers(self, answers: Answers) -> Proposal:
+        patience.assume_factor(stretch_factor(answers.detection_ms))
         setup = init.plan_init(answers, self.machine, self.layout)
         init_checks.require_allowed_mount(answers.mount, self.chosen)
         storage = filesystem_setup.Storage(device=answers.device, mount=answers.mount, fstype=answers.fstype)
@@ -209,6 +212,7 @@ class Init(SetupProcedure[SetupResult]):
 
     def plan_rest(self) -> Plan:
         self._spec = self.ca.load_spec()
+        patience.assume_factor(stretch_factor(self._spec.detection_ms))
         self.node = self.ca.own_name()
         self._configuration = self.ca.cluster_file.read_text()
         self.console.say(f"Continuing the unfinished init with its answers. To cancel it: {CANCEL_COMMAND}", "bold")

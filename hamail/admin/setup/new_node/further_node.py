@@ -29,11 +29,12 @@ from hamail.config.sites import layout_problems
 from hamail.core.model.api_requests import CopyRequest
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.mailtest import MailTest
+from hamail.core.timing import stretch_factor
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.pki.enrolment.tokens import Token
 from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import MailPlan, MailPlanner
-from hamail.system import work_records
+from hamail.system import patience, work_records
 from hamail.system.errors import HamailError, SetupError
 
 SERVED_TIMEOUT_S = 60
@@ -156,6 +157,7 @@ class Join(SetupProcedure[SetupResult]):
             self.console.warn(f"{problem}; {remedy}")
 
     def _locate(self, spec: ClusterSpec) -> None:
+        patience.assume_factor(stretch_factor(spec.detection_ms))
         self._spec = self._location.add_to(spec, self.node, self.dialogue if self.chosen.interactive else None)
 
     def _require_consent_to_databases(self) -> None:

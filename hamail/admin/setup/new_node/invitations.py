@@ -12,6 +12,7 @@ from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import NodeSpec
 from hamail.system.errors import SetupError
+from hamail.system.patience import stretched_s
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.25
@@ -83,7 +84,7 @@ def require_reachable(witnesses: Sequence[NodeSpec]) -> None:
 
 def is_listening(other: NodeSpec) -> bool:
     try:
-        socket.create_connection((other.address, other.port), CONNECT_TIMEOUT_S).close()
+        socket.create_connection((other.address, other.port), stretched_s(CONNECT_TIMEOUT_S)).close()
     except OSError:
         return False
     return True

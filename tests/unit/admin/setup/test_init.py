@@ -71,6 +71,18 @@ def test_a_guest_gets_a_detection_that_outlasts_snapshots_and_migrations(tmp_pat
         assert not check_node_settings(spec, load_node(tmp_path / "node.toml"))
 
 
+@pytest.mark.parametrize(
+    ("detection_ms", "virtual", "watchdog_s"), [(200, False, 5), (1500, True, 7), (5000, False, 5), (30_000, False, 35)]
+)
+def test_a_chosen_detection_gets_a_watchdog_that_fits(
+    tmp_path: Path, detection_ms: int, virtual: bool, watchdog_s: int
+) -> None:
+    spec = parse_cluster(cluster_toml(answers(tmp_path, detection_ms=detection_ms, virtual=virtual)), "x")
+    assert (spec.detection_ms, spec.watchdog_timeout_s) == (detection_ms, watchdog_s)
+    (tmp_path / "node.toml").write_text(node_toml("n1", spec, "init"))
+    assert not check_node_settings(spec, load_node(tmp_path / "node.toml"))
+
+
 def test_the_secret_is_in_no_configuration_and_no_message(bench: Bench) -> None:
     made = plan(bench)
     assert made.secrets == {"/etc/hamail/secrets/pdu": "canary\n"}

@@ -1,0 +1,36 @@
+"""Passes on how much `detection` stretches time limits: to hamail's other programs on this node, and to systemd."""
+
+import os
+from pathlib import Path
+
+from hamail.core.timing import stretch_factor, stretched_ms
+from hamail.system import patience
+from hamail.system.systemd import Notifier
+
+US_PER_MS = 1000
+UNIT_WATCHDOG_MS = 15_000  # WatchdogSec= of hamaild.service.
+UNIT_STOP_MS = 10_000  # TimeoutStopSec= of hamaild.service.
+
+
+class LimitAnnouncer:
+    def __init__(self, run_dir: Path, systemd: Notifier) -> None:
+        self._run_dir = run_dir
+        self._systemd = systemd
+        self._published: float | None = None
+        # A value that an administrator has set in a drop-in stays as it is.
+        self._has_usual_watchdog = os.environ.get("WATCHDOG_USEC") == str(UNIT_WATCHDOG_MS * US_PER_MS)
+        self._watchdog_ms = UNIT_WATCHDOG_MS
+
+    def step(self, detection_ms: int, *, is_departing: bool) -> None:
+        """Call this at the start, and then whenever hamaild shows systemd that it is alive."""
+        factor = stretch_factor(detection_ms)
+        if factor != self._published and patience.publish_factor(self._run_dir, factor):
+            self._published = factor
+        watchdog_ms = stretched_ms(UNIT_WATCHDOG_MS, detection_ms)
+        if self._has_usual_watchdog and watchdog_ms != self._watchdog_ms:
+            self._watchdog_ms = watchdog_ms
+            self._systemd.send(f"WATCHDOG_USEC={watchdog_ms * US_PER_MS}")
+        # The limit of the unit's stop is too short for a move. On a slow machine, it is even too short for the stop
+        # command to ask for that move, so it is extended in advance.
+        if is_departing or factor > 1:
+            self._systemd.send(f"EXTEND_TIMEOUT_USEC={stretched_ms(UNIT_STOP_MS, detection_ms) * US_PER_MS}")
