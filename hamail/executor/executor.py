@@ -31,6 +31,9 @@ from hamail.core.model.resource_reports import LEASE_FILE_PREFIX, LeaseTerms
 from hamail.executor.allowlist import ALLOW_ALL, Policy
 from hamail.executor.clock import BootTimer, boottime_ns, wall_ms
 from hamail.executor.drill_faults import DrillFaults
+from hamail.executor.fencing import shared_disks
+from hamail.executor.fencing.jobs import FenceJobs
+from hamail.executor.fencing.own_key import KeyHost
 from hamail.executor.fencing.requests import FenceRequests
 from hamail.executor.inspection import FactGatherer
 from hamail.executor.message_encoding import IDLE_STATUS
@@ -153,7 +156,8 @@ class Executor:
         with contextlib.suppress(OSError):  # Without the folder, only `restore --all` and the like cannot run.
             holds_dir.mkdir(0o700, exist_ok=True)
         self._tools = ResourceTools(processes, sets, agents, state_dir=settings.state_dir, holds_dir=holds_dir)
-        self._fences = FenceRequests(processes, sets, self.send_notice, settings.policy)
+        self._disks = shared_disks.SharedDisks(self._key_host(), FenceJobs(processes, sets, "disk"), self.send_notice)
+        self._fences = FenceRequests(processes, sets, self.send_notice, settings.policy, self._disks.fence)
         self._drills = DrillFaults(
             settings.policy, agents, processes, sets, self._fences, self._driver_if_up, self.send_notice
         )
@@ -193,6 +197,21 @@ class Executor:
         self._scan_count = 0
         self._events = AddressEvents(self._begin_stray_scan)
         self._closed = False
+
+    def _key_host(self) -> KeyHost:
+        return KeyHost(
+            node=self._settings.node,
+            policy=self._settings.policy,
+            record_file=self._checkpoint_file.folder / shared_disks.RECORD_FILE,
+            is_up=lambda name: name in self._core.held and self._core.held[name].state == "up",
+            is_in_maintenance=lambda: self._core.memory.maintenance,
+            reset=self._reset_after_fence,
+        )
+
+    def _reset_after_fence(self, why: str) -> None:
+        self._step(events.Fenced(why))
+        if not self.watchdog.status().starved:
+            self._tasks.report_on_failure("the reboot after a fence", shared_disks.reboot_at_once())
 
     def set_listener(self, listener: Callable[[a.AnyNotice], None]) -> None:
         self._listener = listener
@@ -255,6 +274,7 @@ class Executor:
         self._timer.close()
         self._gatherer.close()
         self._spare.close()
+        self._disks.close()
         self._tasks.cancel()
         for driver in self._drivers.values():
             driver.close()
@@ -267,7 +287,8 @@ class Executor:
         return f"{state} {guarded}{'; maintenance' if self._core.memory.maintenance else ''}"
 
     def welcome(self) -> a.Welcome:
-        return self._core.welcome(self.watchdog.status())
+        welcome = self._core.welcome(self.watchdog.status())
+        return msgspec.structs.replace(welcome, clean=False) if self._disks.delays_join else welcome
 
     def handle(self, request: a.AnyRequest) -> str:
         """Start carrying out a request from hamaild.
@@ -301,6 +322,7 @@ class Executor:
         if isinstance(request, a.Configure) and not refused:
             self._patience_ms = request.detection_ms
             self._stray_services.configure(request.groups, request.hands_off)
+            self._disks.configure(request)
         return refused
 
     async def _monitor_now(self, request: a.CheckSpare) -> None:
@@ -362,6 +384,8 @@ class Executor:
         match effect:
             case effects.AnswerRequest():
                 self._answer = effect
+            case effects.SendNotice(a.CleanUpResult() as result):
+                self._disks.report_clean_up(result)
             case effects.SendNotice(notice):
                 self.send_notice(notice)
             case effects.Log(level, text, error):
@@ -424,6 +448,9 @@ class Executor:
 
     async def _run_action(self, action: effects.Action[Any]) -> object:
         match action:
+            case effects.StartResource() if why := self._why_start_unsafe(action):
+                failure = events.ResourceFailure(action.resource, why, fatal=True)
+                return effects.StartResult(ok=False, transient=False, took_ms=0, failure=failure)
             case effects.GroupAction():
                 return await self._drivers[action.handle].perform(action)
             case effects.Sleep():
@@ -439,6 +466,10 @@ class Executor:
                     except AgentError as error:
                         log.warning("%s", error)
         return None
+
+    def _why_start_unsafe(self, action: effects.StartResource) -> str:
+        driver = self._drivers[action.handle]
+        return self._disks.fence.why_start_unsafe(driver.spec, driver.resources[action.resource].spec)
 
     def _context(self, group: str, epoch: int, evidence: str) -> AgentContext:
         return AgentContext(group, epoch, evidence, self._core.memory.cluster, self._settings.node, self._patience_ms)

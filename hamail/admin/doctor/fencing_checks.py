@@ -19,6 +19,7 @@ from hamail.core.model.fence_kinds import (
     is_unknown_agent,
     unresolved_state_when_off,
     unsafe_parameter,
+    uses_reservations,
     why_agent_does_not_fence,
 )
 from hamail.core.model.group_parts import GroupParts
@@ -118,6 +119,8 @@ def check_device_works(f: Findings) -> CheckResults:
                     f"is not relied on: {false_report}",
                     f"find out what really feeds {node}, and correct its plugs in cluster.toml",
                 )
+            elif error == "" and uses_reservations(device.agent):
+                yield ok(subject, f"its disks are reserved, and have the key of {by}")
             elif error == "":
                 what = f"plug {plugs[0]}" if len(plugs) == 1 else f"plugs {' and '.join(plugs)}"
                 yield ok(subject, f"answers {by}, and reports the state of {what}")
@@ -128,6 +131,9 @@ def check_device_works(f: Findings) -> CheckResults:
                     else f"{by or 'no node'} has not checked it yet"
                 )
                 yield unknown(subject, when, "hamailctl doctor again in a few minutes")
+            elif uses_reservations(device.agent):
+                remedy = "check `devices` in cluster.toml, and on each server: journalctl -u hamail-executor"
+                yield fail(subject, f"does not work from {by}: {error}", remedy)
             else:
                 remedy = f"on {by}: check address, user and plug in cluster.toml, and the password file"
                 yield fail(
@@ -188,7 +194,7 @@ def _check_device(f: Findings, device: FenceDeviceSpec, node: NodeName) -> Check
         )
     elif f.is_vip(address):
         yield fail(subject, f"its address {address} is a floating address of a group", "give the device's own address")
-    elif not address:
+    elif not address and not uses_reservations(name):
         yield unknown(subject, "no address is configured, so it is unknown what it shares with its target")
     for parameter in sorted(device.parameters):
         if why := unsafe_parameter(name, parameter):
@@ -236,6 +242,7 @@ def _check_devices_for_common_failure(
     names = ", ".join(d.name for d in devices)
     on_hosts = all(d.kind == HYPERVISOR or HYPERVISOR_AGENTS.match(agent_basename(d.agent)) for d in devices)
     both = [d for d in devices if set(fence_targets(f.spec)) <= set(d.targets) and len(d.targets) > 1]
+    both = [d for d in both if not uses_reservations(d.agent)]  # Without the disk, no server could run mail anyway.
     shared = _shared_network(f, devices)
     if all(device_kind(d, f.spec.nodes[node]) == BOARD for d in devices):
         text = f"only its own management board ({names}) can fence it: without power the board does not answer either"

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.leaving import boot_plan, own_units, replication
+from hamail.admin.leaving import boot_plan, own_units, replication, reservations
 from hamail.admin.leaving.boot_plan import BootPlan
 from hamail.admin.leaving.replication import ReplicatedData
 from hamail.admin.procedure.model import Step
@@ -32,6 +32,7 @@ class DissolveRecord(Struct, frozen=True, kw_only=True):
     # The path of this machine's watchdog device if the watchdog cannot be disarmed (nowayout), otherwise "".
     watchdog: str = ""
     copies: ReplicatedData = ReplicatedData()
+    disk_keys: dict[str, str] = {}  # This node's key on each disk that has a SCSI reservation.
     config_revision: int = 0  # The revision of the configuration from which the plan was made.
     finished: bool = False
 
@@ -60,6 +61,8 @@ def steps_to_leave(machine: Machine, record: DissolveRecord) -> list[Step]:
         Step("Ending the sync of files", partial(sync_peers.disable, machine)),
         Step("Stopping hamail", partial(own_units.disable_all, machine, record.watchdog)),
     ]
+    if record.disk_keys:
+        steps.append(Step("Removing the disks' reservations", partial(reservations.clear, machine, record.disk_keys)))
     if record.node == record.keep:
         steps += [
             Step("Ending replication", partial(replication.end_on_remaining_server, machine, record.copies)),

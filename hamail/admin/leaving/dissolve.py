@@ -10,7 +10,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from hamail.admin.leaving import boot_plan, departure, own_units, replication
+from hamail.admin.leaving import boot_plan, departure, own_units, replication, reservations
 from hamail.admin.leaving.departure import DissolveRecord
 from hamail.admin.leaving.leaving_order import LeavingOrder
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
@@ -123,6 +123,7 @@ class Dissolve(Procedure[DissolveDocument]):
             keep=self._keep,
             boot=boot_plan.plan_boot(groups, self.machine, copies) if me == self._keep else boot_plan.BootPlan(),
             copies=copies,
+            disk_keys=reservations.keys_of(order.state.spec, me) if me == self._keep else {},
             watchdog=own_units.unstoppable_watchdog(self.machine),
             config_revision=order.state.config.revision,
         )
@@ -219,6 +220,7 @@ def _describe_remaining_server(record: DissolveRecord) -> list[str]:
         actions.append(f"Disconnect DRBD and rename {mirror.file}. The next boot mounts {mirror.disk} without it.")
     for database in record.copies.databases:
         actions.append(f"Let {database.title} run standalone, and start at boot. It may be restarted once.")
+    actions += [f"Remove all keys and the reservation from {disk}." for disk in record.disk_keys]
     actions += [f"Add to /etc/fstab: {disk.fstab}" for disk in boot.disks]
     actions += [f"Write {path}" for path in boot.files]
     actions += [f"Mark {disk.device}, so that hamail refuses to mount it anywhere." for disk in boot.disks]

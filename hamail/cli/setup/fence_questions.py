@@ -22,6 +22,7 @@ from hamail.core.model.fence_kinds import (
     STRIP,
     finds_vm_on_any_host,
     is_unknown_agent,
+    uses_reservations,
     usual_parameters,
 )
 from hamail.system.errors import SetupError
@@ -147,6 +148,8 @@ class FenceQuestions:
             )
             return previous[question]
 
+        if uses_reservations(agent):
+            return _ask_disks(name, agent, targets, ask)
         board = kind == BOARD or BOARD_AGENTS.match(agent)
         address = ask(
             f"Address of the management board of {targets[0]}" if board else "Address of the device", _parse_host
@@ -175,6 +178,14 @@ class FenceQuestions:
             self._app.print(line, "dim")
         question = "Is it certain that nobody ever suspends, hibernates or saves these machines"
         return bool(click.confirm(question, default=False, err=True))
+
+
+def _ask_disks(name: str, agent: str, targets: tuple[str, ...], ask: Callable[..., str]) -> FenceAnswers:
+    disks = ask("The shared disks, as /dev/disk/by-id/NAME,...", str)
+    keys: dict[str, tuple[str, ...]] = {target: (target,) for target in targets}
+    if agent == "fence_mpath":
+        keys = {target: (ask(f"The reservation_key in multipath.conf on {target}", str),) for target in targets}
+    return FenceAnswers(name=name, agent=agent, targets=keys, parameters={"devices": disks})
 
 
 def _parse_installed_agent(text: str) -> str:

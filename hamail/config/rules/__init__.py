@@ -35,6 +35,7 @@ RULES = (
 # hamail version accepted.
 RULES_FOR_NEW = (
     fencing.check_off_reports_are_reliable,
+    fencing.check_disk_keys,
     fencing.check_loss_limits,
     groups.check_drbd_devices,
     groups.check_jobs,

@@ -11,6 +11,7 @@ from hamail.config.problem import ProblemCollector
 from hamail.config.rules import copies
 from hamail.config.rules.cluster import secret_file_advice
 from hamail.config.toml_reader import did_you_mean_hint, path_problem
+from hamail.core.model import disk_keys
 from hamail.core.model.base import NodeName, ResourceName
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, relies_on_deadline
 from hamail.core.model.fence_kinds import (
@@ -151,6 +152,11 @@ def check_off_reports_are_reliable(spec: ClusterSpec, problems: ProblemCollector
         for key in sorted(device.parameters):
             if why := unsafe_parameter(device.agent, key):
                 problems.add(("fencing", name, "parameters", key), f"is never passed on, so leave it out: {why}")
+
+
+def check_disk_keys(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    for path, why in disk_keys.problems(spec):
+        problems.add(path, why)
 
 
 USE_COPIES = 'all data of this group is in synchronous copies, so choose requires = "copies", which needs no fence'

@@ -83,6 +83,7 @@ class LocalNode:
         self.disconnected_ns = ctx.now_ns  # When the connection to the executor was lost.
         self.knows_outlets = False  # True if the executor supports the requests that were added in hamail 0.2.0.
         self.knows_fence_kinds = False
+        self.knows_reservations = False
         # The installed hamail version if it is older than the running process (after a downgrade), or "".
         self.older_version = ""
         self.knows_copies = False
@@ -303,6 +304,7 @@ class LocalNode:
         self.connected = True
         self.knows_outlets, self.knows_copies = n.outlets, n.copies
         self.knows_fence_kinds, self.expected.supported = n.fence_kinds, n.holds_senders
+        self.knows_reservations = n.reservations
         self.changes.supported = self.cleaning.selective = n.changes
         self.copies.on_reconnected()
         self.restarts.on_disconnected()

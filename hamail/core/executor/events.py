@@ -122,6 +122,12 @@ class ResourceObserved(Struct, frozen=True):
     news: Observation
 
 
+class Fenced(Struct, frozen=True):
+    """Another node has locked this one out of a shared disk. Its groups must stop at once, and it must be reset."""
+
+    why: str
+
+
 DaemonRequest: TypeAlias = (
     a.Configure
     | a.CleanUp
@@ -134,4 +140,4 @@ DaemonRequest: TypeAlias = (
     | a.SetMaintenanceMode
     | a.RunCopyJob
 )
-Event: TypeAlias = DaemonRequest | Tick | CallReturned | Job | ResourceObserved
+Event: TypeAlias = DaemonRequest | Tick | CallReturned | Job | ResourceObserved | Fenced

@@ -84,6 +84,10 @@ class ExecutorStateMachine:
                 self._run.on_call_returned(event)
             case events.ResourceObserved():
                 dispatch_observation(event, self._open, self.held)
+            case events.Fenced():
+                self._require_reset(event.why)
+                for name in list(self.held):
+                    self._emergency_stop(name, now_ns)
             case _:
                 self._begin_job(event)
         return self._run.run()
@@ -137,6 +141,7 @@ class ExecutorStateMachine:
             copies=True,
             changes=True,
             copies_suffice=True,
+            reservations=True,
         )
 
     def _begin_job(self, job: events.Job) -> None:

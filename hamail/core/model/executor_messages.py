@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from hamail.core.model.base import DeviceName, Epoch, Evidence, GroupName, Incarnation, LogIndex, ResourceName
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.disk_keys import Reservations
 from hamail.core.model.drills import Fault
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.resource_reports import CopyInstructions, CopyReport, LeaseTerms, SpareFault, SpareFlaw, Trouble
@@ -77,6 +78,7 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     changes: bool = False  # True if the executor supports `ChangeGroup` and `CleanUp.only`.
     copies_suffice: bool = False  # True if the executor can read a group with `requires = "copies"`.
     holds_senders: bool = False  # True if the executor supports `HoldSenders`.
+    reservations: bool = False  # True if the executor supports `Configure.reservations`.
 
 
 class WatchdogChanged(Notice, frozen=True, kw_only=True, tag="watchdog_changed"):
@@ -108,6 +110,7 @@ class Configure(Request, frozen=True, kw_only=True, tag="configure"):
     detection_ms: int = DEFAULT_DETECTION_MS
     # The groups that the executor must leave alone, because an administrator may have started them by hand.
     hands_off: tuple[GroupName, ...] = ()
+    reservations: Reservations | None = None  # The keys for fencing through the disk. None leaves them as they are.
 
 
 class SetMaintenanceMode(Request, frozen=True, kw_only=True, tag="maintain"):

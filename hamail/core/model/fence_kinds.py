@@ -70,6 +70,8 @@ def why_agent_does_not_fence(agent: str) -> str:
     """Return why a node still runs after this agent reports "off", or "" if the agent really fences the node."""
     if agent_basename(agent) in _MESSAGE_ONLY_AGENTS:
         return "only leaves a message for the node, and reports it as off without knowing whether it was read"
+    if agent_basename(agent) == "fence_aws_vpc_net":
+        return "only removes security groups, which leaves the node's open connections and its disks working"
     return "cuts nothing: after it a node still runs" if agent_basename(agent) in _NO_CUT_AGENTS else ""
 
 
@@ -93,6 +95,11 @@ ISOLATING_AGENTS = frozenset(
 def switches_power(agent: str) -> bool:
     """True if the agent switches a machine off, instead of only isolating it."""
     return agent_basename(agent) not in ISOLATING_AGENTS
+
+
+def uses_reservations(agent: str) -> bool:
+    """True if the agent locks a node out of SCSI disks. hamail then keeps the keys, and reads the proof itself."""
+    return agent_basename(agent) in ("fence_scsi", "fence_mpath")
 
 
 # These agents report "off" only after a shutdown or power cut, never for a suspended or unreachable machine.

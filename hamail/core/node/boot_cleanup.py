@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, GroupName, LogIndex, NodeName
+from hamail.core.model.disk_keys import reservations_for
 from hamail.core.model.peer_messages import Heartbeat, LeaseAnswer
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.state import ClusterState
@@ -147,6 +148,7 @@ class BootCleanup:
                 config=config,
                 detection_ms=spec.detection_ms if self.host.knows_outlets else a.DEFAULT_DETECTION_MS,
                 hands_off=by_hand,
+                reservations=reservations_for(spec, self.ctx.me) if self.host.knows_reservations else None,
             )
             self.host.ask_executor(known)
 

@@ -107,6 +107,7 @@ class LocalMachine(Protocol):
     incarnation: Incarnation | None
     knows_outlets: bool
     knows_fence_kinds: bool
+    knows_reservations: bool
     older_version: str
     knows_copies: bool
     watchdog: WatchdogStatus

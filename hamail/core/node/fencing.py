@@ -9,7 +9,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import FenceDeviceSpec
-from hamail.core.model.fence_kinds import device_kind, possible_state_when_off
+from hamail.core.model.fence_kinds import device_kind, possible_state_when_off, uses_reservations
 from hamail.core.node import power_requests
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.node.fence_crosscheck import DeviceCrosscheck, FenceVerifier
@@ -108,6 +108,12 @@ OLD_EXECUTOR_MESSAGE = (
     'the executor of this node still runs hamail 0.2.0, which misreads the "off" of this kind of device; '
     "when it holds nothing: systemctl restart hamail-executor"
 )
+OLD_EXECUTOR_AND_DISKS = (
+    "the executor of this node still runs hamail 0.3.0 or older, which cannot prove a fence through the disk; "
+    "when it holds nothing: systemctl restart hamail-executor"
+)
+# The pause after a check that has found a key or the reservation missing, because the nodes add those within seconds.
+DISK_RECHECK_MS = 5_000
 
 
 class FenceRunner:
@@ -183,6 +189,8 @@ class FenceRunner:
         self._outcomes.on_check_result(n)
         self._answers[n.device] = self._why_executor_too_old(n.device) if n.ok else n.detail or "no reason given"
         self.ready = power_requests.paired_device_readiness(self.ctx.state.spec, self._answers)
+        if uses_reservations(self.ctx.state.spec.fencing[n.device].agent) and (not n.ok or any(n.off.values())):
+            self._check_ns[n.device] = self.ctx.now_ns + DISK_RECHECK_MS * MS
 
     def _why_executor_too_old(self, name: DeviceName) -> str:
         """Return a warning if the executor (hamail 0.2.0) would misread the device's "off" state, or else ""."""
@@ -265,11 +273,17 @@ class FenceRunner:
             if self.host.knows_fence_kinds:
                 kinds = {d.name: device_kind(d, spec.nodes[target]) for d in spec.paired_devices(device, target)}
                 request = replace(request, kinds=kinds)
-            if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
-                why = power_requests.OLD_EXECUTOR_MESSAGE
+            if why := self._why_executor_cannot_run(request, spec.paired_devices(device, target)):
                 self.on_fence_result(a.FenceResult(order=order.id, target=target, ok=False, detail=why, took_ms=0))
                 continue
             self.send_request(request)
+
+    def _why_executor_cannot_run(self, request: a.RunFence | a.CheckFence, devices: tuple[FenceDeviceSpec, ...]) -> str:
+        if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
+            return power_requests.OLD_EXECUTOR_MESSAGE
+        if any(uses_reservations(device.agent) for device in devices) and not self.host.knows_reservations:
+            return OLD_EXECUTOR_AND_DISKS
+        return ""
 
     def _check_devices(self) -> None:
         ctx, spec = self.ctx, self.ctx.state.spec
@@ -283,10 +297,8 @@ class FenceRunner:
             if not targets:
                 continue
             request = power_requests.device_check_request(self.host.next_id(), d, targets)
-            if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
-                self.on_device_checked(
-                    a.FenceChecked(device=d.name, ok=False, detail=power_requests.OLD_EXECUTOR_MESSAGE)
-                )
+            if why := self._why_executor_cannot_run(request, (d,)):
+                self.on_device_checked(a.FenceChecked(device=d.name, ok=False, detail=why))
                 continue
             self._check_requests[d.name] = request.id
             self._checked_specs[d.name] = d

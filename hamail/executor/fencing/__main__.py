@@ -9,8 +9,14 @@ import json
 import sys
 from pathlib import Path
 
+from hamail.core.model.disk_keys import disks_of
+from hamail.core.model.fence_kinds import uses_reservations
 from hamail.executor.fencing.agent_calls import ENVIRONMENT, DeviceSettings, FenceAgentResult
+from hamail.executor.fencing.disk_fence import check_unused_disks
 from hamail.executor.fencing.power import DeviceCheck, FenceAgents
+from hamail.executor.fencing.sg_persist import SgPersist
+from hamail.system import programs
+from hamail.system.sg_persist_calls import SG_PERSIST
 
 
 async def run(path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
@@ -32,11 +38,24 @@ async def run(path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
     )
 
 
+async def run_sg_persist(arguments: tuple[str, ...], timeout_ms: int) -> FenceAgentResult:
+    try:
+        done = programs.run([SG_PERSIST, *arguments], timeout_ms / 1000, env=ENVIRONMENT)
+    except programs.ProgramError as error:
+        why = "the package sg3-utils is missing" if isinstance(error, programs.NotInstalled) else error.reason
+        return FenceAgentResult(exit_code=None, why=why, stdout="", stderr="")
+    return FenceAgentResult(exit_code=done.code, why="", stdout=done.stdout, stderr=done.stderr)
+
+
 def main() -> None:
     given = json.load(sys.stdin)
     device = DeviceSettings(name="it", agent=given["agent"], parameters=given["parameters"], secrets=given["secrets"])
     plugs = {node: tuple(found) for node, found in given["plugs"].items()}
-    found: DeviceCheck = asyncio.run(FenceAgents(run).check(device, plugs, given["timeout_ms"]))
+    if uses_reservations(device.agent):
+        checking = check_unused_disks(SgPersist(run_sg_persist), disks_of(device.parameters), given["timeout_ms"])
+    else:
+        checking = FenceAgents(run).check(device, plugs, given["timeout_ms"])
+    found: DeviceCheck = asyncio.run(checking)
     json.dump({"why": found.why, "off": found.off}, sys.stdout)
 
 

@@ -17,6 +17,7 @@ from hamail.core.model.fence_kinds import (
     detects_refused_power_off,
     finds_vm_on_any_host,
     possible_state_when_off,
+    uses_reservations,
     why_agent_does_not_fence,
 )
 from hamail.executor.fencing.agent_calls import (
@@ -38,6 +39,8 @@ REVIVALS_MAX = 2
 UUID_DASHES = 4
 # The text that a fence agent prints, while still succeeding, if `off` finds the machine already off.
 ALREADY_OFF = "already off"
+# These parameters reveal a copy of fence_scsi or fence_mpath, or a script around it.
+RESERVATION_TOOLS = frozenset({"sg_persist_path", "mpathpersist_path"})
 T = TypeVar("T")
 
 
@@ -302,6 +305,11 @@ class FenceAgents:
             metadata = await self._calls.metadata(device)
         except OSError as error:
             raise FenceError(str(error)) from error
+        if uses_reservations(device.agent) or metadata.parameters & RESERVATION_TOOLS:
+            raise FenceError(
+                f"the status of {device.agent} shows only whether a key is absent, which proves nothing: "
+                "SCSI reservations work only with an agent that is named fence_scsi or fence_mpath"
+            )
         if refused := metadata.parameter_problem(device):
             raise FenceError(refused)
         if missing := set(actions) - metadata.actions:

@@ -1,7 +1,6 @@
 """Handles hamaild's fencing requests: reads the devices' secrets, runs the fence agents, and reports the results."""
 
 import asyncio
-import itertools
 import logging
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -10,10 +9,13 @@ from pathlib import Path
 from typing import TypeAlias
 
 from hamail.core.model import executor_messages as a
+from hamail.core.model.fence_kinds import uses_reservations
 from hamail.executor.allowlist import Policy
-from hamail.executor.fencing.agent_calls import ENVIRONMENT, DeviceSettings, FenceAgentResult
+from hamail.executor.fencing.agent_calls import DeviceSettings
+from hamail.executor.fencing.disk_fence import DiskFence
+from hamail.executor.fencing.jobs import FenceJobs
 from hamail.executor.fencing.power import DeviceCheck, FenceAgents, FenceOutcome, PowerFeed
-from hamail.executor.runner.job_runner import Job, JobRunner
+from hamail.executor.runner.job_runner import JobRunner
 from hamail.executor.runner.process_sets import ProcessSets
 from hamail.system.tasks import Supervisor
 from hamail.system.trusted_files import Untrusted, read_secret
@@ -27,7 +29,6 @@ CANCEL_WAIT_S = 0.5
 # attempts are spread out because a failed device may be unreachable for a while.
 RESTORE_PAUSES_S = (10, 30, 60, 120, 240, 480)
 TIMEOUT_MAX_MS = 600_000
-METADATA_BYTES_MAX = 512 << 10
 
 log = logging.getLogger("hamail.executor.fences")
 
@@ -47,14 +48,17 @@ class FenceRequests:
     """
 
     def __init__(
-        self, processes: JobRunner, sets: ProcessSets, tell: Callable[[a.AnyNotice], None], policy: Policy
+        self,
+        processes: JobRunner,
+        sets: ProcessSets,
+        tell: Callable[[a.AnyNotice], None],
+        policy: Policy,
+        disks: DiskFence | None = None,
     ) -> None:
         self._policy = policy
-        self._processes = processes
-        self._sets = sets
         self._send_notice = tell
-        self._agents = FenceAgents(self._run)
-        self._numbers = itertools.count(1)
+        self._agents = FenceAgents(FenceJobs(processes, sets, "fence").run_agent)
+        self._disks = disks
         self._fencing: dict[str, int] = {}  # Maps each device to the number of its running fences.
         self._idle: dict[str, asyncio.Event] = {}
         self._checks: dict[str, asyncio.Task[DeviceCheck]] = {}  # Maps each device to the task that is querying it.
@@ -150,15 +154,7 @@ class FenceRequests:
         fenced = FenceOutcome()
         try:
             await self._cancel_power_switching(request)
-            feeds = self._power_feeds_of_target(request)
-            fenced = await self._agents.fence(
-                feeds,
-                request.target,
-                request.timeout_ms,
-                seen_on=request.seen_on,
-                revive=request.revive,
-                life=request.joined,
-            )
+            fenced = await self._cut_off(request)
         except Untrusted as error:
             fenced = FenceOutcome(why=f"{error}; definitely not done")
         finally:
@@ -192,6 +188,25 @@ class FenceRequests:
             half = [feed for feed in half if feed.device.name not in devices]
         if half or fenced.cut_feeds:
             self._partly_fenced[request.target] = PartialFence(request, (*half, *fenced.cut_feeds))
+
+    async def _cut_off(self, request: a.RunFence) -> FenceOutcome:
+        """Lock the target out of the request's disks, and cut its plugs. Raises Untrusted."""
+        feeds = self._power_feeds_of_target(request)
+        reserving = [feed for feed in feeds if uses_reservations(feed.device.agent)]
+        if reserving and self._disks is not None:
+            devices = [feed.device for feed in reserving]
+            fenced = await self._disks.fence(devices, request.target, request.timeout_ms)
+            feeds = tuple(feed for feed in feeds if feed not in reserving)
+            if fenced.why or not feeds:
+                return fenced
+        return await self._agents.fence(
+            feeds,
+            request.target,
+            request.timeout_ms,
+            seen_on=request.seen_on,
+            revive=request.revive,
+            life=request.joined,
+        )
 
     def _restore_partly_fenced(self) -> None:
         """Restore the plugs that failed fences have cut, except where a running fence involves the server or device."""
@@ -299,11 +314,12 @@ class FenceRequests:
         """Check a device, and repeat the check if a fence interrupts it. Raises Untrusted."""
         plugs = _plugs_by_target(request)
         device = self._device(request, plugs)
+        checker = self._disks if self._disks and uses_reservations(device.agent) else self._agents
         found: DeviceCheck | None = None
         while found is None:
             if self._fencing.get(request.device):
                 await self._idle[request.device].wait()
-            asking = self._agents.check(device, plugs, request.timeout_ms)
+            asking = checker.check(device, plugs, request.timeout_ms)
             check = self._supervisor.report_on_failure(f"check of {request.device}", asking)
             self._checks[request.device] = check
             await asyncio.wait((check,))
@@ -337,25 +353,6 @@ class FenceRequests:
             agent=source.agent,
             parameters=source.parameters,
             secrets=_read_secrets(source.secret_files),
-        )
-
-    async def _run(self, path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
-        processes = self._sets.get(f"fence.{next(self._numbers)}")
-        finished = await self._processes.run(
-            Job(
-                path=path,
-                arguments=(),
-                environment=ENVIRONMENT,
-                processes=processes,
-                timeout_ms=max(1, timeout_ms),
-                stdin=stdin,
-                stdout_bytes_max=METADATA_BYTES_MAX,
-                grace_ms=100,
-            )
-        )
-        processes.remove()
-        return FenceAgentResult(
-            exit_code=finished.exit_code, why=finished.why, stdout=finished.stdout, stderr=finished.stderr
         )
 
 
@@ -395,6 +392,8 @@ def _plug_count(request: AnyFence) -> int:
 
 
 def _confirmation_message(request: a.RunFence) -> str:
+    if uses_reservations(request.agent) and not request.also:
+        return f"device {request.device} shows that {request.target} is locked out of the disks"
     if not request.also:
         return f"device {request.device} reports {request.target} off"
     plugs = [f"plug {plug} of {outlets.device}" for outlets in _outlets(request) for plug in outlets.plugs]

@@ -11,6 +11,7 @@ from typing import TypeAlias
 import msgspec
 from msgspec import Struct
 
+from hamail.system.sg_persist_calls import SG_PERSIST
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
 MESSAGE_BYTES_MAX = 128 << 10
@@ -70,6 +71,11 @@ ACTIONS = REPLICATION_ACTIONS | {
 }
 _AGENT_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _FENCE_NAME = re.compile(r"fence_[A-Za-z0-9_.-]{1,60}")
+_SG_PERSIST_OPTION = re.compile(
+    r"--(no-inquiry|readonly|in|read-keys|read-reservation|report-capabilities"
+    r"|out|register|register-ignore|reserve|preempt-abort|clear|param-aptpl|prout-type=5"
+    r"|param-(rk|sark)=[0-9a-f]{1,16}|device=/dev(/[^/.][^/]*)+)"
+)
 _VARIABLES = frozenset({"PATH", "LC_ALL", "HOME", "HA_LOGFACILITY", "HAMAIL_PROCESS_SET"})
 _OCF_VARIABLE = re.compile(r"OCF_[A-Za-z0-9_-]{1,100}")
 _PATH = re.compile(r"(/(usr/)?(local/)?s?bin:?)+")
@@ -88,6 +94,9 @@ def why_refused(request: Spawn, agent_dirs: tuple[Path, ...]) -> str:
     ):
         if len(request.arguments) != 1 or request.arguments[0] not in ACTIONS:
             return f"{path} is run for one action only, not for {' '.join(request.arguments) or 'none'}"
+    elif path == SG_PERSIST:
+        if not all(map(_SG_PERSIST_OPTION.fullmatch, request.arguments)):
+            return f"{path} is not run with the options {' '.join(request.arguments)}"
     elif not _FENCE_NAME.fullmatch(path.name) or request.arguments:
         return f"{path} is neither an agent in {' or '.join(map(str, agent_dirs))} nor a fence agent without arguments"
     for name in request.environment:

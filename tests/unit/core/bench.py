@@ -46,7 +46,8 @@ class Bench:
             self.hear(name, Heartbeat(sequence=1, incarnation=None, silent_ms={}, applied=0, ready=True))
 
     def welcome(self, life=LIFE, groups=None, clean=True):
-        self.notice(a.Welcome(incarnation=life, groups=groups or {}, watchdog=a.WatchdogStatus(), clean=clean))
+        watchdog = a.WatchdogStatus()
+        self.notice(a.Welcome(incarnation=life, groups=groups or {}, watchdog=watchdog, clean=clean, reservations=True))
 
     def take(self, kind):
         """Effects of this kind since the last look; for requests and commands, what they carry."""

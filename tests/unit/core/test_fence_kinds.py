@@ -142,7 +142,7 @@ def configuration(agent, kind):
     return changed(("fence_apc_snmp", agent), (DEVICE, f'{DEVICE}\nkind = "{kind}"' if kind else DEVICE))
 
 
-@pytest.mark.parametrize(("agent", "kind"), [(OWN, "strip"), ("fence_virsh", STRIP), ("fence_scsi", STRIP)])
+@pytest.mark.parametrize(("agent", "kind"), [(OWN, "strip"), ("fence_virsh", STRIP), ("fence_brocade", STRIP)])
 def test_a_wrong_declaration_is_refused(agent, kind):
     assert [place.split()[-1] for place, _ in refused(configuration(agent, kind))] == ["fencing.pdu.kind"]
 

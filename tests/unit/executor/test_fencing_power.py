@@ -181,7 +181,7 @@ async def test_a_machine_that_has_moved_to_another_host_is_not_off_whoever_vouch
 
 
 @pytest.mark.parametrize(
-    "agent", ["fence_ipmilan", "fence_idrac", "fence_redfish", "fence_apc", "fence_scsi", "fence_gce"]
+    "agent", ["fence_ipmilan", "fence_idrac", "fence_redfish", "fence_apc", "fence_brocade", "fence_gce"]
 )
 async def test_a_server_that_has_lost_its_power_is_off(tmp_path, agent):
     """The most common case of all: nobody has to cut anything, or to confirm it."""

@@ -1,0 +1,54 @@
+"""Runs fence agents and sg_persist through the agent server, because the executor itself lacks their rights."""
+
+import itertools
+from dataclasses import replace
+from pathlib import Path
+
+from hamail.executor.fencing.agent_calls import ENVIRONMENT, FenceAgentResult
+from hamail.executor.runner.job_runner import Job, JobRunner, list_pids
+from hamail.executor.runner.process_sets import ProcessSet, ProcessSets
+from hamail.system.sg_persist_calls import SG_PERSIST
+
+METADATA_BYTES_MAX = 512 << 10
+
+
+class FenceJobs:
+    def __init__(self, processes: JobRunner, sets: ProcessSets, name: str) -> None:
+        self._processes = processes
+        self._sets = sets
+        self._names = (f"{name}.{number}" for number in itertools.count(1))
+        self._stuck: dict[str, ProcessSet] = {}  # For each disk, a command that could not be killed.
+
+    async def run_agent(self, path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
+        return await self._run(replace(self._job(path, timeout_ms), stdin=stdin))
+
+    async def run_sg_persist(self, arguments: tuple[str, ...], timeout_ms: int) -> FenceAgentResult:
+        """The last argument names the disk. A dead disk gets no further command, so that they do not pile up."""
+        disk = arguments[-1]
+        if not SG_PERSIST.exists():
+            return FenceAgentResult(exit_code=None, why="the package sg3-utils is missing", stdout="", stderr="")
+        if earlier := self._stuck.get(disk):
+            if list_pids(earlier):
+                return FenceAgentResult(exit_code=None, why="an earlier command still hangs", stdout="", stderr="")
+            self._stuck.pop(disk).remove()
+        job = replace(self._job(SG_PERSIST, timeout_ms), arguments=arguments)
+        ended = await self._run(job)
+        if ended.exit_code is None:
+            self._stuck[disk] = job.processes
+        return ended
+
+    def _job(self, path: Path, timeout_ms: int) -> Job:
+        return Job(
+            path=path,
+            arguments=(),
+            environment=ENVIRONMENT,
+            processes=self._sets.get(next(self._names)),
+            timeout_ms=max(1, timeout_ms),
+            stdout_bytes_max=METADATA_BYTES_MAX,
+            grace_ms=100,
+        )
+
+    async def _run(self, job: Job) -> FenceAgentResult:
+        ended = await self._processes.run(job)
+        job.processes.remove()
+        return FenceAgentResult(exit_code=ended.exit_code, why=ended.why, stdout=ended.stdout, stderr=ended.stderr)

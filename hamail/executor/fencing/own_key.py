@@ -1,0 +1,253 @@
+"""Keeps this node's key on the shared SCSI disks, and notices when another node has removed it (ADR 66).
+
+A fenced node may still hold unwritten data, so it must not register again before it has booted. Its key is missing
+after a fence, but also after the storage has forgotten all keys. Only the reservation shows which of the two happened.
+So no node reserves a disk before the other nodes have their keys on it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.disk_keys import Reservations
+from hamail.core.model.fence_kinds import agent_basename
+from hamail.executor.allowlist import Policy
+from hamail.executor.fencing import disk_layout
+from hamail.executor.fencing.agent_calls import (
+    DeviceSettings,
+    FenceAgentCaller,
+    FenceError,
+    TimeBudget,
+    describe_result,
+)
+from hamail.executor.fencing.sg_persist import DiskError, DiskState, SgPersist
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.sg_persist_calls import CONFLICT, ILLEGAL_REQUEST
+
+STEP_TIMEOUT_MS = 15_000
+AGENT_TIMEOUT_MS = 60_000
+
+log = logging.getLogger("hamail.executor.fences")
+
+
+class KeyRecord(Struct):
+    """What the next executor of this boot must know."""
+
+    keys: dict[str, str] = {}  # The key that this node has registered on each disk.
+    removed_from: str = ""  # A disk from which another node has removed that key.
+    locked_out: set[str] = set()  # The keys that this node has removed, until they are registered again.
+
+
+@dataclass(frozen=True, kw_only=True)
+class KeyHost:
+    """The executor as `OwnKey` sees it. `is_up` returns whether a group runs here under a lease."""
+
+    node: str
+    policy: Policy
+    record_file: Path
+    is_up: Callable[[str], bool]
+    is_in_maintenance: Callable[[], bool]
+    reset: Callable[[str], None]
+
+
+class OwnKey:
+    def __init__(self, host: KeyHost, scsi: SgPersist, agents: FenceAgentCaller) -> None:
+        self._host = host
+        self._scsi = scsi
+        self._agents = agents
+        self._reviewing = asyncio.Lock()
+        self._is_resetting = False
+        self.record = _load(host.record_file)
+        self.plan: Reservations | None = None  # This is None until hamaild has sent it.
+        self.groups: tuple[GroupSpec, ...] = ()  # The groups that may run on this node.
+        self.problems: dict[str, str] = {}  # The error of each disk that has failed its last review.
+
+    @property
+    def key(self) -> str:
+        return self.plan.keys.get(self._host.node, "") if self.plan else ""
+
+    def why_unregistered(self) -> str:
+        """Return why this node lacks a key that it needs, or "". A disk that has failed later does not count."""
+        if self.record.removed_from:
+            return f"another node has removed its key from {self.record.removed_from}, so it must be rebooted"
+        for disk in self.plan.disks if self.plan else ():
+            if disk not in self.record.keys:
+                return f"it has no key on {disk} yet: {self.problems.get(disk, 'it is registering')}"
+        return ""
+
+    def note_locked_out(self, key: str) -> None:
+        self.record.locked_out.add(key)
+        self._save()
+
+    async def review(self, *, renew: bool = False) -> None:
+        """Bring the disks in line with the plan. With `renew`, also test the registration of each path."""
+        async with self._reviewing:
+            plan = self.plan
+            if plan is not None and not plan.problem and not self.record.removed_from:
+                found = await asyncio.gather(*(self._review_disk(plan, disk, renew=renew) for disk in plan.disks))
+                self.problems = {disk: why for disk, why in zip(plan.disks, found, strict=True) if why}
+                for disk in self.record.keys.keys() - plan.disks.keys():
+                    await self._give_up(plan, disk)
+            if self.record.removed_from and not self._is_resetting:
+                self._is_resetting = True
+                self._host.reset(f"another node has removed this node's key from {self.record.removed_from}")
+
+    async def _review_disk(self, plan: Reservations, disk: str, *, renew: bool) -> str:
+        try:
+            await self._keep_key(plan, disk, renew=renew)
+        except (FenceError, OSError) as error:
+            if self.problems.get(disk) != str(error):
+                log.warning("%s", error)
+            return str(error)
+        return ""
+
+    async def _keep_key(self, plan: Reservations, disk: str, *, renew: bool) -> None:
+        key = plan.keys[self._host.node]
+        locked_out = set(self.record.locked_out)  # A fence may add a key that the disk still had when it was read.
+        state = await self._read(disk)
+        known = self.record.keys.get(disk, "")
+        # A key that is on the disk at boot may belong to a connection of the last boot.
+        if not known and key in state.keys and self._mounted(disk):
+            self._remember(disk, key)
+            known = key
+        if known not in state.keys and not (known and key in state.keys):
+            self._require_not_locked_out(plan, disk, state)
+            state = await self._register(plan, disk, state)
+        elif renew or known != key:
+            await self._renew(disk, known, key)
+            state = await self._read(disk)
+        if returned := locked_out & state.keys:
+            self.record.locked_out -= returned
+            self._save()
+        if not state.reservation and self._may_reserve(plan, disk, state):
+            await self._scsi.reserve(disk, key, TimeBudget(STEP_TIMEOUT_MS))
+            log.info("reserved %s for the nodes that have a key", disk)
+
+    def _require_not_locked_out(self, plan: Reservations, disk: str, state: DiskState) -> None:
+        """Raise DiskError unless this node, which has no key on the disk, may register."""
+        was_registered = disk in self.record.keys
+        # A fence leaves only the keys of other nodes. An unknown key may be this node's own, which someone has changed.
+        if was_registered and state.admits_only_keys and state.keys <= set(plan.keys.values()):
+            self.record.removed_from = disk
+            self._save()
+        mounted = self._mounted(disk)
+        if state.reservation:
+            is_locked_out = was_registered or bool(mounted)
+        else:
+            is_locked_out = not all(map(self._host.is_up, mounted))
+        if is_locked_out:
+            raise DiskError(f"the key of {self._host.node} is missing on {disk}, so reboot {self._host.node}")
+
+    async def _register(self, plan: Reservations, disk: str, state: DiskState) -> DiskState:
+        key = plan.keys[self._host.node]
+        errors = []
+        # The agent also reserves a disk that has no reservation, which would lock out a node that lacks its key.
+        if state.reservation and (why := await self._run_agent_on(plan, disk)):
+            errors.append(why)
+        # The agents skip a disk that has the key already, even if the key belongs to an earlier connection.
+        for path in disk_layout.paths_to(disk):
+            try:
+                await self._scsi.register(path, key, TimeBudget(STEP_TIMEOUT_MS))
+            except DiskError as error:
+                errors.append(error.reason)
+        state = await self._read(disk)
+        if key not in state.keys:
+            raise DiskError("; ".join(errors) or f"{disk} has not kept the key of {self._host.node}")
+        self._remember(disk, key)
+        log.info("registered the key %s on %s", key, disk)
+        for why in errors:
+            log.warning("%s", why)
+        return state
+
+    async def _run_agent_on(self, plan: Reservations, disk: str) -> str:
+        """Register through the disk's fence agent. Return why that has failed, or ""."""
+        node = self._host.node
+        key = plan.keys[node]
+        named = plan.disks[disk]
+        parameters = named.parameters | {"devices": disk, "key": key}
+        if agent_basename(named.agent) == "fence_scsi":
+            parameters["aptpl"] = "1"
+        if refused := self._host.policy.refuse_fence(named.agent, parameters, {node: key}, {}):
+            return refused
+        device = DeviceSettings(name=named.device, agent=named.agent, parameters=parameters, secrets={})
+        try:
+            ended = await self._agents.call("on", device, node, key, TimeBudget(AGENT_TIMEOUT_MS))
+        except FenceError as error:
+            return error.reason
+        return "" if ended.exit_code == 0 else f"on {describe_result(device, ended)}"
+
+    async def _renew(self, disk: str, old_key: str, key: str) -> None:
+        """This also switches APTPL on again, which any registration without it has switched off for all nodes."""
+        problems = [await self._renew_path(path, old_key, key) for path in disk_layout.paths_to(disk)]
+        if why := next(filter(None, problems), ""):
+            raise DiskError(why)
+        if old_key != key and old_key not in (await self._read(disk)).keys:
+            self._remember(disk, key)
+
+    async def _renew_path(self, path: str, old_key: str, key: str) -> str:
+        """Return why the path's registration is not good, or "". A path that is down is left to multipath."""
+        for registered in dict.fromkeys((old_key, key)):
+            try:
+                await self._scsi.renew(path, registered, key, TimeBudget(STEP_TIMEOUT_MS))
+            except DiskError as error:
+                if error.code == ILLEGAL_REQUEST:
+                    return f"{path} would forget its keys when the storage restarts, because it lacks APTPL"
+                if error.code == CONFLICT:
+                    continue
+            return ""
+        return f"{self._host.node} cannot write through {path}, which has no key, so reboot {self._host.node}"
+
+    def _may_reserve(self, plan: Reservations, disk: str, state: DiskState) -> bool:
+        """Only the node that uses the disk goes ahead without a node, and only if it has fenced that node itself."""
+        missing = {plan.keys[node] for node in plan.disks[disk].nodes} - state.keys
+        if self._host.is_in_maintenance():
+            return False
+        return not missing or (missing <= self.record.locked_out and bool(self._mounted(disk)))
+
+    async def _give_up(self, plan: Reservations, disk: str) -> None:
+        """Free a disk that no section names any more. Otherwise it could refuse the writes of the next boot."""
+        names = disk_layout.base_devices(disk)
+        is_renamed = any(names & disk_layout.base_devices(other) for other in plan.disks)
+        is_left_to_others = bool(plan.keys) and self._host.node not in plan.keys
+        if names and not is_renamed and not is_left_to_others:
+            try:
+                await self._scsi.clear(disk, self.record.keys[disk], TimeBudget(STEP_TIMEOUT_MS))
+            except DiskError as error:
+                if error.code != CONFLICT:  # After a conflict, another node has freed the disk already.
+                    log.warning("%s", error)
+                    return
+        del self.record.keys[disk]
+        self._save()
+
+    async def _read(self, disk: str) -> DiskState:
+        return await self._scsi.read(disk, TimeBudget(STEP_TIMEOUT_MS))
+
+    def _mounted(self, disk: str) -> set[str]:
+        return disk_layout.groups_mounted_from(disk, self.groups)
+
+    def _remember(self, disk: str, key: str) -> None:
+        self.record.keys[disk] = key
+        self._save()
+
+    def _save(self) -> None:
+        try:
+            write_atomically(RealDisk(), self._host.record_file, msgspec.json.encode(self.record), durable=False)
+        except OSError as error:
+            log.critical("%s cannot be written: %s", self._host.record_file, error)
+
+
+def _load(file: Path) -> KeyRecord:
+    """Without the record, a node still does not register on a reserved disk that it has mounted."""
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=KeyRecord)
+    except FileNotFoundError:
+        return KeyRecord()
+    except (OSError, msgspec.DecodeError) as error:
+        log.critical("%s cannot be read: %s", file, error)
+        return KeyRecord()
