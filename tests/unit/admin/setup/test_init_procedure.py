@@ -191,6 +191,19 @@ def test_other_answers_do_not_continue_an_init(scene):
     assert_refused(scene)
 
 
+def test_a_continued_init_keeps_its_detection(scene, monkeypatch):
+    assumed = []
+    monkeypatch.setattr("hamail.system.patience.assume_factor", assumed.append)
+    scene.given = {"detection": 30_000}
+    scene.dialogue.answers = replace(scene.dialogue.answers, detection_ms=30_000)
+    scene.run_until(SWITCH)
+    scene.given = {"detection": 10_000}
+    assert_refused(scene)
+    scene.given = {"detection": None}
+    assert 'detection = "30s"' in scene.run().document.configuration
+    assert assumed == [6, 6]
+
+
 def test_init_does_not_continue_a_join(scene):
     scene.run_until(SWITCH)
     change_record(scene, first=False)
