@@ -182,7 +182,8 @@ def outage_verdict(
         since_ms=min(each.since_ms for each in outages),
         back=back is not None,
     )
-    if back:
+    # A restart or an upgrade during the outage may be its real cause, and gets the usual time to end.
+    if back and access.disturbed_ms <= max(began_ms, state.group(group).since_ms):
         return OutageVerdict(why, target, is_confirmed=True)
     due_ms = max(first.since_ms, access.disturbed_ms) + stretched_ms(MOVE_AFTER_MS, state.spec.detection_ms)
     return OutageVerdict(why, target, due_ms, is_confirmed(access, due_ms, facts.at_ms, state.spec.detection_ms))

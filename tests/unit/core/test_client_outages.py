@@ -194,6 +194,19 @@ def test_a_switchover_goes_back_even_for_a_cause_that_is_usually_shared_but_only
     assert stays(back, facts(MILTER)) == "clients.followed"
 
 
+def test_the_move_back_waits_for_an_upgrade_but_not_for_the_start_that_the_switchover_itself_has_caused():
+    state, now_ms = moved(active(), BEGAN + 1000), BEGAN + LASTING_MS
+    state = replace(state, moves=(*state.moves[:-1], replace(state.moves[-1], started_at_ms=BEGAN - 1000)))
+
+    def verdict(disturbed_ms):
+        known = facts(MILTER, owner="n2", disturbed_ms=disturbed_ms)
+        return outage_verdict(state, known, "mail", client_view(state, known, "mail").outages)
+
+    started, upgrading = verdict(BEGAN + 500), verdict(now_ms)
+    assert (started.target, started.due_ms, started.is_confirmed) == ("n1", 0, True)
+    assert (upgrading.target, upgrading.due_ms, upgrading.is_confirmed) == ("n1", now_ms + MOVE_AFTER_MS, False)
+
+
 def test_a_switchover_stays_if_clients_were_not_served_before_it():
     state = moved(noted(active(), BEGAN - 2, reason("clients.outage", since_ms=BEGAN - 9)), BEGAN - 1)
     assert stays(state, facts(MILTER, owner="n2")) == "clients.followed"
