@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from hamail.ocf.codes import LONG_ACTIONS, SHORTAGE, Code, Failure
+from hamail.ocf.codes import LONG_ACTIONS, OWN_ACTION, SHORTAGE, Code, Failure
 from hamail.ocf.parameters import DIGITS_MAX, PREFIX, Parameter, Value, parse
 from hamail.system.patience import ExactLimit, within_action
 from hamail.system.processes import Process, printable
@@ -64,6 +64,8 @@ def _parameter_xml(parameter: Parameter) -> list[str]:
 
 
 def _action_xml(name: str, action: "Action") -> str:
+    if action.is_for_hamail_only:
+        return f"<?{OWN_ACTION} {name} {action.timeout_s}s?>"
     depth = "" if action.depth is None else f' depth="{action.depth}"'
     interval = "" if action.interval_s is None else f' interval="{action.interval_s}s"'
     return f'<action name={quoteattr(name)}{depth} timeout="{action.timeout_s}s"{interval}/>'
@@ -205,6 +207,9 @@ class Action:
     timeout_s: int
     interval_s: int | None = None
     depth: int | None = None
+    # The DTD of ocf-tester allows only the standard's actions. So such an action is listed as a processing
+    # instruction, which other cluster managers and their tools ignore.
+    is_for_hamail_only: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,6 +36,7 @@ class Outage(StrEnum):
 
 
 LONG_ACTIONS = frozenset({"start", "promote", "seed"})  # These actions may run for as long as they report progress.
+OWN_ACTION = "hamail-action"  # The processing instruction in the meta-data that lists an action for hamail only.
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 # The errno values that mean that the node has run out of something, such as space, memory or descriptors.
 SHORTAGE = NO_ROOM | {errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS}

@@ -60,7 +60,7 @@ def actions(by_own_command: Callable[[Call], bool] = lambda _call: False) -> dic
         has_failed = any(run.has_failed_since(since_s) for run in runs.values())
         return Code.SUCCESS if not has_failed and by_own_command(call) else Code.GENERIC
 
-    return {CHECK_STOP: Action(run=check_stop, timeout_s=10)}
+    return {CHECK_STOP: Action(run=check_stop, timeout_s=10, is_for_hamail_only=True)}
 
 
 def running_since_s(call: Call) -> float:

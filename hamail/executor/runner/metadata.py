@@ -4,6 +4,7 @@ import re
 from dataclasses import dataclass, field
 from xml.parsers import expat
 
+from hamail.ocf.codes import OWN_ACTION
 from hamail.system.errors import HamailError
 
 METADATA_BYTES_MAX = 512 << 10
@@ -57,6 +58,7 @@ def parse(text: str) -> Metadata:
     parser.SetParamEntityParsing(expat.XML_PARAM_ENTITY_PARSING_NEVER)
     parser.EntityDeclHandler = _refuse_entity
     parser.StartElementHandler = lambda tag, attributes: _handle_element(found, tag, attributes)
+    parser.ProcessingInstructionHandler = lambda target, text: _handle_instruction(found, target, text)
     try:
         parser.Parse(text.strip(), True)
     except expat.ExpatError as error:
@@ -80,6 +82,12 @@ def parse_duration_ms(text: str) -> int | None:
 
 def _refuse_entity(*_declaration: object) -> None:
     raise BadMetadata("meta-data declares XML entities, which are not expanded here")
+
+
+def _handle_instruction(found: _ParserState, target: str, text: str) -> None:
+    if target == OWN_ACTION:
+        name, _, timeout = text.partition(" ")
+        _handle_element(found, "action", {"name": name, "timeout": timeout})
 
 
 def _handle_element(found: _ParserState, tag: str, attributes: dict[str, str]) -> None:

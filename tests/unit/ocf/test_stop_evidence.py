@@ -6,11 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from hamail.executor.runner import metadata
 from hamail.ocf import commands, saved_state, slow_start, stop_evidence, systemd_units, unresponsive
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.services.postfix import stop_command
 from hamail.system.processes import find
+from tests.unit.services import support
 
 SINCE_S = 100
 STARTED = ("start", 101)
@@ -112,3 +114,9 @@ def test_only_a_start_that_works_on_a_slow_machine_gets_more_time(monkeypatch, i
     else:
         with pytest.raises(Failure):
             slow_start.start_patiently(call("start", progress=1), "a.service", start)
+
+
+def test_the_executor_finds_the_action_although_other_cluster_managers_are_not_offered_it():
+    text = support.call(support.load("systemd"), "meta-data").out
+    assert metadata.parse(text).timeouts_ms[stop_evidence.CHECK_STOP] == 10_000
+    assert f'<action name="{stop_evidence.CHECK_STOP}"' not in text
