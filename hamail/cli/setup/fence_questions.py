@@ -197,7 +197,9 @@ def _parse_installed_agent(text: str) -> str:
     if agent in here:
         return agent
     near = difflib.get_close_matches(agent, here, n=3)
-    hint = f"Perhaps: {', '.join(near)}" if near else "Debian has them in the package fence-agents"
+    hint = "Install Debian's agents with: apt install fence-agents ipmitool"
+    if near:
+        hint = f"Perhaps: {', '.join(near)}. {hint}"
     raise SetupError(f"there is no {agent} in {AGENT_FOLDER}", hint)
 
 

@@ -36,6 +36,7 @@ RULES = (
 RULES_FOR_NEW = (
     fencing.check_off_reports_are_reliable,
     fencing.check_disk_keys,
+    fencing.check_privilege,
     fencing.check_loss_limits,
     groups.check_drbd_devices,
     groups.check_jobs,

@@ -19,6 +19,7 @@ from hamail.core.model.fence_kinds import (
     HYPERVISOR_AGENTS,
     agent_basename,
     finds_vm_on_any_host,
+    may_only_read,
     switches_power,
     unsafe_parameter,
     why_agent_does_not_fence,
@@ -157,6 +158,13 @@ def check_off_reports_are_reliable(spec: ClusterSpec, problems: ProblemCollector
 def check_disk_keys(spec: ClusterSpec, problems: ProblemCollector) -> None:
     for path, why in disk_keys.problems(spec):
         problems.add(path, why)
+
+
+def check_privilege(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    for name, device in sorted(spec.fencing.items()):
+        if may_only_read(device.parameters):
+            path = ("fencing", name, "parameters", "privlvl")
+            problems.add(path, 'may not switch the power, so every fence would fail: use "operator", or leave it out')
 
 
 USE_COPIES = 'all data of this group is in synchronous copies, so choose requires = "copies", which needs no fence'

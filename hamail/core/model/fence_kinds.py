@@ -188,6 +188,11 @@ _UNSAFE_PARAMETERS = (
 )
 
 
+def may_only_read(parameters: Mapping[str, str]) -> bool:
+    """True if an IPMI agent would ask for a privilege with which it can read the power state, but not change it."""
+    return parameters.get("privlvl", "").lower() in ("callback", "user")
+
+
 def unsafe_parameter(agent: str, parameter: str) -> str:
     """Return why this parameter makes the agent's "off" worthless as proof, or "" if it is harmless."""
     key = parameter.replace("-", "_")

@@ -6,7 +6,10 @@ It prints {"why": why the device would not work, "off": {node: [plugs that are o
 
 import asyncio
 import json
+import os
+import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from hamail.core.model.disk_keys import disks_of
@@ -26,11 +29,13 @@ async def run(path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
         env=ENVIRONMENT,
+        process_group=0,
     )
     try:
         out, err = await asyncio.wait_for(process.communicate(stdin), timeout_ms / 1000)
     except TimeoutError:
-        process.kill()
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)  # This also ends the programs that the agent has started.
         await process.wait()
         return FenceAgentResult(exit_code=None, why=f"timed out after {timeout_ms / 1000:g} s", stdout="", stderr="")
     return FenceAgentResult(

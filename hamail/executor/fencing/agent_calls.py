@@ -1,19 +1,22 @@
 """Calls fence agents by their standard protocol: one action, with parameters as key=value lines on standard input.
 
 An agent that finds no `action=` in its input runs its default action, which is usually a reboot. So the action is
-always the first line. Passwords also go to standard input, and never into arguments, the environment or a log.
+always the first line. Passwords also go to standard input, and hamail never puts them into arguments, the environment
+or a log. Some agents do pass them on as arguments, which `hamailctl doctor` warns of.
 """
 
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from xml.parsers import expat
 
 from hamail.core.model.fence_kinds import unsafe_parameter
+from hamail.executor.fencing import agent_errors, agent_parameters
 from hamail.system.errors import HamailError
 from hamail.system.text.files import describe_secret_paste_error
+from hamail.system.text.names import looks_secret
 
 # The exit codes of the action `status`.
 ON = 0
@@ -21,7 +24,6 @@ FAILED = 1
 OFF = 2
 METADATA_TIMEOUT_MS = 15_000
 METADATA_CHARS_MAX = 512 << 10
-REASON_CHARS_MAX = 300
 AGENT_DIRS = (Path("/usr/sbin"), Path("/sbin"))
 CACHED_AGENTS_MAX = 64
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "HOME": "/root"}
@@ -35,17 +37,6 @@ _OTHER_NODENAME = frozenset({"fence_pve"})
 _PACEMAKER_PREFIX = (
     "pcmk_"  # Parameters with this prefix are meant for Pacemaker itself, and are not passed to an agent.
 )
-_EXIT_NAMES = {
-    1: "failed",
-    3: "login denied",
-    4: "connection lost",
-    5: "timed out at the device",
-    6: "still waiting for power on",
-    7: "still waiting for power off",
-    8: "no status from the device",
-    10: "no password",
-    11: "not enough privileges",
-}
 
 
 class FenceError(HamailError):
@@ -63,6 +54,7 @@ class FenceAgentResult:
     why: str
     stdout: str
     stderr: str
+    action: str = ""
 
 
 ProgramRunner = Callable[[Path, bytes, int], Awaitable[FenceAgentResult]]
@@ -81,14 +73,21 @@ class DeviceSettings:
 
 @dataclass(frozen=True, kw_only=True)
 class FenceMetadata:
-    parameters: frozenset[str]
+    defaults: Mapping[str, str]  # The default of each parameter, or "" if it has none.
+    flags: frozenset[str]  # The parameters that are either true or false.
     actions: frozenset[str]
+
+    @property
+    def parameters(self) -> frozenset[str]:
+        return frozenset(self.defaults)
 
     def parameter_problem(self, device: DeviceSettings) -> str:
         """Return why the agent cannot be called with the device's parameters, or "" if it can."""
         given = [name for name in (*device.parameters, *device.secrets) if not name.startswith(_PACEMAKER_PREFIX)]
         unknown = sorted(name for name in given if name not in self.parameters | _COMMON_PARAMETERS)
-        return f"{device.agent} has no parameter {', '.join(unknown)}" if unknown else ""
+        if not unknown:
+            return ""
+        return f"{device.agent} has no parameter {', '.join(unknown)} (`man {device.agent}` lists its parameters)"
 
     @property
     def host_argument(self) -> str:
@@ -108,7 +107,8 @@ def locate(agent: str) -> Path:
     for folder in AGENT_DIRS:
         if (folder / agent).exists():
             return folder / agent
-    raise FenceError(f"there is no {agent} in {' or '.join(map(str, AGENT_DIRS))}: install its package")
+    folders = " or ".join(map(str, AGENT_DIRS))
+    raise FenceError(f"there is no {agent} in {folders}: install it, usually with apt install fence-agents")
 
 
 def build_input(action: str, device: DeviceSettings, target: str, host_argument: str, plug: str) -> bytes:
@@ -140,6 +140,7 @@ class FenceAgentCaller:
     def __init__(self, run: ProgramRunner) -> None:
         self._run = run
         self._cache: dict[tuple[str, int, int], FenceMetadata] = {}
+        self._answering: set[str] = set()  # The devices whose last `status` has succeeded.
 
     async def call(
         self, action: str, device: DeviceSettings, target: str, plug: str, budget: "TimeBudget"
@@ -152,10 +153,29 @@ class FenceAgentCaller:
             raise FenceError(str(error)) from error
         if refused := metadata.parameter_problem(device):
             raise FenceError(refused)
-        request = build_input(action, device, target, metadata.host_argument, plug)
-        if budget.left_ms() <= 0:
-            raise FenceError(f"no time was left of {budget.timeout_ms} ms")
-        return await self._run(path, request, budget.left_ms())
+        given = agent_parameters.as_meant(device.parameters, metadata.defaults, metadata.flags)
+        patient = agent_parameters.power_timeout(device.agent, action, metadata.defaults, budget.left_ms())
+        verbose = agent_parameters.ipmitool_errors({*given, *device.secrets}, metadata.defaults)
+
+        async def run(added: Mapping[str, str]) -> FenceAgentResult:
+            adapted = replace(device, parameters={**added, **given})
+            request = build_input(action, adapted, target, metadata.host_argument, plug)
+            if budget.left_ms() <= 0:
+                raise FenceError(f"no time was left of {budget.timeout_ms} ms")
+            return replace(await self._run(path, request, budget.left_ms()), action=action)
+
+        if action != "status" or not verbose:
+            return await run(patient | verbose)
+        # The verbose output also goes to the system log, so a device that works is checked without it.
+        was_answering = device.name in self._answering
+        ended = await run({} if was_answering else verbose)
+        if was_answering and agent_errors.UNEXPLAINED_STATUS in ended.stderr and budget.left_ms() > 0:
+            ended = await run(verbose)
+        if ended.exit_code in (ON, OFF):
+            self._answering.add(device.name)
+        else:
+            self._answering.discard(device.name)
+        return ended
 
     async def metadata(self, device: DeviceSettings) -> FenceMetadata:
         """Return the agent's meta-data. Raises FenceError, or OSError if the agent's file has disappeared."""
@@ -177,11 +197,21 @@ def parse_metadata(agent: str, text: str) -> FenceMetadata:
     """Parse a fence agent's meta-data, ignoring unknown elements and refusing XML entities. Raises FenceError."""
     if len(text) > METADATA_CHARS_MAX:
         raise FenceError(f"{agent} prints meta-data of more than {METADATA_CHARS_MAX} characters")
-    names: dict[str, set[str]] = {"parameter": set(), "action": set()}
+    defaults: dict[str, str] = {}
+    flags: set[str] = set()
+    actions: set[str] = set()
 
     def element(tag: str, attributes: dict[str, str]) -> None:
-        if tag in names:
-            names[tag].add(attributes.get("name", ""))
+        if tag == "action":
+            actions.add(attributes.get("name", ""))
+        elif tag == "parameter":
+            name = attributes.get("name", "")
+            defaults[name] = defaults.pop(name, "")  # A name that is listed twice must also come last.
+        elif tag == "content" and defaults:
+            name = next(reversed(defaults))
+            defaults[name] = attributes.get("default", "")
+            if attributes.get("type") == "boolean":
+                flags.add(name)
 
     def entity(*_declaration: object) -> None:
         raise FenceError(f"{agent} declares XML entities in its meta-data, which are not expanded here")
@@ -193,26 +223,22 @@ def parse_metadata(agent: str, text: str) -> FenceMetadata:
         parser.Parse(text.strip(), True)
     except expat.ExpatError as error:
         raise FenceError(f"{agent} prints meta-data that is not XML: {error}") from error
-    return FenceMetadata(parameters=frozenset(names["parameter"]), actions=frozenset(names["action"]))
+    return FenceMetadata(defaults=defaults, flags=frozenset(flags), actions=frozenset(actions))
 
 
 def describe_result(device: DeviceSettings, ended: FenceAgentResult) -> str:
-    """Describe how the agent ended, with the last line of its error output. Secrets are masked."""
-    if ended.exit_code is None:
-        how = f"of {device.agent} {ended.why}"
-    else:
-        how = f"of {device.agent} ended with {ended.exit_code} ({_EXIT_NAMES.get(ended.exit_code, 'unknown code')})"
-    lines = [line.strip() for line in ended.stderr.splitlines() if line.strip()]
+    """Describe how the agent failed, with its reason and a next step. Secrets are masked."""
+    interruption = ended.why if ended.exit_code is None else ""
+    description = f"of {device.agent} {interruption or f'ended with {ended.exit_code}'}"
     for key, secret in device.secrets.items():
         if ended.exit_code and (doubt := describe_secret_paste_error(secret)):
-            how += f" (the secret file for {key} has {doubt})"
-    if not lines:
-        return how
-    last_line = lines[-1]
-    for secret in device.secrets.values():
-        last_line = last_line.replace(secret.strip(), "***") if secret.strip() else last_line
-    last_line = "".join(c if c.isprintable() else "?" for c in last_line)
-    return f"{how}: {last_line[:REASON_CHARS_MAX]}"
+            description += f" (the secret file for {key} has {doubt})"
+    secrets = [*device.secrets.values(), *(value for key, value in device.parameters.items() if looks_secret(key))]
+    lines = agent_errors.reason_lines(ended.stderr)
+    if lines:
+        description += f": {agent_errors.printable_reason(lines, secrets)}"
+    step = agent_errors.next_step(ended.action, lines, interruption)
+    return f"{description}. {step}" if step else description
 
 
 class TimeBudget:

@@ -301,17 +301,23 @@ class FenceRequests:
             return  # This device is already being checked, and the running check's result also answers this request.
         self._checking.add(request.device)
         try:
-            found = await self._check_device(request)
+            found, took_ms = await self._check_device(request)
         except Untrusted as error:
             found = DeviceCheck(why=str(error))
+            took_ms = 0
         finally:
             self._checking.discard(request.device)
         self._send_notice(
-            a.FenceChecked(device=request.device, ok=not found.why, detail=found.why, off=dict(found.off))
+            a.FenceChecked(
+                device=request.device, ok=not found.why, detail=found.why, off=dict(found.off), took_ms=took_ms
+            )
         )
 
-    async def _check_device(self, request: a.CheckFence) -> DeviceCheck:
-        """Check a device, and repeat the check if a fence interrupts it. Raises Untrusted."""
+    async def _check_device(self, request: a.CheckFence) -> tuple[DeviceCheck, int]:
+        """Check a device, and repeat the check if a fence interrupts it. Raises Untrusted.
+
+        Return the result, and how many milliseconds the check that was completed took.
+        """
         plugs = _plugs_by_target(request)
         device = self._device(request, plugs)
         checker = self._disks if self._disks and uses_reservations(device.agent) else self._agents
@@ -319,13 +325,14 @@ class FenceRequests:
         while found is None:
             if self._fencing.get(request.device):
                 await self._idle[request.device].wait()
+            began = time.monotonic()
             asking = checker.check(device, plugs, request.timeout_ms)
             check = self._supervisor.report_on_failure(f"check of {request.device}", asking)
             self._checks[request.device] = check
             await asyncio.wait((check,))
             del self._checks[request.device]
             found = None if check.cancelled() else check.result()
-        return found
+        return found, round((time.monotonic() - began) * 1000)
 
     def _power_feeds_of_target(self, request: a.RunFence | a.SwitchPowerForDrill | a.SwitchOn) -> tuple[PowerFeed, ...]:
         """Return the fenced node's plugs, grouped by device. Raises Untrusted for a forbidden or unsafe device."""

@@ -508,7 +508,7 @@ KINDS: dict[str, AlertKind] = {
         meaning="a device that fences it did not work when it was last tested",
         impact="a fence of {nodes} might fail",
         plan="hamail tests {devices} again within a minute",
-        step="check the address and the password of {devices}, then run hamailctl doctor --only fence",
+        step="fix the error of {devices}, then run hamailctl doctor --only fence",
     ),
     "watchdog-not-armed": AlertKind(
         severity=Severity.WARNING,

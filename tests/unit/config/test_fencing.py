@@ -79,6 +79,10 @@ REFUSED = {
         )
         for value in ("true", "false", '"0"')
     },
+    **{
+        f"privlvl {level}": ([("verbose = false", f'privlvl = "{level}"')], "fencing.pdu.parameters.privlvl", ())
+        for level in ("user", "CALLBACK")
+    },
     "only the network is blocked": (
         [("fence_apc_snmp", "fence_azure_arm"), ("verbose = false", "network-fencing = true")],
         "fencing.pdu.parameters.network-fencing",
@@ -149,6 +153,12 @@ def test_a_device_that_versions_before_took_for_proof_does_not_keep_a_cluster_fr
     path.write_text(changed(("fence_apc_snmp", "fence_sbd")))
     assert load_cluster(path, doubts)[0].fencing["pdu"].agent == "fence_sbd"
     expect_message(doubts[0].reason)
+
+
+def test_a_stored_privilege_that_cannot_switch_still_loads(tmp_path):
+    path = tmp_path / "cluster.toml"
+    path.write_text(changed(("verbose = false", 'privlvl = "user"')))
+    assert load_cluster(path)[0].fencing["pdu"].parameters["privlvl"] == "user"
 
 
 def test_what_versions_before_accepted_does_not_keep_a_cluster_from_starting(tmp_path, expect_message):

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from unittest.mock import ANY
 
 import pytest
 from msgspec.structs import replace
@@ -133,7 +134,7 @@ async def test_a_second_check_of_a_device_is_answered_with_the_first(fences):
         await turns()
     slow.go.set()
     await turns()
-    assert slow.begun == ["check pdu"] and told == [FenceChecked(device="pdu", ok=True, detail="")]
+    assert slow.begun == ["check pdu"] and told == [FenceChecked(device="pdu", ok=True, detail="", took_ms=ANY)]
 
 
 async def test_two_checks_that_wait_for_a_fence_are_one(fences):

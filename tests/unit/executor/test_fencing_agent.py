@@ -1,5 +1,7 @@
 """Fence agents: what they are told, what their answers mean, and that nothing counts as off but a verified off."""
 
+import asyncio
+
 import pytest
 
 from hamail.core.model.executor_messages import CheckFence, FenceChecked, FenceResult, RunFence
@@ -295,6 +297,16 @@ async def test_check_through_the_executor(fence, expect_message):
         checked = await w.wait_for(FenceChecked)
         assert not checked.ok and "wrong" not in checked.detail
         expect_message(checked.detail)
+
+
+@pytest.mark.root
+async def test_a_check_reports_its_duration(fence):
+    async with world(fence) as w:
+        with w.gate("pdu", "status"):
+            assert w.ask(CheckFence, **check_request(fence, slow="yes")) == ""
+            await until((fence / "fence.log").exists)
+            await asyncio.sleep(2)  # The clock is virtual.
+        assert (await w.wait_for(FenceChecked)).took_ms >= 2000
 
 
 @pytest.mark.root

@@ -1,0 +1,97 @@
+"""Finds the reason for a failure in a fence agent's error output, and the step that is most likely to fix it.
+
+Debian's agents end with the exit code 1 whatever has gone wrong, and their last line is often only "Please use '-h'
+for usage". A reason must read the same each time that it occurs, so timestamps and memory addresses are removed.
+"""
+
+import re
+from collections.abc import Iterable
+
+REASON_CHARS_MAX = 300
+REASON_LINES_MAX = 3
+# An agent prints this whenever the program that it has run for `status` fails, whatever the cause.
+UNEXPLAINED_STATUS = "Unable to obtain correct plug status"
+
+# The beginning of a record of Python's logging, or of a traceback. The group is the record's level.
+_RECORD = re.compile(
+    r"^(?:\d{4}-\d\d-\d\d [\d:,]+ )?(DEBUG|INFO|WARNING|ERROR|CRITICAL|Traceback)(?::root:|: | \(most recent .*)",
+    re.MULTILINE,
+)
+_PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n(?:  .*\n)?", re.MULTILINE)
+# A debug record about a program that the agent has run. The group is the output of a program that has failed.
+_FAILED_PROGRAM = re.compile(r"[1-9]\d* (.*)", re.DOTALL)
+# ipmitool prints these lines even when all is well.
+_IPMITOOL_PREAMBLE = re.compile(r".*(?:Loading IANA|Using best available cipher|Discovered IPMB)[^\n]*", re.DOTALL)
+_USAGE_LINE = "Please use '-h' for usage"
+# Python's `requests` wraps the cause of a failed connection in several exceptions. The group is that cause.
+_WRAPPED_CAUSE = re.compile(r".*Max retries exceeded.*?\[(?:Errno -?\d+|SSL[^\]]*)\] ([^(\"]*?)(?: \(|['\"]?\)).*")
+_OBJECT_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
+_CHECK_LOGIN = "Check `username` and the password file"
+_CHECK_CONNECTION = "Check that the device has power, and that this node can reach its `ip` and `ipport`"
+_CHECK_SWITCHING = "If the device is slow, raise its `timeout`; otherwise check that the user may switch the power"
+_CHECK_EVERYTHING = "Check the device, and its section in cluster.toml"
+_TIMED_OUT = "timed out"
+# Pairs of a pattern and the next step. The first pattern that is found in the reason counts.
+_STEPS = (
+    (r"ipmitool not found", "Install it on both mail servers: apt install ipmitool"),
+    (r"cannot run command \S*snmp", "Install the SNMP tools on both mail servers: apt install snmp"),
+    (r"not found or not accessible|unable to run|no module named", "Install what is missing on both mail servers"),
+    (r"certificate", "Make this node trust the device's certificate, or set ssl_insecure = true to skip that check"),
+    (r"privilege|unauthorized role", 'Let the user switch the power; for an IPMI operator, set privlvl = "operator"'),
+    (r"cipher suite|invalid \w+ algorithm", "Set `cipher` to a suite that the board accepts, usually 3 or 17"),
+    (r"ipmi v1\.5", "Set lanplus = true, and check `ip`, `username` and the password file"),
+    (r"rakp|keyerror: 'members'|authentication fail|unknown user|denied|unauthorized", _CHECK_LOGIN),
+    (r"unable to get powerstate", "Check `systems_uri`, and then `username` and the password file"),
+    (r"connect/login", "Check `ip`, `username` and the password file"),
+    (r"plug status|plug is not|can.?t find port", "Check the plugs in `targets`, and then the user and the password"),
+    (r"you have to|must be supplied|parse error", "Correct the device's `parameters` and `secret_files`"),
+    (r"timed out waiting", _CHECK_SWITCHING),
+    (r"timeout: no response", f"{_CHECK_CONNECTION}. A wrong SNMP version or community has the same effect"),
+    (r"timed out|refused|no route|unreachable|name resolution|not known|auth capabilities", _CHECK_CONNECTION),
+)
+
+
+def reason_lines(stderr: str) -> list[str]:
+    """Return the lines of an agent's error output that explain its failure. They may contain secrets."""
+    before, *parts = _RECORD.split(_PYTHON_WARNING.sub("", stderr))
+    messages = [] if parts else [before]
+    program_error = ""
+    for level, text in zip(parts[::2], parts[1::2], strict=True):
+        if level == "Traceback":
+            messages += text.strip().splitlines()[-1:]
+        elif level not in ("DEBUG", "INFO"):
+            messages.append(text)
+        elif failed := _FAILED_PROGRAM.match(text):
+            preamble = _IPMITOOL_PREAMBLE.match(failed[1])
+            program_error = failed[1][preamble.end() if preamble else 0 :].strip()
+    # The error of a program that the agent has run is more exact than the agent's conclusion from it.
+    lines = (line.strip().removeprefix("> ") for line in (program_error or "\n".join(messages)).split("\n"))
+    return list(dict.fromkeys(line for line in lines if line and line != _USAGE_LINE))[-REASON_LINES_MAX:]
+
+
+def printable_reason(lines: Iterable[str], secrets: Iterable[str]) -> str:
+    """Return the lines as one short line without secrets."""
+    patterns = [_secret_pattern(secret) for secret in sorted(secrets, key=len, reverse=True) if secret.strip()]
+    shown = []
+    for line in lines:
+        masked = re.sub("|".join(patterns), "***", line) if patterns else line
+        cause = _WRAPPED_CAUSE.match(masked)
+        shown.append(cause[1] if cause else _OBJECT_ADDRESS.sub("", masked).rstrip("."))
+    return "".join(c if c.isprintable() else "?" for c in "; ".join(shown).replace("\t", " ")[:REASON_CHARS_MAX])
+
+
+def _secret_pattern(secret: str) -> str:
+    """Return a pattern for a secret that also matches if an agent has quoted it for a shell or for Python."""
+    return r"['\"\\]+".join(map(re.escape, re.split(r"['\"\\]+", secret.strip())))
+
+
+def next_step(action: str, lines: Iterable[str], interruption: str) -> str:
+    """Return what the administrator should do. `interruption` is why the agent did not exit, or "" if it did."""
+    reason = "\n".join(lines).lower()
+    for pattern, step in _STEPS:
+        if re.search(pattern, reason):
+            return step
+    if _TIMED_OUT in interruption:
+        return _CHECK_SWITCHING if action in ("off", "on") else _CHECK_CONNECTION
+    return "" if interruption else _CHECK_EVERYTHING
