@@ -62,6 +62,7 @@ class ReportCollector:
         self._differences = differences
         self._unchecked: set[DeviceName] = set()  # Fence devices whose check has not finished yet.
         self._fences_checked = asyncio.Event()
+        self._fence_check_ms: dict[DeviceName, int] = {}
         self._spare_tested = asyncio.Event()
         # The executor request id just before the newest self-test was requested. Results up to this id are outdated.
         self._test_from = 0
@@ -88,6 +89,7 @@ class ReportCollector:
             case SpareChecked(id=number, unfinished="") if number > self._test_from > 0:
                 self._spare_tested.set()
             case FenceChecked():
+                self._fence_check_ms[notice.device] = notice.took_ms if notice.ok else 0
                 self._unchecked.discard(notice.device)
                 if not self._unchecked:
                     self._fences_checked.set()
@@ -126,7 +128,7 @@ class ReportCollector:
         if now_s() - self._refreshed_s.get(node, -math.inf) < age_s:
             return
         with contextlib.suppress(TimeoutError, PeerUnavailable):
-            async with asyncio.timeout(TROUBLES_TIMEOUT_S):
+            async with asyncio.timeout(patience.stretched_s(TROUBLES_TIMEOUT_S)):
                 if node == engine.me:
                     await self._check_storage_and_addresses()
                 elif self._rpc.is_online(node):
@@ -177,12 +179,16 @@ class ReportCollector:
             self._differences.refreshed.set()
 
     async def _build_report(self) -> NodeReport:
+        clock = asyncio.get_running_loop().time
+        end_s = clock() + patience.CHECK_S
         peers = tuple(self._engine.members.peers)
         measuring = asyncio.gather(*(self._measure_link(peer) for peer in peers))
         gathered, links, held, _ = await asyncio.gather(
             self._inspect_and_test(), measuring, self._check_storage_and_addresses(), self._check_fences()
         )
         links = await asyncio.gather(*map(self._confirm_slow_link, peers, links))
+        if gathered.facts:  # Otherwise the executor hangs, and no result would come.
+            await self._wait_for_slow_fences(end_s - clock())
         witness = self._executor is None
         differences = await self._differences.compare()
         return NodeReport(
@@ -191,6 +197,7 @@ class ReportCollector:
             links=dict(zip(peers, links, strict=True)),
             watchdog=None if witness or not self._engine.local.connected else self._engine.local.watchdog,
             fence_ready=dict(self._engine.local.fences.ready),
+            fence_check_ms={name: took_ms for name, took_ms in self._fence_check_ms.items() if took_ms},
             spare=dict(self._engine.local.preparation.spare.results),
             unlinked=dict(self._engine.local.preparation.spare.unlinked),
             flaws=dict(self._engine.local.preparation.spare.flaws),
@@ -203,7 +210,7 @@ class ReportCollector:
 
     async def _inspect_and_test(self) -> FactsGathered:
         """If the inspection fails, the executor or the machine hangs, so the spare's test is not waited for."""
-        testing = self._tasks.report_on_failure("spare's test", self.test_spare())
+        testing = self._tasks.report_on_failure("spare's test", self.test_spare(patience.stretched_s(SPARE_TIMEOUT_S)))
         try:
             gathered = await self.gather_facts()
             await asyncio.wait([testing], timeout=None if gathered.facts else SPARE_POLL_S)
@@ -231,7 +238,7 @@ class ReportCollector:
             return FactsGathered(facts=None, problem=error.reason)
 
     async def _check_fences(self) -> None:
-        """Have the executor check the fence devices now. A device that answers too late keeps its previous result."""
+        """Have the executor check the fence devices now, and wait a short time for the results."""
         if self._executor is None:
             return
         self._unchecked = set(self._engine.local.fences.request_checks())
@@ -239,6 +246,18 @@ class ReportCollector:
             return
         self._fences_checked.clear()
         await wait_for_event(self._fences_checked, FENCE_TIMEOUT_S)
+
+    async def _wait_for_slow_fences(self, left_s: float) -> None:
+        """Wait until the remaining checks have ended, so that a device that has just died is not reported as working.
+
+        A device that has failed its last check is not waited for, and keeps that result.
+        """
+        devices = self._engine.state.spec.fencing
+        errors = self._engine.local.fences.ready
+        self._unchecked = {name for name in self._unchecked if name in devices and not errors.get(name)}
+        if self._unchecked:
+            limit_ms = max(devices[name].timeout_ms for name in self._unchecked)
+            await wait_for_event(self._fences_checked, min(limit_ms / 1000, left_s))
 
     async def test_spare(self, limit_s: float = SPARE_TIMEOUT_S) -> bool:
         """Test now whether this node could take over, and return whether the test has ended in time.

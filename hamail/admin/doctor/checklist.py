@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from hamail import registry, services
 from hamail.admin.doctor import (
     far_copies,
+    fence_agent_checks,
     fencing_checks,
     network,
     node_differences,
@@ -106,6 +107,16 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "fence-ready", fencing_checks.check_device_works,
         "whether each device answers the node that would use it, and reports the state of the plug",
         "a wrong password only shows when the fence is needed",
+    ),
+    _define_check(
+        "fence-duration", fence_agent_checks.check_fence_duration,
+        "whether a fence would end well within the device's `timeout`, estimated from the duration of its check",
+        "the device passes every check, but a fence, which sends more requests, times out",
+    ),
+    _define_check(
+        "fence-password", fence_agent_checks.check_passwords_hidden,
+        "whether /proc is mounted with `hidepid` where a fence agent passes its password as an argument",
+        "a local user reads the password, and can switch a server off",
     ),
     _define_check(
         "fence-fate", fencing_checks.check_shared_point_of_failure,

@@ -135,10 +135,8 @@ def check_device_works(f: Findings) -> CheckResults:
                 remedy = "check `devices` in cluster.toml, and on each server: journalctl -u hamail-executor"
                 yield fail(subject, f"does not work from {by}: {error}", remedy)
             else:
-                remedy = f"on {by}: check address, user and plug in cluster.toml, and the password file"
-                yield fail(
-                    subject, f"does not work from {by}: {error}", f"{remedy}; the check is repeated automatically"
-                )
+                remedy = f"fix that at the device, on {by} or in cluster.toml; the check is repeated automatically"
+                yield fail(subject, f"does not work from {by}: {error}", remedy)
 
 
 def _describe_wrong_power_state(f: Findings, device: FenceDeviceSpec, node: NodeName) -> str:
@@ -246,9 +244,8 @@ def _check_devices_for_common_failure(
     shared = _shared_network(f, devices)
     if all(device_kind(d, f.spec.nodes[node]) == BOARD for d in devices):
         text = f"only its own management board ({names}) can fence it: without power the board does not answer either"
-        yield warn(
-            node, f"{text}, and {node} cannot be confirmed as off", f"{SECOND_LEVEL_REMEDY} (a switched power strip)"
-        )
+        remedy = "add a switched power strip as [fencing.NAME] in cluster.toml, and give the boards level = 2"
+        yield warn(node, f"{text}, and {node} cannot be confirmed as off", remedy)
     elif on_hosts and len({device_address(d) for d in devices}) == 1:
         text = (
             f"only the hypervisor {device_address(devices[0])} can fence it: if that dies with {node} in it, "

@@ -42,6 +42,7 @@ from hamail.services.postfix import facts as postfix_facts
 from hamail.services.postfix import settings as postfix_settings
 from hamail.services.vip import settings as vip_settings
 from hamail.system.host import Host
+from hamail.system.mounts import Mount, mounts
 from hamail.system.programs import NotInstalled, ProgramError, is_installed, output, read_head
 
 # The next functions find out whether this machine may be suspended. Suspending is unsafe, because the machine would
@@ -250,6 +251,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
         boot_modules=seen("modules", conflicting_software.watchdog_modules_at_boot, ()),
         lacks_nft=not is_installed("nft"),
         sleeps=seen("sleep", allowed_sleep_commands, None),
+        hides_processes=hides_processes(mounts("1")),
         copies=seen("copies", lambda: replication_facts(groups), {}),
         on_drbd=seen("DRBD devices", lambda: underlying_drbd_devices(groups), {}),
         problems=tuple(problems[:LINES_MAX]),
@@ -268,6 +270,15 @@ def other_mail_servers(groups: tuple[GroupSpec, ...]) -> dict[str, ProgramFacts]
         if service in used and name not in ("postfix", "dovecot")
     )
     return {service.name: services.part(service.name, "settings").facts(groups) for service in others}
+
+
+def hides_processes(table: list[Mount]) -> bool | None:
+    """Return whether /proc hides a process's arguments from other users, or None if `table` has no /proc.
+
+    `table` must be that of process 1, because a unit's sandbox can have a /proc with other options.
+    """
+    visible = next((mount for mount in reversed(table) if mount.point == "/proc"), None)
+    return visible and any(option.startswith("hidepid=") for option in visible.super_options)
 
 
 def accounts(names: tuple[str, ...]) -> dict[str, Account]:

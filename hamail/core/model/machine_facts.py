@@ -149,6 +149,7 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
     boot_modules: tuple[str, ...] = ()  # The watchdog drivers that are configured to load at boot.
     lacks_nft: bool = False  # True if the program nft, which a drain needs, is not installed.
     sleeps: tuple[str, ...] | None = None  # The systemctl commands that would suspend the machine; None if unknown.
+    hides_processes: bool | None = None  # True if users cannot see each other's processes; None if unknown.
     copies: dict[str, CopyFacts] = {}  # Each replicated resource's set-up, by "group/resource".
     # The DRBD devices on which each resource is stored. The key is "group/resource", or STATE_FOLDER for hamail's own
     # state directory.

@@ -35,6 +35,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     watchdog: WatchdogStatus | None = None  # None if the node has no executor.
     # Each fence device's error in a fresh test; "" if the device works.
     fence_ready: dict[DeviceName, str] = {}
+    fence_check_ms: dict[DeviceName, int] = {}  # How long the last test took, for each device that passed it.
     # The result of a fresh test of whether each group could start on this node: the error, or "" if the test passed.
     spare: dict[GroupName, str] = {}
     # For each group, the mail that users would not see if this node took over, because a link to the group's storage is

@@ -16,6 +16,7 @@ from hamail.daemon import node_reports as reports_module
 from hamail.daemon import peer_rpc
 from hamail.daemon.executor_link import ExecutorRpc
 from hamail.daemon.node_reports import PEER_REQUESTS_MAX, ReportCollector
+from hamail.executor import message_encoding
 from tests.unit.daemon.world import World
 from tests.unit.reasons import because
 
@@ -94,6 +95,34 @@ async def test_the_wait_ends_when_the_executor_goes(world: World, monkeypatch) -
     world.executors["n2"].writer.close()
     await world.until(asking.done)
     assert asking.result().machine_problem and asking.result().version
+
+
+async def test_a_fence_device_that_has_just_died_is_waited_for(world: World, monkeypatch) -> None:
+    await world.until_whole()
+    teach(world, "n2", tells("n2"))
+    daemon = world.daemons["n2"]
+    await world.until(lambda: "pdu" in daemon.engine.local.fences.ready)
+    daemon.engine.local.knows_fence_kinds = True
+    daemon.engine.local.fences.ready = {"pdu": ""}
+    monkeypatch.setattr(reports_module, "FENCE_TIMEOUT_S", 0)
+    monkeypatch.setattr(daemon.engine.local.fences, "request_checks", lambda: {"pdu"})
+    waiting = asyncio.Event()
+    wait = daemon.reports._wait_for_slow_fences
+
+    async def note_and_wait(left_s: float) -> None:
+        waiting.set()
+        await wait(left_s)
+
+    monkeypatch.setattr(daemon.reports, "_wait_for_slow_fences", note_and_wait)
+    for ok, errors, durations in ((True, {"pdu": ""}, {"pdu": 11_500}), (False, {"pdu": "silence"}, {})):
+        waiting.clear()
+        asking = asyncio.create_task(daemon.reports.own_report())
+        await world.until(waiting.is_set)
+        assert not asking.done()
+        result = a.FenceChecked(device="pdu", ok=ok, detail=errors["pdu"], took_ms=11_500)
+        world.executors["n2"].writer.write(message_encoding.encode(result))
+        report = await asking
+        assert (report.fence_ready, report.fence_check_ms) == (errors, durations)
 
 
 async def test_a_link_is_not_called_slow_because_of_the_inspection(world: World, monkeypatch) -> None:

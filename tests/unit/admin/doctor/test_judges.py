@@ -7,6 +7,7 @@ import pytest
 
 from hamail.admin.doctor.checklist import CHECKS, run_checks
 from hamail.admin.doctor.network import check_reachability
+from hamail.admin.inspection.collect import hides_processes
 from hamail.core.model.client_access import ClientAccess, ClientView
 from hamail.core.model.cluster_spec import FenceDeviceSpec, RequiredProof
 from hamail.core.model.executor_messages import WatchdogStatus
@@ -22,6 +23,7 @@ from hamail.core.model.machine_facts import (
 from hamail.core.model.node_report import LinkFacts
 from hamail.core.model.resource_reports import CAUSE_STORAGE_HELD, Trouble
 from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, ServedCertificate, Verdict
+from hamail.system.mounts import parse_line
 from tests.unit.admin.doctor import backups, copies, losses
 from tests.unit.admin.doctor.support import (
     AT_MS,
@@ -141,6 +143,17 @@ def ready(**told: dict[str, str]) -> Findings:
     return msgspec.structs.replace(f, reports=reports)
 
 
+def checked_in(took_ms: int, **changed: Any) -> Findings:
+    """n2 has a device for n1, whose check has taken this long."""
+    f = fencing(d={"agent": "fence_ipmilan", "targets": {"n1": "n1"}} | changed)
+    return msgspec.structs.replace(f, reports={"n2": report("n2", fence_check_ms={"d": took_ms})})
+
+
+def with_password(agent: str, hides_processes: bool | None) -> Findings:
+    f = fencing(d={"agent": agent, "targets": {"n1": "n1"}, "secret_files": {"password": "/etc/hamail/secrets/d"}})
+    return findings(spec=f.spec, n2={"hides_processes": hides_processes})
+
+
 def group(**changed: Any) -> Findings:
     f = fencing()
     mail = msgspec.structs.replace(SPEC.groups["mail"], **changed)
@@ -256,6 +269,16 @@ TABLE = [
     ("fence-ready", ready(n1={"pdu": "", "ipmi-n2": ""}, n2={"pdu": "", "ipmi-n1": ""}), OK, ("n1",)),
     ("fence-ready", findings(status=status(pdu="not checked yet")), UNKNOWN, ()),
     ("fence-ready", findings(status=None, before_start=True), UNKNOWN, ()),
+    ("fence-duration", checked_in(1200), OK, ()),
+    ("fence-duration", checked_in(11_500), WARN, ("cipher",)),
+    ("fence-duration", checked_in(11_500, timeout_ms=300_000), WARN, ("cipher",)),
+    ("fence-duration", checked_in(11_500, parameters={"cipher": "3"}), WARN, ("138s",)),
+    ("fence-duration", checked_in(11_500, agent="fence_redfish", timeout_ms=138_000), OK, ()),
+    ("fence-duration", checked_in(8000, agent="fence_apc", targets={"n1": ("1", "3")}), WARN, ("96s",)),
+    ("fence-password", with_password("fence_ipmilan", True), OK, ("n2",)),
+    ("fence-password", with_password("fence_ipmilan", False), WARN, ("n2", "hidepid")),
+    ("fence-password", with_password("/usr/sbin/fence_apc_snmp", False), WARN, ("hidepid",)),
+    ("fence-password", with_password("fence_ipmilan", None), UNKNOWN, ()),
     ("fence-fate", findings(), OK, ()),
     ("fence-fate", fencing(p={"parameters": {"ip": "203.0.113.11"}}), FAIL, ("n1",)),
     ("fence-fate", fencing(p={"parameters": {"ipaddr": VIP}}), FAIL, ()),
@@ -532,6 +555,17 @@ def test_every_failure_and_warning_has_a_remedy(f: Findings) -> None:
         assert line.reason and line.subject
         assert line.remedy or line.verdict in (OK, UNKNOWN), line
         assert "\n" not in line.reason + line.remedy
+
+
+def test_an_agent_that_keeps_its_password_needs_no_hidden_processes() -> None:
+    assert opinions("fence-password", with_password("fence_redfish", False)) == []
+
+
+@pytest.mark.parametrize(("options", "hidden"), [("rw", False), ("rw,hidepid=invisible", True), ("rw,hidepid=2", True)])
+def test_only_the_uppermost_proc_counts(options: str, hidden: bool) -> None:
+    table = [parse_line(f"9 1 0:5 / /proc rw - proc proc {each}") for each in ("rw,hidepid=2", options)]
+    assert hides_processes(table) is hidden
+    assert hides_processes([]) is None
 
 
 def test_a_healthy_pair_has_nothing_but_ok() -> None:
