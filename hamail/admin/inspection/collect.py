@@ -278,7 +278,9 @@ def hides_processes(table: list[Mount]) -> bool | None:
     `table` must be that of process 1, because a unit's sandbox can have a /proc with other options.
     """
     visible = next((mount for mount in reversed(table) if mount.point == "/proc"), None)
-    return visible and any(option.startswith("hidepid=") for option in visible.super_options)
+    if visible is None:
+        return None
+    return any(option.startswith("hidepid=") for option in visible.super_options)
 
 
 def accounts(names: tuple[str, ...]) -> dict[str, Account]:

@@ -54,7 +54,7 @@ class FenceAgentResult:
     why: str
     stdout: str
     stderr: str
-    action: str = ""
+    overdue_action: str = ""  # The agent's action, if it was ended because its time was up.
 
 
 ProgramRunner = Callable[[Path, bytes, int], Awaitable[FenceAgentResult]]
@@ -162,7 +162,9 @@ class FenceAgentCaller:
             request = build_input(action, adapted, target, metadata.host_argument, plug)
             if budget.left_ms() <= 0:
                 raise FenceError(f"no time was left of {budget.timeout_ms} ms")
-            return replace(await self._run(path, request, budget.left_ms()), action=action)
+            result = await self._run(path, request, budget.left_ms())
+            overdue = result.exit_code is None and budget.left_ms() <= 0
+            return replace(result, overdue_action=action) if overdue else result
 
         if action != "status" or not verbose:
             return await run(patient | verbose)
@@ -228,8 +230,8 @@ def parse_metadata(agent: str, text: str) -> FenceMetadata:
 
 def describe_result(device: DeviceSettings, ended: FenceAgentResult) -> str:
     """Describe how the agent failed, with its reason and a next step. Secrets are masked."""
-    interruption = ended.why if ended.exit_code is None else ""
-    description = f"of {device.agent} {interruption or f'ended with {ended.exit_code}'}"
+    how = ended.why if ended.exit_code is None else f"ended with {ended.exit_code}"
+    description = f"of {device.agent} {how}"
     for key, secret in device.secrets.items():
         if ended.exit_code and (doubt := describe_secret_paste_error(secret)):
             description += f" (the secret file for {key} has {doubt})"
@@ -237,8 +239,9 @@ def describe_result(device: DeviceSettings, ended: FenceAgentResult) -> str:
     lines = agent_errors.reason_lines(ended.stderr)
     if lines:
         description += f": {agent_errors.printable_reason(lines, secrets)}"
-    step = agent_errors.next_step(ended.action, lines, interruption)
-    return f"{description}. {step}" if step else description
+    if ended.exit_code is None and not ended.overdue_action:
+        return description  # The agent was not run or was killed, so the device is not the cause.
+    return f"{description}. {agent_errors.next_step(lines, ended.overdue_action)}"
 
 
 class TimeBudget:

@@ -31,7 +31,6 @@ _CHECK_LOGIN = "Check `username` and the password file"
 _CHECK_CONNECTION = "Check that the device has power, and that this node can reach its `ip` and `ipport`"
 _CHECK_SWITCHING = "If the device is slow, raise its `timeout`; otherwise check that the user may switch the power"
 _CHECK_EVERYTHING = "Check the device, and its section in cluster.toml"
-_TIMED_OUT = "timed out"
 # Pairs of a pattern and the next step. The first pattern that is found in the reason counts.
 _STEPS = (
     (r"ipmitool not found", "Install it on both mail servers: apt install ipmitool"),
@@ -86,12 +85,12 @@ def _secret_pattern(secret: str) -> str:
     return r"['\"\\]+".join(map(re.escape, re.split(r"['\"\\]+", secret.strip())))
 
 
-def next_step(action: str, lines: Iterable[str], interruption: str) -> str:
-    """Return what the administrator should do. `interruption` is why the agent did not exit, or "" if it did."""
-    reason = "\n".join(lines).lower()
+def next_step(lines: Iterable[str], overdue_action: str = "") -> str:
+    """Return what the administrator should do. `overdue_action` is the action, if hamail has ended it at its limit."""
+    agent_output = "\n".join(lines).lower()
     for pattern, step in _STEPS:
-        if re.search(pattern, reason):
+        if re.search(pattern, agent_output):
             return step
-    if _TIMED_OUT in interruption:
-        return _CHECK_SWITCHING if action in ("off", "on") else _CHECK_CONNECTION
-    return "" if interruption else _CHECK_EVERYTHING
+    if overdue_action:
+        return _CHECK_SWITCHING if overdue_action in ("off", "on") else _CHECK_CONNECTION
+    return _CHECK_EVERYTHING

@@ -16,7 +16,7 @@ OUTPUTS = {
     "usage": (f"{WARNING}{AT} ERROR: {NO_NODE}\n\n\n{USAGE}", NO_NODE),
     "logged twice": (f"ERROR:root:{NO_NODE}\n{AT} ERROR: {NO_NODE}\n{USAGE}", NO_NODE),
     "only a warning": (WARNING, ""),
-    "no logging": ("one\n\ntwo\nthree\nfour\n", "two; three; four"),
+    "no logging": ("1\n\n2\n3\n4\n", "2; 3; 4"),
     "plug": (f"{AT} INFO: Executing: x\n{AT} DEBUG: 0 fine\n more\n{AT} ERROR: {PLUG}\n", PLUG),
     "traceback": (
         f'{AT} DEBUG: 0 fine\nTraceback (most recent call last):\n  File "x", line 1\n    main()\nKeyError: 7\n',
@@ -60,8 +60,8 @@ def test_secrets_are_masked_however_they_are_quoted(quote):
 
 def test_each_kind_of_failure_has_its_own_step(screen):
     reasons = (PLUG, NO_NODE, "Get Auth Capabilities error", "Failed: Timed out waiting to power OFF", "new")
-    plug, parameter, dead, slow, other = steps = [next_step("off", [reason], "") for reason in reasons]
+    plug, parameter, dead, slow, other = steps = [next_step([reason]) for reason in reasons]
     assert len({plug, parameter, dead, slow, other, ""}) == 6
-    assert next_step("status", [], "timed out after 60 s") == dead
-    assert next_step("off", [], "timed out after 60 s") == slow
+    assert next_step([], "status") == dead
+    assert next_step([], "off") == slow
     screen(*steps)
