@@ -41,59 +41,65 @@ for number in range(int(sys.argv[2])):
 """
 
 
-@pytest.mark.parametrize(("name", "storage"), [("postgresql", "lun"), ("mariadb", "lun"), ("maildir", "drbd-empty")])
-def test_a_running_pair_goes_back_to_its_backup(name: str, storage: str, tmp_path: Path) -> None:
-    with pair(name, tmp_path, storage) as site:
-        mails, contacts, epoch = mails_of(site.folders()), site.contacts(), site.group()["epoch"]
-        uid, damaged = damage(site), mails_of(site.folders())
-        drill = site.ctl_json("drill restore --yes")
-        assert drill["mails"] >= ordinary.MAILS_PER_USER and drill["databases"] == [name] * (name in SQL)
-        assert site.record()["restore_s"] == drill["restore_ms"] / 1000
-        site.ctl("restore --all", code=2)
-        site.ctl("restore --all --dry-run")
-        assert mails_of(site.folders()) == damaged
+def go_back_to_the_backup(site: Site) -> None:
+    name = site.profile.name
+    mails, contacts, epoch = mails_of(site.folders()), site.contacts(), site.group()["epoch"]
+    uid, damaged = damage(site), mails_of(site.folders())
+    drill = site.ctl_json("drill restore --yes")
+    assert drill["mails"] >= ordinary.MAILS_PER_USER and drill["databases"] == [name] * (name in SQL)
+    assert site.record()["restore_s"] == drill["restore_ms"] / 1000
+    site.ctl("restore --all", code=2)
+    site.ctl("restore --all --dry-run")
+    assert mails_of(site.folders()) == damaged
 
-        done = site.ctl_json("restore --all --yes")
-        print(f"mail was down for {done['outage_ms']} ms")
-        check(site, mails, contacts, uid)
-        assert site.until_whole()["epoch"] == epoch
-        assert ordinary.waiting(site.active, site.profile) == [(ordinary.DEFERRED, "deferred")]
-        site.active.run(f"grep -rq 'Subject: newer' {done['set_aside'][0]} && test -f {done['unpacked']}/etc/passwd")
-        assert site.active.run("find /var/backups/hamail-restore -name shadow -o -name secrets").stdout == ""
-        site.ctl("backup run")
-        assert ".hamail-restore" not in site.restic("ls latest /srv --recursive")
-        site.switch_over()
-        check(site, mails, contacts, uid)
-        assert site.deliver("afterwards") > uid
+    done = site.ctl_json("restore --all --yes")
+    print(f"mail was down for {done['outage_ms']} ms")
+    check(site, mails, contacts, uid)
+    assert site.until_whole()["epoch"] == epoch
+    assert ordinary.waiting(site.active, site.profile) == [(ordinary.DEFERRED, "deferred")]
+    site.active.run(f"grep -rq 'Subject: newer' {done['set_aside'][0]} && test -f {done['unpacked']}/etc/passwd")
+    assert site.active.run("find /var/backups/hamail-restore -name shadow -o -name secrets").stdout == ""
+    site.ctl("backup run")
+    assert ".hamail-restore" not in site.restic("ls latest /srv --recursive")
+    site.switch_over()
+    check(site, mails, contacts, uid)
+    assert site.deliver("afterwards") > uid
 
 
-def test_drbd_and_a_database_are_restored_onto_a_new_file_system(tmp_path: Path) -> None:
+def restore_onto_a_new_file_system(site: Site) -> None:
+    mails, contacts, node = mails_of(site.folders()), site.contacts(), site.active
+    uid = damage(site)
+    site.sql("mail", "INSERT INTO users (email) VALUES ('newer@example.test')")
+    site.ctl("stop mail --yes")
+    site.newer.clear()
+    with sending(site):
+        follow(node, "A new file system on DRBD")
+    check(site, mails, contacts, uid)
+    site.switch_over()
+    check(site, mails, contacts, uid)
+    assert "newer@" in site.active.run("cd /; runuser -u postgres -- psql mail -c 'SELECT * FROM users'").stdout
+
+
+def finish_a_killed_restore(site: Site) -> None:
+    mails, contacts, node = mails_of(site.folders()), site.contacts(), site.active
+    uid = damage(site)
+    node.run("postsuper -d ALL")
+    begin_restore(node)
+    node.run("kill -KILL $(cat /run/waiting); rm /run/gate")
+    node.run(f"{first_advice(site, node)} --yes")
+    check(site, mails, contacts, uid)
+    assert ordinary.waiting(node, site.profile) == [(ordinary.DEFERRED, "hold")]
+
+
+@pytest.mark.xdist_group("restore on DRBD")
+def test_drbd_and_a_database_are_restored_in_place_and_onto_a_new_file_system(tmp_path: Path) -> None:
     with pair("postgresql", tmp_path, "drbd-empty") as site:
-        mails, contacts, node = mails_of(site.folders()), site.contacts(), site.active
-        uid = damage(site)
-        site.sql("mail", "INSERT INTO users (email) VALUES ('newer@example.test')")
-        site.ctl("stop mail --yes")
-        site.newer.clear()
-        with sending(site):
-            follow(node, "A new file system on DRBD")
-        check(site, mails, contacts, uid)
-        site.switch_over()
-        check(site, mails, contacts, uid)
-        assert "newer@" in site.active.run("cd /; runuser -u postgres -- psql mail -c 'SELECT * FROM users'").stdout
+        go_back_to_the_backup(site)
+        site.ctl("backup run")
+        restore_onto_a_new_file_system(site)
 
 
-def test_a_restore_with_a_database_is_finished_after_a_kill(tmp_path: Path) -> None:
-    with pair("postgresql", tmp_path) as site:
-        mails, contacts, node = mails_of(site.folders()), site.contacts(), site.active
-        uid = damage(site)
-        node.run("postsuper -d ALL")
-        begin_restore(node)
-        node.run("kill -KILL $(cat /run/waiting); rm /run/gate")
-        node.run(f"{first_advice(site, node)} --yes")
-        check(site, mails, contacts, uid)
-        assert ordinary.waiting(node, site.profile) == [(ordinary.DEFERRED, "hold")]
-
-
+@pytest.mark.xdist_group("restore without room")
 def test_without_room_present_files_go_only_with_consent(tmp_path: Path) -> None:
     with pair("maildir", tmp_path) as site:
         node = site.active
@@ -158,9 +164,15 @@ def follow_the_manual(site: Site) -> None:
             said += administrator.run(site.lab, name, command + " --yes" * bool(asks))
 
 
-@pytest.mark.parametrize("name", ["maildir", "postgresql", "mariadb"])
-def test_three_new_machines_become_the_lost_pair(name: str, tmp_path: Path) -> None:
+# Making a pair takes longer than a restore, so each pair is first restored in place.
+IN_PLACE = {"maildir": go_back_to_the_backup, "postgresql": finish_a_killed_restore, "mariadb": go_back_to_the_backup}
+CASES = [pytest.param(name, marks=pytest.mark.xdist_group(f"restore with {name}")) for name in IN_PLACE]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_pair_is_restored_in_place_and_then_on_three_new_machines(name: str, tmp_path: Path) -> None:
     with pair(name, tmp_path) as site:
+        IN_PLACE[name](site)
         if MAILS:
             other = site.profile.users[1]
             site.active.run(["doveadm", "mailbox", "create", "-u", other, "Many"])

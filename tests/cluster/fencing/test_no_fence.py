@@ -1,6 +1,6 @@
 """`requires = "copies"` on real DRBD: failover without a fence device, while the former owner may keep running.
 
-HAMAIL_ROUNDS sets how often each fault strikes. Run it with -s to see the outages.
+With HAMAIL_ROUNDS, every fault strikes that often with every kind of data. Run it with -s to see the outages.
 """
 
 import imaplib
@@ -85,9 +85,22 @@ def wake_hamail(pair: Unfenced, node: str) -> None:
 
 
 FAULTS = {fault.__name__: fault for fault in (hamail_frozen, daemon_frozen, cut_off, paused, power_cut, isolated)}
+# Every lab has mail on DRBD, so mail meets each fault. Each database meets the two faults in which its server keeps
+# running beside the successor, a stop by the executor, and a power cut.
+USUAL_FAULTS = {
+    "alone": ("daemon_frozen", "isolated"),
+    "postgresql": ("hamail_frozen", "paused", "daemon_frozen", "power_cut"),
+    "mariadb": ("hamail_frozen", "paused", "cut_off", "power_cut"),
+}
+CASES = [
+    pytest.param(data, turn, fault, marks=pytest.mark.xdist_group(f"no fence, {data}"))
+    for data, usual in USUAL_FAULTS.items()
+    for turn in range(ROUNDS)
+    for fault in (FAULTS if "HAMAIL_ROUNDS" in os.environ else usual)
+]
 
 
-@pytest.fixture(scope="module", params=DATABASES)
+@pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Unfenced]:
     pair = Unfenced(Lab(f"{NAME[:7]}c", **SAY), DATABASES[request.param])
     try:
@@ -131,7 +144,7 @@ def pair(cluster: Unfenced, request: pytest.FixtureRequest) -> Iterator[Unfenced
         log.writelines(drbd.story(cluster.nodes[name]) for name in MAIL_NODES)
 
 
-@pytest.mark.parametrize(("turn", "fault"), [(turn, fault) for turn in range(ROUNDS) for fault in FAULTS])
+@pytest.mark.parametrize(("cluster", "turn", "fault"), CASES, indirect=["cluster"], scope="module")
 def test_mail_moves_by_itself_and_nothing_acknowledged_is_lost(pair: Unfenced, turn: int, fault: str) -> None:
     old, new = pair.active, other(pair.active)
     generation, earlier = pair.nodes[old].generation, [write.mailbox for write in pair.writes if write.mailbox][-1:]

@@ -196,7 +196,10 @@ def going_back_is_refused(world: MixedWorld) -> None:
     assert world.status(WITNESS)["version"] == __version__
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+CASES = [pytest.param(release, marks=pytest.mark.xdist_group(f"mixtures with {release}")) for release in RELEASES]
+
+
+@pytest.mark.parametrize("release", CASES, ids=str)
 def test_every_mixture_fails_over(mixed: MixedWorld) -> None:
     mixed.prepare()
     cut_with_one_old_mail_server(mixed)
