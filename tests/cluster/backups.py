@@ -22,6 +22,7 @@ from typing import Any
 
 from tests.cluster.ask import ask
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.world import PATIENT_DETECTION
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.image import SOURCE, Images
 from tests.lab.lab import Lab, Missing, top_folder
@@ -121,7 +122,7 @@ def pair(name: str = f"{NAME[:7]}b", packages: Sequence[str] = (), **options: An
     """Yield a healthy pair without backups. `options` go to `Lab.up`."""
     lab = Lab(name, **SAY)
     try:
-        lab.up(packages=("restic", *packages), **options)
+        lab.up(PATIENT_DETECTION, packages=("restic", *packages), **options)
         for node in MAIL_NODES if "HAMAIL_RESTIC" in os.environ else ():
             shutil.copy(os.environ["HAMAIL_RESTIC"], lab.nodes[node].root / "usr/bin/restic")
         lab.wait_healthy()

@@ -10,7 +10,7 @@ from typing import NoReturn
 
 import pytest
 
-from tests.cluster.world import BUILD, World
+from tests.cluster.world import BUILD, PATIENT_DETECTION, World
 from tests.harness.labs import NAME
 from tests.harness.levels import group_of, shared_lab_of
 from tests.harness.needs import lacking
@@ -22,6 +22,10 @@ MAILS_MIN = 5
 
 _shared: dict[str, object] = {}  # the lab that the current group uses, by kind
 _cleanup = ExitStack()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "patient: this file's cluster takes no node for lost on a busy machine")
 
 
 def missing(error: Missing) -> NoReturn:
@@ -50,15 +54,22 @@ def check_whole_run(world: World) -> None:
     assert set(evidence.components()) == components, "the recorder did not watch everything"
 
 
+def start(world: World, request: pytest.FixtureRequest) -> None:
+    if request.node.get_closest_marker("patient"):
+        world.start(detection=PATIENT_DETECTION)
+    else:
+        world.start()
+
+
 @pytest.fixture
-def worlds() -> list[World]:
+def worlds(request: pytest.FixtureRequest) -> list[World]:
     """The running lab. A second one is added if a test has left the first beyond repair, and has failed for that."""
     if "running" not in _shared:
         worlds = [World(Lab(NAME, **SAY))]
         _cleanup.callback(worlds[0].lab.down)
         _cleanup.callback(lambda: worlds[-1].stop())  # noqa: PLW0108 - the list may grow
         try:
-            worlds[0].start()
+            start(worlds[0], request)
         except Missing as error:
             missing(error)
         _cleanup.callback(lambda: check_whole_run(worlds[-1]))
@@ -67,14 +78,14 @@ def worlds() -> list[World]:
 
 
 @pytest.fixture
-def world(worlds: list[World]) -> Iterator[World]:
+def world(worlds: list[World], request: pytest.FixtureRequest) -> Iterator[World]:
     """A whole and healthy cluster. Afterwards it must recover by itself, and never were two nodes active at once."""
     try:
         worlds[-1].begin()
     except LabError:
         worlds[-1].stop()
         worlds.append(World(worlds[-1].lab))
-        worlds[-1].start()
+        start(worlds[-1], request)
         worlds[-1].begin()
     yield worlds[-1]
     worlds[-1].end()

@@ -29,6 +29,7 @@ WRITERS = int(os.environ.get("HAMAIL_WRITERS", "4"))
 IS_MEASURED = "HAMAIL_ROUNDS" in os.environ  # Then the writers work at full speed, which takes most of a core.
 PAUSE_S = 0.01 if IS_MEASURED else 0.05
 RECONNECT_S = 0.3 if IS_MEASURED else 1.0
+DETECTION = "1s" if IS_MEASURED else "3s"  # An emergency stop must fit into 1.25 times that, also on a busy machine.
 GIVE_UP_S = 3.0  # a client leaves a connection that says nothing
 PATIENCE_S = 120.0
 REFUSED_S = 8.0  # for how long an old copy is watched
@@ -121,7 +122,7 @@ class Pair(World):
 
     def start(self) -> None:
         lab, database = self.lab, self.database
-        lab.up(hamail=False, packages=database.packages, furnish=self._furnish, volatile=True)
+        lab.up(detection=DETECTION, hamail=False, packages=database.packages, furnish=self._furnish, volatile=True)
         self.nodes, self.began_at = lab.nodes, time.time()
         lab.run("n1", database.schema)
         addresses = {name: lab.addresses.v4(name) for name in MAIL_NODES}

@@ -32,8 +32,10 @@ from tests.lab.recorder import Recorder
 from tests.lab.waiting import looks
 
 DETECTION = "1s"
+PATIENT_DETECTION = "5s"  # for tests whose subject is not the loss of a node
 BUILD = Path(__file__).resolve().parents[2] / "build"
 MAIL_RATE = 2.0
+PATIENT_MAIL_RATE = 1.0
 SMTP_SERVERS = 40
 HEALTHY_S = 45.0
 RECOVERED_S = 45.0  # after a test, with all faults taken back
@@ -79,7 +81,8 @@ class World:
         evidence = BUILD / self.lab.name  # another session at the same time has its own
         evidence.mkdir(parents=True, exist_ok=True)
         self.recorder = instruments.recorder(self.lab, evidence / "cluster-evidence.jsonl").start()
-        self.load = instruments.mail_load(self.lab, evidence / "cluster-mail.jsonl", MAIL_RATE).start()
+        rate = PATIENT_MAIL_RATE if detection == PATIENT_DETECTION else MAIL_RATE
+        self.load = instruments.mail_load(self.lab, evidence / "cluster-mail.jsonl", rate).start()
 
     def stop(self) -> None:
         for instrument in (self.load, self.recorder):

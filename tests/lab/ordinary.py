@@ -15,7 +15,6 @@ from tests.lab.waiting import looks
 
 T = TypeVar("T")
 PATIENCE_S = 180.0  # less than the five minutes after which Postfix retries a deferred mail
-POLL_S = 0.3
 FOLDERS = {"INBOX": 60, "Sent": 20, "Archive/2023": 20, "Old letters": 10, "Entw&APw-rfe": 10, "News": 0}
 FLAGS = ("", r"\Seen", r"\Seen \Answered", r"\Flagged $Label1", r"\Seen $Forwarded invoice", r"\Draft")
 GAPS = (1, 4, 5)  # these UIDs are expunged, and so is the last one

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,6 +14,7 @@ from tests.lab import ordinary
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.lab import Lab
 from tests.lab.profile import Profile
+from tests.lab.waiting import looks
 
 COMMAND_S = 600
 # The profiles whose database is replicated, and how a statement is run there.
@@ -77,10 +77,11 @@ def wrong_status(status: dict[str, Any], active: str, lost: str) -> str:
 
 
 def wait_until_right(wrong: Callable[[], str]) -> None:
-    deadline_s = time.monotonic() + ordinary.PATIENCE_S
-    while complaint := wrong():
-        assert time.monotonic() < deadline_s, complaint
-        time.sleep(ordinary.POLL_S)
+    for _ in looks(ordinary.PATIENCE_S):
+        complaint = wrong()
+        if not complaint:
+            return
+    raise AssertionError(complaint)
 
 
 def wait_for_status(lab: Lab, active: str, lost: str = "") -> None:

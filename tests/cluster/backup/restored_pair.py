@@ -70,7 +70,7 @@ class Site(Backups):
         return self.active.run(f"{login} 'SELECT email FROM contacts ORDER BY id'").stdout if login else ""
 
     def group(self) -> dict:
-        return next(iter(administrator.ask(self.lab, "n3", "status").get("groups", ())), {})
+        return next(iter((self.lab.status("n3") or {}).get("groups", ())), {})
 
     def until_whole(self) -> dict:
         def whole() -> dict:

@@ -46,7 +46,7 @@ def wait(backups: Backups, condition: Callable[[], object]) -> None:
 
 
 def test_the_witness_shows_the_alerts_until_their_next_steps_have_ended_them():
-    with pair(furnish=furnish, detection="3s") as backups:
+    with pair(furnish=furnish) as backups:
         lab, witness = backups.lab, backups.lab.nodes["n3"]
         backups.set_up()
         backups.apply(backups.ctl("config show").stdout + JOB)

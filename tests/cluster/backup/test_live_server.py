@@ -17,7 +17,7 @@ FILL = "set -- $(df -B1 --output=size,avail /srv/mail | tail -1); fallocate -l $
 
 @pytest.fixture(scope="module")
 def backups() -> Iterator[Backups]:
-    with pair(detection="5s") as made:
+    with pair() as made:
         made.active.run(f"doveadm save -u {USER}", input="Subject: wanted\n\nHello\n")
         made.set_up('every = "1h"')
         until(lambda: made.record().get("tested_at"), "the first scheduled run has ended")

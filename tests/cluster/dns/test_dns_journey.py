@@ -1,25 +1,17 @@
 """A name follows a switchover and a power cut on real name servers, and is taken back from another cluster."""
 
 import time
-from collections.abc import Iterator
 
 import pytest
 
 from hamail.monitoring.status_summary import Level
 from tests.cluster.dns.support import ELSEWHERE, public, settle, switch
-from tests.cluster.patient_lab import patient_worlds
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.names import NAME, TTL_S, NameServers
 
-pytestmark = pytest.mark.debian(13)
-
-
-@pytest.fixture(scope="module")
-def worlds() -> Iterator[list[World]]:
-    with patient_worlds() as running:
-        yield running
+pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
 
 
 def test_a_person_takes_the_name_from_another_cluster(world: World, names: NameServers) -> None:

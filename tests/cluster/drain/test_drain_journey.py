@@ -1,26 +1,18 @@
 """A planned move lets mail under way finish, and queued mail is delivered after every move."""
 
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
 
 from tests.cluster.drain.support import connect, holds_connections, open_smtp, switch
-from tests.cluster.patient_lab import patient_worlds
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.senders import send, undelivered
 
-pytestmark = pytest.mark.debian(13)
-
-
-@pytest.fixture(scope="module")
-def worlds() -> Iterator[list[World]]:
-    with patient_worlds() as running:
-        yield running
+pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
 
 
 def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_told(world: World) -> None:

@@ -19,6 +19,8 @@ from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import PROBE_EVERY_MS, netns, other
 from tests.lab.probe import Probe, outage
 
+pytestmark = pytest.mark.patient
+
 LONG = os.environ.get("HAMAIL_LONG") == "1"
 WAVE_S, FULL_S = (100.0, 600.0) if LONG else (12.0, 3.0)
 CLIENTS, PAUSE_S = 250, 8.0

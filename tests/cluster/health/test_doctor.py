@@ -12,6 +12,8 @@ from hamail.executor.inspection import FRESH_S
 from tests.cluster.world import World
 from tests.lab.pdu import Mode
 
+pytestmark = pytest.mark.patient
+
 SEEN_S = 15.0  # a fence device that was asked a moment ago is not asked again at once
 
 
@@ -110,7 +112,7 @@ def test_a_node_that_is_off_is_unknown_and_fails_the_run(world: World) -> None:
     node = standby(world)
     world.lab.cut(node)
     try:
-        world.until(lambda: not world.view(node).get("alive", True), 10, f"{node} missed")
+        world.until(lambda: not world.view(node).get("alive", True), 15, f"{node} missed")
         lines = doctor(world, "n3", "--only storage --only same", code=1)
         assert any(line["verdict"] == "unknown" and node in line["subject"] for line in lines)
     finally:

@@ -5,7 +5,7 @@ import pytest
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES
 
-pytestmark = pytest.mark.debian(13)
+pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
 
 CONFIG = "/etc/dovecot/dovecot.conf"
 AGENT = 'agent = "hamail:dovecot"\n'

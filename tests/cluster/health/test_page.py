@@ -16,6 +16,8 @@ from tests.lab import status_page
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
 
+pytestmark = pytest.mark.patient
+
 TYPED = "<img src=x onerror=alert(1)> & more"
 
 

@@ -2,12 +2,16 @@
 
 import time
 
+import pytest
+
 from hamail.core.wording.render import quote
 from tests.cluster.reasons import mentions
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.debian import postfix_unit
 from tests.lab.probe import outage
+
+pytestmark = pytest.mark.patient
 
 FATAL = 'unknown inet_protocols value "ip9"'
 

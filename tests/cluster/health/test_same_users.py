@@ -1,10 +1,14 @@
 """A spare that would not serve the same users is named by status, stops a switchover, and stops no failover."""
 
+import pytest
+
 from tests.cluster.health.test_spare import line_added
 from tests.cluster.reasons import find, mentions
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
+
+pytestmark = pytest.mark.patient
 
 MAIN_CF = "/etc/postfix/main.cf"
 LIMIT = "message_size_limit = 1234567"
@@ -45,7 +49,7 @@ def test_a_lasting_difference_does_not_stop_a_failover(world: World) -> None:
     try:
         print(f"named after {world.until(lambda: added in differences(world), NAMED_S, 'status names the file'):.0f} s")
         world.lab.cut(active)
-        world.until_active(other(active))
+        world.until_active(other(active), 30)
     finally:
         world.lab.restore()
         world.nodes[active].run(f"rm {added}")

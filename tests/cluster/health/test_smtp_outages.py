@@ -10,6 +10,8 @@ from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.switch import run
 
+pytestmark = pytest.mark.patient
+
 TOLD_S = 90.0
 RIVAL = "02:00:00:00:00:77"
 # Runs the deep monitor as hamail does, but at once, so that no move gets in the way.

@@ -10,6 +10,8 @@ from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 
+pytestmark = pytest.mark.patient
+
 NAMED_S = 90
 KEEP = f"mkdir -p /root/kept; cp -a /etc/postfix /etc/dovecot {TLS}.pem /root/kept"
 RESTORE = f"""

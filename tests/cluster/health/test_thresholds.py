@@ -4,10 +4,14 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from tests.cluster.reasons import mentions
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
+
+pytestmark = pytest.mark.patient
 
 FILL = "/srv/mail/fill"
 DUE = "rm -f /run/hamail-executor/reading.*.queue /run/hamail-executor/reading.*.certificate"  # as minutes later

@@ -4,9 +4,13 @@ import shlex
 import threading
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, NODES
 from tests.lab.pdu import Mode
+
+pytestmark = pytest.mark.patient
 
 SAMPLE_S = 0.02
 ASKED = (

@@ -7,7 +7,7 @@ from tests.cluster.world import BUILD, World
 from tests.lab.debian import postfix_unit
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.debian(13)
+pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
 
 BACK_S = 60.0
 

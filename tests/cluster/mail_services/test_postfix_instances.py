@@ -12,6 +12,8 @@ from tests.cluster.world import BUILD, World
 from tests.lab import debian
 from tests.lab.instruments import other
 
+pytestmark = pytest.mark.patient
+
 PAGE = Path(__file__).parents[3] / "docs/mail-settings.md"
 PAIR = ("n1", "n2")
 WAIT_S = 60.0

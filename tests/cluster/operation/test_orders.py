@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from hamail.api.client import RequestRefused
 from hamail.core.model.api_requests import CancelRequest, MoveRequest
 from tests.cluster.reasons import find
@@ -9,6 +11,8 @@ from tests.cluster.world import HEALTHY_S, MASTER_PID, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
+
+pytestmark = pytest.mark.patient
 
 
 def constraints(world: World) -> dict:

@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab.lab import Lab, Missing
+from tests.lab.waiting import looks
 
 pytestmark = pytest.mark.debian(13)
 
@@ -92,10 +92,7 @@ class Trio:
 
 
 def until(condition: Callable[[], object], what: str) -> None:
-    end_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end_s, f"never: {what}"
-        time.sleep(0.05)
+    assert any(condition() for _ in looks(PATIENCE_S)), f"never: {what}"
 
 
 @pytest.fixture(scope="module")

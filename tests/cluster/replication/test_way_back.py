@@ -30,7 +30,7 @@ REFUSING_PG_CTL = '#!/bin/sh\n[ "$1" != promote ] || exit 1\nexec "$0.real" "$@"
 
 class MirroredLab(Lab):
     def up(self, **options) -> None:
-        super().up(**options, storage="drbd", detection=DETECTION)
+        super().up(**options | {"storage": "drbd", "detection": DETECTION})
 
 
 class MirroredPair(Pair):
