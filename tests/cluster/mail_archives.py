@@ -1,5 +1,6 @@
 """Packages as files, of the release that the lab's nodes run, by the host's own mirrors."""
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -17,14 +18,17 @@ def fetched(folder: Path, packages: Sequence[str] = MAIL_PACKAGES) -> list[Path]
     """Kept in `folder`, which is made when it is not there."""
     release = debian.chosen()
     kept = folder / f"packages-{packages[0]}-{release.suite}"
-    if not kept.is_dir():
-        work = kept.with_suffix(".partial")
-        shutil.rmtree(work, ignore_errors=True)
-        apt.update(work, release)
-        (work / "files").mkdir()
-        apt.apt_get(work, Path(os.devnull), work / "files", ["download", *packages])
-        shutil.move(work / "files", kept)
-        shutil.rmtree(work)
+    folder.mkdir(parents=True, exist_ok=True)
+    with kept.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another lab may want the same files now.
+        if not kept.is_dir():
+            work = kept.with_suffix(".partial")
+            shutil.rmtree(work, ignore_errors=True)
+            apt.update(work, release)
+            (work / "files").mkdir()
+            apt.apt_get(work, Path(os.devnull), work / "files", ["download", *packages])
+            shutil.move(work / "files", kept)
+            shutil.rmtree(work)
     return sorted(kept.glob("*.deb"))
 
 

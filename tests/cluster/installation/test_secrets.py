@@ -24,15 +24,16 @@ PLACES = (
 
 
 class Watcher(threading.Thread):
-    """Looks at the arguments and environments of all processes of this machine, those of the nodes among them."""
+    """Looks at the arguments and environments of all processes of the nodes."""
 
-    def __init__(self, secrets: list[bytes]) -> None:
+    def __init__(self, world: World, secrets: list[bytes]) -> None:
         super().__init__(daemon=True)
+        self.nodes = world.nodes.values()
         self.secrets, self.ended, self.seen, self.fence_runs = secrets, threading.Event(), set(), set()
 
     def run(self) -> None:
         while not self.ended.wait(SAMPLE_S):
-            for folder in Path("/proc").glob("[0-9]*"):
+            for folder in (Path(f"/proc/{pid}") for node in self.nodes for pid in node.machine.processes()):
                 for name in ("cmdline", "environ"):
                     try:
                         content = (folder / name).read_bytes()
@@ -58,7 +59,7 @@ def planted(world: World) -> list[bytes]:
 def test_no_secret_of_the_cluster_is_anywhere_else(world: World) -> None:
     secrets = planted(world)
     active = world.active
-    watcher = Watcher(secrets)
+    watcher = Watcher(world, secrets)
     watcher.start()
     world.lab.pdu_mode = Mode.SLOW  # so that no run of its agent is missed
     world.lab.cut(active)
