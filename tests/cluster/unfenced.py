@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.cluster.databases import PATIENCE_S, PREPARE, Database
+from tests.cluster.databases import IS_MEASURED, PATIENCE_S, PREPARE, Database
 from tests.cluster.world import BUILD, World
 from tests.lab import cluster, instruments, kernel, mail
 from tests.lab.cluster import MAIL_NODES, WITNESS
@@ -24,7 +24,7 @@ from tests.lab.node import ENVIRONMENT, Node
 DETECTION_S = 3
 PROGRAMS = ("hamaild", "hamail-executor", "hamail-agents")
 DATABASE = '\n[groups.mail.resources.database]\nagent = "hamail:{}"\n'
-PAUSE_S = 0.5
+PAUSE_S = 0.5 if IS_MEASURED else 1.0  # Five mails a second keep both emulators busy.
 HASTY_S, FOR_EVER_S = 3.0, 3600.0
 
 

@@ -35,7 +35,7 @@ DETECTION = "1s"
 PATIENT_DETECTION = "5s"  # for tests whose subject is not the loss of a node
 BUILD = Path(__file__).resolve().parents[2] / "build"
 MAIL_RATE = 2.0
-PATIENT_MAIL_RATE = 1.0
+PATIENT_MAIL_RATE = 1.0  # with a longer detection time, and so on DRBD, where each mail costs the emulators much
 SMTP_SERVERS = 40
 HEALTHY_S = 45.0
 RECOVERED_S = 45.0  # after a test, with all faults taken back
@@ -81,7 +81,7 @@ class World:
         evidence = BUILD / self.lab.name  # another session at the same time has its own
         evidence.mkdir(parents=True, exist_ok=True)
         self.recorder = instruments.recorder(self.lab, evidence / "cluster-evidence.jsonl").start()
-        rate = PATIENT_MAIL_RATE if detection == PATIENT_DETECTION else MAIL_RATE
+        rate = MAIL_RATE if detection == DETECTION else PATIENT_MAIL_RATE
         self.load = instruments.mail_load(self.lab, evidence / "cluster-mail.jsonl", rate).start()
 
     def stop(self) -> None:
