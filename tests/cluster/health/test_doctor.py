@@ -12,7 +12,7 @@ from hamail.executor.inspection import FRESH_S
 from tests.cluster.world import World
 from tests.lab.pdu import Mode
 
-pytestmark = pytest.mark.patient
+pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
 
 SEEN_S = 15.0  # a fence device that was asked a moment ago is not asked again at once
 

@@ -11,7 +11,7 @@ from tests.lab.cluster import MAIL_NODES
 from tests.lab.debian import postfix_unit
 from tests.lab.probe import outage
 
-pytestmark = pytest.mark.patient
+pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
 
 FATAL = 'unknown inet_protocols value "ip9"'
 

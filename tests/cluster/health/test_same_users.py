@@ -8,7 +8,7 @@ from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.patient
+pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
 
 MAIN_CF = "/etc/postfix/main.cf"
 LIMIT = "message_size_limit = 1234567"

@@ -10,7 +10,7 @@ from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, NODES
 from tests.lab.pdu import Mode
 
-pytestmark = pytest.mark.patient
+pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
 
 SAMPLE_S = 0.02
 ASKED = (

@@ -12,7 +12,7 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 
-pytestmark = pytest.mark.patient
+pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
 
 
 def constraints(world: World) -> dict:
