@@ -3,9 +3,13 @@
 import re
 import time
 
+import pytest
+
 from hamail.core.timing import GUEST_DETECTION_MS
 from tests.cluster.world import World
 from tests.lab.instruments import other
+
+pytestmark = pytest.mark.timed
 
 PAUSES_S = ((1.0, True), (2.0, True), (4.0, True), (4.0, False))  # with the clock of its watchdog, and without
 WATCHDOG = "10s"

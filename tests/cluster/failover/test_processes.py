@@ -2,12 +2,16 @@
 
 import time
 
+import pytest
+
 from tests.cluster.reasons import mentions
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 from tests.lab.recorder import BEAT_NS
+
+pytestmark = pytest.mark.timed
 
 LEASE_S = 5.0  # with detection = 1s: see hamailctl timing
 WATCHDOG_S = 5.0

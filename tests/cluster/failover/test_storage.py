@@ -7,6 +7,8 @@ from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import other
 
+pytestmark = pytest.mark.timed
+
 STOCK = 'fstype = "ext4" }'
 QUICK = 'fstype = "ext4", probe_timeout = "2" }\nmonitor_interval = "1s"'
 SEEN_S = 12.0  # a monitor every second, its write limited to two, then the stop of services that hang on the disk
