@@ -43,6 +43,7 @@ arping:iputils-arping
 losetup:mount
 nsenter:util-linux
 /usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring
+ipmi_sim:openipmi
 "
 
 # DRBD needs a kernel of its own, which runs in an emulator.

@@ -28,6 +28,7 @@ RELEASE_FILES = (
     "test_package.py",
     "test_dns_journey.py",
     "test_drain_journey.py",
+    "test_real_boards.py",
 )
 
 # These tests need no lab, but take too long for `make test`. CI runs them for every commit, too.
