@@ -10,7 +10,7 @@ from typing import NoReturn
 
 import pytest
 
-from tests.cluster.world import BUILD, PATIENT_DETECTION, World
+from tests.cluster.world import BUILD, DETECTION, World
 from tests.harness.labs import NAME
 from tests.harness.levels import group_of, shared_lab_of
 from tests.harness.needs import lacking
@@ -22,10 +22,6 @@ MAILS_MIN = 5
 
 _shared: dict[str, object] = {}  # the lab that the current group uses, by kind
 _cleanup = ExitStack()
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "patient: this file's cluster takes no node for lost on a busy machine")
 
 
 def missing(error: Missing) -> NoReturn:
@@ -55,10 +51,8 @@ def check_whole_run(world: World) -> None:
 
 
 def start(world: World, request: pytest.FixtureRequest) -> None:
-    if request.node.get_closest_marker("patient"):
-        world.start(detection=PATIENT_DETECTION)
-    else:
-        world.start()
+    """A file of tests may choose its cluster's detection time with a constant DETECTION."""
+    world.start(detection=getattr(request.module, "DETECTION", DETECTION))
 
 
 @pytest.fixture

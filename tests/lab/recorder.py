@@ -41,9 +41,8 @@ ARGUMENTS_WAIT_S = 0.005
 HELPER_THREADS = 16
 # Daemons live here; the commands that agents run (postfix, postconf, doveadm) live elsewhere.
 SERVICES = (("/usr/lib/postfix/", "postfix"), ("/usr/sbin/dovecot", "dovecot"), ("/usr/lib/dovecot/", "dovecot"))
-ASKING = frozenset(
-    {b"-t", b"-n", b"-a", b"--version", b"--build-options"}
-)  # a daemon's binary that only answers and ends
+# With one of these arguments, a daemon's program only answers a question and ends.
+ASKING = frozenset({b"-t", b"-n", b"-a", b"--version", b"--build-options", b"help", b"process"})
 
 
 class Journal:

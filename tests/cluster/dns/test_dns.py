@@ -1,14 +1,12 @@
 """A name in the DNS in a real cluster. Its trouble raises alerts, and mail keeps running."""
 
-import pytest
-
 from tests.cluster.dns.support import ELSEWHERE, settle
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.names import CREDENTIALS, NameServers
 
-pytestmark = pytest.mark.patient
+DETECTION = PATIENT_DETECTION
 
 
 def test_a_dead_primary_raises_alerts_and_holds_up_no_failover(world: World, names: NameServers) -> None:

@@ -6,12 +6,14 @@ import pytest
 
 from hamail.monitoring.status_summary import Level
 from tests.cluster.dns.support import ELSEWHERE, public, settle, switch
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.names import NAME, TTL_S, NameServers
 
-pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
+pytestmark = pytest.mark.debian(13)
+
+DETECTION = PATIENT_DETECTION
 
 
 def test_a_person_takes_the_name_from_another_cluster(world: World, names: NameServers) -> None:

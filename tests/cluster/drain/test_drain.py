@@ -6,16 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from statistics import median
 
-import pytest
-
 from tests.cluster.drain.support import holds_connections, open_smtp, switch
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.probe import outage
 from tests.lab.senders import send, senders, undelivered
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "3"))
 DRAIN = '\n[groups.mail.resources.drain]\nagent = "hamail:drain"\nafter = ["vip"]\n'
 

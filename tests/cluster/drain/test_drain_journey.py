@@ -7,12 +7,14 @@ from contextlib import closing, suppress
 import pytest
 
 from tests.cluster.drain.support import connect, holds_connections, open_smtp, switch
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.senders import send, undelivered
 
-pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
+pytestmark = pytest.mark.debian(13)
+
+DETECTION = PATIENT_DETECTION
 
 
 def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_told(world: World) -> None:

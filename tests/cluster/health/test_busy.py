@@ -14,13 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.world import BUILD, MASTER_PID, World
+from tests.cluster.world import BUILD, MASTER_PID, PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import PROBE_EVERY_MS, netns, other
 from tests.lab.probe import Probe, outage
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 LONG = os.environ.get("HAMAIL_LONG") == "1"
 WAVE_S, FULL_S = (100.0, 600.0) if LONG else (12.0, 3.0)
 CLIENTS, PAUSE_S = 250, 8.0

@@ -8,12 +8,11 @@ from ipaddress import ip_address
 import pytest
 
 from tests.cluster.reasons import mentions
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 TLS = "/etc/ssl/clients"
 NEW_PAIR = "openssl req -x509 -newkey rsa:2048 -nodes -days 900 -subj /CN=mail.lab -keyout {0}.key -out {0}.pem"
 USE_TLS = f"""

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 
 from hamail.executor.inspection import FRESH_S
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.pdu import Mode
 
-pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
+pytestmark = pytest.mark.xdist_group("short patient files")
 
+DETECTION = PATIENT_DETECTION
 SEEN_S = 15.0  # a fence device that was asked a moment ago is not asked again at once
 
 

@@ -2,11 +2,12 @@
 
 import pytest
 
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES
 
-pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
+pytestmark = pytest.mark.debian(13)
 
+DETECTION = PATIENT_DETECTION
 CONFIG = "/etc/dovecot/dovecot.conf"
 AGENT = 'agent = "hamail:dovecot"\n'
 PROBE = 'parameters = { probe_user = "probe@example.test", probe_address = "probe@example.test" }\n'

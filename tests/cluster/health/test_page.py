@@ -11,13 +11,12 @@ from hamail.cli.views import moves
 from hamail.core.model.base import Milestone
 from hamail.core.model.state import Trigger
 from tests import browser
-from tests.cluster.world import World, spares
+from tests.cluster.world import PATIENT_DETECTION, World, spares
 from tests.lab import status_page
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 TYPED = "<img src=x onerror=alert(1)> & more"
 
 

@@ -6,13 +6,14 @@ import pytest
 
 from hamail.core.wording.render import quote
 from tests.cluster.reasons import mentions
-from tests.cluster.world import MASTER_PID, World
+from tests.cluster.world import MASTER_PID, PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.debian import postfix_unit
 from tests.lab.probe import outage
 
-pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
+pytestmark = pytest.mark.xdist_group("short patient files")
 
+DETECTION = PATIENT_DETECTION
 FATAL = 'unknown inet_protocols value "ip9"'
 
 

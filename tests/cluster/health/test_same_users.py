@@ -4,12 +4,13 @@ import pytest
 
 from tests.cluster.health.test_spare import line_added
 from tests.cluster.reasons import find, mentions
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 
-pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
+pytestmark = pytest.mark.xdist_group("short patient files")
 
+DETECTION = PATIENT_DETECTION
 MAIN_CF = "/etc/postfix/main.cf"
 LIMIT = "message_size_limit = 1234567"
 NAMED_S = 90

@@ -6,12 +6,11 @@ from contextlib import contextmanager
 import pytest
 
 from tests.cluster.reasons import find, mentions
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.switch import run
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 TOLD_S = 90.0
 RIVAL = "02:00:00:00:00:77"
 # Runs the deep monitor as hamail does, but at once, so that no move gets in the way.

@@ -6,12 +6,11 @@ from typing import NamedTuple
 import pytest
 
 from tests.cluster.health.test_clients import NEW_PAIR, TLS, world  # noqa: F401
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 NAMED_S = 90
 KEEP = f"mkdir -p /root/kept; cp -a /etc/postfix /etc/dovecot {TLS}.pem /root/kept"
 RESTORE = f"""

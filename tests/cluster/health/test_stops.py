@@ -5,11 +5,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.world import MASTER_PID, World
+from tests.cluster.world import MASTER_PID, PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 PATIENCE_S = 60.0
 WATCHED_S = 6.0  # A repair would have begun within this time.
 PROGRAMS = {"postfix": "master", "dovecot": "dovecot", "filter": "tail"}

@@ -4,15 +4,12 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
-
 from tests.cluster.reasons import mentions
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 FILL = "/srv/mail/fill"
 DUE = "rm -f /run/hamail-executor/reading.*.queue /run/hamail-executor/reading.*.certificate"  # as minutes later
 TLS = "/etc/ssl/expiring"

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.world import World
+from tests.cluster.world import PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES, NODES
 from tests.lab.pdu import Mode
 
-pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
+pytestmark = pytest.mark.xdist_group("short patient files")
 
+DETECTION = PATIENT_DETECTION
 SAMPLE_S = 0.02
 ASKED = (
     *("status", "why mail", "history", "events", "timing", "version", "--help"),

@@ -3,12 +3,13 @@
 import pytest
 
 from tests.cluster.mail_archives import fetched, reinstall
-from tests.cluster.world import BUILD, World
+from tests.cluster.world import BUILD, PATIENT_DETECTION, World
 from tests.lab.debian import postfix_unit
 from tests.lab.instruments import other
 
-pytestmark = [pytest.mark.debian(13), pytest.mark.patient]
+pytestmark = pytest.mark.debian(13)
 
+DETECTION = PATIENT_DETECTION
 BACK_S = 60.0
 
 

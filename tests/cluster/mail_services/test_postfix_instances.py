@@ -8,12 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.mail_archives import fetched, reinstall
-from tests.cluster.world import BUILD, World
+from tests.cluster.world import BUILD, PATIENT_DETECTION, World
 from tests.lab import debian
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.patient
-
+DETECTION = PATIENT_DETECTION
 PAGE = Path(__file__).parents[3] / "docs/mail-settings.md"
 PAIR = ("n1", "n2")
 WAIT_S = 60.0

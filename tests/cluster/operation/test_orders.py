@@ -7,12 +7,14 @@ import pytest
 from hamail.api.client import RequestRefused
 from hamail.core.model.api_requests import CancelRequest, MoveRequest
 from tests.cluster.reasons import find
-from tests.cluster.world import HEALTHY_S, MASTER_PID, World
+from tests.cluster.world import HEALTHY_S, MASTER_PID, PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 
-pytestmark = [pytest.mark.patient, pytest.mark.xdist_group("short patient files")]
+pytestmark = pytest.mark.xdist_group("short patient files")
+
+DETECTION = PATIENT_DETECTION
 
 
 def constraints(world: World) -> dict:
