@@ -73,6 +73,7 @@ class MailboxMerge:
         self._progress = progress
         self._left_earlier = left_earlier
         self._merged: dict[str, FileDigests] = {}  # Each user's files on the far server, before the last good merge.
+        self._is_far_server_open = True
         self._examined: set[str] = set()
         self._surveyed: dict[str, SurveyedUser] = {}
         self._set_aside_counts: list[int] = []
@@ -129,7 +130,15 @@ class MailboxMerge:
 
     def _job(self, name: str) -> two_way.Job:
         user = self._local_users[name]
-        return two_way.Job(self._store, self._session, self._dsync, name, user, name in self._left_earlier)
+        return two_way.Job(
+            self._store,
+            self._session,
+            self._dsync,
+            name,
+            user,
+            was_left_for_later=name in self._left_earlier,
+            is_far_server_open=self._is_far_server_open,
+        )
 
     def forecast(self) -> Forecast:
         """Compare both sides without beginning the merge."""
@@ -155,6 +164,11 @@ class MailboxMerge:
         """The first survey begins the merge on the far server."""
         self._surveyed = self._session.ask(protocol.SURVEY)
         self.unmerged.update(self._look_up(self._surveyed))
+
+    def close_far_server(self) -> None:
+        """The pass after this is the last one, and must leave no far mail behind."""
+        self._is_far_server_open = False
+        self._session.ask(protocol.CLOSE)
 
     def merge_changed_users(self) -> None:
         """Merge the users whose far side has changed. The copier later brings what has changed only here."""

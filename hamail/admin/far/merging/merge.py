@@ -79,7 +79,7 @@ class MergeFarCopy(Procedure[MergeResult]):
             Step("Beginning the merge", self._begin),
             Step("Merging the mailboxes", self._merge),
             Step("Merging what has changed meanwhile", self._merge_again),
-            Step(f"Closing {server}", lambda: self._session.ask(protocol.CLOSE), no_return=True),
+            Step(f"Closing {server}", self._mailboxes.close_far_server, no_return=True),
             Step("Merging the rest", self._merge),
             Step("Noting what has been merged", self._note_result),
             Step("Fetching the queue", self._queue.fetch),

@@ -41,6 +41,7 @@ class Job(NamedTuple):
     user: User
     was_left_for_later: bool
     closed: frozenset[str] = frozenset()  # The folders that one side cannot open.
+    is_far_server_open: bool = False  # If so, another pass follows, and fetches the mail that arrives there meanwhile.
 
     @property
     def live(self) -> Mailbox:
@@ -83,6 +84,7 @@ def notice_lost_files(job: Job) -> None:
 def merge(job: Job, forget_deleted_folders: Callable[[], None], note_set_aside: Callable[[int], None]) -> Outcome:
     """Give each side what only the other has. Every readable mail of the far side then has the same UID here.
 
+    While the far server is open, that does not hold for mail that arrives there during this call.
     `forget_deleted_folders` must run the function of that name in `changes` on both sides.
     Raises HamailError or OSError.
     """
@@ -127,13 +129,15 @@ class UserMerge:
         self._is_first_listing = True
         self._before_sync: Listing | None = None
         self._lost: list[str] = []
+        self._has_left_new_mail = False
 
     def run(self) -> Outcome:
         try:
             dsync.with_retries(MERGE_TRIES, self._attempt)
         finally:
             self._unpark()
-        merge_notes.forget_origins(self._job.store, self._job.name)
+        if not self._has_left_new_mail:  # What looks like new mail may be a double, which the next pass must find.
+            merge_notes.forget_origins(self._job.store, self._job.name)
         return self._outcome()
 
     def _attempt(self) -> None:
@@ -305,12 +309,21 @@ class UserMerge:
         self._note_losses(ids_of(ours | theirs))
         self._origins.note_sync(decision.here.mails | decision.there.mails, ids_of(ours | theirs))
         doubled = self._remove_doubles(ids_of(ours), ids_of(theirs))
-        not_at_home = ids_of(theirs) - ids_of(ours)
+        arrived = self._arrived_there(decision, ids_of(ours), ids_of(theirs))
+        self._has_left_new_mail = bool(arrived)
+        not_at_home = ids_of(theirs) - ids_of(ours) - arrived
         known_guids = {mail.guid for mail in decision.here.mails}  # Mail that has just arrived is left to the copier.
         only_here, _ = one_sided(Listing(ids_of(ours), {}), Listing(ids_of(theirs), {}))
         not_copied = [mail for mail in only_here if mail.guid in known_guids]
         twins = doubles.twins(ids_of(ours), self._origins)
         dsync.require_no_difference(len(not_at_home) + len(not_copied) + len(doubled | twins))
+
+    def _arrived_there(self, decision: Decision, ours: frozenset[MailId], theirs: frozenset[MailId]) -> set[MailId]:
+        """Return the far mail that is newer than this attempt. A busy user gets some during every attempt."""
+        if not self._job.is_far_server_open:
+            return set()
+        known_guids = {mail.guid for mail in decision.there.mails | decision.here.mails | ours}
+        return {mail for mail in theirs if mail.guid not in known_guids}
 
     def _remove_doubles(self, ours: frozenset[MailId], theirs: frozenset[MailId]) -> set[MailId]:
         """Both sides must agree on the mail that stays. Otherwise each side might drop another one."""

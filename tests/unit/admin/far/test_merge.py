@@ -167,6 +167,19 @@ def test_a_merge_of_a_copy_is_refused_without_the_far_store(sites):
     assert exit_code(sites.merge) == ExitCode.REFUSED
 
 
+def test_only_a_pass_that_another_one_follows_may_leave_new_far_mail_behind(apart, monkeypatch):
+    merge = two_way.merge
+    passes = set()
+
+    def noting(job, *arguments):
+        passes.add((job.is_far_server_open, apart.facts().closed))
+        return merge(job, *arguments)
+
+    monkeypatch.setattr(two_way, "merge", noting)
+    apart.merge()
+    assert passes == {(True, False), (False, True)}
+
+
 def test_a_user_who_fails_only_in_the_first_passes_is_merged(apart):
     apart.dsync.errors["bob"] = [dsync.ChangedMeanwhile("busy")] * 2
     assert apart.merge().is_complete

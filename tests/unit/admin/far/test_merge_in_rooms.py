@@ -287,6 +287,34 @@ def test_mail_that_vanishes_on_the_far_server_during_the_sync_is_caught(form):
     inside(vanishing_meanwhile, form)
 
 
+def arriving_after_every_sync():
+    sites, tokens = copied("maildir", ("ann",))
+    sites.far_hamailctl("takeover", "--yes").check()
+    closed = sites.far.path(FAR_PLAN.with_name("closed"))
+    arrived = MOUNT / ".hamail-arrived"
+    arrived.touch()
+    verify = two_way.UserMerge._verify
+
+    def deliver_just_before_the_comparison(*arguments):
+        if not closed.exists():
+            earlier = arrived.read_text().split()
+            token = f"late{len(earlier)}"
+            save(sites, sites.far, "ann", token)
+            arrived.write_text(" ".join([*earlier, token]))
+        verify(*arguments)
+
+    two_way.UserMerge._verify = deliver_just_before_the_comparison
+    code, result = merge(sites, "--yes")
+    late = arrived.read_text().split()
+    assert code == 0 and late, result
+    assert sites.main.tokens("ann") == sorted([*tokens["ann"], *late])
+    assert folders(sites.main, "ann") == folders(sites.far, "ann")
+
+
+def test_a_user_who_gets_mail_during_every_attempt_is_merged():
+    inside(arriving_after_every_sync)
+
+
 def vanishing_at_home(form):
     sites, tokens = copied(form, ("ann",))
     inbox = tokens["ann"][::5]

@@ -90,6 +90,21 @@ def test_a_merge_does_not_believe_the_exit_code(world, here, there):
         world.merge()
 
 
+def test_mail_that_arrives_on_an_open_far_server_during_the_sync_is_left_to_the_next_pass(world):
+    world.job = world.job._replace(is_far_server_open=True)
+    world.calls.sides.sync.side_effect = lambda *_: world.there.add(A)
+    world.merge()
+    assert two_way.merge_notes.load_origins(world.job.store, "ann") is not None
+    with pytest.raises(dsync.SidesDiffer):  # The next pass has seen that mail from its beginning.
+        world.merge()
+
+
+def test_the_last_pass_leaves_no_far_mail_behind(world):
+    world.calls.sides.sync.side_effect = lambda *_: world.there.add(A)
+    with pytest.raises(dsync.SidesDiffer):
+        world.merge()
+
+
 def test_mail_is_set_aside_before_it_is_deleted_and_renumbered_before_the_sync(world):
     world.here = {A, B}
     world.deletions = FarDeletions(mails=[A])
