@@ -22,6 +22,7 @@ from hamail.api.http_server import json_response, read_json
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import FIRST_MANUAL_EPOCH, Epoch, Evidence, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.disk_keys import reservations_for
 from hamail.core.model.manual_takeover import (
     API_PATH,
     RECORD_FILE,
@@ -248,8 +249,14 @@ class ManualTakeover:
                 self._shell.on_executor_lost()
             self._send(a.SetMaintenanceMode(id=next(self._numbers), on=False))
             groups = tuple(spec.groups.values())
-            detection_ms = spec.detection_ms
-            self._send(a.Configure(id=next(self._numbers), cluster=spec.name, groups=groups, detection_ms=detection_ms))
+            configure = a.Configure(
+                id=next(self._numbers),
+                cluster=spec.name,
+                groups=groups,
+                detection_ms=spec.detection_ms,
+                reservations=reservations_for(spec, self._engine.me) if self._engine.local.knows_reservations else None,
+            )
+            self._send(configure)
             cleaned = (await self._ask_executor(a.CleanUp(id=next(self._numbers)), a.CleanUpResult))[-1]
             if isinstance(cleaned, a.CleanUpResult) and not cleaned.ok:
                 self._problems.append(f"something is left over on this node: {cleaned.detail}")

@@ -11,6 +11,7 @@ from hamail.cli.options import OrderOptions, wait_options, with_cluster_change_o
 from hamail.cli.order_progress import follow_events_until, print_accepted, print_order_json, send_order
 from hamail.cli.views.text_formatting import join_with_and
 from hamail.core.model.api_requests import FenceConfirmRequest, FenceRequest, PowerOnRequest, TrustFenceRequest
+from hamail.core.model.fence_kinds import switches_power
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState
 from hamail.core.model.status import NodeView, Status
@@ -94,7 +95,13 @@ def fence_node(app: App, options: OrderOptions, node: str) -> None:
         hint = f"hamail keeps trying. If you switch {node} off yourself: hamailctl fence confirm {node}"
         app.abort(ExitCode.FAILED, f"{node} is not fenced yet", why, done.request, hint, causes)
     print_order_json(app, done)
-    app.print(f"{node} is off.", "bold green")
+    app.print(f"{node} is {_describe_fenced(client.state(), node)}.", "bold green")
+
+
+def _describe_fenced(state: ClusterState, node: str) -> str:
+    cut = state.node(node).cut
+    agents = [device.agent for name, device in state.spec.fencing.items() if cut and name in cut.devices]
+    return "off" if not agents or any(map(switches_power, agents)) else "cut off from its storage"
 
 
 fence_off = copy(fence_node)

@@ -43,14 +43,15 @@ def disks_of(parameters: Mapping[str, str]) -> tuple[str, ...]:
 
 def reservations_for(spec: ClusterSpec, node: NodeName) -> Reservations:
     devices = _devices(spec)
-    for path, why in problems(spec):
-        return Reservations(problem=f"{'.'.join(path)}: {why}")
+    if mistakes := [f"{'.'.join(path)}: {why}" for path, why in problems(spec)]:
+        return Reservations(problem=mistakes[0])
     keys = {target: _key(spec, device, target) for device in devices for target in device.targets}
     # A section names the disks as the nodes that run it see them.
     run_here = [device for device in devices if node in _executors(spec, device)]
-    mine = run_here or [device for device in devices if node in device.targets]
+    own = [device for device in devices if node in device.targets]
+    mine = (run_here or own) if own else []
     disks = {}
-    for device in mine if node in keys else ():
+    for device in mine:
         for disk in disks_of(device.parameters):
             users = {target for other in devices if disk in disks_of(other.parameters) for target in other.targets}
             disks[disk] = ReservedDisk(

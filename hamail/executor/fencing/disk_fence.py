@@ -57,8 +57,8 @@ class DiskFence:
             plan = self._plan_for(plugs, disks)
             # A fence cancels this check, but must not interrupt a registration.
             await asyncio.shield(self._own.review(renew=True))
-            for disk in self._own.problems.keys() & disks:
-                return DeviceCheck(why=self._own.problems[disk])
+            if problems := [self._own.problems[disk] for disk in disks if disk in self._own.problems]:
+                return DeviceCheck(why="; ".join(problems))
             states = await self._read_protected(disks, TimeBudget(timeout_ms))
         except DiskError as error:
             return DeviceCheck(why=error.reason)

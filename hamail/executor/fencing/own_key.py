@@ -7,6 +7,7 @@ So no node reserves a disk before the other nodes have their keys on it.
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +33,7 @@ from hamail.system.sg_persist_calls import CONFLICT, ILLEGAL_REQUEST
 
 STEP_TIMEOUT_MS = 15_000
 AGENT_TIMEOUT_MS = 60_000
+RENEWAL_PAUSE_S = 30.0  # The storage saves each renewal durably, so checks that follow each other closely share one.
 
 log = logging.getLogger("hamail.executor.fences")
 
@@ -63,6 +65,7 @@ class OwnKey:
         self._agents = agents
         self._reviewing = asyncio.Lock()
         self._is_resetting = False
+        self._next_renewal_s = 0.0
         self.record = _load(host.record_file)
         self.plan: Reservations | None = None  # This is None until hamaild has sent it.
         self.groups: tuple[GroupSpec, ...] = ()  # The groups that may run on this node.
@@ -89,9 +92,12 @@ class OwnKey:
         """Bring the disks in line with the plan. With `renew`, also test the registration of each path."""
         async with self._reviewing:
             plan = self.plan
+            renew = renew and time.monotonic() >= self._next_renewal_s
             if plan is not None and not plan.problem and not self.record.removed_from:
                 found = await asyncio.gather(*(self._review_disk(plan, disk, renew=renew) for disk in plan.disks))
                 self.problems = {disk: why for disk, why in zip(plan.disks, found, strict=True) if why}
+                if renew and not self.problems:
+                    self._next_renewal_s = time.monotonic() + RENEWAL_PAUSE_S
                 for disk in self.record.keys.keys() - plan.disks.keys():
                     await self._give_up(plan, disk)
             if self.record.removed_from and not self._is_resetting:
@@ -112,11 +118,12 @@ class OwnKey:
         locked_out = set(self.record.locked_out)  # A fence may add a key that the disk still had when it was read.
         state = await self._read(disk)
         known = self.record.keys.get(disk, "")
-        # A key that is on the disk at boot may belong to a connection of the last boot.
+        # Only a mounted disk shows that the key is from this boot, and does not belong to an earlier connection.
         if not known and key in state.keys and self._mounted(disk):
             self._remember(disk, key)
             known = key
-        if known not in state.keys and not (known and key in state.keys):
+        is_registered = bool(known) and not state.keys.isdisjoint((known, key))
+        if not is_registered:
             self._require_not_locked_out(plan, disk, state)
             state = await self._register(plan, disk, state)
         elif renew or known != key:
@@ -160,6 +167,7 @@ class OwnKey:
         if key not in state.keys:
             raise DiskError("; ".join(errors) or f"{disk} has not kept the key of {self._host.node}")
         self._remember(disk, key)
+        self._next_renewal_s = 0.0
         log.info("registered the key %s on %s", key, disk)
         for why in errors:
             log.warning("%s", why)

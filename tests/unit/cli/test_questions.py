@@ -32,7 +32,7 @@ def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
     )
     folder = tmp_path / "sbin"
     folder.mkdir()
-    for name in ("fence_apc_snmp", "fence_ipmilan", "fence_pve", "fence_rack7"):
+    for name in ("fence_apc_snmp", "fence_ipmilan", "fence_pve", "fence_rack7", "fence_scsi"):
         (folder / name).touch()
     monkeypatch.setattr("hamail.cli.setup.fence_questions.AGENT_FOLDER", folder)
     return make_bench(tmp_path)
@@ -77,6 +77,12 @@ def test_a_wrong_answer_is_asked_for_again_and_the_others_are_kept(bench: Bench,
     assert (answers.device, answers.unsafe_reason, answers.fences) == (DEVICE, "a test", ())
     assert mentions(said, "'mx1'", "'mail2'")
     screen(said)
+
+
+def test_a_fence_through_the_disk_needs_only_the_disk(bench: Bench, trials: list[FenceTestResult]) -> None:
+    answers, _ = asked(bench, *SERVERS, "fence_scsi", DEVICE)
+    (device,) = parse_cluster(cluster_toml(answers), "made").fencing.values()
+    assert (set(device.targets), device.parameters, device.secret_files) == ({"n1", "n2"}, {"devices": DEVICE}, {})
 
 
 def test_a_strip_in_parts_with_two_power_supplies(bench: Bench, trials: list[FenceTestResult]) -> None:

@@ -48,6 +48,7 @@ async def test_it_outlasts_a_restart_and_ends_only_once_the_log_has_it(world: Wo
     await lose_the_others(world)
     await take_over(world)
     assert world.executors["n2"].held["mail"].epoch >= FIRST_MANUAL_EPOCH
+    assert world.executors["n2"].reservations is not None, "a server that has just booted must register on its disks"
     await world.daemons["n2"].stop()
     again = await world.boot("n2")
     assert replay_journal(world.root / "n2/log").state.group("mail").owner == "n1", "which hamaild cannot apply alone"

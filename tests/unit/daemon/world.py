@@ -64,9 +64,11 @@ class PlayedExecutor:
                         watchdog=a.WatchdogStatus(),
                         clean=self.clean,
                         outlets=True,
+                        reservations=True,
                     )
                 ]
             case a.Configure():
+                self.reservations = r.reservations
                 self.cleaned = a.CleanUpResult(ok=True, config=r.config, groups=tuple(g.name for g in r.groups))
                 return []
             case a.CleanUp():

@@ -159,7 +159,16 @@ async def test_the_check_finds_a_path_without_a_key(storage):
     n2.unreachable = {"/dev/sdd"}
     await storage.settle()
     n2.unreachable = set()
-    assert "/dev/sdd" in (await n2.check("n1")).why
+    for _check in range(2):
+        assert "/dev/sdd" in (await n2.check("n1")).why
+        await n2.review()
+
+
+async def test_checks_in_quick_succession_write_to_the_disk_only_once(storage):
+    _, n2 = await storage.pair()
+    await n2.check("n1")
+    n2.before_command = before("--out", pytest.fail)
+    assert await n2.check("n1") == DeviceCheck(off={"n1": ()})
 
 
 async def test_unit_attentions_are_passed_over(storage):

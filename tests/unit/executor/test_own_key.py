@@ -188,7 +188,14 @@ async def test_a_disk_is_freed_when_its_section_is_removed_but_not_when_it_is_re
     assert storage.disks[DISK].holder is None and not n1.resets and not n2.resets
 
 
-async def test_a_manual_takeover_leaves_the_keys_alone(storage):
+async def test_a_node_that_leaves_the_section_does_not_free_the_disk_of_the_others(storage):
+    n1, _ = await storage.pair()
+    n1.disks.configure(a.Configure(id=2, cluster="mail", groups=(), reservations=Reservations(keys={"n2": "a2"})))
+    await n1.review()
+    assert storage.disks[DISK].holder
+
+
+async def test_an_older_hamaild_leaves_the_keys_alone(storage):
     n1, _ = await storage.pair()
     n1.disks.configure(a.Configure(id=2, cluster="mail", groups=()))
     await n1.review()
