@@ -151,6 +151,11 @@ class Node:
         """It has a disk of its own and a storage machine with DRBD, in place of a path to the LUN."""
         return self.image is not None and self.image.parent == self.folder
 
+    @property
+    def has_storage_machine(self) -> bool:
+        """That is true with DRBD, and if it reaches the LUN over iSCSI."""
+        return (self.folder / "machine").exists()
+
     def san_off(self) -> None:
         """The path to the LUN is gone: I/O errors until the node is power-cycled."""
         self.path.kill()
@@ -249,6 +254,7 @@ class Node:
             unmount(self.folder / file)
         if self.replicates:
             lun.detach(self.image)
+        if self.has_storage_machine:
             (self.folder / "storage/commands").unlink(missing_ok=True)
         for group in (self.path, self.machine):
             group.remove()
@@ -271,7 +277,7 @@ class Node:
         (self.folder / "generation.new").rename(self.folder / "generation")  # others read it at any moment
         binds = []
         if self.image is not None:
-            binds += self._start_storage_machine() if self.replicates else self._start_path()
+            binds += self._start_storage_machine() if self.has_storage_machine else self._start_path()
             order = [self.lab, self.name, str(generation)]
             file = self._serve("watchdog", self.watchdog, ["tests.lab.watchdog", str(self.folder / "watchdog"), *order])
             binds.append(f"--bind={file}:/dev/watchdog")
@@ -285,10 +291,14 @@ class Node:
         self.switch.attach_storage(self.name)
         (self.folder / "storage").mkdir(exist_ok=True)
         server = ["tests.lab.storage_machine", str(self.folder / "lun"), self.lab, self.name]
+        device = lun.attach(self._serve("lun", self.path, server))
+        commands = f"--bind={self.folder}/storage:/run/storage-machine"
+        if not self.replicates:
+            return [f"--bind={device}:/dev/lun", commands]
         return [
-            f"--bind={lun.attach(self._serve('lun', self.path, server))}:/dev/drbd0",
+            f"--bind={device}:/dev/drbd0",
             f"--bind={lun.attach(self.image)}:/dev/lun",
-            f"--bind={self.folder}/storage:/run/storage-machine",
+            commands,
             f"--bind-ro={self.folder}/modules:/sys/module",
         ]
 
@@ -326,7 +336,7 @@ class Node:
         nspawn += ["--resolv-conf=off", "--timezone=off", "--link-journal=no", *binds]
         ended = [sys.executable, "-m", "tests.lab", "--lab", self.lab, "power-lost", self.name, str(generation)]
         silent = f"sleep {self.firmware_s}; " if generation > 1 and self.firmware_s else ""
-        if self.replicates:
+        if self.has_storage_machine:
             silent += f"until [ -S {shlex.quote(str(self.folder))}/storage/commands ]; do sleep 0.1; done; "
         script = f"{silent}{shlex.join(nspawn)}; exec {shlex.join(ended)} $?"
         self._spawn(self.machine, ["sh", "-c", script])

@@ -1,5 +1,6 @@
 """What a storage machine boots: Debian's kernel with its DRBD, and a root in memory with drbd-utils and Python.
 
+`iscsi_image.py` makes two more roots for the same kernel.
 HAMAIL_LAB_DRBD_MODULES names a folder with the modules of another DRBD, built for that kernel.
 """
 
@@ -10,17 +11,21 @@ import shutil
 import struct
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.services.drbd.settings import HANDLER
 from tests.lab import apt
 
-PACKAGES = ("linux-image-amd64", "drbd-utils", "busybox-static")
+PACKAGES = ("linux-image-amd64", "drbd-utils", "busybox-static", "open-iscsi", "sg3-utils")
+WHOLE = ("drbd-utils_", "busybox-static_", "open-iscsi_", "libopeniscsi", "libisns", "sg3-utils_", "libsgutils")
 MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "virtio_console", "crc32c_generic", "drbd")
 TRANSPORT = "drbd_transport_tcp"  # only DRBD 9 has it
 UNPACKED = ("*/boot/vmlinuz*", "*/virtio*.ko*", "*failover.ko*", "*/crc32c_generic.ko*", "*/kernel/lib/*", "*/drbd.ko*")
+UNPACKED += ("*/kernel/block/*", "*/crypto/crc*", "*/scsi/scsi_*", "*/scsi/sd_mod*", "*/scsi/*iscsi*", "*/target/*")
+UNPACKED += ("*/fs/configfs/*", "*/fs/ext4/*", "*/fs/jbd2/*", "*/mbcache.ko*")
 SERVER = Path(__file__).parent / "files/storage_machine"
-SOURCES = (Path(__file__), SERVER)
+SOURCES = (Path(__file__), SERVER, Path(__file__).with_name("iscsi_image.py"), SERVER.with_name("iscsi_target"))
 ZSTD = b"\x28\xb5\x2f\xfd"
 
 INIT = """#!/bin/busybox sh
@@ -30,12 +35,12 @@ mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
 for module in /modules/*; do insmod $module; done
-ln -s vda /dev/lun
 hostname $node
 ip link set lo up
 ip link set eth0 up
 ip address add $v4/24 dev eth0
 ip address add $v6/64 dev eth0
+{storage}
 until [ -e /dev/vport*p2 ]; do usleep 10000; done
 exec /usr/bin/python3 -IS /serve </dev/null
 """
@@ -65,8 +70,10 @@ def fetch(target: Path, lists: Path, base: Path) -> None:
         (target / name).symlink_to(f"usr/{name}")
     with tempfile.TemporaryDirectory() as archives:
         apt.download(lists, base, PACKAGES, Path(archives))
-        for pattern, members in (("linux-image-[0-9]*", UNPACKED), ("drbd-utils_*", ()), ("busybox-static_*", ())):
-            command = ["dpkg-deb", "--fsys-tarfile", str(next(Path(archives).glob(pattern)))]
+        kernel = next(Path(archives).glob("linux-image-[0-9]*"))
+        for file in (kernel, *(file for file in Path(archives).iterdir() if file.name.startswith(WHOLE))):
+            members = UNPACKED if file == kernel else ()
+            command = ["dpkg-deb", "--fsys-tarfile", str(file)]
             with subprocess.Popen(command, stdout=subprocess.PIPE) as archive:
                 unpack = ["tar", "-x", "--keep-directory-symlink", "-C", str(target), "--wildcards", *members]
                 subprocess.run(unpack, stdin=archive.stdout, check=True)
@@ -84,30 +91,52 @@ def _kernel(image: bytes) -> bytes:
 
 def build(target: Path, packages: Path, base: Path) -> None:
     """`packages`: made by `fetch`. `base`: the nodes' Debian, which has Python and the libraries."""
+    from tests.lab import iscsi_image  # It imports this module.
+
     root = target / "root"
-    for folder in "bin sbin dev proc sys tmp run/drbd modules etc/drbd.d var/lib/drbd var/lock var/run".split():
-        (root / folder).mkdir(parents=True)
-    _copy(packages / "bin/busybox", root / "bin/busybox")
+    modules = begin_root(root, packages, (*MODULES, TRANSPORT), "run/drbd etc/drbd.d var/lib/drbd var/lock var/run")
+    (target / "version").write_text(_field(modules["drbd"], "version") + "\n")
     for tool in ("sbin/drbdadm", "sbin/drbdsetup", "sbin/drbdmeta", "lib/drbd/drbdadm-84", "lib/drbd/drbdsetup-84"):
         _copy(packages / tool, root / tool)
-    (root / "usr").mkdir()
-    (root / "usr/sbin").symlink_to("../sbin")
-    _python(root, base)
+    add_server(root, base, "ln -s vda /dev/lun")
     (root / "usr/lib/drbd").symlink_to("../../lib/drbd")
-    for number, (name, content) in enumerate(_modules(packages).items()):
-        (root / f"modules/{number:02}-{name}.ko").write_bytes(content)
-        if name == "drbd":
-            (target / "version").write_bytes(_field(content, "version").encode() + b"\n")
-    for path, text in (("init", INIT), ("serve", SERVER.read_text()), (HANDLER.lstrip("/"), QUESTION)):
-        (root / path).parent.mkdir(parents=True, exist_ok=True)
-        (root / path).write_text(text)
-        (root / path).chmod(0o755)
-    names = "".join(f"{path.relative_to(root)}\n" for path in sorted(root.rglob("*")))
-    with (target / "initrd").open("wb") as initrd:
-        pack = [str(root / "bin/busybox"), "cpio", "-o", "-H", "newc"]
-        subprocess.run(pack, input=names.encode(), stdout=initrd, stderr=subprocess.DEVNULL, cwd=root, check=True)
+    write_program(root / HANDLER.lstrip("/"), QUESTION)
+    pack(root, target / "initrd")
     _copy(packages / "vmlinux", target / "vmlinux")
     _copy(packages / "etc/drbd.conf", target / "drbd.conf")
+    iscsi_image.build(target, packages, base)
+
+
+def begin_root(root: Path, packages: Path, modules: Sequence[str], folders: str) -> dict[str, bytes]:
+    """Make a root with busybox, these modules and these further folders. Return the modules' contents."""
+    for folder in f"bin sbin usr dev proc sys tmp run modules {folders}".split():
+        (root / folder).mkdir(parents=True)
+    (root / "usr/sbin").symlink_to("../sbin")
+    _copy(packages / "bin/busybox", root / "bin/busybox")
+    contents = _modules(packages, modules)
+    for number, (name, content) in enumerate(contents.items()):
+        (root / f"modules/{number:02}-{name}.ko").write_bytes(content)
+    return contents
+
+
+def add_server(root: Path, base: Path, storage: str) -> None:
+    """Add the program that serves the node. `storage` has the shell commands that prepare the disk before it starts."""
+    _python(root, base)
+    write_program(root / "init", INIT.format(storage=storage))
+    write_program(root / "serve", SERVER.read_text())
+
+
+def write_program(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+def pack(root: Path, file: Path) -> None:
+    names = "".join(f"{path.relative_to(root)}\n" for path in sorted(root.rglob("*")))
+    with file.open("wb") as initrd:
+        command = [str(root / "bin/busybox"), "cpio", "-o", "-H", "newc"]
+        subprocess.run(command, input=names.encode(), stdout=initrd, stderr=subprocess.DEVNULL, cwd=root, check=True)
 
 
 def _python(root: Path, base: Path) -> None:
@@ -122,11 +151,11 @@ def _python(root: Path, base: Path) -> None:
     patterns = [f"usr/lib/python3.*/{name}" for name in wanted] + ["usr/lib/*/libkeyutils.so.1"]
     for file in (file for pattern in patterns for file in base.glob(pattern)):
         _copy(file, root / file.relative_to(base))
-    inside_root = ["chroot", str(root), "/usr/bin/python3", "-IS", "-c", "import mmap"]
-    subprocess.run(inside_root, check=True)  # leaves bytecode behind
+    inside_root = ["chroot", str(root), "/usr/bin/python3", "-IS", "-"]  # With -c, Python 3.13 would need linecache.
+    subprocess.run(inside_root, input=b"import mmap", check=True)  # leaves bytecode behind
 
 
-def _modules(packages: Path) -> dict[str, bytes]:
+def _modules(packages: Path, wanted: Sequence[str]) -> dict[str, bytes]:
     """Each after those that it needs. What has no file is built into the kernel."""
     files = {file.name.partition(".")[0]: file for file in (packages / "usr/lib/modules").rglob("*.ko*")}
     kernel = next(packages.glob("usr/lib/modules/*")).name
@@ -144,7 +173,7 @@ def _modules(packages: Path) -> dict[str, bytes]:
                 add(needed)
             ordered[name] = content
 
-    for name in (*MODULES, TRANSPORT):
+    for name in wanted:
         add(name)
     return ordered
 

@@ -3,6 +3,7 @@
 The nodes share the host's kernel, which has no DRBD. So a node's /dev/drbd0 is a loop device over a FUSE file that
 leads into the machine, DRBD's tools in the node are run there, and DRBD's handlers are run in the node. The machine
 has the node's name and addresses, on a network of its own. It has power when the node has.
+In a lab on iSCSI (`iscsi.py`), it runs the initiator instead, and the device is the node's /dev/lun.
 Run as `python -m tests.lab.storage_machine FILE LAB NODE`.
 """
 
@@ -26,6 +27,7 @@ from tests.lab.arrivals import Arrivals
 from tests.lab.fuse import DIRECT_IO, MAX_TRANSFER, OPEN, READ, WRITE, FuseFile
 from tests.lab.lab import Lab
 from tests.lab.node import ENVIRONMENT, Node, NodeError
+from tests.lab.switch import Switch
 
 HANDLER = "/usr/lib/hamail/bin/hamail-drbd-fence-peer"
 REQUEST = struct.Struct("<?QI")
@@ -34,6 +36,8 @@ LOOP_SET_CAPACITY = 0x4C07
 READ_AHEAD_S = 0.25  # How long data that was read ahead may be used. The node cannot lose and regain its role so fast.
 # /sbin/drbdsetup would only look at the kernel's version and run that program, which takes time when emulated.
 PROGRAMS = {"drbdadm": "/sbin/drbdadm", "drbdsetup": "/lib/drbd/drbdsetup-84", "drbdmeta": "/sbin/drbdmeta"}
+PROGRAMS |= {"sg_persist": "/bin/sg_persist", "sg_turs": "/bin/sg_turs"}
+TARGET = "n4"  # The iSCSI target has this host's address.
 KERNEL = "console=ttyS0 quiet panic=-1 mitigations=off nokaslr audit=0 lsm=capability cryptomgr.notests tsc=reliable"
 KERNEL += " norandmaps"  # the emulator translates a program again whenever it lies at another address
 KERNEL += " pci=noacpi noreplace-smp rodata=off init_on_alloc=0"  # these and the next halve the time of a boot
@@ -41,18 +45,28 @@ KERNEL += " initcall_blacklist=init_kprobe_trace,slab_sysfs_init,tracer_init_tra
 PROCESSOR = "qemu64,+rdrand,vendor=GenuineIntel"  # for an AMD of that family the kernel takes a slower way to idle
 
 
-def emulator(node: Node, ports: list[socket.socket]) -> list[str]:
-    image, addresses = node.folder / "machine", node.switch.addresses
-    words = f"{KERNEL} node={node.name} v4={addresses.v4(node.name)} v6={addresses.v6(node.name)}"
-    command = ["nsenter", f"--net=/run/netns/{node.switch.namespace}", "qemu-system-x86_64", "-nodefaults"]
+def emulator_of(switch: Switch, host: str, kernel: Path, initrd: Path, console: Path, disks: list[Path]) -> list[str]:
+    addresses = switch.addresses
+    words = f"{KERNEL} node={host} v4={addresses.v4(host)} v6={addresses.v6(host)} target={addresses.v4(TARGET)}"
+    command = ["nsenter", f"--net=/run/netns/{switch.namespace}", "qemu-system-x86_64", "-nodefaults"]
     command += ["-no-user-config", "-display", "none", "-no-reboot", "-accel", "tcg", "-cpu", PROCESSOR]
-    command += ["-m", "192", "-kernel", f"{image}/vmlinux", "-initrd", f"{image}/initrd", "-append", words]
-    command += ["-serial", f"file:{node.folder}/console.log"]
+    command += ["-m", "192", "-kernel", str(kernel), "-initrd", str(initrd), "-append", words]
+    command += ["-serial", f"file:{console}"]
     # What the machine has written is in the host's memory and survives a power cut: a disk without a volatile cache.
-    command += ["-drive", f"file={node.image},if=none,id=disk,format=raw,cache=unsafe,file.locking=off"]
-    command += ["-device", "virtio-blk-pci,drive=disk,write-cache=off"]
-    command += ["-netdev", f"tap,id=wire,ifname=d-{node.name},script=no,downscript=no"]
-    command += ["-device", f"virtio-net-pci,netdev=wire,romfile=,mac={node.switch.mac(node.name)}"]
+    for number, disk in enumerate(disks):
+        command += ["-drive", f"file={disk},if=none,id=disk{number},format=raw,cache=unsafe,file.locking=off"]
+        command += ["-device", f"virtio-blk-pci,drive=disk{number},write-cache=off"]
+    command += ["-netdev", f"tap,id=wire,ifname=d-{host},script=no,downscript=no"]
+    command += ["-device", f"virtio-net-pci,netdev=wire,romfile=,mac={switch.mac(host)}"]
+    return command
+
+
+def emulator(node: Node, ports: list[socket.socket]) -> list[str]:
+    image = node.folder / "machine"
+    disks = [node.image] if node.replicates else []
+    command = emulator_of(
+        node.switch, node.name, image / "vmlinux", image / "initrd", node.folder / "console.log", disks
+    )
     command += ["-device", "virtio-serial-pci,max_ports=3"]
     for number, port in enumerate(ports, 1):
         command += ["-chardev", f"socket,id=p{number},fd={port.fileno()}"]
@@ -137,7 +151,7 @@ class Commands:
         self.numbers = itertools.count()
         self.waiting: dict[int, queue.SimpleQueue] = {}
         self.files: dict[str, bytes] = {}
-        nine = drbd.major(node.folder / "machine") >= 9
+        nine = node.replicates and drbd.major(node.folder / "machine") >= 9
         self.programs = (PROGRAMS | {"drbdsetup": "/sbin/drbdsetup"}) if nine else PROGRAMS
 
     def listen_to_machine(self) -> None:
