@@ -11,6 +11,7 @@ from hamail.config.rules import copies
 from hamail.core.explain.group_status import floating_addresses
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, ResourceSpec, Timings
 from hamail.core.model.dns_names import split
+from hamail.core.model.fence_kinds import uses_reservations
 from hamail.core.model.group_parts import (
     GroupParts,
     agent_type,
@@ -384,7 +385,12 @@ def _restore_section(spec: ClusterSpec, repositories: Mapping[str, str]) -> Iter
 
 def _power_off_steps(spec: ClusterSpec, group: GroupSpec) -> Iterator[ProcedureStep]:
     for node in group.nodes:
-        devices = spec.fence_devices_for(node)
+        # By hand, the "off" of an agent for SCSI reservations proves nothing.
+        devices = [
+            way
+            for way in spec.fence_devices_for(node)
+            if not any(uses_reservations(device.agent) for device in spec.paired_devices(way, node))
+        ]
         for way in devices:
             cuts = [(device, plug) for device in spec.paired_devices(way, node) for plug in device.plugs(node)]
             for n, (device, plug) in enumerate(cuts, 1):

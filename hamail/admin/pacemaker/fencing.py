@@ -21,7 +21,7 @@ from hamail.admin.pacemaker.config_draft import (
 )
 from hamail.admin.pacemaker.options import clamped_duration_ms
 from hamail.config.rules.fencing import RESERVED_PARAMETERS
-from hamail.core.model.fence_kinds import switches_power, unsafe_parameter, why_agent_does_not_fence
+from hamail.core.model.fence_kinds import switches_power, unsafe_parameter, uses_reservations, why_agent_does_not_fence
 from hamail.system.text.names import looks_secret
 
 SECRETS = "/etc/hamail/secrets"
@@ -115,7 +115,10 @@ def _timeout_ms(draft: ClusterDraft, cib: Cib, primitive: Primitive) -> int:
 
 def _note_resource_settings(draft: ClusterDraft, primitive: Primitive) -> None:
     """Add notes to the draft about the fence device's Pacemaker settings that hamail drops, such as unfencing."""
-    if primitive.meta.get("provides") == "unfencing" or not switches_power(primitive.type):
+    if uses_reservations(primitive.type):
+        why = "hamail registers keys of its own at boot, and needs all shared disks in the parameter devices"
+        draft.add_note(NoteKind.TO_DO, primitive.id, why)
+    elif primitive.meta.get("provides") == "unfencing" or not switches_power(primitive.type):
         why = (
             "unfencing: hamail does not give a node its storage or network back; do that yourself before it takes over"
         )

@@ -122,6 +122,12 @@ def test_without_a_fence_device_the_runbook_gives_the_wait(state) -> None:
     assert wait in runbook.render_markdown(book(unfenced), "") and wait not in runbook.render_markdown(book(state), "")
 
 
+def test_nobody_is_told_to_rely_on_fence_scsi_by_hand(state) -> None:
+    disk = replace(state.spec.fencing["pdu"], agent="fence_scsi", parameters={"devices": "/dev/sdb"}, secret_files={})
+    reserving = replace(state, spec=replace(state.spec, fencing={"pdu": disk}))
+    assert not any("fence_scsi" in command for command in commands(reserving))
+
+
 def test_the_fence_command_takes_its_password_from_the_file(state, tmp_path) -> None:
     import subprocess
 
