@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 
 from tests.lab import debian, lun
+from tests.lab.boards import AGENT_PACKAGES
 from tests.lab.cgroup import HIERARCHIES, Cgroup
 from tests.lab.image import FILES
 from tests.lab.lab import Lab, LabError
@@ -17,7 +18,7 @@ from tests.lab.node import Node
 from tests.lab.storage_machine import TARGET, emulator_of
 from tests.lab.waiting import looks
 
-PACKAGES = {12: ("fence-agents", "ipmitool", "snmp"), 13: ("fence-agents-scsi",)}  # On 12, the boards' layer has it.
+PACKAGES = {12: AGENT_PACKAGES[12], 13: ("fence-agents-scsi",)}  # On Debian 12, the boards' layer has every agent.
 SMALL_BYTES = 4 << 20
 BOOT_S = 120.0
 FENCING = """\

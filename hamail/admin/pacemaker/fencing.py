@@ -94,6 +94,8 @@ def _device_problem(cib: Cib, primitive: Primitive) -> str:
         plugin = primitive.type.rpartition("/")[2]
         instead = SUCCESSORS.get(plugin, f"fence_{plugin}, if there is one")
         return f"stonith:{primitive.type} is not one of the fence-agents; hamail has no way to call it: take {instead}"
+    if uses_reservations(primitive.type) and not primitive.parameters.get("devices"):
+        return "it does not name its disks; add a section that has them in the parameter devices"
     if primitive.type == "fence_kdump":
         return "fence_kdump does not report whether a node is off, so hamail could not verify a fence"
     if cib.meta(primitive.id).get("target-role", "").lower() == "stopped":
