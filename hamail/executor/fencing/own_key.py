@@ -79,7 +79,9 @@ class OwnKey:
         """Return why this node lacks a key that it needs, or "". A disk that has failed later does not count."""
         if self.record.removed_from:
             return f"another node has removed its key from {self.record.removed_from}, so it must be rebooted"
-        for disk in self.plan.disks if self.plan else ():
+        if self.plan is None:
+            return ""
+        for disk in self.plan.disks:
             if disk not in self.record.keys:
                 return f"it has no key on {disk} yet: {self.problems.get(disk, 'it is registering')}"
         return ""

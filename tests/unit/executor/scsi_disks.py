@@ -1,6 +1,6 @@
 """SCSI disks in memory, which answer sg_persist as the kernel's target does, and nodes that use them.
 
-tests/cluster/fencing/test_scsi_target.py gives the same commands to the real target, and compares the answers.
+tests/cluster/fencing/test_scsi.py gives the same commands to the real target, and compares the answers.
 """
 
 from dataclasses import dataclass, field

@@ -1,15 +1,23 @@
 """A fence through the disk counts only if the target can no longer write."""
 
+import asyncio
+import io
+import json
+
 import pytest
 from msgspec.structs import replace
 
 from hamail.core.model.cluster_spec import Replication
+from hamail.core.model.executor_messages import DeviceOutlets
+from hamail.executor.fencing import __main__ as for_init
 from hamail.executor.fencing.agent_calls import DeviceSettings, FenceAgentResult, TimeBudget
 from hamail.executor.fencing.power import DeviceCheck, FenceAgents, FenceOutcome, PowerFeed
+from hamail.executor.fencing.requests import FenceRequests
 from hamail.executor.fencing.sg_persist import DiskError, SgPersist
 from hamail.executor.runner.agent_server_protocol import Spawn, why_refused
 from hamail.system.sg_persist_calls import SG_PERSIST, arguments_for
 from tests.unit.executor.scsi_disks import DISK, GROUP, OTHER, SECTION, SECTIONS_WITH_KEYS, Storage
+from tests.unit.executor.test_fences import POLICY, Slow, fence
 
 TWO_DISKS = SECTION.replace(DISK, f"{DISK},{OTHER}")
 MULTIPATH = SECTION.replace(DISK, "/dev/dm-0")
@@ -169,6 +177,36 @@ async def test_checks_in_quick_succession_write_to_the_disk_only_once(storage):
     await n2.check("n1")
     n2.before_command = before("--out", pytest.fail)
     assert await n2.check("n1") == DeviceCheck(off={"n1": ()})
+
+
+@pytest.mark.parametrize(("is_reserved", "power_fails"), [(True, False), (True, True), (False, False)])
+async def test_a_disk_and_a_power_switch_that_act_together_must_both_succeed(storage, is_reserved, power_fails):
+    _, n2 = await storage.pair()
+    if not is_reserved:
+        storage.disks[DISK].restart(forget=True)
+    notices = asyncio.Queue()
+    requests = FenceRequests(None, None, notices.put_nowait, POLICY, n2.disks.fence)
+    power = requests._agents = Slow()
+    power.fails = power_fails
+    power.go.set()
+    strip = DeviceOutlets(device="pdu", agent="fence_apc", plugs=("1",), parameters={}, secret_files={})
+    requests.run(fence(device="disk", agent="fence_scsi", parameters={"devices": DISK}, also=(strip,)))
+    assert (await notices.get()).ok is (is_reserved and not power_fails)
+    assert power.begun == ["fence n1 by pdu"] * is_reserved
+
+
+def test_init_reads_the_disk_instead_of_asking_the_agent(storage, monkeypatch, capsys):
+    async def run_sg_persist(arguments, _timeout_ms):
+        code, output = storage.disks[DISK].answer("n1", arguments)
+        return FenceAgentResult(exit_code=code, why="", stdout=output, stderr="")
+
+    request = {"agent": "fence_scsi", "parameters": {"devices": DISK}, "secrets": {}, "plugs": {}, "timeout_ms": 60_000}
+    monkeypatch.setattr(for_init, "run_sg_persist", run_sg_persist)
+    for has_aptpl in (True, False):
+        storage.disks[DISK].has_aptpl = has_aptpl
+        monkeypatch.setattr("sys.stdin", io.StringIO(json.dumps(request)))
+        for_init.main()
+        assert bool(json.loads(capsys.readouterr().out)["why"]) is not has_aptpl
 
 
 async def test_unit_attentions_are_passed_over(storage):

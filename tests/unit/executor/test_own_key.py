@@ -232,3 +232,14 @@ async def test_the_executor_does_not_report_a_node_without_its_key_as_clean():
             w.ask(a.CleanUp)
             assert not (await w.wait_for(a.CleanUpResult)).ok
             assert not w.executor.welcome().clean
+
+
+async def test_the_executor_does_not_start_a_resource_that_a_fenced_node_could_write_to():
+    with root_folder() as folder:
+        async with world(folder) as w:
+            group = w.group(w.resource("storage"))
+            await w.clean(group)
+            w.executor._disks.fence.why_start_unsafe = lambda _group, resource: f"{resource.name} is unprotected"
+            w.start(group)
+            assert (await w.wait_for(a.GroupStartFailed)).resource == "storage"
+            assert "start" not in w.log("storage")
