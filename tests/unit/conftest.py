@@ -12,3 +12,11 @@ def installation_counts_as_complete(tmp_path_factory):
         patch.setattr(install_record, "ROOT", tmp_path_factory.mktemp("root"))
         patch.setattr(install_record, "ESSENTIAL", ())
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_flush_of_the_whole_disk():
+    """It would wait for everything that other programs on this machine have written."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hamail.system.safe_walk.sync_file_system", lambda _: None)
+        yield

@@ -16,7 +16,7 @@ from hamail.services.base.file_transaction import FileTransaction, NewFile
 from hamail.services.base.setup_host import Machine
 from hamail.services.far.agent import FAR_PLAN
 from hamail.services.mail.shared_files import KEEP_HELO_NAME, RULES
-from hamail.system import programs
+from hamail.system import programs, safe_walk
 from hamail.system.errors import SetupError
 
 ETC = Path("/etc/hamail")
@@ -167,6 +167,7 @@ def setup_transaction(
     def write(files: list[NewFile], rejoining: bool) -> None:
         placement.write_files(files)
         initialise_journal(layout, rejoining)
+        flush(layout.etc, layout.state, *trees)
 
     placement.begin(planned, [*trees, state_file])
     try:
@@ -177,6 +178,16 @@ def setup_transaction(
             raise
         raise SetupError(f"{error}; all changes were undone", hint or getattr(error, "hint", "")) from error
     placement.commit()
+
+
+def flush(*folders: Path) -> None:
+    """Make everything on the file systems of these folders survive a power cut. Raises OSError.
+
+    Syncing single files would miss their owners, new folders, and what programs such as systemctl have written.
+    """
+    for folder in filter(Path.exists, folders):
+        with safe_walk.open_folder(folder) as descriptor:
+            safe_walk.sync_file_system(descriptor)
 
 
 def start_units(machine: Machine, units: tuple[str, ...]) -> None:

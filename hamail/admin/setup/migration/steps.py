@@ -28,7 +28,6 @@ from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import FolderMove, MailPlanner, PlanApplier
 from hamail.services.vip.setup import present_floating_addresses, restore_addresses
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk
 from hamail.system.errors import SetupError
 from hamail.system.safe_walk import survey
 
@@ -109,7 +108,7 @@ class Migration:
         self.save_record(replace(record, phase=Phase.SWITCHING))
         # Disable the mail services, so that a reboot cannot start them with half-changed settings.
         service_control.systemctl(machine, "disable", record.mail.disable)
-        self._sync_units()
+        self._flush_settings()
         if record.start or record.moved_folders:
             self.stopped_s = time.monotonic() if record.running else None
             service_control.stop_mail(machine)
@@ -131,6 +130,7 @@ class Migration:
             self.save_record(replace(self.record, databases_changed=True))
         for database in record.databases:
             database.prepare(first=record.first)
+        self._flush_settings()
         last_check()
         self.save_record(replace(self.record, phase=Phase.HANDED_OVER))
 
@@ -178,10 +178,9 @@ class Migration:
         for queue in self._queues():
             symlinks.move_maildrop(machine.path(queue.path), machine.path(queue.target))
 
-    def _sync_units(self) -> None:
-        """Flush systemd's *.wants folders to disk, because systemctl does not sync them when it enables a unit."""
-        for path in self._machine.path("/etc/systemd/system").glob("*.wants"):
-            RealDisk().sync_directory(path)
+    def _flush_settings(self) -> None:
+        """Call this before the record ends a phase. Otherwise a power cut could undo a part of that phase."""
+        node_provisioning.flush(self._machine.path("/etc"))
 
     def _queues(self) -> list[FolderMove]:
         return [folder for folder in self.record.moved_folders if self.record.first and not folder.link]
@@ -234,7 +233,7 @@ class Migration:
             self.save_record(replace(record, detection_ms=0))
         for queue in self._queues():
             symlinks.set_queue_aside(machine.path(queue.path), record.suffix)
-        self._sync_units()
+        self._flush_settings()
         self._records.delete()
         return trouble
 
@@ -248,7 +247,7 @@ class Migration:
         machine = self._machine
         record = self.record
         service_control.stop_hamail(machine)
-        self._sync_units()
+        self._flush_settings()
         service_control.stop_mail(machine)
         restore_addresses(machine, record.addresses)
         if record.drbd:
@@ -305,7 +304,7 @@ class Migration:
             self._restart_filters()
         service_control.systemctl(machine, "enable", record.mail.disable)
         service_control.systemctl(machine, "start", record.running)
-        self._sync_units()
+        self._flush_settings()
         if failures:
             raise SetupError(
                 "mail is started again without hamail, but not everything could be undone",

@@ -284,6 +284,7 @@ class Join(SetupProcedure[SetupResult]):
             node_provisioning.start_units(self.machine, self._units)
         except SetupError as error:
             self.problems.append(error.reason)
+        node_provisioning.flush(self.machine.path("/etc"))
 
     def _switch(self) -> None:
         if self.applies_mail_settings:
