@@ -32,6 +32,7 @@ from hamail.services.drbd.state import (
 from hamail.services.filesystem import restore_detection
 from hamail.services.filesystem.unmount import describe_processes
 from hamail.system.open_files import device_writers, run_process_search_in_child
+from hamail.system.patience import stretched_s
 from hamail.system.processes import ancestors, send_signal
 from hamail.system.programs import Result
 from hamail.system.timed_probe import ProbeFailed, ProbeHung
@@ -257,7 +258,7 @@ class DrbdResource:
         if state.disk not in LOST_DISK_STATES:
             self._run("drbdsetup", "detach", self.minor, "--force")
         # A forced detach returns while the disk is still "Failed", and in that state DRBD can still write to it.
-        end_s = time.monotonic() + DETACH_WAIT_S
+        end_s = time.monotonic() + stretched_s(DETACH_WAIT_S)
         while self._read_state().disk != "Diskless" and time.monotonic() < end_s:
             time.sleep(POLL_S)
         self._run("drbdsetup", "resume-io", self.minor)
@@ -280,7 +281,7 @@ class DrbdResource:
             self._warn(f"{device} is frozen and has to stop; killed its users: {describe_processes(users)}")
 
     def _retry_while_device_open(self, *arguments: str) -> None:
-        end_s = time.monotonic() + CLOSE_WAIT_S
+        end_s = time.monotonic() + stretched_s(CLOSE_WAIT_S)
         while True:
             try:
                 self._run("drbdsetup", *arguments)
@@ -372,7 +373,7 @@ class DrbdResource:
         return state
 
     def _poll_until(self, reached: Callable[[DrbdState], bool], seconds: float) -> DrbdState:
-        end_s = time.monotonic() + min(seconds, self.call.remaining_s(3))
+        end_s = time.monotonic() + min(stretched_s(seconds), self.call.remaining_s(3))
         while True:
             time.sleep(POLL_S)
             state = self._read_state()

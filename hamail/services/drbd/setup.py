@@ -19,6 +19,7 @@ from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import settings, state
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.patience import stretched_s
 
 MIB = 1 << 20
 BLOCK = 4096
@@ -443,7 +444,7 @@ def undo_create_resource(machine: Machine, mirrored: NewResource) -> None:
 
 def take_down(machine: Machine, name: str) -> None:
     """Run `drbdadm down`, with retries, because udev keeps a device open for a moment after a change."""
-    end_s = time.monotonic() + HELD_OPEN_S
+    end_s = time.monotonic() + stretched_s(HELD_OPEN_S)
     while (done := machine.run(["drbdadm", "down", name])).code:
         if "held open" not in done.stderr or time.monotonic() > end_s:
             raise SetupError(f"drbdadm down {name}: {_error_excerpt(done.stderr)}")
@@ -468,7 +469,7 @@ def mirrored_bytes(machine: Machine, resource: str) -> int:
 def grow(machine: Machine, resource: str) -> None:
     """Let DRBD fill disks that were enlarged."""
     size = mirrored_bytes(machine, resource)
-    end_s = time.monotonic() + RESIZE_WAIT_S
+    end_s = time.monotonic() + stretched_s(RESIZE_WAIT_S)
     machine.run_checked("drbdadm", "resize", resource)
     while mirrored_bytes(machine, resource) <= size and time.monotonic() < end_s:
         time.sleep(POLL_S)
