@@ -1,0 +1,74 @@
+"""Types the commands of the guide for rented servers, which it reads from the page itself."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.machines.machine import Failure
+from tests.machines.rack import Rack
+from tests.manual import output, pages
+from tests.manual.pages import Command
+from tests.manual.terminal import Terminal
+from tests.manual_labs import rented
+
+COMMAND_S = 1200
+PID_FILE = "/run/typed-command.pid"
+
+
+class Guide:
+    def __init__(self, rack: Rack) -> None:
+        self.lab = rack
+        self.block = ""  # With `lab`, this is what `rented.write_tunnels` needs of a reader.
+        self._items = [item for part in pages.read(pages.find("rented-servers")) for item in part.items]
+
+    def command(self, node: str, beginning: str) -> Command:
+        commands = (item for item in self._items if isinstance(item, Command))
+        return next(command for command in commands if command.node == node and command.text.startswith(beginning))
+
+    def connect_machines(self) -> None:
+        """Do everything that the page has before `init`."""
+        for item in self._items[: self._items.index(self.command("n1", "hamailctl init"))]:
+            if isinstance(item, Command):
+                self.type(item)
+            elif item.name == "file":
+                node, path = item.arguments
+                self.lab.nodes[node].run(f'mkdir -p "$(dirname {path})"; cat >{path}', input=item.block)
+            elif item.name == "call":
+                self.block = item.block
+                rented.write_tunnels(self)
+
+    def type(self, command: Command, token: str = "") -> list[str]:
+        with self.typing(command, re.sub(r"hamail1\.\S+", token, command.text)) as terminal:
+            self.follow(command, terminal)
+            return terminal.lines
+
+    @contextmanager
+    def typing(self, command: Command, text: str) -> Iterator[Terminal]:
+        """Start a command on a terminal, and add the dialogue to the transcript when it has ended."""
+        terminal = Terminal(self.lab.nodes[command.node], text, {})
+        try:
+            yield terminal
+        finally:
+            terminal.close()
+            with (self.lab.logs / "transcript").open("a") as transcript:
+                print(f"{command.node}# {text}", *terminal.lines, sep="\n", file=transcript)
+
+    def follow(self, command: Command, terminal: Terminal, until: str = "") -> None:
+        """Answer the command's questions until it has succeeded, or has printed `until`."""
+        code = terminal.follow(lambda question: answer(question, command.shown), COMMAND_S, until)
+        has_printed = until and until in " ".join(terminal.lines)
+        if code != 0 and not has_printed:
+            how = "has not ended" if code is None else f"ended with {code}"
+            raise Failure("\n".join([f"`{command.text}` {how} on {command.node}:", *terminal.lines[-40:]]))
+
+
+def answer(question: str, shown: list[str]) -> str:
+    """Answer as the page does. Where the page leaves the question out, agree or take the default."""
+    for line in shown:
+        if line.startswith(question.strip()):
+            return line.removeprefix(question.strip()).strip()
+    return "y" if question.endswith("[y/N]: ") else ""
+
+
+def last_token(lines: list[str]) -> str:
+    return [match[0] for match in output.TOKEN.finditer("\n".join(lines))][-1]
