@@ -8,10 +8,11 @@ from collections.abc import Callable
 from hamail.api.client import ControlClient, ControlError
 from tests.machines.machine import Failure, Machine
 from tests.machines.mail import MailClient
+from tests.machines.observer import Role
 from tests.machines.rack import Rack
 
 PATIENCE_S = 900
-POLL_S = 3
+POLL_S = 5
 STATUS_TIMEOUT_MS = 60_000
 IN_SYNC = re.compile(r"cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate")
 
@@ -37,15 +38,16 @@ class Cluster:
                 raise Failure(f"{machine.name} has reset itself:\n{machine.last_boot_on_console()[-1500:]}")
 
     def active_and_spare(self) -> tuple[Machine, Machine]:
-        first, second = self.rack.nodes["n1"], self.rack.nodes["n2"]
-        return (first, second) if _is_primary(first) else (second, first)
+        first = self.rack.nodes["n1"]
+        second = self.rack.nodes["n2"]
+        return (first, second) if Role(first).is_primary() else (second, first)
 
     def wait_for_reset(self, machine: Machine) -> None:
         self.wait(f"{machine.name} resets", lambda: "It still runs." if machine.is_on else "", poll_s=0.2)
 
     def wait_for_mail_on(self, machine: Machine) -> None:
         def obstacle() -> str:
-            if not _is_primary(machine):
+            if not Role(machine).is_primary():
                 return "It is not DRBD's primary."
             return "" if self.mail.send() else "No mail is acknowledged."
 
@@ -82,7 +84,3 @@ class Cluster:
 
         self.wait("every acknowledged mail is in the mailbox", obstacle, poll_s=10)
         return acknowledged
-
-
-def _is_primary(machine: Machine) -> bool:
-    return "ro:Primary" in machine.run("cat /proc/drbd", check=False).stdout

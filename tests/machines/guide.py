@@ -11,7 +11,7 @@ from tests.manual.pages import Command
 from tests.manual.terminal import Terminal
 from tests.manual_labs import rented
 
-COMMAND_S = 1200
+COMMAND_S = 1800
 PID_FILE = "/run/typed-command.pid"
 
 

@@ -16,7 +16,8 @@ from tests.machines.rack import BRIDGE, CLIENT, CLIENT_MAC, FLOATING, Rack
 INTERVAL_S = 0.25
 ETH_P_ARP = 0x0806
 ARP_HEAD = bytes.fromhex("0806 0001 0800 06 04")
-REQUEST, REPLY = b"\0\1", b"\0\2"
+REQUEST = b"\0\1"
+REPLY = b"\0\2"
 ROLE_CHANGE = re.compile(rf"\brole\( \w+ -> (\w+) \)|{re.escape(POWER_ON)}")
 
 
@@ -91,7 +92,9 @@ class Observer:
     def read_roles(self) -> None:
         primaries = self._current_primaries()
         # The role may have moved between the readings of two consoles. A second reading then finds only one primary.
-        if len(primaries) > 1 and len(primaries := self._current_primaries()) > 1:
+        if len(primaries) > 1:
+            primaries = self._current_primaries()
+        if len(primaries) > 1:
             self.had_two_primaries = True
         for name in primaries:
             _note(self.primaries, name)

@@ -4,7 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-KVM, EMULATION = "kvm", "tcg"
+KVM = "kvm"
+EMULATION = "tcg"
 ACCELERATORS = {
     KVM: ["-accel", "kvm", "-cpu", "host"],
     EMULATION: ["-accel", "tcg,tb-size=1024", "-cpu", "qemu64,+rdrand,vendor=GenuineIntel"],

@@ -47,7 +47,8 @@ class Steps:
 
     def init(self) -> list[str]:
         """Run init and the witness's join, and cut the power right after each."""
-        first, witness = self.rack.nodes["n1"], self.rack.nodes["n3"]
+        first = self.rack.nodes["n1"]
+        witness = self.rack.nodes["n3"]
         command = self.guide.command("n1", "hamailctl init")
         option = f" --detection {EMULATED_DETECTION}" if self.rack.accelerator == qemu.EMULATION else ""
         with self.guide.typing(command, f"echo $$ >{PID_FILE}; exec {command.text}{option}") as terminal:
@@ -119,6 +120,7 @@ class Steps:
             console = active.last_boot_on_console()
             _require("reboot: Restarting system" in console, f"{active.name} has not shut down in order.")
             _require("-> Diskless )" in console, f"{active.name} has not taken DRBD down.")
+            _require("Could not detach DM" not in console, f"The volume of {active.name} was in use to the end.")
 
         return self._move(move)
 

@@ -41,8 +41,9 @@ def main() -> int:
     if not settings.loaded_major_version():
         return 0
     try:
-        for name in _own_resources() if _is_shutting_down() else ():
-            _take_down(name)
+        if _is_shutting_down():
+            for name in _own_resources():
+                _take_down(name)
     except programs.ProgramError as error:
         log_priority.write("warning", f"hamail: DRBD stays up until the machine is off: {error.reason}")
         return 1

@@ -15,7 +15,8 @@ def test_no_change_is_only_in_the_page_cache_when_it_counts_as_done(kind, tmp_pa
     for name in ("os.fsync", "os.fdatasync"):
         monkeypatch.setattr(name, lambda *_: None)
     scene = kind(tmp_path.resolve(), monkeypatch)
-    unflushed, endangered = [], []
+    unflushed = []
+    endangered = []
 
     def after(owner, name, action):
         original = getattr(owner, name)
