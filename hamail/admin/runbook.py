@@ -15,6 +15,7 @@ from hamail.core.model.fence_kinds import uses_reservations
 from hamail.core.model.group_parts import (
     GroupParts,
     agent_type,
+    has_own_agent,
     is_auxiliary,
     is_far_copy,
     is_file_system,
@@ -497,7 +498,7 @@ def _systemd_unit(resource: ResourceSpec) -> str:
     """Return the systemd unit that runs a resource, or "" if there is none or its name is unknown."""
     kind = agent_type(resource)
     unit = resource.parameters.get("unit", "")
-    if kind not in UNITS and not is_unit(resource):
+    if not has_own_agent(resource) or (kind not in UNITS and not is_unit(resource)):
         return ""
     extra_instance = (
         kind == "postfix" and resource.parameters.get("config_dir", "/etc/postfix").rstrip("/") != "/etc/postfix"

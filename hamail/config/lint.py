@@ -15,7 +15,6 @@ from hamail import registry
 from hamail.config import sites
 from hamail.config.problem import KeyLineIndex, Problem, ProblemCollector, dotted
 from hamail.config.rules import copies
-from hamail.config.rules.addresses import vip_resources
 from hamail.config.rules.cluster import agent_values, formerly_accepted_secrets
 from hamail.config.rules.fencing import eligible_nodes
 from hamail.config.toml_reader import did_you_mean_hint, find_values_with_characters
@@ -29,6 +28,7 @@ from hamail.core.model.cluster_spec import (
     RequiredProof,
     ResourceSpec,
 )
+from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.fence_kinds import (
     KINDS,
     OLD_SNMP_AGENTS,
@@ -39,7 +39,7 @@ from hamail.core.model.fence_kinds import (
     is_unknown_agent,
     unresolved_state_when_off,
 )
-from hamail.core.model.group_parts import is_drain, is_file_system, is_own_file_system
+from hamail.core.model.group_parts import GroupParts, has_own_agent, is_drain, is_file_system, is_own_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.ocf.parameters import PREFIX, BadParameter, Parameter, parse
 
@@ -125,6 +125,7 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
                 )
         if group.unsafe_reason is not None:
             found.append(f"group {name} accepts a risk: {group.unsafe_reason}")
+    found += _other_agent_warnings(spec)
     found += _duplicate_service_warnings(spec)
     found += _second_address_warnings(spec)
     found += (f"{what}; {remedy}" for what, remedy in sites.layout_problems(spec))
@@ -160,6 +161,24 @@ def _second_address_warnings(spec: ClusterSpec) -> list[str]:
         elif ipaddress.ip_address(spec.nodes[name].address) in usual:
             found.append(f"both addresses of {name} seem to be in one subnet: Linux would then use one cable for both")
     return found
+
+
+def _other_agent_warnings(spec: ClusterSpec) -> Iterator[str]:
+    """Name what hamail cannot do for a mail server or a file system that another provider's agent runs."""
+    for name, group in sorted(spec.groups.items()):
+        parts = GroupParts(group)
+        for resource, program, _config in parts.mail_servers:
+            if not has_own_agent(resource):
+                yield (
+                    f"group {name}: with {resource.agent}, {resource.name} runs in hamail's sandbox, where it cannot "
+                    f"call sendmail, and hamail reads its log only from a file; prefer hamail:{program}"
+                )
+        for resource, _device, directory in parts.file_systems:
+            if not has_own_agent(resource) and counterpart_of(resource) is None:
+                yield (
+                    f"group {name}: hamail does not check whether {directory} works or is full, or whether a spare "
+                    "could mount it; it can do that only for ext4 or XFS on a /dev/ path or a UUID="
+                )
 
 
 def _duplicate_service_warnings(spec: ClusterSpec) -> list[str]:
@@ -212,8 +231,8 @@ def _channel_warnings(spec: ClusterSpec) -> list[str]:
         return [f"{NO_CHANNEL_WARNING}; {ADD_CHANNEL_HINT}"]
     own = {"localhost", "127.0.0.1", "::1", *(node.address for node in spec.nodes.values() if not node.witness)}
     own |= {address for node in spec.nodes.values() if not node.witness for address in node.public_addresses}
-    for _, resource, _ in vip_resources(spec):
-        own |= {word.partition("/")[0] for word in resource.parameters.get("address", "").split()}
+    for group in spec.groups.values():
+        own.update(GroupParts(group).written_addresses)
     found = []
     if all(channel.severity == "critical" for channel in spec.notify.channels.values()):
         found.append('every channel has severity = "critical": nobody is notified of a failover or a lost spare')

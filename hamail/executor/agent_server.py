@@ -339,9 +339,27 @@ class _AgentServer:
         os._exit(code)
 
 
+def _starts_foreign_resource(request: agent_server_protocol.Spawn) -> bool:
+    provider = request.environment.get("OCF_RESOURCE_PROVIDER", "hamail")
+    return provider != "hamail" and list(request.arguments) == ["start"]
+
+
+def _give_up_priority() -> None:
+    """Other providers' agents start daemons as their children, and those must not inherit hamail's priority.
+
+    A busy Dovecot would otherwise starve the machine, and the kernel could not end it if it used up the memory.
+    """
+    os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
+    with open("/proc/self/oom_score_adj", "r+") as score:
+        if int(score.read()) < 0:
+            score.write("0")
+
+
 def _set_up_child(request: agent_server_protocol.Spawn, descriptors: list[int]) -> None:
     """Give the forked child its own session, cgroup, standard streams and signal handlers."""
     os.setsid()
+    if _starts_foreign_resource(request):
+        _give_up_priority()
     os.nice(max(0, request.niceness))
     for join in request.join_files:
         with open(join, "w") as procs:

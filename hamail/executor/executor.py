@@ -55,6 +55,7 @@ from hamail.executor.spare_test import SpareChecks
 from hamail.executor.watchdog import Watchdog
 from hamail.system import holds
 from hamail.system.disk import Disk, RealDisk, write_atomically
+from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 CHECKPOINT_BYTES_MAX = 4 << 20
@@ -329,7 +330,7 @@ class Executor:
         """Run the resource monitors now, send hamaild their results as notices, and then answer its request."""
         unfinished = ""
         try:
-            async with asyncio.timeout(request.wait_s or MONITOR_NOW_S):
+            async with asyncio.timeout(stretched_s(request.wait_s or MONITOR_NOW_S)):
                 await asyncio.gather(*(driver.monitor_now() for driver in self._drivers.values()))
         except TimeoutError:
             unfinished = "some monitors are still running"

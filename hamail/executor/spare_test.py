@@ -11,12 +11,16 @@ import re
 import signal
 import zlib
 from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from msgspec.structs import replace
 
 from hamail.core.executor.group import RunningGroup
 from hamail.core.model import executor_messages as messages
 from hamail.core.model.base import GroupName, ResourceName
 from hamail.core.model.cluster_spec import GROUPS_MAX, GroupSpec, ResourceSpec
-from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name
+from hamail.core.model.counterparts import counterpart_of
+from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name, is_file_system
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, resource_kind
 from hamail.core.model.resource_reports import (
     CAUSE_MAIL_OUTSIDE,
@@ -67,6 +71,7 @@ _OUTAGE_LINE = re.compile(r"^hamail-outage: ([a-z-]{1,32})$", re.MULTILINE)
 
 DF = ("/usr/bin/df", "-k", "--output=target,avail,itotal,iavail")
 DF_TIMEOUT_S = 5.0
+KERNEL_FILE_SYSTEMS = Path("/proc/filesystems")
 log = logging.getLogger("hamail.executor")
 
 
@@ -196,11 +201,31 @@ class SpareChecks:
             may_need_storage = resource_kind(spec) is ResourceKind.STORAGE or not has_own_agent(spec)
             fault = await self._test_resource(group, spec, blind=may_need_storage and spec.name in lacking_storage)
             if fault is None:
+                fault = await self._test_counterpart(group, spec, lacks_storage=spec.name in lacking_storage)
+            if fault is None:
                 continue
             if is_dns_name(spec):
                 fault = _weigh_fault_of_name(spec, fault, proposed=proposed)
             found.append(fault)
         return tuple(sorted(found, key=lambda fault: fault.resource == MAIL_FOLDERS_LABEL))
+
+    async def _test_counterpart(
+        self, group: GroupSpec, spec: ResourceSpec, *, lacks_storage: bool
+    ) -> SpareFault | SpareFlaw | None:
+        """Let hamail's own agent test a resource that another agent runs, because other agents test hardly anything.
+
+        Its faults never count as lasting, so the other agent still gets its chance in a failover.
+        """
+        counterpart = counterpart_of(spec)
+        if counterpart is None:
+            return None
+        if is_file_system(counterpart):
+            if why := why_unknown_to_kernel(counterpart.parameters["fstype"]):
+                return SpareFault(resource=spec.name, detail=why)
+            if lacks_storage:
+                return None  # Its device appears only when the group starts here.
+        found = await self._test_resource(group, counterpart, blind=False)
+        return replace(found, lasting=False) if isinstance(found, SpareFault) else found
 
     async def _test_resource(
         self, group: GroupSpec, spec: ResourceSpec, *, blind: bool
@@ -294,6 +319,13 @@ class SpareChecks:
                 with contextlib.suppress(ProcessLookupError):
                     child.send_signal(signal.SIGKILL)
                 self._stuck = child
+
+
+def why_unknown_to_kernel(fstype: str) -> str:
+    """Pacemaker's agent would run modprobe for such a file system, which fails in the agents' sandbox."""
+    if fstype in KERNEL_FILE_SYSTEMS.read_text().split():
+        return ""
+    return f"its agent may not load the kernel module {fstype}: run modprobe {fstype}, and add it to /etc/modules"
 
 
 def _describe_degraded(spec: ResourceSpec, ended: JobResult) -> SpareFault | SpareFlaw:

@@ -7,8 +7,8 @@ import shlex
 from pathlib import Path
 
 from hamail.core.model.cluster_spec import GroupSpec
-from hamail.core.model.group_parts import GroupParts, is_own_file_system
 from hamail.services.filesystem.settings import resolve_device, uuid_and_fstype
+from hamail.services.filesystem.setup import storages_by_resource
 from hamail.system.errors import SetupError
 
 BY_UUID = Path("/dev/disk/by-uuid")
@@ -17,10 +17,11 @@ CAUTION = "If the old disk is only damaged, try to repair it first, because mkfs
 
 def require_file_systems(group: GroupSpec) -> None:
     """Check the disks that no other resource has to set up first. DRBD, for one, can only be read on its primary."""
-    for disk in GroupParts(group).file_systems:
-        if disk.resource.after or not is_own_file_system(disk.resource):
+    stacked = {resource.name for resource in group.resources if resource.after}
+    for name, disk in storages_by_resource(group).items():
+        if name in stacked:
             continue
-        fstype = disk.resource.parameters.get("fstype", "ext4")
+        fstype = disk.fstype
         path, problem = resolve_device(disk.device)
         if not path and Path(disk.device).parent == BY_UUID:
             uuid = Path(disk.device).name

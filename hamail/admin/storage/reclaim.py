@@ -18,14 +18,13 @@ from hamail.admin.setup.migration import service_control
 from hamail.admin.storage import alerts
 from hamail.admin.storage.pause import ServicePause
 from hamail.core.model.api_requests import ClearRequest
-from hamail.core.model.group_parts import GroupParts
+from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.model.resource_reports import CAUSE_STORAGE_CLAIM, CAUSE_STORAGE_RESTORED
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.model.status import Status
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.services.filesystem import claim_file, double_mount_detection, restore_detection
 from hamail.services.filesystem.claim_file import Claim
-from hamail.services.filesystem.setup import group_storages
 from hamail.system.errors import SetupError
 
 
@@ -48,6 +47,7 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
         self._directory = directory
         self._mounts: list[str] = []
         self._pauses: dict[str, ServicePause] = {}
+        self._unclaimed: list[str] = []  # For each file system here that has no claim, the reason.
 
     @property
     def command(self) -> str:
@@ -83,6 +83,8 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
         faulty = [volume for volume in in_use if _is_faulty(volume.mount) or self._pauses[volume.group].is_open]
         # A restore can go unnoticed. So if nothing is known to be wrong, all storage here is repaired.
         to_repair = faulty if faulty or blocked else in_use
+        if not to_repair and not blocked and self._unclaimed:
+            raise SetupError(self._unclaimed[0], "Only the storage of hamail:filesystem can be reclaimed")
         if not to_repair and not blocked:
             what = f"{self._directory} is not" if self._directory else "no storage is"
             hint = "Run it on the active node. If you have mounted the storage, name its directory"
@@ -112,10 +114,15 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
             is_here = group.phase is Phase.ACTIVE and group.owner == status.node
             # While another node serves the group, its claim is the valid one, and must never be overruled.
             may_be_blocked = is_here or not status.quorum or group.phase in (Phase.IDLE, Phase.STARTING)
-            for disk in group_storages(spec):
-                if self._directory in ("", disk.mount):
-                    claim = _blocking_claim(disk.mount) if may_be_blocked else None
-                    volumes.append(Volume(group=name, mount=disk.mount, is_in_use_here=is_here, blocking_claim=claim))
+            for disk in GroupParts(spec).file_systems:
+                mount = disk.directory
+                if self._directory not in ("", mount):
+                    continue
+                if has_own_agent(disk.resource):
+                    claim = _blocking_claim(mount) if may_be_blocked else None
+                    volumes.append(Volume(group=name, mount=mount, is_in_use_here=is_here, blocking_claim=claim))
+                elif is_here:
+                    self._unclaimed.append(f"{disk.resource.agent} mounts {mount}, and keeps no claim on it")
         return volumes
 
     def _overrule(self, blocked: list[Volume], *, has_majority: bool) -> None:

@@ -48,6 +48,8 @@ RULES_FOR_NEW = (
     cluster.check_fence_secrets,
     cluster.check_mail_addresses,
     addresses.check_provider_blocks,
+    addresses.check_addresses_of_other_agents,
+    groups.check_devices_of_other_agents,
 )
 
 

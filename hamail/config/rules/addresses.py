@@ -9,7 +9,7 @@ from hamail.config.rules.fencing import eligible_nodes
 from hamail.config.toml_reader import IPAddress, parse_ip
 from hamail.core.model import hosting_provider
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
-from hamail.core.model.group_parts import is_own_address
+from hamail.core.model.group_parts import GroupParts, is_own_address
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
@@ -59,6 +59,19 @@ def check_addresses(spec: ClusterSpec, problems: ProblemCollector) -> None:
             elif must_be_in_node_network(resource) and (why := _network_mismatch(spec, group, interface)):
                 problems.add(here, why)
             seen.setdefault(interface.ip, dotted(path[:-1]))
+
+
+def check_addresses_of_other_agents(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    """Refuse a node's own address, which hamail would take away from that node whenever the group runs elsewhere."""
+    nodes = nodes_by_address(spec)
+    for name, group in sorted(spec.groups.items()):
+        for resource, addresses in GroupParts(group).address_resources:
+            if is_own_address(resource):
+                continue
+            for address in map(ipaddress.ip_interface, addresses):
+                if address.ip in nodes:
+                    path = ("groups", name, "resources", resource.name, "parameters", "ip")
+                    problems.add(path, unusable_reason(address, nodes))
 
 
 def standard_addresses(text: str) -> str:

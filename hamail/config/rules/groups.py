@@ -6,6 +6,7 @@ from hamail.config.problem import ProblemCollector, dotted
 from hamail.config.toml_reader import did_you_mean_hint, path_problem
 from hamail.core import resource_order
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
+from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.group_parts import (
     GroupParts,
     is_far_copy,
@@ -106,6 +107,18 @@ def check_no_shared_devices(spec: ClusterSpec, problems: ProblemCollector) -> No
                 other = seen.setdefault((key, value.rstrip("/")), dotted(here))
                 if other != dotted(here):
                     problems.add((*here, "parameters", key), f"{value} is also the {key} of {other}")
+
+
+def check_devices_of_other_agents(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    """Refuse a disk that another agent mounts if a second group has it too, because two nodes could mount it."""
+    disks = [(group, disk) for _, group in sorted(spec.groups.items()) for disk in GroupParts(group).file_systems]
+    for group, disk in disks:
+        if not group.shared_storage or counterpart_of(disk.resource) is None:
+            continue
+        rivals = [other.name for other, its_disk in disks if other is not group and its_disk.device == disk.device]
+        if rivals:
+            path = ("groups", group.name, "resources", disk.resource.name, "parameters", "device")
+            problems.add(path, f"group {rivals[0]} mounts {disk.device} too")
 
 
 def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:

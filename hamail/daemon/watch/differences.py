@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import GroupName, NodeName, ResourceName
-from hamail.core.model.group_parts import has_own_mail_agent
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.peer_messages import DigestsRequest, DigestsResponse
 from hamail.core.model.state import Phase
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
@@ -188,7 +188,7 @@ class DifferenceWatch(BackgroundLoop):
         spec = self._engine.state.spec.groups.get(group)
         if spec is None:
             return {}
-        names = [resource.name for resource in spec.resources if has_own_mail_agent(resource)]
+        names = [server.resource.name for server in GroupParts(spec).mail_servers]
         return {name: self._folder / f"digests.{group}.{name}" for name in names}
 
     def _read(self, group: GroupName) -> Digests:

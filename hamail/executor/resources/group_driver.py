@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -12,11 +13,13 @@ from hamail import registry
 from hamail.core.executor import effects as fx
 from hamail.core.executor.events import AddressesVanished, Observation, ResourceState
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.core.resource_order import all_dependencies
 from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of
 from hamail.executor.resources.dns import DnsResource
+from hamail.executor.resources.double_checked import DoubleCheckedResource
 from hamail.executor.resources.drain import DrainResource
 from hamail.executor.resources.hold_keeper import HoldKeeper
 from hamail.executor.resources.job import JobResource
@@ -49,6 +52,7 @@ class GroupDriver:
         self._report = report
         self._copies = copies or {}
         self._agents: dict[str, tuple[Path, Metadata]] = {}  # The path and meta-data of each validated agent.
+        self._counterparts: dict[str, Metadata] = {}  # The meta-data of each resource's counterpart, by its name.
         self._refused_jobs: dict[str, str] = {}  # Why a job cannot be used on this node, by its name.
         self.hold_keeper = HoldKeeper(tools.holds_dir, context.epoch, lambda: self.spec, lambda: self.resources)
 
@@ -114,15 +118,15 @@ class GroupDriver:
     async def monitor_now(self) -> None:
         """Run the monitors of the group's file systems, addresses and mail servers now, because a move is planned.
 
-        Third-party agents are skipped, because only hamail's own monitors report such problems.
+        A resource that none of hamail's agents checks is skipped, because only their monitors report such problems.
         """
-        chosen = (
-            r
-            for r in self.resources.values()
-            if is_hamail_agent(r.spec.agent)
-            and (r.addresses or mount_of(r.spec) or r.spec.agent in registry.MAIL_AGENTS)
-        )
-        await asyncio.gather(*(r.check_now() for r in chosen))
+
+        def is_chosen(resource: Resource) -> bool:
+            spec = counterpart_of(resource.spec) or resource.spec
+            is_wanted = resource.addresses or mount_of(spec) or spec.agent in registry.MAIL_AGENTS
+            return is_hamail_agent(spec.agent) and bool(is_wanted)
+
+        await asyncio.gather(*(resource.check_now() for resource in self.resources.values() if is_chosen(resource)))
 
     def service_to_kill(self, name: str) -> tuple[Resource | None, str]:
         """Choose the service that a drill should kill: the named service, or the group's last service if `name` is "".
@@ -161,12 +165,19 @@ class GroupDriver:
                 metadata = await self._tools.agents.check(spec)
                 self._agents[spec.agent] = (self._tools.agents.locate(spec.agent), metadata)
                 self._refused_jobs.pop(spec.name, None)
+                await self._load_counterpart(spec)
             except AgentError as error:
                 if resource_kind(spec) is not ResourceKind.JOB:
                     return str(error)
                 self._refused_jobs[spec.name] = str(error)
                 self._agents.setdefault(spec.agent, (Path(), _NO_METADATA))
         return ""
+
+    async def _load_counterpart(self, spec: ResourceSpec) -> None:
+        counterpart = counterpart_of(spec)
+        if counterpart is not None:
+            with suppress(AgentError):  # This must not prevent a start. The resource's monitor reports it.
+                self._counterparts[spec.name] = await self._tools.agents.metadata(counterpart.agent)
 
     async def _load(self) -> str:
         if problem := await self._validate_agents(self.spec.resources):
@@ -201,7 +212,11 @@ class GroupDriver:
             job.refusal = self._refused_jobs.get(spec.name, "")
             return job
         kind = Resource if spec.replication is None else PromotableResource
+        if counterpart_of(spec) is not None:
+            kind = DoubleCheckedResource
         resource = kind(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
+        if isinstance(resource, DoubleCheckedResource):
+            resource.counterpart_metadata = self._counterparts.get(spec.name)
         resource.find_stopped_dependency = partial(self._stopped_dependency, spec.name)
         return resource
 

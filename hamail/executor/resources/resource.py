@@ -407,10 +407,13 @@ class Resource:
         # In maintenance, hamaild has not been told of the beginning or end of a hold or an interruption.
         if self._has_been_held or self._health.was_interrupted:
             self._report(events.Degraded(self.trouble))
-        # The more thorough, less frequent monitors run only for hamail's own agents.
-        deep_ms = self._metadata.deep_intervals_ms if is_hamail_agent(self.spec.agent) else {}
+        deep_ms = self._deep_intervals_ms()
         loop = partial(self._schedule.run, first_after_ms, deep_ms, may_back_off=self.kind is ResourceKind.SERVICE)
         self._monitor = self._tasks.restart_on_failure(f"the monitor of {self.spec.name}", loop)
+
+    def _deep_intervals_ms(self) -> dict[int, int]:
+        """The more thorough, less frequent monitors run only for hamail's own agents."""
+        return self._metadata.deep_intervals_ms if is_hamail_agent(self.spec.agent) else {}
 
     def end_monitoring(self) -> None:
         """Stop the recurring monitor, and kill a run in progress so that it does not delay stopping the resource."""

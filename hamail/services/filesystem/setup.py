@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.group_parts import GroupParts, is_own_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.core.model.node_report import NodeReport
@@ -38,11 +39,20 @@ class Storage(Struct, frozen=True, kw_only=True):
     fstype: str
 
 
+def storages_by_resource(group: GroupSpec) -> dict[str, Storage]:
+    """Return the file systems that hamail's own agent mounts, or could mount in place of Pacemaker's."""
+    found = {}
+    for resource in group.resources:
+        own = counterpart_of(resource) or resource
+        if is_own_file_system(own):
+            given = own.parameters
+            mount = given["directory"].rstrip("/")
+            found[resource.name] = Storage(device=given["device"], mount=mount, fstype=given.get("fstype", "ext4"))
+    return found
+
+
 def group_storages(group: GroupSpec) -> list[Storage]:
-    found = (resource.parameters for resource in group.resources if is_own_file_system(resource))
-    return [
-        Storage(device=p["device"], mount=p["directory"].rstrip("/"), fstype=p.get("fstype", "ext4")) for p in found
-    ]
+    return list(storages_by_resource(group).values())
 
 
 def is_mounted(machine: Machine, disk: Storage) -> bool:
@@ -284,8 +294,7 @@ def plan_growth(machine: Machine, group: GroupSpec, me: str, reports: Mapping[st
     """
     found = []
     mirrors = {machine.real_path(disk.parameters["device"]): disk for disk in GroupParts(group).mirrors}
-    names = [resource.name for resource in group.resources if is_own_file_system(resource)]
-    for name, storage in zip(names, group_storages(group), strict=True):
+    for name, storage in storages_by_resource(group).items():
         if not is_mounted(machine, storage):
             raise SetupError(f"{storage.device} is not mounted at {storage.mount}", "See: hamailctl status")
         mirror = mirrors.get(machine.real_path(storage.device))

@@ -3,9 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.storage import alerts
+from hamail.core.model.group_parts import is_file_system
 from hamail.core.model.state import TimedSetting
 from hamail.services.dovecot import uid_reuse_guard
 from hamail.services.filesystem import claim_file, restore_detection
@@ -123,3 +125,19 @@ def test_an_unnoticed_restore_is_recorded_before_dovecot_stops(build):
 
     scene.run(before_step=note)
     assert recorded == [True]
+
+
+def test_a_storage_that_another_agent_mounts_is_not_reclaimed(build):
+    """Nothing would write a new claim."""
+    scene = build(RunningStorageIsReclaimed)
+    state = scene.cluster.state()
+    group = state.spec.groups["mail"]
+    resources = tuple(
+        replace(resource, agent="heartbeat:Filesystem") if is_file_system(resource) else resource
+        for resource in group.resources
+    )
+    spec = replace(state.spec, groups={"mail": replace(group, resources=resources)})
+    scene.cluster.cluster_state = replace(state, spec=spec)
+    with pytest.raises(HamailError, match="heartbeat:Filesystem"):
+        scene.run()
+    assert scene.claim == FOREIGN
