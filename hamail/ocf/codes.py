@@ -35,7 +35,10 @@ class Outage(StrEnum):
     TLS = "tls"  # Encrypted connections fail.
 
 
-LONG_ACTIONS = frozenset({"start", "promote", "seed"})  # These actions may run for as long as they report progress.
+# With this action, hamail's agent readies the storage for a service that another agent is about to start.
+PREPARE_STORAGE = "prepare-storage"
+# These actions may run for as long as they report progress.
+LONG_ACTIONS = frozenset({"start", "promote", "seed", PREPARE_STORAGE})
 OWN_ACTION = "hamail-action"  # The processing instruction in the meta-data that lists an action for hamail only.
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 # The errno values that mean that the node has run out of something, such as space, memory or descriptors.

@@ -84,7 +84,8 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
         # A restore can go unnoticed. So if nothing is known to be wrong, all storage here is repaired.
         to_repair = faulty if faulty or blocked else in_use
         if not to_repair and not blocked and self._unclaimed:
-            raise SetupError(self._unclaimed[0], "Only the storage of hamail:filesystem can be reclaimed")
+            hint = "If an alert asks for higher IMAP UIDs, restart Dovecot: hamailctl restart GROUP RESOURCE"
+            raise SetupError(self._unclaimed[0], hint)
         if not to_repair and not blocked:
             what = f"{self._directory} is not" if self._directory else "no storage is"
             hint = "Run it on the active node. If you have mounted the storage, name its directory"

@@ -6,7 +6,7 @@ failed, so nothing is restarted because hamail has misread a set-up that it did 
 
 from dataclasses import replace
 
-from hamail.core.executor.events import ResourceState
+from hamail.core.executor.events import HistoryNote, ResourceState, StartProgress
 from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.resource_reports import CAUSE_UNWATCHED
 from hamail.executor.resources.resource import Resource
@@ -21,6 +21,8 @@ from hamail.executor.runner.agents import (
 )
 from hamail.executor.runner.job_runner import GRACE_MS, Job
 from hamail.executor.runner.metadata import Metadata
+from hamail.ocf.codes import PREPARE_STORAGE
+from hamail.system.patience import stretched_limit_ms
 
 
 class DoubleCheckedResource(Resource):
@@ -40,6 +42,8 @@ class DoubleCheckedResource(Resource):
         grace_ms: int = GRACE_MS,
     ) -> ActionResult:
         """Only hamail's agent gets the check level, because the levels of other agents mean other things."""
+        if action == "start":
+            await self._prepare_storage()
         result = await super()._run(
             action, timeout_ms, interval_ms=interval_ms, keep_children=keep_children, grace_ms=grace_ms
         )
@@ -47,30 +51,50 @@ class DoubleCheckedResource(Resource):
         if not is_recurring or result.exit_code != SUCCESS:
             return result
         try:
-            found = await self._run_counterpart(level)
+            found = await self._run_counterpart("monitor", level)
         except AgentError as error:
             return _unwatched(result, str(error))
         return _combine(result, found)
 
-    async def _run_counterpart(self, level: int) -> ActionResult:
-        """Run the monitor of hamail's agent. Raises AgentError."""
+    async def _prepare_storage(self) -> None:
+        """Remove a dead server's lock files, and raise the IMAP UIDs after a restore.
+
+        The start goes on if that fails, because the storage's monitor reports UIDs that were not raised.
+        """
+        if self.counterpart_metadata is None or PREPARE_STORAGE not in self.counterpart_metadata.timeouts_ms:
+            return
+        try:
+            result = await self._run_counterpart(PREPARE_STORAGE)
+        except AgentError as error:
+            warnings = [str(error)]
+        else:
+            warnings = [*result.warnings] if result.exit_code == SUCCESS else [result.detail]
+        for warning in warnings:
+            self._report(HistoryNote(f"{self.spec.name}, before its start: {warning}", warning=True))
+
+    async def _run_counterpart(self, action: str, level: int = 0) -> ActionResult:
+        """Run an action of hamail's agent. Raises AgentError."""
         spec = counterpart_of(self.spec)
         assert spec is not None
         metadata = await self._tools.agents.check(spec)
         path = self._tools.agents.locate(spec.agent)
-        timeout_ms = max(self.timeout_ms("monitor"), metadata.timeout_ms("monitor"))
+        timeout_ms = stretched_limit_ms(metadata.timeout_ms(action))
+        is_monitor = action == "monitor"
+        interval_ms = self._interval_ms if is_monitor else 0
         environment = action_environment(
-            path, spec, self._context, "monitor", timeout_ms=timeout_ms, interval_ms=self._interval_ms, level=level
+            path, spec, self._context, action, timeout_ms=timeout_ms, interval_ms=interval_ms, level=level
         )
         job = Job(
             path=path,
-            arguments=("monitor",),
+            arguments=(action,),
             environment=environment,
-            processes=self._action,
+            processes=self._action if is_monitor else self._service,
             timeout_ms=timeout_ms,
+            keep_children=not is_monitor,  # The search for lock files may go on in the background.
             overtime=True,
+            progress=None if is_monitor else lambda text: self._report(StartProgress(text)),
         )
-        return parse_result("monitor", await self._tools.processes.run(job))
+        return parse_result(action, await self._tools.processes.run(job))
 
 
 def _combine(running: ActionResult, found: ActionResult) -> ActionResult:

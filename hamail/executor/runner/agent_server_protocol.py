@@ -68,6 +68,7 @@ ACTIONS = REPLICATION_ACTIONS | {
     "hold",
     "release",
     "check-stop",
+    "prepare-storage",
 }
 _AGENT_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _FENCE_NAME = re.compile(r"fence_[A-Za-z0-9_.-]{1,60}")

@@ -23,7 +23,7 @@ from hamail.ocf import (
     unresponsive,
 )
 from hamail.ocf.agent import Action, Agent, Call
-from hamail.ocf.codes import Code, Failure
+from hamail.ocf.codes import PREPARE_STORAGE, Code, Failure
 from hamail.ocf.commands import require_program, run
 from hamail.ocf.parameters import Kind, Parameter, absolute_path
 from hamail.ocf.saved_state import read_note, write_note
@@ -169,11 +169,7 @@ def start(call: Call) -> None:
     if master is None:
         if find_processes(former) or not systemd_units.is_certainly_down(former.unit):
             kill_orphaned_children(call, former)
-        if call.epoch is not None:
-            for point in unmounted_paths.mount_points(call):
-                # Detect whether the storage was restored from a backup while Dovecot was stopped.
-                restore_detection.check_and_repair_claim(point)
-                restore_detection.raise_uids_if_needed(call, point)
+        raise_uids_after_restore(call)
         search = remove_stale_locks(call, settings.mail)
         start_guard.before_start(call, SERVER.note_name(call), drop_in_name(settings))
         launch(call, settings)
@@ -185,6 +181,26 @@ def start(call: Call) -> None:
         raise Failure(Code.GENERIC, f"Dovecot's port answers, but no master runs in {settings.base}")
     write_note(SERVER.note_name(call), json.dumps(asdict(replace(settings, group=master.group()))))
     mail_agent_helpers.report_to_executor(call, [master], settings.unit)
+
+
+def raise_uids_after_restore(call: Call) -> None:
+    if call.epoch is None:
+        return
+    for point in unmounted_paths.mount_points(call):
+        # Detect whether the storage was restored from a backup while Dovecot was stopped.
+        restore_detection.check_and_repair_claim(point)
+        restore_detection.raise_uids_if_needed(call, point)
+
+
+def prepare_storage(call: Call) -> None:
+    """Do to the mailboxes what a start would do, for a Dovecot that another agent is about to start."""
+    settings = cached_settings(call) or read_settings(call)
+    if find_master(settings) is not None or find_processes(settings):
+        return  # The files of a running Dovecot must not be changed.
+    raise_uids_after_restore(call)
+    search = remove_stale_locks(call, settings.mail)
+    if search is not None:
+        saved_state.start_background(lock_search_name(call), partial(finish_search, search))
 
 
 def launch(call: Call, settings: DovecotSettings) -> None:
@@ -383,5 +399,8 @@ AGENT = Agent(
     monitor=Action(run=monitor, timeout_s=30, interval_s=10, depth=0),
     deep_monitor=Action(run=monitor, timeout_s=30, interval_s=30, depth=10),
     validate=Action(run=validate, timeout_s=10),
-    more=stop_evidence.actions(has_shut_down_in_order),
+    more={
+        **stop_evidence.actions(has_shut_down_in_order),
+        PREPARE_STORAGE: Action(run=prepare_storage, timeout_s=30, is_for_hamail_only=True),
+    },
 )

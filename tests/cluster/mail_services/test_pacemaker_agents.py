@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from hamail.api.client import ControlClient
+from hamail.services.dovecot.uid_reuse_guard import UID_GAP
 from tests.cluster.ask import SOCKET
 from tests.cluster.backups import Backups, serving
 from tests.cluster.conftest import NAME, SAY, missing
@@ -141,7 +142,9 @@ def test_the_mail_is_backed_up_and_restored(pair: Pair) -> None:
     pair.ctl("restore --all --yes")
     assert pair.mailboxes() == saved
     assert pair.is_active_on(node) and pair.status()["unfinished"] == []
-    assert pair.troubles() == {}
+    status = node.run(f"doveadm -f flow mailbox status -u {USER} uidnext INBOX").stdout
+    assert int(status.partition("uidnext=")[2].split()[0]) > UID_GAP, "no UID is used twice"
+    until(lambda: not pair.troubles(), "no trouble is left")
 
 
 def test_a_postfix_that_runs_but_refuses_all_mail_is_an_outage(pair: Pair) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from hamail.core.model.cluster_spec import ResourceSpec
-from hamail.core.model.executor_messages import CheckSpare, GroupUp, ResourceFailed, SpareChecked
+from hamail.core.model.executor_messages import CheckSpare, GroupUp, HistoryNotice, ResourceFailed, SpareChecked
 from hamail.executor import spare_test
 from tests.unit.executor.world import root_folder, world, write_agent
 
@@ -15,7 +15,8 @@ AGENT = """#!/bin/sh
 files={folder}/$OCF_RESOURCE_PROVIDER
 if [ $1 = meta-data ]; then
     echo '<resource-agent name="x"><parameters>{parameters}</parameters><actions>'
-    echo '<action name="monitor" timeout="60s" interval="30s" depth="10"/></actions></resource-agent>'
+    echo '<action name="monitor" timeout="60s" interval="30s" depth="10"/>'
+    echo '<action name="prepare-storage" timeout="60s"/></actions></resource-agent>'
     exit
 fi
 echo $1 $OCF_CHECK_LEVEL >>$files.log
@@ -62,7 +63,7 @@ async def start_postfix(w):
 async def test_what_hamails_agent_finds_is_reported_but_restarts_nothing(folder):
     async with world(folder) as w:
         postfix = await start_postfix(w)
-        assert actions(folder, "hamail") == []
+        assert actions(folder, "hamail") == ["prepare-storage 0"]
         for code, cause, outage in ((190, "", "mail"), (1, "", ""), (7, "unwatched", ""), (126, "unwatched", "")):
             (folder / "hamail.monitor").write_text(f"{code}\n")
             await postfix.monitor_once()
@@ -72,7 +73,14 @@ async def test_what_hamails_agent_finds_is_reported_but_restarts_nothing(folder)
         await postfix.monitor_once()
         assert postfix.trouble is None
         assert not any(isinstance(notice, ResourceFailed) for notice in w.notices)
-    assert set(actions(folder, "hamail")) == {"monitor 0"}, "it never starts or stops anything"
+    assert set(actions(folder, "hamail")) == {"prepare-storage 0", "monitor 0"}, "it never starts or stops anything"
+
+
+async def test_a_storage_that_cannot_be_prepared_is_reported_and_does_not_keep_mail_down(folder):
+    (folder / "hamail.prepare-storage").write_text("1\n")
+    async with world(folder) as w:
+        await start_postfix(w)
+        await w.wait_for(HistoryNotice, lambda notice: "code-1" in notice.text)
 
 
 async def test_the_other_agent_decides_whether_it_has_failed(folder):
