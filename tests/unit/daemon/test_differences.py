@@ -44,7 +44,9 @@ class Node:
         self.file, self.peer = folder / name / "digests.mail.smtp", peer
         self.file.parent.mkdir()
         self.tester = SimpleNamespace(differences={}, test_within=lambda _: None)
-        group = SimpleNamespace(nodes=("n1", "n2"), resources=(SimpleNamespace(name="smtp", agent="hamail:postfix"),))
+        group = SimpleNamespace(
+            nodes=("n1", "n2"), resources=(SimpleNamespace(name="smtp", agent="heartbeat:postfix", parameters={}),)
+        )
         owned = SimpleNamespace(owner="n1", phase=Phase.ACTIVE)
         state = SimpleNamespace(spec=SimpleNamespace(groups={"mail": group}), group=lambda _: owned)
         local = SimpleNamespace(preparation=SimpleNamespace(spare=self.tester))
