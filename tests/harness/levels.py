@@ -29,6 +29,8 @@ RELEASE_FILES = (
     "test_dns_journey.py",
     "test_drain_journey.py",
     "test_real_boards.py",
+    "test_scsi.py",
+    "test_pacemaker_agents.py",
 )
 
 # These tests need no lab, but take too long for `make test`. CI runs them for every commit, too.
