@@ -403,9 +403,10 @@ class Lab:
         raise LabError(f"the cluster is not healthy after {timeout_s:.0f} s: {why}")
 
     def active(self) -> str:
-        """The owner of the mail group as some node sees it; empty if nobody says."""
+        """Return the node on which the mail group has started, as some node sees it, or "" if there is none."""
         statuses = filter(None, map(self.status, self.nodes))
-        return next((group["owner"] or "" for status in statuses for group in status["groups"]), "")
+        group = next((group for status in statuses for group in status["groups"]), None)
+        return group["owner"] if group and group["phase"] == "active" else ""
 
     def restore(self) -> None:
         """Faults away and all nodes on: the state in which a test may begin."""

@@ -43,9 +43,8 @@ def lines(node, name):
 
 
 def failures(lab):
-    return " ".join(
-        json.dumps(alert) for alert in lab.status(lab.active()).get("alerts", ()) if "job-failed" in str(alert)
-    )
+    alerts = lab.status(lab.active() or "n3")["alerts"]
+    return " ".join(json.dumps(alert) for alert in alerts if "job-failed" in str(alert))
 
 
 def log(node):

@@ -2,7 +2,7 @@
 
 from tests.cluster.dns.support import ELSEWHERE, settle
 from tests.cluster.world import PATIENT_DETECTION, World
-from tests.lab.cluster import WITNESS
+from tests.lab.cluster import NODES, WITNESS
 from tests.lab.instruments import other
 from tests.lab.names import CREDENTIALS, NameServers
 
@@ -11,7 +11,8 @@ DETECTION = PATIENT_DETECTION
 
 def test_a_dead_primary_raises_alerts_and_holds_up_no_failover(world: World, names: NameServers) -> None:
     former, target = world.active, other(world.active)
-    world.lab.switch.isolate("ns1")
+    # The secondary still reaches it. After a failed refresh, BIND may ignore its primary for ten minutes.
+    world.lab.partition("ns1", NODES)
     world.client(WITNESS).reports()  # The spare tests itself now, instead of within a minute.
     world.until(lambda: names.v4("ns1") in world.alert("spare-flawed").get("text", ""), 30, "the spare warns")
     assert world.refusal(WITNESS, "switchover mail --yes")
