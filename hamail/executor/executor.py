@@ -449,7 +449,7 @@ class Executor:
 
     async def _run_action(self, action: effects.Action[Any]) -> object:
         match action:
-            case effects.StartResource() if why := self._why_start_unsafe(action):
+            case effects.StartResource() if why := await self._why_start_unsafe(action):
                 failure = events.ResourceFailure(action.resource, why, fatal=True)
                 return effects.StartResult(ok=False, transient=False, took_ms=0, failure=failure)
             case effects.GroupAction():
@@ -468,9 +468,9 @@ class Executor:
                         log.warning("%s", error)
         return None
 
-    def _why_start_unsafe(self, action: effects.StartResource) -> str:
+    async def _why_start_unsafe(self, action: effects.StartResource) -> str:
         driver = self._drivers[action.handle]
-        return self._disks.fence.why_start_unsafe(driver.spec, driver.resources[action.resource].spec)
+        return await self._disks.fence.why_start_unsafe(driver.spec, driver.resources[action.resource].spec)
 
     def _context(self, group: str, epoch: int, evidence: str) -> AgentContext:
         return AgentContext(group, epoch, evidence, self._core.memory.cluster, self._settings.node, self._patience_ms)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from xml.parsers import expat
 
-from hamail.core.model.fence_kinds import unsafe_parameter
+from hamail.core.model.fence_kinds import agent_basename, unsafe_parameter
 from hamail.executor.fencing import agent_errors, agent_parameters
 from hamail.system.errors import HamailError
 from hamail.system.text.files import describe_secret_paste_error
@@ -87,7 +87,8 @@ class FenceMetadata:
         unknown = sorted(name for name in given if name not in self.parameters | _COMMON_PARAMETERS)
         if not unknown:
             return ""
-        return f"{device.agent} has no parameter {', '.join(unknown)} (`man {device.agent}` lists its parameters)"
+        hint = f"`man {agent_basename(device.agent)}` lists its parameters"
+        return f"{device.agent} has no parameter {', '.join(unknown)} ({hint})"
 
     @property
     def host_argument(self) -> str:

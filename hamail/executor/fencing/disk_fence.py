@@ -47,7 +47,7 @@ class DiskFence:
         return FenceOutcome(was_off=all(state.keys <= allowed for state in before.values()))
 
     async def check(self, device: DeviceSettings, plugs: dict[str, tuple[str, ...]], timeout_ms: int) -> DeviceCheck:
-        """Check a device. A target counts as off if its key is missing on any disk."""
+        """Check a device. A target counts as off if it is locked out of any disk."""
         disks = disks_of(device.parameters)
         known = self._own.plan
         try:
@@ -62,16 +62,21 @@ class DiskFence:
             states = await self._read_protected(disks, TimeBudget(timeout_ms))
         except DiskError as error:
             return DeviceCheck(why=error.reason)
-        registered = frozenset.intersection(*(state.keys for state in states.values()))
-        return DeviceCheck(off={target: () if plan.keys[target] in registered else plugs[target] for target in plugs})
+        locked_out = {key for state in states.values() for key in state.locked_out(plan.keys.values())}
+        return DeviceCheck(off={target: plugs[target] if plan.keys[target] in locked_out else () for target in plugs})
 
-    def why_start_unsafe(self, group: GroupSpec, resource: ResourceSpec) -> str:
-        """Return why a node that this one has fenced could still write to the resource's storage, or ""."""
+    async def why_start_unsafe(self, group: GroupSpec, resource: ResourceSpec) -> str:
+        """Return why a node that was fenced through the disks could still write to the resource's storage, or ""."""
         plan = self._own.plan
-        if plan is None or not self._own.record.locked_out & {plan.keys.get(node) for node in group.nodes}:
+        if plan is None or not plan.disks or len(group.nodes) == 1:
             return ""
         why = disk_layout.why_unprotected(resource, plan.disks)
-        return why and f"{why}, so the node that was fenced through them may still write to it"
+        if not why:
+            return ""
+        await asyncio.shield(self._own.review())  # Another node may have run the fence a moment ago.
+        if not self._own.record.locked_out & {plan.keys.get(node) for node in group.nodes}:
+            return ""
+        return f"{why}, so the node that was fenced through them may still write to it"
 
     def _plan_for(self, targets: Iterable[str], disks: tuple[str, ...]) -> Reservations:
         """Raise DiskError unless a fence through these disks would stop all writes of the targets."""

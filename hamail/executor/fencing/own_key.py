@@ -43,7 +43,7 @@ class KeyRecord(Struct):
 
     keys: dict[str, str] = {}  # The key that this node has registered on each disk.
     removed_from: str = ""  # A disk from which another node has removed that key.
-    locked_out: set[str] = set()  # The keys that this node has removed, until they are registered again.
+    locked_out: set[str] = set()  # The keys of the nodes that were fenced, until they are registered again.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,6 +96,7 @@ class OwnKey:
             plan = self.plan
             renew = renew and time.monotonic() >= self._next_renewal_s
             if plan is not None and not plan.problem and not self.record.removed_from:
+                self._follow_renamed_disks(plan)
                 found = await asyncio.gather(*(self._review_disk(plan, disk, renew=renew) for disk in plan.disks))
                 self.problems = {disk: why for disk, why in zip(plan.disks, found, strict=True) if why}
                 if renew and not self.problems:
@@ -105,6 +106,13 @@ class OwnKey:
             if self.record.removed_from and not self._is_resetting:
                 self._is_resetting = True
                 self._host.reset(f"another node has removed this node's key from {self.record.removed_from}")
+
+    def _follow_renamed_disks(self, plan: Reservations) -> None:
+        for old_name in self.record.keys.keys() - plan.disks.keys():
+            names = disk_layout.base_devices(old_name)
+            for disk in plan.disks.keys() - self.record.keys.keys():
+                if names and names == disk_layout.base_devices(disk):
+                    self._remember(disk, self.record.keys[old_name])
 
     async def _review_disk(self, plan: Reservations, disk: str, *, renew: bool) -> str:
         try:
@@ -117,8 +125,7 @@ class OwnKey:
 
     async def _keep_key(self, plan: Reservations, disk: str, *, renew: bool) -> None:
         key = plan.keys[self._host.node]
-        locked_out = set(self.record.locked_out)  # A fence may add a key that the disk still had when it was read.
-        state = await self._read(disk)
+        state = await self._read_and_note_fences(plan, disk)
         known = self.record.keys.get(disk, "")
         # Only a mounted disk shows that the key is from this boot, and does not belong to an earlier connection.
         if not known and key in state.keys and self._mounted(disk):
@@ -131,18 +138,26 @@ class OwnKey:
         elif renew or known != key:
             await self._renew(disk, known, key)
             state = await self._read(disk)
-        if returned := locked_out & state.keys:
-            self.record.locked_out -= returned
-            self._save()
         if not state.reservation and self._may_reserve(plan, disk, state):
             await self._scsi.reserve(disk, key, TimeBudget(STEP_TIMEOUT_MS))
             log.info("reserved %s for the nodes that have a key", disk)
 
+    async def _read_and_note_fences(self, plan: Reservations, disk: str) -> DiskState:
+        """Every node notes who is locked out, because the node that takes over may not be the one that has fenced."""
+        before = set(self.record.locked_out)  # A fence may add a key that the disk still had when it was read.
+        state = await self._read(disk)
+        others = {plan.keys[node] for node in plan.disks[disk].nodes if node != self._host.node}
+        returned = before & state.keys
+        locked_out = (self.record.locked_out - returned) | (others & state.locked_out(plan.keys.values()))
+        if locked_out != self.record.locked_out:
+            self.record.locked_out = locked_out
+            self._save()
+        return state
+
     def _require_not_locked_out(self, plan: Reservations, disk: str, state: DiskState) -> None:
         """Raise DiskError unless this node, which has no key on the disk, may register."""
         was_registered = disk in self.record.keys
-        # A fence leaves only the keys of other nodes. An unknown key may be this node's own, which someone has changed.
-        if was_registered and state.admits_only_keys and state.keys <= set(plan.keys.values()):
+        if was_registered and plan.keys[self._host.node] in state.locked_out(plan.keys.values()):
             self.record.removed_from = disk
             self._save()
         mounted = self._mounted(disk)
@@ -194,31 +209,35 @@ class OwnKey:
 
     async def _renew(self, disk: str, old_key: str, key: str) -> None:
         """This also switches APTPL on again, which any registration without it has switched off for all nodes."""
-        problems = [await self._renew_path(path, old_key, key) for path in disk_layout.paths_to(disk)]
-        if why := next(filter(None, problems), ""):
-            raise DiskError(why)
+        paths = disk_layout.paths_to(disk)
+        results = [await self._renew_path(path, old_key, key) for path in paths]
         if old_key != key and old_key not in (await self._read(disk)).keys:
             self._remember(disk, key)
+        for error in filter(None, results):
+            # A path that is down is left to multipath. But if no path accepts the command, no fence would work.
+            if error.code in (ILLEGAL_REQUEST, CONFLICT) or all(results):
+                raise error
 
-    async def _renew_path(self, path: str, old_key: str, key: str) -> str:
-        """Return why the path's registration is not good, or "". A path that is down is left to multipath."""
+    async def _renew_path(self, path: str, old_key: str, key: str) -> DiskError | None:
         for registered in dict.fromkeys((old_key, key)):
             try:
                 await self._scsi.renew(path, registered, key, TimeBudget(STEP_TIMEOUT_MS))
             except DiskError as error:
-                if error.code == ILLEGAL_REQUEST:
-                    return f"{path} would forget its keys when the storage restarts, because it lacks APTPL"
-                if error.code == CONFLICT:
-                    continue
-            return ""
-        return f"{self._host.node} cannot write through {path}, which has no key, so reboot {self._host.node}"
+                if error.code != CONFLICT:
+                    return error
+            else:
+                return None
+        node = self._host.node
+        return DiskError(f"{node} cannot write through {path}, which has no key, so reboot {node}", CONFLICT)
 
     def _may_reserve(self, plan: Reservations, disk: str, state: DiskState) -> bool:
-        """Only the node that uses the disk goes ahead without a node, and only if it has fenced that node itself."""
-        missing = {plan.keys[node] for node in plan.disks[disk].nodes} - state.keys
-        if self._host.is_in_maintenance():
-            return False
-        return not missing or (missing <= self.record.locked_out and bool(self._mounted(disk)))
+        """Only the node that uses the disk goes ahead without a node, and only if that node was fenced.
+
+        It does so even in maintenance, which is when the storage is most likely to be restarted.
+        """
+        if missing := {plan.keys[node] for node in plan.disks[disk].nodes} - state.keys:
+            return missing <= self.record.locked_out and bool(self._mounted(disk))
+        return not self._host.is_in_maintenance()
 
     async def _give_up(self, plan: Reservations, disk: str) -> None:
         """Free a disk that no section names any more. Otherwise it could refuse the writes of the next boot."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from hamail.core.model import executor_messages as a
-from hamail.core.model.fence_kinds import uses_reservations
+from hamail.core.model.fence_kinds import switches_power, uses_reservations
 from hamail.executor.allowlist import Policy
 from hamail.executor.fencing.agent_calls import DeviceSettings
 from hamail.executor.fencing.disk_fence import DiskFence
@@ -401,10 +401,11 @@ def _plug_count(request: AnyFence) -> int:
 def _confirmation_message(request: a.RunFence) -> str:
     if uses_reservations(request.agent) and not request.also:
         return f"device {request.device} shows that {request.target} is locked out of the disks"
+    state = "off" if any(switches_power(outlets.agent) for outlets in _outlets(request)) else "cut off"
     if not request.also:
-        return f"device {request.device} reports {request.target} off"
+        return f"device {request.device} reports {request.target} {state}"
     plugs = [f"plug {plug} of {outlets.device}" for outlets in _outlets(request) for plug in outlets.plugs]
-    return f"{' and '.join(plugs)} report {request.target} off"
+    return f"{' and '.join(plugs)} report {request.target} {state}"
 
 
 def _share_target_or_device(fence: a.RunFence, other: a.RunFence | a.SwitchPowerForDrill | a.SwitchOn) -> bool:

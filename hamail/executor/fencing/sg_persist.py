@@ -1,11 +1,11 @@
 """Reads and changes the keys and the reservation of a SCSI disk with sg_persist."""
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 from hamail.executor.fencing.agent_calls import FenceAgentResult, FenceError, TimeBudget
-from hamail.system.sg_persist_calls import TRIES_MAX, UNIT_ATTENTION, arguments_for
+from hamail.system.sg_persist_calls import ILLEGAL_REQUEST, TRIES_MAX, UNIT_ATTENTION, arguments_for
 
 REASON_CHARS_MAX = 200
 REGISTRANTS_ONLY = "Write Exclusive, registrants only"  # The reservation of type 5.
@@ -38,6 +38,14 @@ class DiskState:
     def admits_only_keys(self) -> bool:
         return self.reservation == REGISTRANTS_ONLY
 
+    def locked_out(self, keys: Iterable[str]) -> set[str]:
+        """Return those of the nodes' keys whose owners cannot write.
+
+        A fence leaves only the keys of other nodes. An unknown key may belong to any node whose key has been changed.
+        """
+        known = set(keys)
+        return known - self.keys if self.admits_only_keys and self.keys <= known else set()
+
 
 class SgPersist:
     """Each method raises DiskError if it fails."""
@@ -59,15 +67,27 @@ class SgPersist:
 
     async def require_aptpl(self, disk: str, budget: TimeBudget) -> None:
         if "(PTPL_C): 1" not in await self._call(disk, budget, "--in", "--report-capabilities"):
-            raise DiskError(f"{disk} would forget its keys when the storage restarts, because it lacks APTPL")
+            raise DiskError(_describe_missing_aptpl(disk))
 
     async def register(self, path: str, key: str, budget: TimeBudget) -> None:
         """Register a path to a disk. This succeeds even on a node that has been fenced."""
-        await self._call(path, budget, "--out", "--register-ignore", f"--param-sark={key}", APTPL)
+        await self._register(path, budget, "--register-ignore", f"--param-sark={key}")
 
     async def renew(self, path: str, old_key: str, key: str, budget: TimeBudget) -> None:
         """Register a path again. The disk refuses that unless the path is still registered with `old_key`."""
-        await self._call(path, budget, "--out", "--register", f"--param-rk={old_key}", f"--param-sark={key}", APTPL)
+        if not await self._register(path, budget, "--register", f"--param-rk={old_key}", f"--param-sark={key}"):
+            raise DiskError(_describe_missing_aptpl(path), ILLEGAL_REQUEST)
+
+    async def _register(self, path: str, budget: TimeBudget, *options: str) -> bool:
+        """Return whether the disk has accepted APTPL. If it has not, the node still needs a key to run mail."""
+        try:
+            await self._call(path, budget, "--out", *options, APTPL)
+        except DiskError as error:
+            if error.code != ILLEGAL_REQUEST:
+                raise
+            await self._call(path, budget, "--out", *options)
+            return False
+        return True
 
     async def reserve(self, disk: str, key: str, budget: TimeBudget) -> None:
         await self._call(disk, budget, "--out", "--reserve", f"--param-rk={key}", TYPE_5)
@@ -94,6 +114,10 @@ class SgPersist:
         error = " ".join(ended.stderr.split())[:REASON_CHARS_MAX]
         why = ended.why or error or f"exit code {ended.exit_code}"
         raise DiskError(f"sg_persist {options[1]} failed on {disk}: {why}", ended.exit_code)
+
+
+def _describe_missing_aptpl(disk: str) -> str:
+    return f"{disk} would forget its keys when the storage restarts, because it lacks APTPL"
 
 
 def _field(pattern: re.Pattern[str], output: str, disk: str) -> str:

@@ -35,6 +35,13 @@ agent = "fence_scsi"
 targets = { n2 = "n2" }
 parameters = { devices = "/dev/sda", key = "a2" }
 """
+MORE_NODES = """
+[nodes.n4]
+address = "10.0.0.4"
+[nodes.n5]
+address = "10.0.0.5"
+witness = true
+"""
 GROUP = """
 [groups.mail]
 nodes = ["n1", "n2"]
@@ -57,7 +64,7 @@ LAYOUT = {
     "dm-1": ("dm-0",),
     "dm-2": ("sda/sda1", "sdb"),
 }
-ILLEGAL, ATTENTION, NO_DEVICE, CONFLICT = 5, 6, 15, 24
+NOT_READY, ILLEGAL, ATTENTION, NO_DEVICE, CONFLICT = 2, 5, 6, 15, 24
 
 
 def configuration(fencing=SECTION, groups=GROUP):
@@ -74,6 +81,7 @@ class Disk:
     generation: int = 0
     has_aptpl: bool = True
     persists: bool = False
+    accepts_changes: bool = True
 
     def admits(self, connection):
         return self.holder is None or connection in self.keys
@@ -88,6 +96,8 @@ class Disk:
         options = dict(word.removeprefix("--").partition("=")[::2] for word in arguments)
         if "in" in options:
             return 0, self._read(options)
+        if not self.accepts_changes:
+            return NOT_READY, ""
         if "param-aptpl" in options and not self.has_aptpl:
             return ILLEGAL, ""
         if "register-ignore" not in options and self.keys.get(connection) != options["param-rk"]:
@@ -187,8 +197,8 @@ class Node:
         return self.storage.disks[path].admits(self._connection(path))
 
     def _connection(self, path):
-        """Each boot makes new connections. Multipath uses its first path."""
-        return self.name, self.boots, "/dev/sdc" if path == "/dev/dm-0" else path
+        """Each boot makes new connections. Multipath uses its first path, and a partition that of its disk."""
+        return self.name, self.boots, {"/dev/dm-0": "/dev/sdc", "/dev/sda1": DISK}.get(path, path)
 
     def send(self, path, *arguments):
         return self.storage.disks[path].answer(self._connection(path), arguments)
@@ -266,6 +276,15 @@ class Storage:
     async def pair(self, fencing=SECTION, groups=GROUP):
         """Both nodes have registered, and n1 is active."""
         self.boot(fencing, groups)
+        await self.settle()
+        self.mounted.add("n1")
+        return self.nodes
+
+    async def trio(self, groups=GROUP):
+        """Like `pair`, with n4 as a third mail node."""
+        fencing = SECTION.replace('n2 = "n2"', 'n2 = "n2", n4 = "n4"')
+        self.apply(MORE_NODES + fencing, groups.replace('"n2"]', '"n2", "n4"]'))
+        self.nodes = [Node(self, name) for name in ("n1", "n2", "n4")]
         await self.settle()
         self.mounted.add("n1")
         return self.nodes

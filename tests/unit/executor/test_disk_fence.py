@@ -138,10 +138,10 @@ async def test_a_volume_that_the_spare_cannot_see_is_checked_before_its_mount(st
     group = storage.spec.groups["mail"]
     resource = next(resource for resource in group.resources if resource.name == "storage")
     activated = replace(resource, parameters=resource.parameters | {"device": device})
-    assert not n2.disks.fence.why_start_unsafe(group, activated), "a switchover does not rely on a fence"
+    assert not await n2.disks.fence.why_start_unsafe(group, activated), "a switchover does not rely on a fence"
     assert await n2.fence("n1") == FenceOutcome()
     n2.start_executor()
-    assert bool(n2.disks.fence.why_start_unsafe(group, activated)) is not is_safe
+    assert bool(await n2.disks.fence.why_start_unsafe(group, activated)) is not is_safe
 
 
 async def test_a_database_that_may_lose_writes_is_not_stopped_by_a_reservation(storage):
@@ -283,3 +283,22 @@ def test_the_agent_server_runs_sg_persist_only_with_known_options(option, monkey
     good = Spawn(id=1, path=str(SG_PERSIST), arguments=arguments_for(DISK, "--in"), environment={}, join_files=())
     assert not why_refused(good, ())
     assert why_refused(replace(good, arguments=(*good.arguments, option)), ())
+
+
+@pytest.mark.parametrize(("section", "device"), [(SECTION, "/dev/sda1"), (MULTIPATH, "/dev/dm-1")])
+async def test_a_disk_whose_keys_can_be_read_but_not_changed_fails_the_check(storage, section, device):
+    _, n2 = await storage.pair(section, mounting(device))
+    for disk in storage.disks.values():
+        disk.accepts_changes = False
+    assert (await n2.fence("n1")).why
+    assert (await n2.check("n1")).why
+
+
+async def test_a_third_node_also_checks_a_volume_before_its_mount(storage):
+    _, n2, n4 = await storage.trio(f'{mounting("/dev/vg/mail")}after = ["volumes"]{VOLUME}')
+    group = storage.spec.groups["mail"]
+    resource = next(resource for resource in group.resources if resource.name == "storage")
+    activated = replace(resource, parameters=resource.parameters | {"device": OTHER})
+    assert await n2.fence("n1") == FenceOutcome()
+    storage.asking = "n4"
+    assert await n4.disks.fence.why_start_unsafe(group, activated)

@@ -235,11 +235,75 @@ async def test_the_executor_does_not_report_a_node_without_its_key_as_clean():
 
 
 async def test_the_executor_does_not_start_a_resource_that_a_fenced_node_could_write_to():
+    async def why_start_unsafe(_group, resource):
+        return f"{resource.name} is unprotected"
+
     with root_folder() as folder:
         async with world(folder) as w:
             group = w.group(w.resource("storage"))
             await w.clean(group)
-            w.executor._disks.fence.why_start_unsafe = lambda _group, resource: f"{resource.name} is unprotected"
+            w.executor._disks.fence.why_start_unsafe = why_start_unsafe
             w.start(group)
             assert (await w.wait_for(a.GroupStartFailed)).resource == "storage"
             assert "start" not in w.log("storage")
+
+
+async def test_a_third_node_that_has_taken_over_locks_the_fenced_node_out_again(storage):
+    n1, n2, n4 = await storage.trio()
+    await n2.fence("n1")
+    n1.has_lease = False
+    storage.mounted.add("n4")
+    await n4.review()
+    storage.disks[DISK].restart(forget=True)
+    await n2.review()
+    await n4.review()
+    assert not n1.can_write() and n2.can_write()
+
+
+@pytest.mark.parametrize("meanwhile", ["a reboot", "maintenance"])
+async def test_a_fenced_node_is_locked_out_again_whatever_the_active_node_has_done_since(storage, meanwhile):
+    n1, n2 = await storage.pair()
+    await n2.fence("n1")
+    if meanwhile == "a reboot":
+        n2.boot()
+        await n2.review()
+    n2.maintenance = meanwhile == "maintenance"
+    storage.mounted.add("n2")
+    storage.disks[DISK].restart(forget=True)
+    await n2.review()
+    assert not n1.can_write()
+
+
+async def test_a_node_whose_key_is_about_to_change_does_not_count_as_fenced(storage):
+    n1, n2 = await storage.pair(SECTIONS_WITH_KEYS)
+    storage.apply(SECTION)
+    assert await n1.check("n2") == DeviceCheck(off={"n2": ()})
+    storage.disks[DISK].restart(forget=True)
+    await n1.review()
+    assert n2.can_write()
+
+
+async def test_the_keys_and_the_name_of_the_disk_change_together_while_mail_runs(storage):
+    n1, n2 = await storage.pair(SECTIONS_WITH_KEYS)
+    storage.disks["/dev/sda1"] = storage.disks[DISK]
+    storage.apply(SECTION.replace(DISK, "/dev/sda1"))
+    await storage.settle()
+    assert await n1.check("n2") == DeviceCheck(off={"n2": ()})
+    assert not {"a1", "a2"} & set(storage.disks[DISK].keys.values())
+    assert not (await n2.fence("n1")).why
+    await n1.review()
+    assert n1.resets
+
+
+async def test_a_disk_without_aptpl_keeps_no_node_from_joining_and_is_reserved_again(storage):
+    storage.disks[DISK].has_aptpl = False
+    n1, n2 = storage.boot(SECTIONS_WITH_KEYS)
+    assert await may_join(n1) and await may_join(n2)
+    storage.apply(SECTION)
+    await storage.settle()
+    assert (await n2.check("n1")).why
+    assert not (await n2.fence("n1")).why
+    storage.mounted.add("n2")
+    storage.disks[DISK].restart()
+    await n2.review()
+    assert not n1.can_write()
