@@ -11,7 +11,7 @@ from hamail.cli.options import OrderOptions, wait_options, with_cluster_change_o
 from hamail.cli.order_progress import follow_events_until, print_accepted, print_order_json, send_order
 from hamail.cli.views.text_formatting import join_with_and
 from hamail.core.model.api_requests import FenceConfirmRequest, FenceRequest, PowerOnRequest, TrustFenceRequest
-from hamail.core.model.fence_kinds import switches_power
+from hamail.core.model.fence_kinds import only_isolate
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState
 from hamail.core.model.status import NodeView, Status
@@ -77,9 +77,9 @@ def fence_node(app: App, options: OrderOptions, node: str) -> None:
         _require_node(app, view, node)
         held = [g.name for g in view.groups if g.owner == node]
         holds = f"It runs {join_with_and(held)}, which will be interrupted. " if held else ""
-        app.confirm(f"{holds}Cut the power of {node}?", options.yes)
+        app.confirm(holds + _fence_question(client.state(), node), options.yes)
     else:
-        app.confirm_retry(options.request, f"Cut the power of {node}?", options.yes)
+        app.confirm_retry(options.request, _fence_question(client.state(), node), options.yes)
     done = send_order(app, options, FenceRequest(node=node))
     if options.no_wait:
         print_accepted(app, done, f"{node} will be fenced")
@@ -100,8 +100,12 @@ def fence_node(app: App, options: OrderOptions, node: str) -> None:
 
 def _describe_fenced(state: ClusterState, node: str) -> str:
     cut = state.node(node).cut
-    agents = [device.agent for name, device in state.spec.fencing.items() if cut and name in cut.devices]
-    return "off" if not agents or any(map(switches_power, agents)) else "cut off from its storage"
+    return "cut off from its storage" if cut and only_isolate(state.spec, cut.devices) else "off"
+
+
+def _fence_question(state: ClusterState, node: str) -> str:
+    devices = [name for name, device in state.spec.fencing.items() if node in device.targets]
+    return f"Cut {node} off from its storage?" if only_isolate(state.spec, devices) else f"Cut the power of {node}?"
 
 
 fence_off = copy(fence_node)

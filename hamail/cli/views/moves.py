@@ -64,7 +64,7 @@ STAMP_DESCRIPTIONS = {
     Milestone.DETECTED: "detected",
     Milestone.DECIDED: "decided",
     Milestone.STOPPED: "stopped on {source}, verified",
-    Milestone.FENCED: "{source} fenced: confirmed off",
+    Milestone.FENCED: "{source} fenced, verified",
     Milestone.GRANTED: "granted to {target}",
     Milestone.STORAGE: "storage mounted",
     Milestone.SERVICES: "services running",

@@ -4,6 +4,7 @@ from hamail.core.decide import placement
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model import log_commands
 from hamail.core.model.base import NodeName
+from hamail.core.model.fence_kinds import only_isolate
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.changes.fence_trust_and_power_on import waits_for_its_owner, why_needs_manual_power_on
@@ -83,11 +84,14 @@ def _give_up_unanswered_power_on(
 
 
 def describe_power_state(state: ClusterState, target: NodeName, at_ms: int) -> Reason | None:
-    """Describe who cut a node's power, when and why, and what happens next. Return None once it has rejoined."""
+    """Describe who fenced a node, when and why, and what happens next. Return None once it has rejoined."""
     node = state.node(target)
     cut, on = node.cut, node.power_on
     if cut is None or (node.incarnation is not None and not node.is_off_by_late_fence):
         return None
+    if only_isolate(state.spec, cut.devices):
+        who = reason("power.isolated", devices=cut.devices)
+        return reason("power.off", who=who, at_ms=cut.at_ms, why=cut.reason, then=reason("power.needs_reboot"))
     who = reason("power.cut", devices=cut.devices) if cut.devices else reason("power.confirmed_off", actor=cut.actor)
     if cut.late:
         who = reason("power.cut_late", devices=cut.devices)

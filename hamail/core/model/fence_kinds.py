@@ -7,9 +7,9 @@ other devices, the machine must be seen to go from on to off, or a suspension mu
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
-from hamail.core.model.cluster_spec import FenceDeviceSpec, NodeSpec
+from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, NodeSpec
 
 STRIP, BOARD, HYPERVISOR = KINDS = ("power-strip", "management-board", "hypervisor")
 
@@ -95,6 +95,13 @@ ISOLATING_AGENTS = frozenset(
 def switches_power(agent: str) -> bool:
     """True if the agent switches a machine off, instead of only isolating it."""
     return agent_basename(agent) not in ISOLATING_AGENTS
+
+
+def only_isolate(spec: ClusterSpec, devices: Collection[str]) -> bool:
+    """True if a machine keeps running after a fence with these devices. An unknown device may switch power."""
+    return bool(devices) and not any(
+        name not in spec.fencing or switches_power(spec.fencing[name].agent) for name in devices
+    )
 
 
 def uses_reservations(agent: str) -> bool:

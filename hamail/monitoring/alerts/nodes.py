@@ -103,8 +103,9 @@ def _power_plan_and_step(name: str, then: Reason) -> tuple[str, str]:
             # The fence device cannot tell a suspended machine from one that is off.
             plan = f"hamail leaves {name} off, because it may be only suspended"
             return plan, f"make sure that {name} is really off, then run {switch_on}"
-        case Reason("power.stays_off", {"why": Reason("power.storage_only") as why}):
-            return f"hamail waits for {name}, because {render_statement(why)}", f"on {name}, run systemctl reboot"
+        case Reason("power.needs_reboot"):
+            plan = f"hamail waits for {name} to reboot, because it has not switched it off"
+            return plan, f"unless {name} resets itself, reset it at its console, and then run hamailctl status"
         case Reason("power.stays_off", {"why": Reason() as why}):
             step = switch_on if why.remedy is not None else KINDS["node-not-heard"].step.format(subject=name)
             return f"hamail leaves {name} off, because {render_statement(why)}", step

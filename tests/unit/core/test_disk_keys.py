@@ -1,14 +1,17 @@
 """Which keys the nodes get, which sections are refused, and what hamaild asks of the executor."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.config.cluster import parse_cluster
+from hamail.core.decide.power_restore import describe_power_state
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.disk_keys import reservations_for
 from hamail.core.node.fencing import DISK_RECHECK_MS
 from tests.unit.config.samples import refused
 from tests.unit.core import test_silence
+from tests.unit.core.states import run
 from tests.unit.core.testimony_world import behind
 from tests.unit.executor.scsi_disks import DISK, SECTION, SECTIONS_WITH_KEYS, configuration
 
@@ -88,3 +91,22 @@ def test_a_disk_without_its_keys_is_checked_again_soon(agent, is_soon):
     w.notice(a.FenceChecked(device="pdu", ok=False, detail="no reservation"))
     w.heard(times=DISK_RECHECK_MS // 200 + 1)
     assert bool(w.take(a.CheckFence)) is is_soon
+
+
+@pytest.mark.parametrize(
+    ("agent", "edition", "event", "power"),
+    [
+        ("fence_scsi", 3, "event.node_isolated", ("power.isolated", "power.needs_reboot")),
+        ("fence_brocade", 3, "event.node_isolated", ("power.isolated", "power.needs_reboot")),
+        ("fence_scsi", 2, "event.node_off", ("power.isolated", "power.needs_reboot")),
+        ("fence_apc", 3, "event.node_off", ("power.cut", "power.stays_off")),
+    ],
+)
+def test_a_node_that_is_only_isolated_is_not_called_off(agent, edition, event, power):
+    w = test_silence.World(agent)
+    w.fence()
+    done = c.FenceDone(at_ms=0, target="n2", order=w.order, ok=True, detail="")
+    state = run(replace(w.e.state, edition=edition), done, start=w.index + 1)
+    assert [found.sentence.code for found in state.events if found.kind == "fence"][-1] == event
+    described = describe_power_state(state, "n2", 0)
+    assert (described.values["who"].code, described.values["then"].code) == power

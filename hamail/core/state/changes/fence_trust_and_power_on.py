@@ -17,7 +17,6 @@ from hamail.core.model.fence_kinds import (
     addressing_parameters,
     agent_basename,
     detects_refused_power_off,
-    switches_power,
 )
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.state import (
@@ -50,7 +49,7 @@ def why_needs_manual_power_on(spec: ClusterSpec, node: NodeState, target: NodeNa
         return reason("power.not_fenced", node=target)
     if not cut.devices:
         return reason("power.off_by_hand", actor=cut.actor)
-    if not any(name not in spec.fencing or switches_power(spec.fencing[name].agent) for name in cut.devices):
+    if fence_kinds.only_isolate(spec, cut.devices):
         return reason("power.storage_only", devices=cut.devices)
     used = [spec.fencing.get(name) for name in cut.devices]
     if cut.was_off and any(

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import DeviceName, Evidence, Milestone, NodeName
-from hamail.core.model.fence_kinds import switches_power
+from hamail.core.model.fence_kinds import only_isolate, switches_power
 from hamail.core.model.reason import Reason, reason, reason_code
 from hamail.core.model.state import (
     POWER_ONS_KEPT,
@@ -239,10 +239,9 @@ def mark_node_off(
     why: Reason,
     cut: FenceRecord,
 ) -> None:
-    """Record that the node is certainly off. It loses its groups, and gets no group until it joins again."""
-    # Record the id of the boot that the fence ended. Skip this if the fence only cut off storage or network, because
-    # the node then keeps running.
-    if not cut.devices or power_switching_devices(tx, cut.devices):
+    """Record that the node is off or isolated. It loses its groups, and gets no group until it joins again."""
+    is_isolated = only_isolate(tx.spec, cut.devices)
+    if not is_isolated:  # An isolated node keeps running, so the fence has not ended its boot.
         cut = replace(cut, life=tx.node(node).boot_token)
     if tx.node(node).is_powering_off:
         cut = replace(cut, shut_down=True)
@@ -257,7 +256,10 @@ def mark_node_off(
         power_on=None,
         left=None,
     )
-    tx.event("fence", reason("event.node_off", node=node, why=why), node=node, actor=command.actor)
+    text = reason("event.node_off", node=node, why=why)
+    if is_isolated and tx.edition >= 3:
+        text = reason("event.node_isolated", node=node, why=why)
+    tx.event("fence", text, node=node, actor=command.actor)
     for name, g in tx.groups():
         if g.owner == node and g.phase in OWNED_PHASES:
             if not g.move:

@@ -49,6 +49,8 @@ WORDING = {
     "power.confirmed_off": "{actor} confirmed that it is off",
     "power.was_off": "it was off already when hamail fenced it with {devices:and}",
     "power.cut_on_request": "{actor} had it switched off with {devices:and}",
+    "power.isolated": "it was cut off from its storage with {devices:and}",
+    "power.needs_reboot": "it may still be running, and needs a reboot to return",
     "power.off": "{who} at {at_ms:clock}<< ({why})>>; {then}",
     "power.stays_off": "it stays off: {why}",
     "power.on_after_takeover": "it is switched on again after the failover",

@@ -33,6 +33,7 @@ WORDING = {
         "take effect."
     ),
     "event.node_off": "{node} is off: {why}",
+    "event.node_isolated": "{node} is cut off from its storage, but may still be running: {why}",
     "event.fence_requested": "{actor} wants {node} switched off.",
     "event.leaving": "{node} {how}.",
     "event.back": "{node} is back.",
