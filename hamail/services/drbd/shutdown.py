@@ -1,6 +1,6 @@
 """Takes hamail's DRBD resources down while the machine shuts down, so that the volumes below them can be closed.
 
-hamail-agents.service runs this whenever it has stopped. Outside a shutdown, a copy must stay up and current.
+hamail-agents.service runs this when it has stopped for a shutdown. At any other time, a copy must stay up and current.
 """
 
 import sys
@@ -13,10 +13,6 @@ COMMAND_TIMEOUT_S = 20
 
 def _output(*words: str) -> str:
     return programs.run(words, COMMAND_TIMEOUT_S).check().stdout
-
-
-def _is_shutting_down() -> bool:
-    return programs.run(["systemctl", "is-system-running"], COMMAND_TIMEOUT_S).stdout.strip() == "stopping"
 
 
 def _own_resources() -> list[str]:
@@ -41,9 +37,8 @@ def main() -> int:
     if not settings.loaded_major_version():
         return 0
     try:
-        if _is_shutting_down():
-            for name in _own_resources():
-                _take_down(name)
+        for name in _own_resources():
+            _take_down(name)
     except programs.ProgramError as error:
         log_priority.write("warning", f"hamail: DRBD stays up until the machine is off: {error.reason}")
         return 1

@@ -1,5 +1,8 @@
 """At a shutdown, hamail's copies are disconnected by force and go down, and nothing else is touched."""
 
+import shlex
+import subprocess
+
 import pytest
 
 from hamail.services.drbd import settings, shutdown
@@ -14,8 +17,8 @@ DISCONNECT = "drbdsetup disconnect r0 1 --force"
 DOWN = "drbdsetup down r0"
 
 
-def changes(monkeypatch, system="stopping", dump=OWN, events=EVENTS_9, failing=""):
-    answers = {"is-system-running": system, "dump": dump, "events2": events, "show": "connection { _peer_node_id 1; }"}
+def changes(monkeypatch, dump=OWN, events=EVENTS_9, failing=""):
+    answers = {"dump": dump, "events2": events, "show": "connection { _peer_node_id 1; }"}
     ran = []
 
     def run(words, _timeout_s):
@@ -43,13 +46,17 @@ def test_a_copy_without_a_link_only_goes_down(monkeypatch):
 
 @pytest.mark.parametrize(
     "case",
-    [{"system": "running"}, {"system": ""}, {"dump": FOREIGN}, {"events": EVENTS_8}, {"events": ""}],
-    ids=["a restart of hamail", "systemd is silent", "another manager's resource", "a primary", "already down"],
+    [{"dump": FOREIGN}, {"events": EVENTS_8}, {"events": ""}],
+    ids=["another manager's resource", "a primary", "already down"],
 )
 def test_everything_else_is_left_alone(monkeypatch, case):
     assert not changes(monkeypatch, **case)
 
 
-def test_the_unit_that_ends_last_runs_it():
+@pytest.mark.parametrize("system", ["stopping", "running", "degraded", ""])
+def test_the_unit_runs_it_only_at_a_shutdown(system):
     lines = (ROOT / "systemd/hamail-agents.service").read_text().splitlines()
-    assert any(line.startswith("ExecStopPost=") and line.endswith(shutdown.__name__) for line in lines)
+    (command,) = [line.removeprefix("ExecStopPost=-") for line in lines if shutdown.__name__ in line]
+    shell, option, script = shlex.split(command.replace("/usr/lib/hamail/bin/python", "echo"))
+    printed = subprocess.check_output([shell, option, f"systemctl() {{ echo {system}; }}; {script}"], text=True)
+    assert (shutdown.__name__ in printed) == (system == "stopping")
