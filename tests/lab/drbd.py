@@ -60,11 +60,17 @@ def create(disks: list[Path], machine: Path, content: Path | None, size_bytes: i
     if content:
         form, orders = METADATA[major(machine)]
         for order in orders:
-            command = [str(machine / "root/sbin/drbdmeta"), "--force", "-", form, str(first), "internal", *order]
+            command = [*_on_this_host(machine, "sbin/drbdmeta"), "--force", "-", form, str(first), "internal", *order]
             subprocess.run(command, check=True, capture_output=True, stdin=subprocess.DEVNULL, timeout=60)
         _record_size(first, size_bytes)
     for disk in disks[1:]:
         subprocess.run(["cp", "--sparse=always", str(first), str(disk)], check=True, timeout=60)
+
+
+def _on_this_host(machine: Path, program: str) -> list[str]:
+    """Return the command for a storage machine's program. It needs its own C library, as the host's may be older."""
+    root = machine / "root"
+    return [f"{root}/lib64/ld-linux-x86-64.so.2", "--library-path", f"{root}/lib/x86_64-linux-gnu", f"{root}/{program}"]
 
 
 def _record_size(disk: Path, size_bytes: int) -> None:
