@@ -27,6 +27,7 @@ touch /etc/hamail/forget-on-purge
 dpkg --force-unsafe-io --purge hamail
 for user in hamail hamail-notify hamail-page; do userdel $user; done
 for group in hamail hamail-keys; do if getent group $group; then groupdel $group; fi; done
+cp /usr/share/python-wheels/pip-*.whl {PLACE}/dependencies  # The pipx of Debian 13 installs pip too.
 printf '[global]\\nno-index = true\\nfind-links = {PLACE}/dependencies\\n[install]\\ncompile = no\\n' >/etc/pip.conf
 """
 
