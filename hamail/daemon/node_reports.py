@@ -187,7 +187,7 @@ class ReportCollector:
             self._inspect_and_test(), measuring, self._check_storage_and_addresses(), self._check_fences()
         )
         links = await asyncio.gather(*map(self._confirm_slow_link, peers, links))
-        if gathered.facts:  # Otherwise the executor hangs, and no result would come.
+        if gathered.facts and self._unchecked:  # Without facts, the executor hangs, and no result would come.
             await self._wait_for_slow_fences(end_s - clock())
         witness = self._executor is None
         differences = await self._differences.compare()

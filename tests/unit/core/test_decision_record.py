@@ -15,7 +15,7 @@ from simulator.checked_world import CheckedWorld
 from simulator.spec import cluster
 from tests.unit.reasons import because
 
-WITHOUT_RULE = {"barrier", "annotate", "ack_maintenance", "report_audit", "macs"}  # they decide nothing
+WITHOUT_RULE = {"barrier", "annotate", "ack_maintenance", "report_audit", "macs", "watchdog_reset"}  # decide nothing
 BY_ROW = {"started", "failed", "start_failed", "stop_failed", "released"}  # the row of the table is the rule
 
 
