@@ -37,13 +37,6 @@ RELEASE_FILES = (
 LONG_TESTS = (
     "tests/fuzz/",
     "tests/scenario/test_coordinator_lost.py",
-    "tests/scenario/test_scenarios.py::test_story[array_",
-    "tests/scenario/test_scenarios.py::test_story[ban_survives]",
-    "tests/scenario/test_scenarios.py::test_story[copies_",
-    "tests/scenario/test_scenarios.py::test_story[failback]",
-    "tests/scenario/test_scenarios.py::test_story[one_service_nowhere]",
-    "tests/scenario/test_scenarios.py::test_story[owner_disk_",
-    "tests/scenario/test_scenarios.py::test_story[restored_",
     "tests/simulation/test_trial.py",
     "tests/histories/",
     "tests/unit/admin/backup/test_adding_in_place.py",

@@ -21,11 +21,17 @@ LONG = (
     "scheduled_move_expires",
     "state_disk_full_by_turns",
 )
+# `make test` runs the stories whose names begin like this. CI also runs the others.
+QUICK = ("by_hand", "cold_start", "executor", "failover", "partition", "power_cut", "quorum", "switchover", "watchdog")
 
 
-@pytest.mark.parametrize(
-    "story", [pytest.param(s, id=s.stem, marks=[pytest.mark.slow] if s.stem in LONG else []) for s in STORIES]
-)
+def marks_of(name):
+    if name in LONG:
+        return [pytest.mark.slow]
+    return [] if name.startswith(QUICK) else [pytest.mark.release]
+
+
+@pytest.mark.parametrize("story", [pytest.param(story, id=story.stem, marks=marks_of(story.stem)) for story in STORIES])
 def test_story(story):
     text = story.read_text()
     printed = Script().run(text)

@@ -1,5 +1,6 @@
 """What still serves somebody does not move to a spare node that is known to be worse."""
 
+import pytest
 from msgspec.structs import replace
 
 from simulator import scenario
@@ -19,6 +20,7 @@ def with_two_addresses(*given, **named):
     return replace(spec, groups={"mail": replace(group, resources=(*group.resources, second))})
 
 
+@pytest.mark.release
 def test_one_address_of_two_fails(monkeypatch):
     monkeypatch.setattr(scenario, "cluster", with_two_addresses)
     story = play(scenario.Script(), "cluster nodes=n1,n2", "start", "run until mail active on n1")
@@ -27,6 +29,7 @@ def test_one_address_of_two_fails(monkeypatch):
     assert story.world.state.group("mail").owner == "n1"
 
 
+@pytest.mark.release
 def test_a_harmless_fault_does_not_hide_a_full_disk():
     story = play(scenario.Script(), "cluster nodes=n1,n2 uncritical=dovecot", "start", "run until mail active on n1")
     story.world.machines["n2"].spare_faults |= {"": "/var is full", "dovecot": "typo"}

@@ -255,6 +255,7 @@ def test_two_writers_damage_each_other():
     assert audit_mail(world.checker, clients).corrupt
 
 
+@pytest.mark.release
 def test_a_power_cut_loses_what_was_not_synced_and_nothing_else():
     world = running()
     clients = world.begin_mail("mail")
@@ -410,6 +411,7 @@ def test_what_needs_no_fence_is_priced_only_where_there_is_none():
         assert not excused_rules(RequiredProof.FENCING, {hazard})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("stop_ms", "noted"), [(300, False), (1000, False), (1600, True)])
 def test_stops_longer_than_the_stop_budget_are_noted_and_no_others(stop_ms, noted):
     """Detection of 1 s makes a stop budget of 1.25 s."""
@@ -473,6 +475,7 @@ def test_an_out_of_date_owner_does_not_get_past_the_claim():
 # ---- L1 to L9 -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_l1_it_does_not_come_up():
     world = running()
     for machine in world.machines.values():

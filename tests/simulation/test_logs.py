@@ -66,6 +66,7 @@ def test_storm(seed):
     assert storm.world.checker.log.newest > 20, "it must have done something"
 
 
+@pytest.mark.release
 def test_a_node_that_lags_gets_a_snapshot():
     world = started()
     late = next(n for n in ("n1", "n2", "n3") if n not in (world.log.leader, world.active_on("mail")))
@@ -180,6 +181,7 @@ def test_a_barred_epoch_waits_for_a_slow_disk():
 
 
 # ---- the log that lies -----------------------------------------------------------------------------------------------
+@pytest.mark.release
 def test_the_liar_lies_and_only_the_storage_holds():
     forks = leaders = 0
     for seed in range(3):
@@ -305,6 +307,7 @@ def test_an_old_copy_of_a_disk_does_not_vote(starts, new_life):
     s.world.checker.log.check_converged()
 
 
+@pytest.mark.release
 def test_an_old_copy_of_a_disk_is_found_when_it_hears_the_one_that_knows():
     """It could not ask: the leader was away, and the other one had nothing to tell. It followed nobody meanwhile."""
     s = OldCopy()

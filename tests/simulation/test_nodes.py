@@ -1,5 +1,7 @@
 """Nodes are added, removed and replaced while machines fail and links break. More of it: make simulate NODES=1."""
 
+import pytest
+
 from hamail.core.model.cluster_spec import RequiredProof
 from simulator.faults.nodes import nodes
 from simulator.trial.draw import focused
@@ -9,6 +11,7 @@ from simulator.trial.settings import Settings
 KINDS = (*(kind.name for kind in nodes.kinds), "add_or_remove_node", "power_cut", "kill_daemon", "isolate")
 
 
+@pytest.mark.release
 def test_majorities_overlap_on_the_real_log():
     settings = Settings(
         seed=1,

@@ -68,6 +68,7 @@ def test_a_lost_first_network_moves_the_group_whatever_the_gateway_settings_are(
     moves_when_cut_off(serving(**changes), "n1", "n2")
 
 
+@pytest.mark.release
 def test_neither_the_pause_nor_the_limit_of_failovers_holds_it_back():
     world = serving()
     for source, target in [("n1", "n2"), ("n2", "n1")] * 2:
@@ -94,10 +95,12 @@ def with_spare_in_quarantine(**changes):
     return world
 
 
+@pytest.mark.release
 def test_a_spare_in_quarantine_is_better_than_an_outage():
     moves_when_cut_off(with_spare_in_quarantine(), "n1", "n2")
 
 
+@pytest.mark.release
 def test_until_the_upgrade_is_complete_a_spare_in_quarantine_is_not_used_and_the_plan_says_so():
     world = with_spare_in_quarantine(edition=1)
     assert foretold(situation(world, "n2"), "node-cut-off=n1").groups[0].after is None
@@ -123,6 +126,7 @@ def test_a_spare_that_failed_its_test_is_tried_as_late_as_for_a_lost_node():
     assert world.run_until(lambda: world.active_on("mail") == "n2", 9000)
 
 
+@pytest.mark.release
 def test_the_group_does_not_go_back_to_a_node_that_clients_cannot_reach():
     world = serving()
     world.machines["n2"].start_fails.add("store")
@@ -145,6 +149,7 @@ def test_no_brake_excuses_an_outage_on_a_lost_first_network(monkeypatch):
         inject_last_loss(serving(gateway=GatewaySpec(move=False)), "first network")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("asked", ["n1", "n3"])
 @pytest.mark.parametrize("broken", ["n1", "n2", "n3"])
 @pytest.mark.parametrize("copies", ["", "database"])

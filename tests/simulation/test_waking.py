@@ -31,6 +31,7 @@ def engine(world, name):
     return world.machines[name].daemon.engine
 
 
+@pytest.mark.release
 def test_an_idle_cluster_only_beats_and_keeps_its_leader(monkeypatch):
     world, sent = idle_world(), Counter()
     leader, send = world.log.leader, world.network.send
@@ -105,6 +106,7 @@ def watch_idle_ticks(monkeypatch):
     return found
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("planted", [False, True])
 def test_the_ticks_that_are_left_out_would_do_nothing(monkeypatch, planted):
     if planted:

@@ -59,6 +59,7 @@ def test_what_has_happened(run, backend, story, code):
     assert verdict(*run("status", "--nagios")) == code
 
 
+@pytest.mark.release
 def test_a_switchover_is_never_critical(run, backend, monkeypatch):
     script = Script()
     monkeypatch.setattr(stories, "Script", lambda: script)  # Each step goes on in the same simulated cluster.
@@ -106,6 +107,7 @@ def test_a_hamaild_that_hangs_is_unknown(run, tmp_path, monkeypatch):
         assert verdict(*run("--socket", str(tmp_path / "deaf"), "status", "--nagios")) == UNKNOWN
 
 
+@pytest.mark.release
 def test_as_a_process(run, path, tmp_path):
     for place, code in ((path, OK), (tmp_path / "none", UNKNOWN)):
         words = [sys.executable, "-m", "hamail.cli.main", "--socket", place, "status", "--nagios"]

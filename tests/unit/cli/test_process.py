@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 
+import pytest
 from click.testing import CliRunner
 
 from hamail.cli.main import COMMANDS, cli
@@ -80,6 +81,7 @@ def test_closed_pipe_is_not_a_traceback(backend, path):
         assert process.returncode == 1 and "Traceback" not in err and "Exception" not in err
 
 
+@pytest.mark.release
 def test_watch_shows_changes(backend, path):
     command, env = hamailctl(path, "status", "--watch", "--json")
     with serving(backend, path):

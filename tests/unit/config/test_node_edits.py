@@ -143,6 +143,7 @@ def test_an_edit_that_would_change_other_values_is_refused() -> None:
         editor.text()
 
 
+@pytest.mark.release
 def test_a_child_process_gives_the_same_text_and_the_same_problems() -> None:
     spec = parse_cluster(EXAMPLE, "before")
     assert edit_in_child(EXAMPLE, spec, NodeRequest(**ADD)) == after(EXAMPLE, **ADD)

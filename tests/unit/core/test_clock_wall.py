@@ -8,6 +8,8 @@ import ast
 import time
 from pathlib import Path
 
+import pytest
+
 from hamail.daemon import engine_shell
 from hamail.executor import clock
 from tests import ROOT
@@ -61,6 +63,7 @@ def readers(path: Path) -> set[str]:
     return found
 
 
+@pytest.mark.release
 def test_nothing_reads_the_wall_clock_but_what_is_listed() -> None:
     files = [
         *ROOT.glob("hamail/**/*.py"),

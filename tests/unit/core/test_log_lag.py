@@ -1,5 +1,7 @@
 """Who is heard without following the log, and for how long, by the coordinator's own clock."""
 
+import pytest
+
 from hamail.core.decide.cluster_facts import STUCK_LEASES, is_log_stuck
 from hamail.core.model import log_commands as c
 from hamail.core.model.peer_messages import Heartbeat
@@ -50,6 +52,7 @@ def test_it_is_stuck_only_when_there_is_something_to_follow():
     assert not b.is_stuck()
 
 
+@pytest.mark.release
 def test_one_that_follows_slowly_is_not_stuck():
     b = Leader()
     for _ in range(10):

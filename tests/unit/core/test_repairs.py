@@ -1,5 +1,6 @@
 """A service fails: restarted in place, left alone, or the group moves."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamail.core.decide.resource_failover_rules import PARTIAL_SERVICE_WAIT_MS
@@ -234,6 +235,7 @@ def test_a_cause_that_every_node_shares_moves_nothing():
     assert told.sentence == because("stay.shared")
 
 
+@pytest.mark.release
 def test_a_service_that_cannot_start_anywhere_does_not_take_the_others_along():
     b = up()
     n2_joins(b)
@@ -257,6 +259,7 @@ def test_it_moves_at_once_where_nothing_speaks_against_the_other_node():
     assert b.take(c.GroupFailed)
 
 
+@pytest.mark.release
 def test_it_does_not_move_to_a_node_that_failed_its_test():
     b = up()
     n2_joins(b)

@@ -96,6 +96,7 @@ def test_hamaild_hangs_while_the_deadline_passes():
     assert told_ms > true_ms - BEAT_MS
 
 
+@pytest.mark.release
 def test_a_group_that_nobody_may_have_is_stopped_until_somebody_may():
     script, world = begun()
     script.run("standby n2\nstandby n1\nwait 20s\n")

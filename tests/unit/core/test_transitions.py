@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
@@ -95,6 +96,7 @@ def rare_histories():
     yield watched, [*owned, on, ended, lists_lost, c.AckMaintenance(at_ms=0, node="n1", on=False, since=15), stuck]
 
 
+@pytest.mark.release
 def test_every_row_can_be_reached(monkeypatch):
     seen: set[tuple[Phase, GroupEvent]] = set()
 

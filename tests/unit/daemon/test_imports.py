@@ -36,6 +36,7 @@ def loaded(process: str) -> dict[str, str]:
     return ast.literal_eval(python(f"import sys; before = set(sys.modules)\n{STARTS[process]}\n{show}"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("process", STARTS)
 def test_a_process_loads_only_its_own_libraries(process: str) -> None:
     modules = loaded(process)

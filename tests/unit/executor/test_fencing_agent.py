@@ -299,6 +299,7 @@ async def test_check_through_the_executor(fence, expect_message):
         expect_message(checked.detail)
 
 
+@pytest.mark.release
 @pytest.mark.root
 async def test_a_check_reports_its_duration(fence):
     async with world(fence) as w:
@@ -309,6 +310,7 @@ async def test_a_check_reports_its_duration(fence):
         assert (await w.wait_for(FenceChecked)).took_ms >= 2000
 
 
+@pytest.mark.release
 @pytest.mark.root
 async def test_fence_goes_before_a_running_check(fence):
     async with world(fence) as w:

@@ -38,6 +38,7 @@ async def told(gatherer: FactGatherer, notices: list[FactsGathered], count: int 
     return notices[-1]
 
 
+@pytest.mark.release
 async def test_the_real_look() -> None:
     notices: list[FactsGathered] = []
     gatherer = FactGatherer(ALLOW_ALL, notices.append)

@@ -41,6 +41,7 @@ def failures(w: World):
     return [n for n in w.notices if isinstance(n, ResourceFailed)]
 
 
+@pytest.mark.release
 async def test_the_end_of_the_agent_server_is_no_failure_of_a_service(folder):
     async with world(folder) as w:
         await up(w, w.resource("smtp", monitor_interval_ms=500))
@@ -123,6 +124,7 @@ async def test_a_monitor_that_looked_before_the_process_ended_does_not_revive_it
         assert w.executor.welcome().groups["mail"].resources == {"smtp": "failed"}
 
 
+@pytest.mark.release
 async def test_what_stands_on_a_restarted_service_is_not_restarted_for_a_late_monitor(folder, slow):
     async with world(folder) as w:
         await up(w, w.resource("db"), w.resource("smtp", after=("db",), **slow))

@@ -21,6 +21,7 @@ test -n "${OVERTIME_VARIABLE}"
 EMPTY_FACTS = r"\200"  # An empty map in msgpack.
 
 
+@pytest.mark.release
 async def test_the_inspection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inspection, "TIMEOUT_S", 0.5)
     notices: list[FactsGathered] = []
@@ -29,6 +30,7 @@ async def test_the_inspection(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await told(gatherer, notices)).facts is not None
 
 
+@pytest.mark.release
 @pytest.mark.root
 async def test_the_test_of_a_spare(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_test, "ACTION_TIMEOUT_MS", 500)

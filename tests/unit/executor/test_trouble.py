@@ -90,6 +90,7 @@ def state_of(w: World):
     return w.executor.welcome().groups["mail"]
 
 
+@pytest.mark.release
 async def test_what_ails_it_is_told_with_its_cause_and_is_no_failure(folder):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
@@ -167,6 +168,7 @@ def mail(w: World):
     )
 
 
+@pytest.mark.release
 async def test_what_can_run_runs_where_no_other_node_could_run_all(folder, expect_message):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1, "", "ocf-exit-reason:fatal: unknown inet_protocols")
@@ -197,6 +199,7 @@ async def test_it_goes_elsewhere_where_another_node_may_run_all(folder):
         assert failed.resource == "smtp" and failed.clean
 
 
+@pytest.mark.release
 async def test_a_cause_that_the_other_node_shares_moves_nothing(folder):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1, "hamail-cause: storage-full", "ocf-exit-reason:no room")
@@ -205,6 +208,7 @@ async def test_a_cause_that_the_other_node_shares_moves_nothing(folder):
         assert failed.resource == "smtp" and failed.shared and failed.cause == "storage-full"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("broken", ["store", "vip"])
 async def test_without_storage_or_address_nothing_is_of_use(folder, broken):
     async with world(folder) as w:
@@ -340,6 +344,7 @@ async def test_what_systemd_has_already_restarted_is_taken_over(folder, systemd)
         assert not failures(w)
 
 
+@pytest.mark.release
 async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd, expect_message):
     async with world(folder) as w:
         await up(w, told(w, "smtp", monitor_interval_ms=60_000))
@@ -369,6 +374,7 @@ async def test_a_crash_that_systemd_gives_up_on_is_a_failure_that_counts(folder,
         expect_message(failed.detail)
 
 
+@pytest.mark.release
 async def test_a_stop_that_the_agent_cannot_judge_is_ended_after_a_while(folder, systemd, monkeypatch, expect_message):
     monkeypatch.setattr(external_restart, "STOPPED_WAIT_S", 3.0)
     async with world(folder) as w:
@@ -385,6 +391,7 @@ async def test_a_stop_that_the_agent_cannot_judge_is_ended_after_a_while(folder,
         assert (await w.wait_for(ResourceRestarted)).ok
 
 
+@pytest.mark.release
 async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, systemd, monkeypatch, expect_message):
     """Without commands of its own for a stop a unit is down as soon as its process has ended."""
     monkeypatch.setattr(external_restart, "STOPPED_WAIT_S", 4.0)
@@ -398,6 +405,7 @@ async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, sy
         expect_message(failed.detail)
 
 
+@pytest.mark.release
 async def test_an_upgrade_has_its_time_and_what_it_leaves_stopped_is_started(folder, systemd, monkeypatch):
     monkeypatch.setattr(external_restart, "STOPPED_WAIT_S", 0.5)
     async with world(folder) as w:
@@ -428,6 +436,7 @@ async def test_a_stop_by_hamail_does_not_wait_for_others(folder, systemd):
         assert not failures(w)
 
 
+@pytest.mark.release
 async def test_the_end_of_a_restart_during_maintenance_is_told_after_it(folder, systemd):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
@@ -443,6 +452,7 @@ async def test_the_end_of_a_restart_during_maintenance_is_told_after_it(folder, 
         assert state_of(w).resources == {"smtp": "up"} and not failures(w)
 
 
+@pytest.mark.release
 async def test_a_stop_in_maintenance_that_the_agent_cannot_judge_is_ended_and_not_counted(folder, systemd):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))

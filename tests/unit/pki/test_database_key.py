@@ -72,6 +72,7 @@ def test_only_a_node_with_a_database_gets_one_and_then_no_longer_shares_its_own(
     assert not list(key_mistakes(own.folder, "MariaDB"))
 
 
+@pytest.mark.release
 def test_neither_the_transport_nor_the_issuer_accepts_it(room: Room, own: Own) -> None:
     renewed(room, own)
     own.database_key.chmod(0o600)
@@ -87,6 +88,7 @@ def test_neither_the_transport_nor_the_issuer_accepts_it(room: Room, own: Own) -
         assert raised.value.refused
 
 
+@pytest.mark.release
 def test_it_is_replaced_exactly_when_the_node_s_key_is(room: Room, own: Own) -> None:
     seen = []
     for force in (False, False, True):
@@ -100,6 +102,7 @@ def test_it_is_replaced_exactly_when_the_node_s_key_is(room: Room, own: Own) -> 
     assert own.database_key.read_text() not in seen
 
 
+@pytest.mark.release
 def test_a_change_of_the_ca_waits_for_it(room: Room, own: Own, monkeypatch) -> None:
     advance = room.keep.advance_rotation
     monkeypatch.setattr(room.keep, "advance_rotation", lambda _: advance(("n2",)))
@@ -115,6 +118,7 @@ def test_a_change_of_the_ca_waits_for_it(room: Room, own: Own, monkeypatch) -> N
     assert renewed(room, own).phase == "settled" and is_trusted(own)
 
 
+@pytest.mark.release
 def test_with_an_issuer_of_the_previous_version_replication_uses_the_node_s_key(room, own, monkeypatch) -> None:
     renewed(room, own)
     known = messages.GetAuthorities | messages.Joined | messages.CheckCertificates | messages.Renew

@@ -19,7 +19,7 @@ from hamail.system import work_records
 from hamail.system.errors import HamailError
 from tests.unit.procedures.kit import Console, Killed, Scene, Trap
 
-QUICK_POINTS = 12  # `make test` tries this many points within the steps, and a slow test tries all.
+QUICK_POINTS = 12  # CI tries this many points within the steps, and a slow test tries all.
 
 
 def subclasses(kind):
@@ -121,11 +121,13 @@ def test_every_procedure_has_a_scene():
     assert procedures == {scene.procedure for scene in all_scenes()}
 
 
+@pytest.mark.release
 @each_scene
 def test_after_a_kill_the_next_run_finishes_the_work(new_scene):
     kill_everywhere(new_scene, points_of(new_scene, QUICK_POINTS))
 
 
+@pytest.mark.release
 @each_scene
 def test_an_error_is_a_refusal_only_if_nothing_has_changed(new_scene):
     fail_everywhere(new_scene, points_of(new_scene, most=1))
@@ -154,3 +156,4 @@ def test_a_dry_run_and_the_answer_no_change_nothing(new_scene):
             assert scene.snapshot() == before
         scene.run()
         assert scene.snapshot() != before
+        scene.verify()

@@ -81,6 +81,7 @@ def test_whatever_happens_to_the_terminal_the_work_is_finished(stopping, tmp_pat
     assert work_records.read_all() == []
 
 
+@pytest.mark.release
 def test_a_repeated_command_follows_the_work_and_reports_its_result(start, stopping, tmp_path):
     stopping.signal_from_terminal(signal.SIGHUP)
     repeated = start()
@@ -89,6 +90,7 @@ def test_a_repeated_command_follows_the_work_and_reports_its_result(start, stopp
     assert repeated.end() == (ExitCode.DONE, ["prepare stop"])
 
 
+@pytest.mark.release
 def test_a_result_that_nobody_has_seen_is_reported_once_in_place_of_new_work(start, stopping, tmp_path):
     stopping.signal_from_terminal(signal.SIGKILL)
     stopping.end()

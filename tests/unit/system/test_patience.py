@@ -65,6 +65,7 @@ def test_a_starved_program_outlives_its_limit(starved: None) -> None:
     assert programs.run(["sleep", "0.5"], 0.2).code == 0
 
 
+@pytest.mark.release
 def test_an_agent_keeps_its_limits_unless_the_executor_grants_overtime(starved: None, monkeypatch) -> None:
     monkeypatch.setenv(patience.ACTION_LIMIT_VARIABLE, "20000")
     with pytest.raises(programs.TimedOut):
@@ -73,6 +74,7 @@ def test_an_agent_keeps_its_limits_unless_the_executor_grants_overtime(starved: 
     assert programs.run(["sleep", "0.5"], 0.2).code == 0
 
 
+@pytest.mark.release
 async def test_a_limit_of_asyncio_is_postponed_as_well(starved: None) -> None:
     async with asyncio.timeout(0.6) as limit:
         with granting_overtime(limit, lambda: 1):

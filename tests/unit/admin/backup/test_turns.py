@@ -120,6 +120,7 @@ def test_old_backups_are_not_removed_while_a_restore_reads(mail, monkeypatch):
     assert [before.value.kind, during.value.kind] == ["locked", "locked"]
 
 
+@pytest.mark.release
 def test_a_backup_of_the_last_release_holds_up_only_backups(mail, monkeypatch):
     monkeypatch.setattr(turns, "GIVE_WAY_S", 0)
     with old_command(mail, "backup", "run") as command:
@@ -131,6 +132,7 @@ def test_a_backup_of_the_last_release_holds_up_only_backups(mail, monkeypatch):
         assert command.wait()
 
 
+@pytest.mark.release
 def test_a_restore_of_the_last_release_is_waited_for(mail, monkeypatch):
     monkeypatch.setattr(turns, "GIVE_WAY_S", 0)
     with old_command(mail, "restore", "--all", "--repository", "backup") as command:

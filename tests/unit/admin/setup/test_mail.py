@@ -157,6 +157,7 @@ def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, s
     expect_message(blocker, *data)
 
 
+@pytest.mark.release
 @pytest.mark.root
 def test_users_are_listed_while_dovecot_is_stopped(server: Server) -> None:
     server.add("/etc/users", "a@x:x:5000:5000::/data/v/x/a::\nb@x:x:5000:5000::/data/v/x/b::userdb_mail=mdbox:/big/b\n")

@@ -116,6 +116,7 @@ async def test_what_cannot_be_used_changes_nothing(pki: Path, what: str) -> None
         await watch.stop()
 
 
+@pytest.mark.release
 async def test_another_authority_under_running_links(pki: Path) -> None:
     """Both trusted first, then certified by the new one, then the old one forgotten."""
     both = (pki / "ca" / "ca.pem").read_bytes() + (pki / "next" / "ca.pem").read_bytes()

@@ -47,6 +47,7 @@ def seen() -> dict:
     return json.loads(done.stdout)
 
 
+@pytest.mark.release
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("server", "greeted"),
