@@ -82,5 +82,5 @@ class Cluster:
             acknowledged = verdict.acknowledged
             return "" if verdict.passed else f"Lost: {verdict.lost}. Damaged: {verdict.corrupt + verdict.phantom}."
 
-        self.wait("every acknowledged mail is in the mailbox", obstacle, poll_s=10)
+        self.wait("IMAP shows all that SMTP has acknowledged", obstacle, poll_s=10)
         return acknowledged
