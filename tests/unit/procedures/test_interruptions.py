@@ -40,6 +40,15 @@ each_scene = pytest.mark.parametrize(
 )
 
 
+def marks_for_ci(scene):
+    return scene.marks if pytest.mark.slow in scene.marks else (*scene.marks, pytest.mark.release)
+
+
+each_scene_in_ci = pytest.mark.parametrize(
+    "kind", [pytest.param(scene, id=scene.__name__, marks=marks_for_ci(scene)) for scene in all_scenes()]
+)
+
+
 @pytest.fixture
 def new_scene(kind, tmp_path):
     numbers = itertools.count()
@@ -121,14 +130,12 @@ def test_every_procedure_has_a_scene():
     assert procedures == {scene.procedure for scene in all_scenes()}
 
 
-@pytest.mark.release
-@each_scene
+@each_scene_in_ci
 def test_after_a_kill_the_next_run_finishes_the_work(new_scene):
     kill_everywhere(new_scene, points_of(new_scene, QUICK_POINTS))
 
 
-@pytest.mark.release
-@each_scene
+@each_scene_in_ci
 def test_an_error_is_a_refusal_only_if_nothing_has_changed(new_scene):
     fail_everywhere(new_scene, points_of(new_scene, most=1))
 
