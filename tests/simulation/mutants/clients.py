@@ -21,7 +21,7 @@ MUTANTS = [
         shared_fault_keeps_moving_the_group.__name__,
         shared_fault_keeps_moving_the_group.__doc__,
         shared_fault_keeps_moving_the_group,
-        planned(RequiredProof.FENCING, EVERYWHERE, chaos_ms=LONG_MS, detection_ms=10_000, **THREE_SERVERS),
+        planned(RequiredProof.FENCING, EVERYWHERE, chaos_ms=LONG_MS, detection_ms=5_000, **THREE_SERVERS),
         seeds_max=3,
         quick=(0,),
     )

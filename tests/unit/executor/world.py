@@ -7,6 +7,7 @@ import gc
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import textwrap
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -264,7 +265,9 @@ async def world(folder: Path, watchdog: Watchdog | None = None, *, pulse: bool =
     agents = folder / "agents"
     if not (agents / "hamail" / "service").exists():
         write_agent(agents, "hamail", "service")
-    processes = JobRunner.fork((agents,))
+    # The agent server closes the file in which pytest captures sys.stderr, and would die of its first message.
+    with contextlib.redirect_stderr(sys.__stderr__):
+        processes = JobRunner.fork((agents,))
     processes.attach()
     passive.add(processes._server_pid)
     settings = ExecutorSettings(node="n1", agent_dirs=(agents,), watchdog_device=None, watchdog_timeout_s=5)
