@@ -11,7 +11,7 @@ import pytest
 LAB_FOLDERS = ("tests/cluster/", "tests/profiles/")
 
 # `make test` runs these files of tests/cluster, one after the other in a single lab.
-QUICK_LAB_FILES = ("test_failover.py", "test_fencing_proof.py", "test_reboot.py")
+QUICK_LAB_FILES = ("test_failover.py", "test_reboot.py")
 
 # These files guard users' data and the promises of released versions, so CI runs them for every commit.
 RELEASE_FILES = (
@@ -28,6 +28,7 @@ RELEASE_FILES = (
     "test_package.py",
     "test_dns_journey.py",
     "test_drain_journey.py",
+    "test_fencing_proof.py",
     "test_real_boards.py",
     "test_scsi.py",
     "test_pacemaker_agents.py",

@@ -32,6 +32,7 @@ def current_copies(script: Script) -> set[str]:
     return {node for node, copy in copies.items() if copy.current}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gap", ["0ms", "300ms", "8s"])
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_mail_server_that_began_its_shutdown_first_can_start_mail(order: str, gap: str) -> None:

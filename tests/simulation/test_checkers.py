@@ -234,6 +234,7 @@ def _shift(clients, lun):
     lun.durable["box", uid], lun.durable["box", uid + 1] = lun.durable["box", uid + 1], lun.durable["box", uid]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("harm", "word"),
     [(_lose, "lost"), (_damage, "corrupt"), (_alter, "corrupt"), (_invent, "phantom"), (_shift, "uid reused")],
@@ -425,6 +426,7 @@ def test_stops_longer_than_the_stop_budget_are_noted_and_no_others(stop_ms, note
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("requires", [RequiredProof.WATCHDOG, RequiredProof.LEASE])
 def test_a_paused_guest_really_pays_that_price(requires):
     """The table is honest: its owner comes back with a live lease by its own clock, and writes."""

@@ -17,6 +17,7 @@ def serving(copies):
     return world
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("copies", ["disk", "database"])
 def test_a_primary_that_is_cut_off_does_not_make_its_only_successor_old(copies):
     world = serving(copies)

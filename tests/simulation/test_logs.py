@@ -42,6 +42,7 @@ def annotate(world, text, node=None):
     return results[0] if results else None
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("log", ["perfect", "raft"])
 def test_start_power_cut_switchover(log):
     world = started(log)
@@ -107,6 +108,7 @@ def fails(machine):
     return machine.daemon is not None and machine.daemon.engine.fatal_problem
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
@@ -143,6 +145,7 @@ def test_a_hanging_disk_is_told_to_the_engine():
     assert world.run_until(lambda: victim.daemon.engine.stalled_ms == 0 and not victim.daemon.engine.log_problem, 3000)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("path", [JOURNAL, REVOKED_EPOCHS], ids=["journal", "barred"])
 @pytest.mark.parametrize("log", ["raft", "perfect"])
 def test_a_flipped_bit_is_found_at_the_next_start(path, log):

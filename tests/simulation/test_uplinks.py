@@ -27,6 +27,7 @@ def serving(**changes):
     return world
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("loss", "owner"), [("gateway", "n2"), ("gateway of all", "n1"), ("first network", "n2"), ("second network", "n1")]
 )
@@ -60,6 +61,7 @@ def moves_when_cut_off(world, source, target):
     world.run_ms(6000)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "changes",
     [{"gateway": GatewaySpec(move=False)}, {"pings_ignored": True}, {"gateway": None, "second": ("n1", "n2")}],

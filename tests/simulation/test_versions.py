@@ -34,6 +34,7 @@ def fails_over(world):
     return world.run_until(lambda: world.active_on("mail") == "n2", 5000)
 
 
+@pytest.mark.release
 @OLD_EDITIONS
 @pytest.mark.parametrize(
     "upgraded", [some for n in (1, 2, 3) for some in itertools.combinations(NODES, n)], ids="+".join
@@ -48,6 +49,7 @@ def test_a_power_cut_fails_over_in_every_mixture(edition, upgraded):
     assert {request.seen_on for request in fences if hasattr(request, "seen_on")} == {True}
 
 
+@pytest.mark.release
 @OLD_EDITIONS
 @pytest.mark.parametrize("node", NODES)
 def test_no_edition_is_adopted_that_installed_files_cannot_read(edition, node):
@@ -63,6 +65,7 @@ def test_no_edition_is_adopted_that_installed_files_cannot_read(edition, node):
     assert world.run_until(lambda: world.state.edition == EDITION, 5000)
 
 
+@pytest.mark.release
 @OLD_EDITIONS
 def test_no_edition_is_adopted_on_the_last_word_of_a_silent_node(edition):
     world = serving(edition, "n3", "n1")

@@ -174,6 +174,7 @@ def test_suspend_and_resume(run, backend):
     assert not alerts(backend)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("words", "named"),
     [

@@ -42,6 +42,7 @@ def test_the_line(run, backend, scene, code, screen):
     screen(result[1])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("story", "code"),
     [

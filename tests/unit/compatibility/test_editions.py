@@ -105,6 +105,7 @@ wait 2s
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("order", ["n3 n1 n2", "n1 n3 n2", "n2 n1 n3"])
 def test_an_upgrade_in_maintenance_touches_nothing(monkeypatch: pytest.MonkeyPatch, rules: None, order: str) -> None:
     """n1 was fenced while n2 was in standby: today's rules refuse that, and whoever replays the log must not."""

@@ -89,6 +89,7 @@ def test_what_is_sent_to_0_1_0_has_only_the_fields_that_it_knows() -> None:
             assert {"type", *listed.get(name, part["properties"])} == {"type", *then["properties"]}, name
 
 
+@pytest.mark.release
 def test_an_executor_of_0_1_0_can_read_the_facts_that_the_new_package_gathers() -> None:
     """It runs this very command, so the module must also keep its name."""
     told = subprocess.check_output(

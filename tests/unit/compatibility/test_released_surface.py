@@ -8,6 +8,7 @@ from tests.released.surface import AREAS
 OFFERED = {release.version: release.surface() for release in RELEASES}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("area", sorted(set().union(*OFFERED.values())))
 def test_every_released_name_still_exists(area: str) -> None:
     today = set(AREAS[area]())

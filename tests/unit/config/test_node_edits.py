@@ -56,6 +56,7 @@ def comments(text: str) -> set[str]:
     return {line.partition("#")[2].strip() for line in text.splitlines()}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_server_is_added_renumbered_and_another_removed(layout: str) -> None:
     text = after(LAYOUTS[layout], **ADD)

@@ -380,6 +380,7 @@ def test_groups_that_move_together_fare_as_each_would_alone():
     assert [(f.after, f.outage_ms) for f in together] == [("n2", alone + slower_ms) for slower_ms in range(5)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("since_the_cut_ms", [0, 1150, 10_000])
 def test_the_risk_of_a_resource_agrees_with_the_plan_for_all_groups(since_the_cut_ms):
     world = running(cluster(groups=("mail", "lists")))

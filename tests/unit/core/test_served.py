@@ -152,6 +152,7 @@ def unnoticed_s(script, resource):
     return round((failed_ms - script.world.state.moves[-1].served_ms) / 1000)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("resource", "causes", "seconds"),  # 10 s for each cause; the monitor before the first one was 10 s earlier
     [

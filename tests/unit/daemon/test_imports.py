@@ -55,6 +55,7 @@ def daemon_sources() -> dict[str, str]:
     return {name: Path(file).read_text() for name, file in files.items() if name.startswith("hamail.")}
 
 
+@pytest.mark.release
 def test_only_the_supervisor_creates_tasks() -> None:
     found = [name for name, text in daemon_sources().items() if re.search(r"\.(create_task|run_in_executor)\(", text)]
     # `connect_to_any` has collected all of its own tasks when it returns.

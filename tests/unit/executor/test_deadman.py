@@ -251,6 +251,7 @@ async def test_what_has_opened_a_volume_is_stopped_after_its_file_system(folder)
     assert stopped_s("smtp") < stopped_s("disk") < stopped_s("key") - 0.2
 
 
+@pytest.mark.release
 @pytest.mark.root
 @pytest.mark.parametrize("requires", RequiredProof)
 async def test_a_node_that_stood_still_lives_on_where_others_wait_for_a_fence(folder, requires, virtual_clock):  # noqa: F811

@@ -87,6 +87,7 @@ async def test_each_order_is_carried_out_once(w: World, expect_message) -> None:
     assert w.pid("b")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("given", "data"),
     [

@@ -236,6 +236,7 @@ async def test_fence_through_the_executor(fence):
         assert (fence / "fence.log").read_text() == "off \nstatus \n"  # nothing on the command line
 
 
+@pytest.mark.release
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("parameters", "data"),

@@ -113,6 +113,7 @@ async def test_an_outage_is_passed_on(folder):
         assert (await w.wait_for(ResourceDegraded)).trouble.outage == "login"
 
 
+@pytest.mark.release
 async def test_agents_of_others_have_their_own_words(folder):
     async with world(folder) as w:
         await up(w, told(w, "smtp", agent="heartbeat:told"))
@@ -190,6 +191,7 @@ async def test_what_can_run_runs_where_no_other_node_could_run_all(folder, expec
         assert set(state_of(w).resources.values()) == {"up"}
 
 
+@pytest.mark.release
 async def test_it_goes_elsewhere_where_another_node_may_run_all(folder):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1)

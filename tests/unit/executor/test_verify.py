@@ -160,6 +160,7 @@ async def test_emergency_stop_takes_the_address_away_first(network, folder):
         await w.wait_for(GroupDown)
 
 
+@pytest.mark.release
 async def test_emergency_stop_does_not_wait_for_an_address_that_stays(network, folder):
     """The services and the storage have the rest of the lease: no time of theirs is spent on looking again."""
     write_agent(folder / "agents", "other", "IPaddr2", STAYING)

@@ -69,6 +69,7 @@ def stopping(start, tmp_path):
     return command
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP])
 def test_whatever_happens_to_the_terminal_the_work_is_finished(stopping, tmp_path, number):
     stopping.signal_from_terminal(number)
@@ -118,6 +119,7 @@ def test_a_hang_up_at_the_question_is_no_yes(start, tmp_path):
     assert not (tmp_path / "steps").exists()
 
 
+@pytest.mark.release
 def test_a_killed_worker_is_reported_and_its_work_stays_on_record(stopping):
     (worker,) = stopping.workers
     worker.kill()

@@ -65,6 +65,7 @@ def files(pattern: str) -> Iterator[Path]:
             yield file
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pattern", PLACES)
 def test_plain_words(pattern: str) -> None:
     found = [

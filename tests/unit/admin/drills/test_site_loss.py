@@ -75,6 +75,7 @@ def test_it_needs_a_site_and_nodes_that_know_the_drill() -> None:
     assert edition_needed_by(order(b, Fault.SITE_LOSS)) > edition_needed_by(order(b, Fault.NETWORK_LOSS))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fault", "requires", "evidence"),
     [

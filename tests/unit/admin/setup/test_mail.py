@@ -76,6 +76,7 @@ def test_sockets_follow_the_queue_through_every_include(server: Server) -> None:
     assert server.path("/etc/site/a.ext").is_symlink()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("main", "expected"),
     [

@@ -90,6 +90,7 @@ async def test_renewed_without_a_gap(pki: Path) -> None:
         await watch.stop()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("what", ["half a file", "another node", "expired", "of strangers"])
 async def test_what_cannot_be_used_changes_nothing(pki: Path, what: str) -> None:
     async with Node(pki, "n1", PORTS) as one, Node(pki, "n2", PORTS) as two:
