@@ -108,7 +108,8 @@ def test_both_boards_fence_their_node_and_switch_it_on_again(lab: Lab) -> None:
     # n2 runs ipmitool. It follows doctor's advice, and must still be able to fence and to serve mail.
     lab.nodes["n2"].run("echo 'proc /proc proc hidepid=invisible 0 0' >>/etc/fstab; mount -o remount /proc")
     assert lab.nodes["n2"].run("runuser -u nobody -- cat /proc/1/cmdline", check=False).returncode != 0
-    assert fence_verdicts(lab)["fence-password"] == ["ok"]
+    # A node answers from its last inspection for two seconds.
+    until(lambda: fence_verdicts(lab)["fence-password"] == ["ok"], "doctor sees the new option of /proc")
 
     with instruments.mail_load(lab, BUILD / "real-boards-mail.jsonl", MAIL_RATE) as load:
         wait_for_mail(load)
