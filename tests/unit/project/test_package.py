@@ -21,7 +21,7 @@ from tests.unit.project.test_installed_documents import broken_links
 TARGET = "3.11"
 LIBRARIES = f"usr/lib/hamail/lib/python{TARGET}/site-packages"
 KINDS = (".service", ".socket", ".timer", ".path")
-ESSENTIAL_PROGRAMS = ("/bin/sh", "/usr/bin/flock")  # Every Debian system has them.
+ESSENTIAL_PROGRAMS = ("/usr/bin/timeout", "/bin/sh", "/usr/bin/flock")  # Every Debian system has them.
 UNITS = sorted(unit.name for unit in (ROOT / "systemd").iterdir() if unit.suffix in KINDS)
 AGENTS = {agent.name for agent in (ROOT / "agents").iterdir() if agent.is_file()}
 PROVIDERS = {sample.name for sample in (ROOT / "etc" / "providers").iterdir()}
