@@ -365,6 +365,7 @@ def test_a_helper_that_never_ends_is_not_waited_for(expect_message) -> None:
 
 
 def test_only_a_program_of_this_node_is_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mail_agent_helpers, "LOG_TIMEOUT_S", PATIENCE_S)  # The result must not depend on the load.
     with serving(smtp) as endpoint:
         with pytest.raises(Failure) as raised:
             mail_agent_helpers.require_free_port(endpoint, "Postfix")
