@@ -8,9 +8,10 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from hamail.system.package_manager import WHILE_DPKG_RUNS
+
 FOLDER = Path("/run/hamail-executor")
 MARK = "only-hamail-starts-{service}"
-WHILE_DPKG_RUNS = Path("/var/lib/dpkg/updates/tmp.i")  # This file exists only while dpkg changes packages.
 
 
 def service_of(unit: str) -> str:

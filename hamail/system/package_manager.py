@@ -2,10 +2,14 @@
 
 import contextlib
 import re
+import time
 from pathlib import Path
 
 PACKAGE_LOCKS = tuple(Path("/var/lib", name) for name in ("dpkg/lock", "dpkg/lock-frontend", "rpm/.rpm.lock"))
 DPKG_STATUS = Path("/var/lib/dpkg/status")
+# This file exists only while dpkg changes packages. dpkg writes it anew whenever a package enters another state.
+WHILE_DPKG_RUNS = Path("/var/lib/dpkg/updates/tmp.i")
+DPKG_STEP_S_MAX = 300
 _LOCKED = re.compile(r" [0-9a-f]+:[0-9a-f]+:(\d+) ")  # This matches major:minor:inode in /proc/locks.
 
 
@@ -15,6 +19,14 @@ def last_change_ms() -> int:
         return int(DPKG_STATUS.stat().st_mtime * 1000)
     except OSError:
         return 0
+
+
+def is_dpkg_making_progress() -> bool:
+    """True if dpkg may be replacing files right now. A dpkg that was killed or waits for an answer does not count."""
+    try:
+        return abs(time.time() - WHILE_DPKG_RUNS.stat().st_mtime) < DPKG_STEP_S_MAX
+    except OSError:
+        return False
 
 
 def is_package_manager_running() -> bool:

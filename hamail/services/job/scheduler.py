@@ -20,6 +20,7 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.services.job import schedule, units
 from hamail.services.job.schedule import Job, Record
+from hamail.system import package_manager
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.mounts import mounted_at
 from hamail.system.processes import boottime_s
@@ -134,13 +135,19 @@ def advance(call: Call, job: Job, done_at: float = 0) -> Record:
             job = msgspec.structs.replace(job, retry_s=0)
         if running:
             _end_if_overdue(job, record, now)
-        elif now - up_since(job) >= _settle_s(call):
+        elif _may_launch(call, job, now):
             _launch_if_due(job, record, now)
     except (Failure, OSError) as error:
         record = record or Record(added_at=up_since(job))
         record.error = str(error)
         record.failing_since = record.failing_since or int(up_since(job))
     return record
+
+
+def _may_launch(call: Call, job: Job, now: float) -> bool:
+    if package_manager.is_dpkg_making_progress():
+        return False  # The run could load a program whose files are half replaced, such as hamail itself.
+    return now - up_since(job) >= _settle_s(call)
 
 
 def _settle_s(call: Call) -> float:

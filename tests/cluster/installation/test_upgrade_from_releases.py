@@ -25,6 +25,18 @@ def released(release: Release) -> Iterator[ReleasedWorld]:
         yield world
 
 
+def let_the_backup_catch_up(world: ReleasedWorld) -> None:
+    """The stored backups grow older every day. The release makes the one that is due, as it would have in real use."""
+
+    def is_done() -> bool:
+        (backup,) = (job["backup"] for job in world.ask("status")["jobs"] if job["backup"])
+        if time.time() * 1000 - backup["good_ms"] > backup["every_ms"]:
+            return False
+        return not world.nodes[world.active].run("systemctl list-units --no-legend 'hamail-job-*'").stdout
+
+    world.until(is_done, DPKG_S, "the release has made the backup that was due")
+
+
 def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
     """As the manual says: the witness, the spare, the active node. Returns how many connections clients made."""
     active, epoch, stored = world.active, world.epoch(), release.reported("situation")["state"]
@@ -142,6 +154,8 @@ def fail_over(world: ReleasedWorld, release: Release) -> None:
 def test_upgrade_node_by_node(released: ReleasedWorld, release: Release) -> None:
     world = released
     generations = {node: world.nodes[node].generation for node in NODES}
+    if release in WITH_BACKUPS:
+        let_the_backup_catch_up(world)
     connections = upgrade_unnoticed(world, release)
     if release in WITH_BACKUPS:
         continue_the_backups(world, release)

@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import time
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -17,7 +18,7 @@ from hamail.services.backup import agent as backup_agent
 from hamail.services.job import runner, schedule, scheduler, units
 from hamail.services.job.schedule import Job, Record
 from hamail.services.job.scheduler import launch as real_launch
-from hamail.system import processes
+from hamail.system import package_manager, processes
 
 
 @pytest.fixture
@@ -29,6 +30,7 @@ def job(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler, "launch", Mock())
     monkeypatch.setattr(systemd_units, "systemctl", Mock())
     monkeypatch.setattr(systemd_units, "CGROUP_ROOTS", (tmp_path / "cgroup",))
+    monkeypatch.setattr(package_manager, "WHILE_DPKG_RUNS", tmp_path / "tmp.i")
     monkeypatch.setattr(os, "fchown", lambda *_: None)
     made = Job(group="mail", name="job", mounts=[str(tmp_path / "mail")], every_s=3600)
     scheduler.start(call_for(made))
@@ -129,6 +131,18 @@ def test_a_start_forgets_this_nodes_old_copy_of_the_record(job):
     scheduler.remember(job, Record(error="from an earlier time on this node"))
     scheduler.start(call_for(job))
     assert not scheduler.advance(call_for(job), job).error
+
+
+@pytest.mark.parametrize(("last_step_s_ago", "is_launched"), [(0, False), (3600, True), (-3600, True)])
+def test_a_job_waits_for_dpkg_unless_that_is_stuck(job, last_step_s_ago, is_launched):
+    stepped_at = time.time() - last_step_s_ago
+    package_manager.WHILE_DPKG_RUNS.touch()
+    os.utime(package_manager.WHILE_DPKG_RUNS, (stepped_at, stepped_at))
+    assert not scheduler.advance(call_for(job), job).error
+    assert scheduler.launch.called == is_launched
+    package_manager.WHILE_DPKG_RUNS.unlink()
+    scheduler.advance(call_for(job), job)
+    assert scheduler.launch.called
 
 
 def test_a_launch_that_fails_is_reported(job):
