@@ -7,7 +7,7 @@ from pathlib import Path
 
 PACKAGE_LOCKS = tuple(Path("/var/lib", name) for name in ("dpkg/lock", "dpkg/lock-frontend", "rpm/.rpm.lock"))
 DPKG_STATUS = Path("/var/lib/dpkg/status")
-# This file exists only while dpkg changes packages. dpkg writes it anew whenever a package enters another state.
+# This file exists only while dpkg changes packages. dpkg replaces it whenever a package enters another state.
 WHILE_DPKG_RUNS = Path("/var/lib/dpkg/updates/tmp.i")
 DPKG_STEP_S_MAX = 300
 _LOCKED = re.compile(r" [0-9a-f]+:[0-9a-f]+:(\d+) ")  # This matches major:minor:inode in /proc/locks.

@@ -41,11 +41,11 @@ class Outside:
         return (self.back_ns - self.lost_ns) // NS_PER_MS
 
 
-def whole(evidence: Evidence, node: str) -> list[Span]:
+def whole(evidence: Evidence, node: str, possible: bool = False) -> list[Span]:
     """When a node held every component at once."""
     spans: list[Span] | None = None
     for component in evidence.components():
-        mine = evidence.spans(node, component)
+        mine = evidence.spans(node, component, possible)
         spans = mine if spans is None else [(max(a, c), min(b, d)) for a, b in spans for c, d in mine]
         spans = [(a, b) for a, b in spans if a < b]
     return spans or []
@@ -67,6 +67,8 @@ def outside(evidence: Evidence, move: Move, struck: Mapping[str, int], mono_ns: 
     if not before:
         return None
     began_ns, ended_ns = max(before)
+    if move.trigger not in ORDERED:  # A late sample divides a certain span, although the node has held everything.
+        began_ns = next(start for start, end in whole(evidence, source, possible=True) if end >= ended_ns)
     hit_ns = struck.get(source, 0)  # it may hold everything, and serve nobody
     if move.trigger in ORDERED and hit_ns > began_ns:
         # A planned move accounts for the time from its command on. Its checks beforehand may wait for a hanging disk.

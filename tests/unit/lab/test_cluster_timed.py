@@ -75,3 +75,11 @@ def test_a_move_that_never_ended_is_found(move):
 def test_a_node_that_is_cut_off_holds_all_and_serves_nobody(move):
     assert "outside 2000 ms" in compared(move, seen(11.4, 12.0), struck={"n1": 10 * S_NS})[0]
     assert timed.outside(seen(11.4, 12.0), move, {"n1": 99 * S_NS}, 0).ms == 600 * NS_PER_MS // NS_PER_MS
+
+
+def test_a_late_sample_does_not_hide_when_a_node_was_frozen(move):
+    evidence = seen(11.4, 12.0)
+    evidence.holds.remove(Hold("n1", "mount", 0, 0, int(11.4 * S_NS), int(11.4 * S_NS)))
+    for times_s in ((0, 0, 10.1, 10.3), (10.1, 10.3, 11.4, 11.4)):
+        evidence.holds.append(Hold("n1", "mount", *(int(time_s * S_NS) for time_s in times_s)))
+    assert timed.outside(evidence, move, {"n1": 10 * S_NS}, 0).ms == 2000
