@@ -26,6 +26,7 @@ class ReservedDisk(Struct, frozen=True, kw_only=True):
     agent: str
     parameters: dict[str, str]
     nodes: tuple[NodeName, ...]
+    is_foreign: bool = False  # True if only other groups' nodes use it, and this node has a key just to fence them.
 
 
 class Reservations(Struct, frozen=True, kw_only=True):
@@ -50,12 +51,17 @@ def reservations_for(spec: ClusterSpec, node: NodeName) -> Reservations:
     run_here = [device for device in devices if node in _executors(spec, device)]
     own = [device for device in devices if node in device.targets]
     mine = (run_here or own) if own else []
+    partners = {node}.union(*(group.nodes for group in spec.groups.values() if node in group.nodes))
     disks = {}
     for device in mine:
         for disk in disks_of(device.parameters):
             users = {target for other in devices if disk in disks_of(other.parameters) for target in other.targets}
             disks[disk] = ReservedDisk(
-                device=device.name, agent=device.agent, parameters=device.parameters, nodes=tuple(sorted(users))
+                device=device.name,
+                agent=device.agent,
+                parameters=device.parameters,
+                nodes=tuple(sorted(users)),
+                is_foreign=users.isdisjoint(partners),
             )
     return Reservations(keys=keys, disks=disks, devices=tuple(device.name for device in devices))
 

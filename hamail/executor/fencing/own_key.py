@@ -81,8 +81,8 @@ class OwnKey:
             return f"another node has removed its key from {self.record.removed_from}, so it must be rebooted"
         if self.plan is None:
             return ""
-        for disk in self.plan.disks:
-            if disk not in self.record.keys:
+        for disk, named in self.plan.disks.items():
+            if disk not in self.record.keys and not named.is_foreign:
                 return f"it has no key on {disk} yet: {self.problems.get(disk, 'it is registering')}"
         return ""
 
@@ -147,7 +147,7 @@ class OwnKey:
         before = set(self.record.locked_out)  # A fence may add a key that the disk still had when it was read.
         state = await self._read(disk)
         others = {plan.keys[node] for node in plan.disks[disk].nodes if node != self._host.node}
-        returned = before & state.keys
+        returned = before & others & state.keys
         locked_out = (self.record.locked_out - returned) | (others & state.locked_out(plan.keys.values()))
         if locked_out != self.record.locked_out:
             self.record.locked_out = locked_out
@@ -156,11 +156,13 @@ class OwnKey:
 
     def _require_not_locked_out(self, plan: Reservations, disk: str, state: DiskState) -> None:
         """Raise DiskError unless this node, which has no key on the disk, may register."""
+        mounted = self._mounted(disk)
+        if plan.disks[disk].is_foreign and not mounted:
+            return  # Its users reserve it without waiting for this node, so a missing key shows no fence.
         was_registered = disk in self.record.keys
         if was_registered and plan.keys[self._host.node] in state.locked_out(plan.keys.values()):
             self.record.removed_from = disk
             self._save()
-        mounted = self._mounted(disk)
         if state.reservation:
             is_locked_out = was_registered or bool(mounted)
         else:

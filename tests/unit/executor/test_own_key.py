@@ -8,7 +8,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model.disk_keys import Reservations, ReservedDisk
 from hamail.executor.fencing import shared_disks
 from hamail.executor.fencing.power import DeviceCheck
-from tests.unit.executor.scsi_disks import DISK, SECTION, SECTIONS_WITH_KEYS, Storage
+from tests.unit.executor.scsi_disks import DISK, GROUP, OTHER, SECTION, SECTIONS_WITH_KEYS, Node, Storage
 from tests.unit.executor.world import root_folder, world
 
 PDU = '[fencing.pdu]\nagent = "fence_apc"\ntargets = { n1 = "1", n2 = "2" }'
@@ -307,3 +307,48 @@ async def test_a_disk_without_aptpl_keeps_no_node_from_joining_and_is_reserved_a
     storage.disks[DISK].restart()
     await n2.review()
     assert not n1.can_write()
+
+
+def two_pairs(storage):
+    """n1 and n2 use one disk, and n4 and n5 another. Without `executors`, each may also fence the other pair."""
+
+    def for_second_pair(text):
+        return text.replace("n1", "n4").replace("n2", "n5").replace(DISK + "1", OTHER).replace(DISK, OTHER)
+
+    nodes = '[nodes.n4]\naddress = "10.0.0.4"\n[nodes.n5]\naddress = "10.0.0.5"\n'
+    section = for_second_pair(SECTION).replace("disk]", "other]")
+    group = for_second_pair(GROUP).replace("mail", "post")
+    storage.apply(nodes + SECTION + section, GROUP + group)
+    storage.nodes = [Node(storage, name) for name in ("n1", "n2", "n4", "n5")]
+    return storage.nodes
+
+
+async def test_a_node_joins_without_the_disk_of_another_pair(storage):
+    n1, n2, _, _ = two_pairs(storage)
+    n1.unreachable = {OTHER}
+    n2.unreachable = {DISK}
+    assert await may_join(n1)
+    assert not await may_join(n2)
+
+
+async def test_a_node_is_not_reset_if_the_disk_of_another_pair_forgets_its_keys(storage):
+    n1, _, n4, n5 = two_pairs(storage)
+    await storage.settle()
+    storage.disks[OTHER].restart(forget=True)
+    for node in (n4, n5, n1):
+        await node.review()
+    assert storage.disks[OTHER].holder and not n1.resets
+    assert await n1.check("n4", "other") == DeviceCheck(off={"n4": ()})
+
+
+async def test_a_key_on_the_disk_of_another_pair_does_not_end_a_fence(storage):
+    n1, n2, _, _ = two_pairs(storage)
+    await storage.settle()
+    assert not (await n1.fence("n2")).why
+    storage.mounted.add("n1")
+    n1.unreachable = {DISK}
+    await n1.review()
+    storage.disks[DISK].restart(forget=True)
+    n1.unreachable = set()
+    await n1.review()
+    assert n1.can_write() and not n2.can_write()
