@@ -177,7 +177,7 @@ def _other_agent_warnings(spec: ClusterSpec) -> Iterator[str]:
             if not has_own_agent(resource) and counterpart_of(resource) is None:
                 yield (
                     f"group {name}: hamail does not check whether {directory} works or is full, or whether a spare "
-                    "could mount it; it can do that only for ext4 or XFS on a /dev/ path or a UUID="
+                    "could mount it; it can do that only for a writable ext4 or XFS on a /dev/ path or a UUID="
                 )
 
 

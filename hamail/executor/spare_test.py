@@ -20,7 +20,7 @@ from hamail.core.model import executor_messages as messages
 from hamail.core.model.base import GroupName, ResourceName
 from hamail.core.model.cluster_spec import GROUPS_MAX, GroupSpec, ResourceSpec
 from hamail.core.model.counterparts import counterpart_of
-from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name, is_file_system
+from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name, is_file_system, mail_server_of
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, resource_kind
 from hamail.core.model.resource_reports import (
     CAUSE_MAIL_OUTSIDE,
@@ -47,6 +47,7 @@ from hamail.executor.runner.agents import (
 from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResult, list_pids
 from hamail.executor.runner.overtime import granting_overtime
 from hamail.ocf.disk_space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
+from hamail.ocf.unmounted_paths import is_below
 from hamail.system import patience
 from hamail.system.patience import stretched_limit_ms, stretched_s
 from hamail.system.tasks import Supervisor
@@ -224,6 +225,8 @@ class SpareChecks:
                 return SpareFault(resource=spec.name, detail=why)
             if lacks_storage:
                 return None  # Its device appears only when the group starts here.
+        elif lacks_storage and is_configured_on_storage(group, spec):
+            return None
         found = await self._test_resource(group, counterpart, blind=False)
         return replace(found, lasting=False) if isinstance(found, SpareFault) else found
 
@@ -319,6 +322,15 @@ class SpareChecks:
                 with contextlib.suppress(ProcessLookupError):
                     child.send_signal(signal.SIGKILL)
                 self._stuck = child
+
+
+def is_configured_on_storage(group: GroupSpec, spec: ResourceSpec) -> bool:
+    """True for a mail server whose configuration appears only when its group's file systems are mounted."""
+    server = mail_server_of(spec)
+    if server is None:
+        return False
+    file = f"{server.config}/main.cf" if server.program == "postfix" else server.config
+    return is_below(file, [disk.directory for disk in GroupParts(group).file_systems])
 
 
 def why_unknown_to_kernel(fstype: str) -> str:

@@ -34,6 +34,8 @@ def _file_system_counterpart(resource: ResourceSpec) -> ResourceSpec | None:
     fstype = resource.parameters.get("fstype", "")
     if disk is None or has_own_agent(resource) or fstype not in _FSTYPES:
         return None
+    if "ro" in resource.parameters.get("options", "").split(","):
+        return None  # hamail's agent tests a file system by writing to it.
     device = disk.device
     if device.startswith("UUID="):
         device = "/dev/disk/by-uuid/" + device.removeprefix("UUID=").strip('"')

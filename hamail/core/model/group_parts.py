@@ -24,6 +24,8 @@ DOVECOT_FILE = "/etc/dovecot/dovecot.conf"
 DRILL_AGENT = "hamail:drill"
 # postmulti keeps the configuration of the instance NAME in /etc/NAME.
 _POSTFIX_UNIT = re.compile(r"postfix(?:@-|@(?P<instance>postfix-[\w-]+))?")
+# Pacemaker's agents pass their parameter `parameters` on to Postfix or Dovecot, where this option overrides any other.
+_CONFIG_OPTION = re.compile(r"(?:^|\s)-c\s*(/\S+)")
 
 
 def agent_type(resource: ResourceSpec) -> str:
@@ -200,6 +202,8 @@ def mail_server_of(resource: ResourceSpec) -> MailServer | None:
         config = resource.parameters.get("config_file") or DOVECOT_FILE
     else:
         return None
+    if option := _CONFIG_OPTION.search(resource.parameters.get("parameters", "")):
+        config = option[1]
     return MailServer(resource, program, posixpath.normpath(config))
 
 

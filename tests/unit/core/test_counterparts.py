@@ -13,8 +13,8 @@ def resource(agent, **parameters):
     return ResourceSpec(name="it", agent=agent, parameters=parameters)
 
 
-def disk(device="/dev/absent", fstype="xfs"):
-    return resource("heartbeat:Filesystem", device=device, directory="/srv/mail/", fstype=fstype, run_fsck="no")
+def disk(device="/dev/absent", fstype="xfs", options="errors=remount-ro"):
+    return resource("heartbeat:Filesystem", device=device, directory="/srv/mail/", fstype=fstype, options=options)
 
 
 def group(*resources):
@@ -45,9 +45,18 @@ def group(*resources):
         ),
         (disk("server:/mail", "nfs"), None),
         (disk("-L mail"), None),
+        (disk(options="noatime,ro"), None),
         (resource("hamail:postfix"), None),
         (resource("hamail:filesystem", device="/dev/x", directory="/srv/mail", fstype="xfs"), None),
         (resource("hamail:systemd", unit="rspamd.service"), None),
+        (
+            resource("heartbeat:dovecot", parameters="-c /etc/dovecot/other.conf"),
+            resource("hamail:dovecot", config_file="/etc/dovecot/other.conf", unit="none"),
+        ),
+        (
+            resource("heartbeat:postfix", parameters="-v -c/etc/postfix-out"),
+            resource("hamail:postfix", config_dir="/etc/postfix-out", unit="none"),
+        ),
     ],
 )
 def test_counterparts(given, expected):

@@ -1,6 +1,7 @@
 """hamail's own agents check the mail servers and file systems that other agents run."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.executor_messages import CheckSpare, GroupUp, HistoryNotice, ResourceFailed, SpareChecked
@@ -123,3 +124,19 @@ async def test_a_spare_is_tested_by_hamails_agents_too_but_may_still_be_tried(fo
         assert await faults() == []
         (folder / "hamail.validate-all").write_text("2\n")
         assert await faults() == [("disk", False), ("smtp", False)]
+
+
+@pytest.mark.parametrize(
+    ("config_dir", "is_tested"), [("disk/postfix", False), ("link", False), ("linked-file", False), ("local", True)]
+)
+async def test_a_configuration_on_the_groups_storage_is_no_fault_of_a_spare(folder, config_dir, is_tested):
+    (folder / "link").symlink_to(folder / "disk/postfix")
+    (folder / "linked-file").mkdir()
+    (folder / "linked-file/main.cf").symlink_to(folder / "disk/main.cf")
+    (folder / "hamail.validate-all").write_text("2\n")
+    disk = replace(DISK, parameters={"device": "LABEL=mail", "directory": f"{folder}/disk/"})
+    postfix = replace(POSTFIX, parameters={"config_dir": f"{folder}/{config_dir}"}, after=("disk",))
+    async with world(folder) as w:
+        assert w.ask(CheckSpare, groups=(w.group(disk, postfix),)) == ""
+        found = (await w.wait_for(SpareChecked)).faults["mail"]
+        assert ("smtp" in [fault.resource for fault in found]) == is_tested
