@@ -8,7 +8,7 @@ from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING,
 from hamail.core.model.executor_messages import WatchdogStatus
 from hamail.core.model.machine_facts import UNIT_UNKNOWN, MachineFacts
 from hamail.core.model.resource_reports import describe_flaws
-from hamail.core.timing import guest_detection_ms, guest_watchdog_s
+from hamail.core.timing import WATCHDOG_S_MAX, guest_detection_ms, guest_watchdog_s
 from hamail.core.wording.render import format_exact_duration
 from hamail.services.base.checks import CheckResults, Findings, fail, for_each_machine, ok, unknown, warn
 
@@ -194,7 +194,8 @@ def check_watchdog(f: Findings) -> CheckResults:
             real = report.watchdog.timeout_s
             wanted = f.spec.watchdog_timeout_s
             text = f"{device} resets after {real} s, but the other nodes expect {wanted} s"
-            step = f'set watchdog_timeout = "{real}s" in cluster.toml and node.toml'
+            value = f'= "{real}s"' if real <= WATCHDOG_S_MAX else f"to another value of up to {WATCHDOG_S_MAX} s"
+            step = f"set watchdog_timeout {value} in cluster.toml and node.toml"
             yield fail(node, text, f"{step}: the driver does not accept {wanted} s")
         elif SOFTDOG_IDENTITY in report.watchdog.identity.lower():
             yield from _check_softdog(node, device, report.machine, copies.need_no_fence(f.spec, node))

@@ -557,6 +557,12 @@ def test_every_failure_and_warning_has_a_remedy(f: Findings) -> None:
         assert "\n" not in line.reason + line.remedy
 
 
+def test_no_watchdog_timeout_is_advised_that_would_be_refused() -> None:
+    """A driver that refuses the timeout keeps the long one that the last executor has set at its stop."""
+    failed = [opinion for opinion in opinions("watchdog-armed", watchdog(timeout_s=600)) if opinion.verdict is FAIL]
+    assert failed and not any("600" in opinion.remedy for opinion in failed)
+
+
 def test_an_agent_that_keeps_its_password_needs_no_hidden_processes() -> None:
     assert opinions("fence-password", with_password("fence_redfish", False)) == []
 
