@@ -43,8 +43,10 @@ class HeartbeatSender:
         if ctx.fatal_problem:
             return
         self._content = beat = self._compose()
-        health = (beat.ready, beat.detail, beat.spare, beat.disks, beat.gateway, beat.first_network)
-        urgent = (health, beat.resources, beat.troubles, beat.clients, _copy_roles(beat))
+        health = (beat.ready, beat.detail, beat.disks, beat.gateway, beat.first_network)
+        # A switchover has its target tested, and is then judged by the target's last heartbeat.
+        self_test = (beat.spare, beat.unlinked, beat.flaws, beat.differences)
+        urgent = (health, self_test, beat.resources, beat.troubles, beat.clients, _copy_roles(beat))
         due_ns = min(self.due_ns, self._sent_ns + self.timings.heartbeat_ms * MS)
         if force or ctx.now_ns >= due_ns or ctx.missed_nodes() - self._missed or urgent != self._urgent_content:
             self._urgent_content = urgent

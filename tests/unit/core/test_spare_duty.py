@@ -158,6 +158,16 @@ def test_an_executor_of_the_version_before_is_asked_for_no_test(bench):
     assert asked(bench)
 
 
+def test_the_end_of_a_flaw_is_sent_at_once_because_a_switchover_may_follow(bench):
+    flaws = {"mail": (SpareFlaw(resource="imap", text="the key does not match", outage="tls"),)}
+    answer(bench, asked(bench)[0], flaws=flaws)
+    [retest] = asked(bench, spare_readiness.RETEST_MS)
+    bench.e.heartbeats.send_now(0)
+    answer(bench, retest)
+    bench.tick(1)
+    assert bench.take(Heartbeat)[-1].flaws == {}
+
+
 def test_a_flaw_goes_with_the_heartbeat_and_is_no_failed_test(bench):
     flaws = {"mail": (SpareFlaw(resource="imap", text="the key does not match", outage="tls"),)}
     answer(bench, asked(bench)[0], flaws=flaws)
