@@ -24,6 +24,8 @@ _VARIABLE = re.compile(r"\S*[\d@/]\S*")  # Queue IDs, sessions, numbers, address
 _SESSION = re.compile(r"<\d+><[^>]*>")
 # Postfix's warnings about one client. Strangers cause them all the time.
 _ABOUT_A_CLIENT = re.compile(r"warning: (\S*\[[\da-fA-F.:]+\]|hostname |non-SMTP command|TLS library problem)")
+# No client makes Dovecot list its users, but hamail does. Many user databases cannot list them, and say so in the log.
+_ABOUT_LISTING_USERS = re.compile(r"iterate users|Iterate query|[Ii]teration (failed|isn't)")
 
 
 class Complaint(NamedTuple):
@@ -34,6 +36,10 @@ class Complaint(NamedTuple):
     @property
     def kind(self) -> tuple[str, str]:
         return self.program, _VARIABLE.sub("", self.text)
+
+
+def may_explain_an_outage(text: str) -> bool:
+    return not (_ABOUT_A_CLIENT.match(text) or _ABOUT_LISTING_USERS.search(text) or ONLY_REFERS_TO_LOG in text)
 
 
 def most_frequent_new(complaints: Iterable[Complaint], began_s: float, count_min: int = 1) -> Complaint | None:
@@ -63,7 +69,7 @@ def describe(began_s: float, count_min: int = 1) -> str:
             unit = str(entry.get("_SYSTEMD_UNIT", ""))
             text = _SESSION.sub("", str(entry.get("MESSAGE", "")))
             is_service = unit.endswith(".service") and not unit.startswith(("user@", "hamail"))
-            if is_service and not _ABOUT_A_CLIENT.match(text) and ONLY_REFERS_TO_LOG not in text:
+            if is_service and may_explain_an_outage(text):
                 program = unit.removesuffix(".service").partition("@")[0]
                 complaints.append(Complaint(int(entry["__REALTIME_TIMESTAMP"]) / 1e6, program, quote(text)))
     found = most_frequent_new(complaints, began_s, count_min)

@@ -110,7 +110,8 @@ def judge_bad_answer(call: Call, settings: DovecotSettings, master: Process, err
 def silent_outage(call: Call, settings: DovecotSettings, error: NoAnswer) -> Trouble:
     listener = best_listener(call, settings)
     outage = Outage.DELIVERY if listener and listener.protocol == "lmtp" else Outage.LOGIN
-    logged = [each for each in read_errors(settings.base) if time.time() - each.at_s < CRASH_LOG_WINDOW_S]
+    recent = [each for each in read_errors(settings.base) if time.time() - each.at_s < CRASH_LOG_WINDOW_S]
+    logged = [each for each in recent if new_complaints.may_explain_an_outage(each.message)]
     errors = [each for each in logged if each.level != "warning"]
     texts = [f"{each.program} logs {quote(each.message)}" for each in (errors or logged)[-1:]]
     return Trouble.in_server(SERVER.name, "slow", "; ".join([str(error), *texts]), outage)

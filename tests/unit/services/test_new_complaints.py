@@ -1,5 +1,9 @@
 """Which warning of another program explains an outage."""
 
+import json
+from types import SimpleNamespace
+
+from hamail.services.base import new_complaints
 from hamail.services.base.mail_log import quote
 from hamail.services.base.new_complaints import Complaint, most_frequent_new
 
@@ -23,3 +27,14 @@ def test_of_the_errors_of_one_session_the_first_is_chosen_although_it_names_each
 def test_the_key_of_a_blocklist_is_not_quoted_even_from_a_line_that_is_cut():
     key = "abcdefghij0123456789klmnop"
     assert key not in quote(f"warning: {'x' * 175}.example.com.{key}.dbl.dq.spamhaus.net: RBL lookup error")
+
+
+def test_the_error_that_hamail_causes_by_listing_users_explains_no_outage(monkeypatch):
+    def described(message):
+        entry = {"_SYSTEMD_UNIT": "dovecot.service", "MESSAGE": message, "__REALTIME_TIMESTAMP": 20_000_000}
+        monkeypatch.setattr(new_complaints, "run", lambda *_: SimpleNamespace(stdout=json.dumps(entry)))
+        return new_complaints.describe(began_s=10)
+
+    assert not described("auth: Error: auth-master client: Trying to iterate users, but userdbs don't support it")
+    assert not described("auth-worker: Error: sql: Iterate query failed: no such table: users")
+    assert described("auth-worker: Error: sql: User query failed: no such table: users")
