@@ -16,7 +16,7 @@ import pytest
 
 from tests.cluster.world import BUILD, MASTER_PID, PATIENT_DETECTION, World
 from tests.lab.cluster import MAIL_NODES
-from tests.lab.instruments import PROBE_EVERY_MS, netns, other
+from tests.lab.instruments import PROBE_EVERY_MS, netns
 from tests.lab.probe import Probe, outage
 
 DETECTION = PATIENT_DETECTION
@@ -53,20 +53,6 @@ while True:
         link.readline()
     time.sleep(0.1)
 """
-# Agents advise how often a deeper check of them should run.
-OFTEN = "sed -i 's/interval_s=30, depth=10/interval_s=5, depth=10/' /usr/lib/ocf/resource.d/hamail/{}"
-
-
-@pytest.fixture(autouse=True)
-def looked_at_often(world: World) -> None:
-    """In force from the next start of the group."""
-    if LONG or "interval_s=5, depth" in world.nodes["n1"].run("cat /usr/lib/ocf/resource.d/hamail/postfix").stdout:
-        return
-    for name in MAIL_NODES:
-        for service in ("postfix", "dovecot"):
-            world.nodes[name].run(OFTEN.format(service))
-    world.ctl("n1", f"switchover mail --to {other(world.active)} --yes")
-    world.begin()
 
 
 @contextmanager
