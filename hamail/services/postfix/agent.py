@@ -486,12 +486,23 @@ def monitor(call: Call) -> Code | None:
             Code.GENERIC, f"more than one Postfix master runs in {settings.queue}: {describe_processes(found)}"
         )
     SERVER.require_still_mounted(call)
+    require_queue_not_deleted(found[0], settings)
     mail_agent_helpers.report_to_executor(call, found, settings.unit)
     if listener_to_check(call, settings) is None:
         SERVER.fail_if_halted(found[0], "no mail is sent")
     with measurements.measuring_afterwards(partial(take_readings, call, settings)):
         check_service(call, settings, found[0])
     return None
+
+
+def require_queue_not_deleted(master: Process, settings: PostfixSettings) -> None:
+    """Postfix still greets then, but accepts no mail. Only a restart makes it use a folder that has been put back."""
+    if not working_directory(master).endswith(" (deleted)"):
+        return
+    with suppress(OSError):  # NFS can also show that mark for a folder that is still there.
+        if Path(f"/proc/{master.pid}/cwd").samefile(settings.queue):
+            return
+    raise Failure(Code.GENERIC, f"queue_directory {settings.queue} was deleted while Postfix was running")
 
 
 def check_service(call: Call, settings: PostfixSettings, master: Process) -> None:

@@ -214,6 +214,8 @@ def story(name: str, room: str) -> None:
     else:
         step("frozen monitor", "monitor", banner_timeout="1")
         os.killpg(os.getpgid(master), signal.SIGCONT)
+        subprocess.run(["rm", "-r", f"{room}/mail/queue"], check=True)
+        step("queue deleted", "monitor")
         step("last stop", "stop")
     subprocess.run(["umount", f"{room}/mail"], check=True)  # nobody holds the storage any more
 

@@ -86,6 +86,11 @@ def test_a_frozen_postfix_is_a_failure(postfix: dict[str, dict]) -> None:
     assert postfix["last stop"]["code"] == 0
 
 
+def test_a_postfix_whose_queue_was_deleted_is_a_failure(postfix: dict[str, dict]) -> None:
+    assert postfix["queue deleted"]["code"] == 1, postfix["queue deleted"]
+    assert "/mail/queue" in postfix["queue deleted"]["err"]
+
+
 def test_stop_is_honest_while_the_address_is_gone(postfix: dict[str, dict]) -> None:
     assert postfix["stop with the address gone"]["code"] == 0
     assert postfix["gone indeed"]["code"] == 7
