@@ -18,7 +18,10 @@ from hamail.services.base.outcomes import Attempt
 from hamail.services.base.regular_users import Refusal
 from hamail.services.postfix.memory import Envelope, MailPath, Memory, NewMail
 
-TEST_CLIENT = "192.0.2.25"  # Only hamail's trials come from this address, which is reserved for documentation.
+# Only hamail's trials come from these addresses, which are reserved for documentation.
+TEST_CLIENT = "192.0.2.25"
+TEST_CLIENT_IPV6 = "2001:db8::25"  # This one takes the other's place if Postfix has no IPv4.
+TEST_CLIENTS = (TEST_CLIENT, TEST_CLIENT_IPV6)
 NO_USER = "(unavailable)"
 MAILS_KEPT = 200
 RECIPIENTS_KEPT = 8
@@ -225,7 +228,7 @@ class LogReader:
     def _on_refusal(self, program: str, found: re.Match[str]) -> None:
         mail = self._memory.mails.get(found["id"])
         client = mail.client if mail else found["client"]
-        if not client or client == TEST_CLIENT:
+        if not client or client in TEST_CLIENTS:
             return
         reply = found["reply"].partition("; from=<")[0] if found["client"] else f"{found['action']}: {found['reply']}"
         self._refusals[client] = reply

@@ -14,7 +14,7 @@ from hamail.ocf.commands import require_program, run
 from hamail.services.base.mail_log import quote
 from hamail.services.base.outcomes import Trial
 from hamail.services.postfix.flaws import SMTP_PORT, STAGES, Entrance
-from hamail.services.postfix.log_attempts import DELAYED, TEST_CLIENT
+from hamail.services.postfix.log_attempts import DELAYED, TEST_CLIENT, TEST_CLIENT_IPV6, TEST_CLIENTS
 from hamail.services.postfix.memory import Envelope
 from hamail.services.postfix.private_smtpd import WITHOUT_TLS, PrivateSmtpd
 from hamail.services.postfix.settings import PostfixInstance, ip_versions
@@ -25,7 +25,7 @@ CONNECT_S = 2.5
 # A host whose name and address agree in the DNS, that no blocklist lists, and that sends no mail of its own.
 STRANGER_NAME = "a.root-servers.net"
 STRANGER = Envelope(client="198.41.0.4", sender=f"postmaster@{STRANGER_NAME}")
-_IPV6_ADDRESSES = {STRANGER.client: "2001:503:ba3e::2:30", TEST_CLIENT: "2001:db8::25"}
+_IPV6_ADDRESSES = {STRANGER.client: "2001:503:ba3e::2:30", TEST_CLIENT: TEST_CLIENT_IPV6}
 # Matches the replies that do not depend on the client: a failed lookup, no space, a tiny size limit, a dead milter.
 SYSTEM_ERROR = re.compile(r"4\d\d 4\.3\.[015] |552 5\.3\.4 |45\d 4\.7\.1 Service unavailable - |454 4\.7\.0 ")
 _NOT_OURS = re.compile(r"\d{3} \d\.1\.1 |.*Relay access denied")  # The user or the domain is unknown.
@@ -228,7 +228,8 @@ def remove_test_mail(instance: PostfixInstance, queue_id: str) -> bool:
         listing = run([require_program("postcat"), "-c", instance.folder, "-eq", queue_id], ANSWER_S)
         if listing.code:
             return False
-        if f"named_attribute: log_client_address={TEST_CLIENT}" in listing.stdout.split("\n"):
+        records = listing.stdout.split("\n")
+        if any(f"named_attribute: log_client_address={client}" in records for client in TEST_CLIENTS):
             run([require_program("postsuper"), "-c", instance.folder, "-d", queue_id, "hold"], ANSWER_S)
     return True
 

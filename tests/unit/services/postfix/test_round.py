@@ -94,7 +94,9 @@ def test_a_mail_without_an_attempt_is_stuck_unless_it_is_held_or_still_being_sen
     assert len(list(waiting_mail.stuck_mails(instance, {"A1": NewMail(1, "", "")}, 0, bool))) == stuck
 
 
-@pytest.mark.parametrize(("client", "is_deleted"), [(TEST_CLIENT, True), ("198.51.100.7", False)])
+@pytest.mark.parametrize(
+    ("client", "is_deleted"), [(TEST_CLIENT, True), ("2001:db8::25", True), ("198.51.100.7", False)]
+)
 def test_a_late_test_mail_is_deleted_but_no_real_mail_with_its_id(new_round, monkeypatch, client, is_deleted):
     programs = []
     listing = SimpleNamespace(code=0, stdout=f"named_attribute: log_client_address={client}\n")
