@@ -43,11 +43,9 @@ class QueuePaths:
     def _judge_delivery(self) -> None:
         path = MailPath.DELIVER
         failures, found = self._delivery_outage()
-        deferred = [
-            failure.mail
-            for failure in self._round.memory.failures[path]
-            if failure.is_queued and failure.mail.isalnum()
-        ]
+        # A mail that was released from hold waits among the deferred ones, without a failure in the log.
+        candidates = (*self._round.memory.failures[path], *failures)
+        deferred = [failure.mail for failure in candidates if failure.is_queued and failure.mail.isalnum()]
         if failures and deferred and not self._round.report.paused:
             # After a fault, Postfix waits for minutes. A real mail shows whether the fault is still there.
             waiting_mail.retry(self._round.instance, deferred[0])

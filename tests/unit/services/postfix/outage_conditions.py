@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -22,6 +23,7 @@ from hamail.services.postfix import (
     paths,
     trials,
     waiting_clients,
+    waiting_mail,
 )
 from hamail.services.postfix.settings import PostfixInstance
 from hamail.system.processes import send_signal
@@ -110,8 +112,21 @@ def held(room: Path, *, for_s: int = 90, released: bool = False) -> Iterator[Non
         for path in room.glob("mail/queue/hold/*"):
             os.utime(path, (time.time() - for_s,) * 2)
         os.utime(room / "mail/queue/active", (1, 1))
-        if released:
-            sh("postsuper", "-H", "ALL")
+        with releasing(room) if released else nullcontext():
+            yield
+
+
+@contextmanager
+def releasing(room: Path) -> Iterator[None]:
+    """Release all held mail. The check's retry of a mail then lasts until its delivery, however slow the machine is."""
+    retry = waiting_mail.retry
+
+    def retry_and_wait(instance: PostfixInstance, queue_id: str) -> None:
+        retry(instance, queue_id)
+        until(lambda: f"{queue_id}: removed" in (room / "log").read_text())
+
+    sh("postsuper", "-H", "ALL")
+    with patch.object(waiting_mail, "retry", retry_and_wait):
         yield
 
 
