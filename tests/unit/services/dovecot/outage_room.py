@@ -13,10 +13,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
 from hamail.ocf import saved_state, unresponsive
 from hamail.services.dovecot import client_checks, error_log, remote_clients, sessions, tls_check, user_probe
 from hamail.services.dovecot import monitor as dovecot_monitor
-from tests.unit.services.support import call, load, meta, sh, until
+from tests.unit.services.support import call, load, meta, on_an_idle_machine, sh, until
 
 ROOM = Path(sys.argv[1])
 AGENT = load("dovecot")
@@ -536,7 +538,8 @@ def spare() -> dict[str, object]:
 
 def main() -> None:
     # How full and busy the testing machine is does not matter.
-    dovecot_monitor.find_hidden_trouble = unresponsive.find_overload = lambda *_given: ("", "")
+    dovecot_monitor.find_hidden_trouble = lambda *_given: ("", "")
+    on_an_idle_machine(pytest.MonkeyPatch())
     user_probe.ANSWER_S, client_checks.USER_CHECK_S, tls_check.ANSWER_S, client_checks.ANSWER_S = 60, 240, 60, 20
     dovecot_monitor.FLAW_SEARCH_S, client_checks.TLS_EVERY_S, client_checks.USERS_EVERY_S = 60, 1e9, 1e9
     remote_clients.PROBE_TIMEOUT_S = error_log.PROBE_TIMEOUT_S = user_probe.HASH_TEST_S = 60
