@@ -61,6 +61,7 @@ class Console:
 class Scene:
     procedure: type[Procedure]  # A class without it is only a base for scenes.
     marks = ()  # Marks of pytest, for a scene that needs root or a program.
+    points_max = None  # If each run takes seconds, only this many points within the steps are tried.
     cluster = None
     machine = None
 

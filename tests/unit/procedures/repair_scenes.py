@@ -12,6 +12,7 @@ class DamagedRepository(Scene):
 
     procedure = BackupRepair
     marks = (pytest.mark.slow,)
+    points_max = 24
 
     def __init__(self, folder, patch):
         self.pair = RealPair(folder, patch)

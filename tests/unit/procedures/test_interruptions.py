@@ -142,8 +142,8 @@ def test_an_error_is_a_refusal_only_if_nothing_has_changed(new_scene):
 
 @pytest.mark.slow
 @each_scene
-def test_every_point_within_the_steps(new_scene):
-    points = points_of(new_scene)
+def test_every_point_within_the_steps(kind, new_scene):
+    points = points_of(new_scene, kind.points_max)
     kill_everywhere(new_scene, points)
     fail_everywhere(new_scene, points)
 
