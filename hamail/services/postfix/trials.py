@@ -30,6 +30,7 @@ _IPV6_ADDRESSES = {STRANGER.client: "2001:503:ba3e::2:30", TEST_CLIENT: TEST_CLI
 SYSTEM_ERROR = re.compile(r"4\d\d 4\.3\.[015] |552 5\.3\.4 |45\d 4\.7\.1 Service unavailable - |454 4\.7\.0 ")
 _NOT_OURS = re.compile(r"\d{3} \d\.1\.1 |.*Relay access denied")  # The user or the domain is unknown.
 _SERVER = re.compile(r"\S*\[([\da-fA-F.:]+)\]:(\d+)")
+_CLIENT_RECORD = re.compile(r"(?m)^named_attribute: log_client_address=(?:IPv6:)?(.*)")
 _AS_USER = {"smtpd_authorized_xclient_hosts": "static:all", "smtpd_tls_auth_only": "no"}
 # The test mail skips the restrictions before DATA. It is put on hold at its end, and then deleted.
 _ONLY_CONTENT = {f"smtpd_{stage}_restrictions": "" for stage in STAGES if stage != "data"} | {
@@ -228,8 +229,8 @@ def remove_test_mail(instance: PostfixInstance, queue_id: str) -> bool:
         listing = run([require_program("postcat"), "-c", instance.folder, "-eq", queue_id], ANSWER_S)
         if listing.code:
             return False
-        records = listing.stdout.split("\n")
-        if any(f"named_attribute: log_client_address={client}" in records for client in TEST_CLIENTS):
+        client = _CLIENT_RECORD.search(listing.stdout)
+        if client and client[1] in TEST_CLIENTS:
             run([require_program("postsuper"), "-c", instance.folder, "-d", queue_id, "hold"], ANSWER_S)
     return True
 

@@ -95,7 +95,7 @@ def test_a_mail_without_an_attempt_is_stuck_unless_it_is_held_or_still_being_sen
 
 
 @pytest.mark.parametrize(
-    ("client", "is_deleted"), [(TEST_CLIENT, True), ("2001:db8::25", True), ("198.51.100.7", False)]
+    ("client", "is_deleted"), [(TEST_CLIENT, True), ("IPv6:2001:db8::25", True), ("198.51.100.7", False)]
 )
 def test_a_late_test_mail_is_deleted_but_no_real_mail_with_its_id(new_round, monkeypatch, client, is_deleted):
     programs = []
