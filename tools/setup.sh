@@ -66,7 +66,7 @@ mariadb-dump:mariadb-client
 "
 
 # Slow tests check the model with spin, the status page with Chromium, the agents with ocf-tester and the alerting
-# rules with promtool. rclone and sshd serve repositories for backups.
+# rules with promtool. rclone and sshd serve repositories for backups. Some outages need more of Dovecot's parts.
 PACKAGES_slow="
 spin:spin
 gcc:gcc
@@ -76,6 +76,11 @@ xmllint:libxml2-utils
 promtool:prometheus
 rclone:rclone
 sshd:openssh-server
+/usr/lib/dovecot/pop3:dovecot-pop3d
+/usr/lib/dovecot/lmtp:dovecot-lmtpd
+/usr/lib/dovecot/managesieve-login:dovecot-managesieved
+sievec:dovecot-sieve
+/usr/lib/dovecot/modules/libdriver_sqlite.so:dovecot-sqlite
 "
 
 say() {
