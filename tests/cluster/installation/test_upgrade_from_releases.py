@@ -34,7 +34,7 @@ def let_the_backup_catch_up(world: ReleasedWorld) -> None:
             return False
         return not world.nodes[world.active].run("systemctl list-units --no-legend 'hamail-job-*'").stdout
 
-    world.until(is_done, DPKG_S, "the release has made the backup that was due")
+    world.until(is_done, DPKG_S, "the old release has caught up on its backups")
 
 
 def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
