@@ -4,6 +4,8 @@ A test that needs no lab is part of `make test` unless it has the marker `slow` 
 LONG_TESTS. A test on real nodes is slow unless its file is listed in QUICK_LAB_FILES.
 """
 
+import zlib
+from collections import defaultdict
 from dataclasses import dataclass
 
 import pytest
@@ -19,12 +21,10 @@ RELEASE_FILES = (
     "test_far_journey.py",
     "test_upgrade_from_releases.py",
     "test_restore_journey.py",
-    "test_restore_in_a_hurry.py",
     "test_mariadb.py",
     "test_postgresql.py",
     "test_migration.py",
     "test_sync_journey.py",
-    "test_restore_in_an_upgrade.py",
     "test_package.py",
     "test_dns_journey.py",
     "test_drain_journey.py",
@@ -83,6 +83,17 @@ LONG_TESTS = (
     "tests/unit/daemon/transport/test_partition.py",
 )
 
+# These files play long stories once for each mail format. CI plays each story with one format, and `make test-all`
+# plays it with all of them.
+ONE_FORMAT_IN_CI = (
+    "tests/histories/",
+    "tests/unit/admin/backup/test_restore_search.py",
+    "tests/unit/admin/far/test_copier.py",
+    "tests/unit/admin/far/test_merge_in_rooms.py",
+    "tests/unit/admin/far/test_readiness_real.py",
+    "tests/unit/admin/restore/test_in_room.py",
+)
+
 
 @dataclass(frozen=True)
 class Stage:
@@ -133,8 +144,25 @@ def shared_lab_of(item: pytest.Item) -> str:
     return "bare" if "bare_lab" in fixtures else "running" if "worlds" in fixtures else ""
 
 
+def with_further_formats(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases that CI leaves out. A story's name chooses its format, so the choice is the same in each run."""
+    stories: dict[str, dict[str, list[pytest.Item]]] = defaultdict(lambda: defaultdict(list))
+    for item in items:
+        form = item.callspec.params.get("form") if hasattr(item, "callspec") else None
+        if form and item.nodeid.startswith(ONE_FORMAT_IN_CI):
+            story = item.nodeid.partition("[")[0]
+            stories[story][form].append(item)
+    further = []
+    for story, cases in stories.items():
+        chosen = sorted(cases)[zlib.crc32(story.encode()) % len(cases)]
+        further += [item for form in cases if form != chosen for item in cases[form]]
+    return further
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in with_further_formats(items):
+        item.add_marker("slow")
     for item in items:
         group = file = item.nodeid.partition("::")[0]
         if file.startswith(LAB_FOLDERS):

@@ -5,7 +5,8 @@ import pytest
 from tests.histories import faults, rooms
 from tests.unit.admin.backup.room import inside
 
-SEEDS = range(6)  # These cover each mail format with each of Debian's releases.
+# These seeds cover each mail format with each of Debian's releases. CI plays one for each format.
+SEEDS = [0, 2, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 3, 5))]
 
 
 def deliver(user):
@@ -54,6 +55,7 @@ def test_neither_a_restore_nor_a_merge_doubles_the_mail_that_a_lost_index_hides(
         assert not outcome["rule"], outcome["log"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", faults.FAULTS)
 def test_the_ledger_notices_when_a_safeguard_is_missing(fault):
     steps, rule = SCRIPTS[fault]

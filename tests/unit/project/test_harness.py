@@ -148,7 +148,7 @@ def test_the_listed_files_exist(name):
     assert len(list((ROOT / "tests/cluster").glob(f"*/{name}"))) == 1
 
 
-@pytest.mark.parametrize("prefix", levels.LONG_TESTS)
+@pytest.mark.parametrize("prefix", levels.LONG_TESTS + levels.ONE_FORMAT_IN_CI)
 def test_the_listed_long_tests_exist(prefix):
     path, _, test = prefix.partition("::")
     assert (ROOT / path).exists()
