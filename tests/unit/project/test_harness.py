@@ -143,6 +143,22 @@ def test_each_lab_test_is_in_one_level(tmp_path):
     assert selected("test-all") == set(names)
 
 
+def test_ci_plays_every_long_story_with_one_format_and_other_tests_with_all(tmp_path):
+    stories = "import pytest\n"
+    for name in "abcdef":
+        stories += f'@pytest.mark.parametrize("form", ["maildir", "mdbox"])\ndef test_{name}(form): pass\n'
+    project = Project(tmp_path, {"tests/histories/test_long.py": stories, "tests/fuzz/test_other.py": stories})
+
+    def in_ci(folder):
+        lines = project.pytest("--collect-only", "-m", "release", folder).stdout.splitlines()
+        return [line.partition("::test_")[2].removesuffix("]").split("[") for line in lines if "::" in line]
+
+    chosen = in_ci("tests/histories")
+    assert [name for name, _ in chosen] == list("abcdef")
+    assert {form for _, form in chosen} == {"maildir", "mdbox"}
+    assert len(in_ci("tests/fuzz")) == 12
+
+
 @pytest.mark.parametrize("name", levels.QUICK_LAB_FILES + levels.RELEASE_FILES)
 def test_the_listed_files_exist(name):
     assert len(list((ROOT / "tests/cluster").glob(f"*/{name}"))) == 1
