@@ -38,6 +38,7 @@ from tests.unit.services.postfix.outage_conditions import (
     users,
     waiting_at,
     wall,
+    without_in_queue,
 )
 
 OUTSIDE = "smtpd_recipient_restrictions = permit_mynetworks, reject_unauth_destination,"
@@ -150,6 +151,8 @@ CASES = {
     "users lost": Case("mail", None, "@example.test", during=emptied),
     "database": Case("mail", None, "users", "virtual_alias_maps = socketmap:inet:127.0.0.1:9:users"),
     "tiny mails only": Case("mail", None, "5.3.4", "message_size_limit = 50"),
+    "queue wiped": Case("mail", None, during=without_in_queue("*"), has_visitors=False),
+    "incoming queue deleted": Case("mail", None, during=without_in_queue("incoming"), has_visitors=False),
     "queue closed": Case("mail", None, "incoming", during=closed, has_visitors=False),
     "stale table": Case(WARNING, WARNING, "users.db", during=lambda room: users(room, USERS, compiled=False)),
     "wrong key": Case("tls", "tls", "b.key", "smtpd_tls_key_file = ROOM/b.key"),

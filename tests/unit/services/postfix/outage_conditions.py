@@ -295,6 +295,22 @@ def read_only(room: Path) -> Iterator[None]:
     sh("umount", "-l", folder)
 
 
+def without_in_queue(pattern: str) -> Callable[[Path], object]:
+    """Somebody has deleted these entries of the queue folder, in order to get rid of spam."""
+
+    @contextmanager
+    def deleted(room: Path) -> Iterator[None]:
+        (aside := room / "mail/aside").mkdir()
+        for entry in list(room.glob(f"mail/queue/{pattern}")):
+            entry.rename(aside / entry.name)
+        with impatient():
+            yield
+        sh("cp", "-a", f"{aside}/.", room / "mail/queue")
+        sh("rm", "-r", aside)
+
+    return deleted
+
+
 @contextmanager
 def closed(room: Path) -> Iterator[None]:
     (folder := room / "mail/queue/incoming").chmod(0o500)
