@@ -45,6 +45,7 @@ ALLOWED = {
     "hamail/monitoring/notify/webhook.py": "a date in a receiver's Retry-After header",
     "hamail/daemon/watch/differences.py": "ages of files; after a step, a warning is missing until the next monitor",
     "hamail/system/disturbances.py": "ages of files; after a step, the wait before a move is shorter or longer once",
+    "hamail/system/package_manager.py": "the age of a file of dpkg; after a step, a job may not wait for dpkg once",
     "hamail/ocf/": "display",
     "hamail/services/": "display, stamps of backups, ages of files, and a provider's signatures",
 }
