@@ -71,7 +71,17 @@ def carry_out(
             if plan.steps and plan.question and not yes:
                 require_yes(procedure.console, plan.question)
         _run_steps(procedure, plan, before_step)
-        return procedure.result()
+        result = procedure.result()
+        _clean_up(procedure)
+        return result
+
+
+def _clean_up(procedure: Procedure[Any]) -> None:
+    """The work is done, so an error here must not hide its result."""
+    try:
+        procedure.resources.close()
+    except OSError as error:
+        procedure.console.warn(f"The work is done, but cleaning up has failed: {_as_hamail_error(error).reason}")
 
 
 def require_yes(console: Console, question: str) -> None:
