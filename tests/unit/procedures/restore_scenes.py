@@ -17,7 +17,7 @@ from hamail.admin.restore import bare, carry_over, making_room, new_disk, node_f
 from hamail.admin.restore.journal import WORK, Journal
 from hamail.admin.restore.request import RestoreRequest
 from hamail.admin.restore.storage import StorageSwap
-from hamail.admin.set_aside import entries
+from hamail.admin.set_aside import entries, stranded
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.state import TimedSetting
 from hamail.core.model.unfinished_work import RESTORE_REASON_OF_0_3_0
@@ -267,10 +267,19 @@ class OnAPair(RestoreScene):
         self.cluster.react()
         if self.cluster.running & MAIL_SERVERS:
             self.require_whole_store()
+            self.fetch_stranded_mail()
         if not self.cluster.running & MAIL_SERVERS or self.mail() not in (PRESENT, self.expected):
             assert self.cluster.unfinished, "status must name the work"
         self.disturb()
         self.cluster.react()
+
+    def fetch_stranded_mail(self):
+        """An error in one mailbox does not stop a restore. It names that mail, and the administrator fetches it."""
+        notes = (self.mount / entries.FOLDER).glob(f"*/{stranded.FILE}")
+        if any(stranded.read(note.parent) for note in notes):
+            lacking = dict(self.expected.items() - self.mail().items())
+            assert set(lacking.values()) <= self.set_aside()
+            write(self.mount, lacking)
 
     def disturb(self):
         """The group stops and starts again, as after a reboot."""
