@@ -186,7 +186,8 @@ class ReclaimScene(StorageScene):
 
     @property
     def are_uids_raised(self):
-        return bool(re.search(r" N\d{7}", self.uid_list.read_text()))
+        """If the list cannot be copied, it gets an entry with a high UID instead of a new header."""
+        return bool(re.search(r" N\d{7}|\n\d{7,} :", self.uid_list.read_text()))
 
 
 class RunningStorageIsReclaimed(ReclaimScene):
