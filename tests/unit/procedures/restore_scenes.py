@@ -134,8 +134,9 @@ class Database:
     def add_rows(self, file):
         self._scene.require_mail_stopped()
         kill_point()
-        if not self.rows.endswith(file.read_bytes()):
-            self.rows += b" + " + file.read_bytes()
+        for row in file.read_bytes().split(b" + "):
+            if row not in self.rows.split(b" + "):  # A real database leaves out the rows that it has already.
+                self.rows += b" + " + row
 
     def load(self, file):
         self._scene.require_database()
