@@ -11,10 +11,13 @@ import signal
 import struct
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
 from tests.lab.fuse import DIRECT_IO, IOCTL, NON_SEEKABLE, OPEN, RELEASE, WRITE, FuseFile, boottime_s
+from tests.lab.lab import Lab
+from tests.lab.node import Node
 
 DEFAULT_TIMEOUT_S = 10
 IDENTITY = b"hamail lab watchdog"
@@ -33,9 +36,10 @@ IOCTLS = {
 class Watchdog(FuseFile):
     longest_wait_ms = 200
 
-    def __init__(self, path: Path, expire: list[str]) -> None:
+    def __init__(self, path: Path, node: Node, generation: str) -> None:
         super().__init__(path)
-        self.expire = expire
+        self.node = node
+        self.generation = generation
         self.timeout_s = DEFAULT_TIMEOUT_S
         self.opened = False
         self.magic = False
@@ -43,8 +47,14 @@ class Watchdog(FuseFile):
 
     def expired(self) -> None:
         print(f"{time.monotonic_ns()} watchdog expired: cutting the power", flush=True)
-        # A process of its own: the cut ends this server.
-        subprocess.Popen(self.expire, start_new_session=True)
+        # The node's processes close the device as they die, so this server must go on answering.
+        threading.Thread(target=self._cut_power).start()
+
+    def _cut_power(self) -> None:
+        self.node.cut_power()
+        # The rest takes a process of its own, because it ends this server. On a busy host, that starts seconds later.
+        order = ["--lab", self.node.lab, "watchdog-expired", self.node.name, self.generation]
+        subprocess.Popen([sys.executable, "-m", "tests.lab", *order], start_new_session=True)
 
     def feed(self) -> None:
         if self.left_s is None:
@@ -105,8 +115,7 @@ class Watchdog(FuseFile):
 
 def main() -> None:
     path, lab, node, generation = sys.argv[1:]
-    order = ["-m", "tests.lab", "--lab", lab, "watchdog-expired", node, generation]
-    watchdog = Watchdog(Path(path), [sys.executable, *order])
+    watchdog = Watchdog(Path(path), Lab(lab).nodes[node], generation)
     signal.signal(signal.SIGUSR1, lambda *_: watchdog.pause())
     signal.signal(signal.SIGUSR2, lambda *_: watchdog.resume())
     watchdog.serve()
