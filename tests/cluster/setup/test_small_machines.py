@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
@@ -18,6 +19,8 @@ from tests.profiles import administrator
 CORES = 0.1
 PROFILE = replace(profile.load("maildir"), packages=("openssh-server", "restic"))
 INIT_S = 1200
+# While a command runs, a tenth of a core can be too little for a prompt greeting. These warnings are then correct.
+SPEED_WARNINGS = ("service-slow", "node-overloaded")
 NEW_HOST_KEY = """
 rm /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key; systemctl restart ssh
 """
@@ -56,6 +59,12 @@ def hamailctl(lab: Lab, node: str, words: str) -> Any:
     return json.loads(output)
 
 
+def wrong_apart_from_speed(lab: Lab, active: str) -> str:
+    status = msgspec.to_builtins(administrator.witness(lab).status())
+    status["alerts"] = [alert for alert in status["alerts"] if alert["name"] not in SPEED_WARNINGS]
+    return administrator.wrong_status(status, active, lost="")
+
+
 def wait_for_checks_from_outside(lab: Lab, active: str) -> None:
     def are_on() -> bool:
         (group,) = administrator.witness(lab).status().groups
@@ -69,7 +78,7 @@ def wait_for_checks_from_outside(lab: Lab, active: str) -> None:
 
 def test_init_and_join(lab: Lab) -> None:
     administrator.make_pair(lab, PROFILE, INIT_S)
-    administrator.wait_for_status(lab, "n1")
+    administrator.wait_until_right(lambda: wrong_apart_from_speed(lab, "n1"))
     wait_for_checks_from_outside(lab, "n1")
 
 
