@@ -1,19 +1,19 @@
 """Honest but slow SMTP clients, as a spam wave brings them: `slow_clients.py ADDRESS COUNT SECONDS PAUSE_S`.
 
-Each says EHLO, waits, says NOOP and QUIT, and comes again. Prints how many dialogues were served, and how many cut.
+Each says EHLO, waits, says NOOP and QUIT, and comes again. The wave lasts for at least SECONDS, and until the standard
+input is closed. Prints how many dialogues were served, and how many cut.
 """
 
 import asyncio
 import sys
-import time
 from collections import Counter
 
 PORT = 25
 GREETING_S = 300.0  # as RFC 5321 has it
 
 
-async def client(address: str, end_s: float, pause_s: float, seen: Counter[str]) -> None:
-    while time.monotonic() < end_s:
+async def client(address: str, over: asyncio.Event, pause_s: float, seen: Counter[str]) -> None:
+    while not over.is_set():
         try:
             reader, writer = await asyncio.open_connection(address, PORT)
         except OSError:
@@ -51,9 +51,12 @@ async def answer(reader: asyncio.StreamReader, code: bytes) -> None:
 
 async def main(address: str, count: int, seconds: float, pause_s: float) -> None:
     seen: Counter[str] = Counter()
-    end_s = time.monotonic() + seconds
-    tasks = [asyncio.create_task(client(address, end_s, pause_s, seen)) for _ in range(count)]
-    _done, waiting = await asyncio.wait(tasks, timeout=seconds + 2 * pause_s)
+    over = asyncio.Event()
+    tasks = [asyncio.create_task(client(address, over, pause_s, seen)) for _ in range(count)]
+    await asyncio.sleep(seconds)
+    await asyncio.to_thread(sys.stdin.read)
+    over.set()
+    _done, waiting = await asyncio.wait(tasks, timeout=2 * pause_s)
     for task in waiting:
         task.cancel()  # still in the queue when the wave is over
     print(f"served={seen['served']} cut={seen['cut']} refused={seen['refused']}", flush=True)

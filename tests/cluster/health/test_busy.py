@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -89,10 +90,11 @@ def degraded(world: World, cause: str, data: str = "") -> bool:
 
 
 def test_more_slow_clients_than_postfix_has_processes(world: World) -> None:
+    """The wave goes on until the cause is told, because a single monitor may be lucky and get its greeting in time."""
     script = Path(__file__).parents[1] / "slow_clients.py"
     words = [sys.executable, str(script), world.lab.addresses.vip, str(CLIENTS), str(WAVE_S), str(PAUSE_S)]
-    with left_alone(world, "wave"):
-        clients = subprocess.Popen(world.lab.enter("client", words), stdout=subprocess.PIPE, text=True)
+    wave = world.lab.enter("client", words)
+    with left_alone(world, "wave"), subprocess.Popen(wave, stdin=PIPE, stdout=PIPE, text=True) as clients:
         took_s = world.until(lambda: degraded(world, "busy"), TOLD_S, "the cause is told")
         said, _ = clients.communicate(timeout=WAVE_S + 4 * PAUSE_S)
         print(f"told after {took_s:.0f} s; {said.strip()}")
