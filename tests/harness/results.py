@@ -20,6 +20,7 @@ from tests.harness.levels import group_of
 
 OUTCOMES = ("passed", "skipped", "failed")  # the worst comes last
 CAUSE_CHARACTERS = 600
+INTERRUPTED_FILE = "interrupted"  # The harness creates it beside the results when it gets Ctrl-C.
 
 
 @dataclass
@@ -121,6 +122,9 @@ class Recorder:
         self.counted_s = self.clock.seconds()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        # The code under test may have caught the KeyboardInterrupt. Its result then says nothing, and the run must end.
+        if self.stage.with_name(INTERRUPTED_FILE).exists():
+            raise KeyboardInterrupt
         test = report.nodeid
         fresh = Result(test, sources=self.sources, checksum=checksum_of(test.partition("::")[0]))
         result = self.running.setdefault(test, fresh)

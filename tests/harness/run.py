@@ -14,7 +14,7 @@ import pytest
 from tests.harness import durations, jobs, labs
 from tests.harness.jobs import Job
 from tests.harness.levels import LAB_FOLDERS, Level, Stage
-from tests.harness.results import read_plan, read_results, unfinished_groups
+from tests.harness.results import INTERRUPTED_FILE, read_plan, read_results, unfinished_groups
 from tests.harness.scheduler import CORES, TICK_S, Running, Scheduler
 
 INTERRUPTED = 130
@@ -38,6 +38,7 @@ class Run:
 
     def of(self, level: Level) -> list[int]:
         """Return the exit statuses of all calls of pytest. Ctrl-C reaches them directly."""
+        (self.folder / INTERRUPTED_FILE).unlink(missing_ok=True)
         signal.signal(signal.SIGINT, self._interrupt)
         scheduler = Scheduler(self._start, self._ended)
         recorded = durations.recorded(level.record)
@@ -56,6 +57,7 @@ class Run:
 
     def _interrupt(self, _number: int, _frame: object) -> None:
         self.interrupted = True
+        (self.folder / INTERRUPTED_FILE).touch()
 
     def _tick(self, scheduler: Scheduler) -> None:
         if self.interrupted:

@@ -12,7 +12,7 @@ import pytest
 from tests import ROOT
 from tests.harness import __main__ as harness
 from tests.harness import levels, loopback, summary
-from tests.harness.results import Result, read_results
+from tests.harness.results import INTERRUPTED_FILE, Result, read_results
 
 CONFTEST = 'pytest_plugins = ["tests.harness.levels", "tests.harness.needs", "tests.harness.results"]'
 STEPS = """
@@ -61,6 +61,13 @@ def test_an_interrupted_run_continues_with_the_whole_group_that_it_was_in(projec
     assert (project.folder / "unfinished").exists()
     assert project.run() == ("b1 b2 c1 c2", 0)
     assert not (project.folder / "unfinished").exists()
+
+
+def test_ctrl_c_that_the_tested_code_catches_ends_the_run_and_is_no_failure(project):
+    caught = f"def test_caught():\n    open({INTERRUPTED_FILE!r}, 'w').close()\n    assert False"
+    (project.folder / "test_b.py").write_text(caught)
+    assert project.run() == ("a1 a2", 1)
+    assert [result.outcome for result in read_results(project.stage).values()] == ["passed", "passed"]
 
 
 def test_a_failure_stands_until_the_sources_change(project):
