@@ -15,6 +15,7 @@ import click
 
 from hamail.cli.manual.config_key_reference import PURPOSES, documented_tables
 from hamail.cli.manual.man_pages import as_sentence, command_title
+from hamail.config.value_forms import forms_of
 from hamail.ocf.agent import Agent
 from hamail.ocf.parameters import Kind, Parameter
 from tools.doctor_reference import document
@@ -55,8 +56,10 @@ def agents() -> list[Agent]:
     return [runpy.run_path(str(file))["AGENT"] for file in files]
 
 
-def parameter_row(parameter: Parameter) -> str:
+def parameter_row(agent: Agent, parameter: Parameter) -> str:
     kind = {Kind.STRING: "text", Kind.INTEGER: "number", Kind.BOOLEAN: "yes or no"}[parameter.kind]
+    if form := forms_of(f"hamail:{agent.name}").get(parameter.name):
+        kind = form.title
     if parameter.choices:
         kind = "one of: " + ", ".join(f'"{choice}"' for choice in parameter.choices)
     if parameter.minimum is not None:
@@ -73,6 +76,7 @@ def agents_page() -> str:
         GENERATED,
         "",
         "A resource in [cluster.toml](cluster.md) names its agent in `agent`, and passes these values in `parameters`.",
+        "[Lists](input.md#lists) and [durations](input.md#durations) can be written in several ways.",
         "The timeouts apply unless the resource sets its own. You can also [write an agent](../dev/agents.md).",
         "",
         "| agent | manages | start timeout | stop timeout | monitor timeout |",
@@ -86,7 +90,7 @@ def agents_page() -> str:
         lines += [
             "| parameter | type | default | meaning |",
             "|---|---|---|---|",
-            *map(parameter_row, agent.parameters),
+            *(parameter_row(agent, parameter) for parameter in agent.parameters),
         ]
     return "\n".join(lines) + "\n"
 

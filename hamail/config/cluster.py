@@ -10,8 +10,9 @@ from hamail.config import group_settings, monitoring_settings, rules
 from hamail.config.problem import ConfigError, KeyLineIndex, Problem, ProblemCollector
 from hamail.config.rules.addresses import standard_addresses
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, parse_with_reader, read_file, read_watchdog_timeout_s
+from hamail.config.value_forms import FENCE_FORMS, forms_of
 from hamail.core.model import dns_names
-from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
+from hamail.core.model.base import EDITION, RELEASES, DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import (
     ClusterSpec,
     FenceDeviceSpec,
@@ -43,16 +44,18 @@ def load_cluster(path: Path, doubts: list[Problem] | None = None) -> tuple[Clust
     return _parse_and_check(text, str(path), doubt), text
 
 
-def parse_cluster(text: str, place: str, *, upgrading: bool = False) -> ClusterSpec:
+def parse_cluster(text: str, place: str, *, edition: int = EDITION) -> ClusterSpec:
     """Parse a new configuration. Raises ConfigError with every problem. `place` is the file name for messages.
 
-    `upgrading` means that a node may still run hamail 0.1.0. Values which that version cannot read are then refused.
+    `edition` is that of the cluster. Values which a node of that edition could not read are refused.
     """
 
     def also(spec: ClusterSpec, problems: ProblemCollector) -> None:
         rules.check_new(spec, problems)
-        for path, remedy in problems.new_spellings if upgrading else ():
-            problems.add(path, f"hamail 0.1.0 cannot read this; until every node is upgraded, {remedy}")
+        for spelling in problems.new_spellings:
+            if spelling.edition > edition:
+                why = f"hamail {RELEASES[edition]} cannot read this; until every node is upgraded, {spelling.remedy}"
+                problems.add(spelling.path, why)
 
     return _parse_and_check(text, place, also)
 
@@ -106,7 +109,7 @@ def _read_node(name: NodeName, section: TomlSection) -> NodeSpec:
         watchdog_device=section.optional_path("watchdog_device"),
         second_address=section.optional_text("second_address") or UNSET,
         site=section.optional_name("site") or UNSET,
-        public_address=standard_addresses(section.optional_text("public_address", free=True) or "") or UNSET,
+        public_address=standard_addresses(section.joined_text("public_address", " ")) or UNSET,
     )
     section.report_unknown_keys()
     return spec
@@ -123,7 +126,7 @@ def _read_fence_device(name: DeviceName, section: TomlSection) -> FenceDeviceSpe
         name=name,
         agent=section.text("agent"),
         targets=section.string_or_list_table("targets"),
-        parameters=section.parameters("parameters"),
+        parameters=section.parameters("parameters", FENCE_FORMS),
         secret_files=section.string_table("secret_files"),
         level=section.integer("level", 1, 1, LEVEL_MAX),
         timeout_ms=section.duration_ms("timeout", "60s", "1s", "10m"),
@@ -173,7 +176,7 @@ def _read_restarts(section: TomlSection) -> tuple[int, int]:
 
 def _read_resource(name: ResourceName, section: TomlSection, public_addresses: str) -> ResourceSpec:
     agent = section.text("agent")
-    parameters = section.parameters("parameters")
+    parameters = section.parameters("parameters", forms_of(agent))
     if agent == registry.DNS_AGENT:  # As a parameter, the addresses reach the agent through any executor.
         if dns_names.ADDRESSES in parameters:
             section.add_problem("parameters", f"remove `{dns_names.ADDRESSES}`: they are the nodes' public_address")

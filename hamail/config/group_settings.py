@@ -34,7 +34,7 @@ _DAY_NAMES = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday"
 
 
 def read_placement(section: TomlSection) -> Placement:
-    text = section.text("failback", "never", free=True)
+    text = section.joined_text("failback", "; ", "never")
     windows: tuple[FailbackWindow, ...] = ()
     if text not in ("never", "always"):
         try:
@@ -160,7 +160,7 @@ def _parse_rate_limit(section: TomlSection, key: str, text: str) -> RateLimit:
 
 def read_failovers(section: TomlSection) -> tuple[RateLimit, ...]:
     """Return the limits on how often the group may fail over, sorted by their periods. () means no limit."""
-    text = section.text("failovers", "3 in 1h", free=True)
+    text = section.joined_text("failovers", ", ", "3 in 1h")
     if text == OFF:
         return ()
     try:

@@ -14,6 +14,7 @@ import msgspec
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError, Problem
 from hamail.core.model.api_requests import NodeRequest
+from hamail.core.model.base import EDITION
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.system import memory_footprint
 
@@ -24,11 +25,11 @@ T = TypeVar("T")
 _ask_child = lru_cache(maxsize=1)(memory_footprint.run_module_in_child)
 
 
-def parse_in_child(text: str, place: str, *, upgrading: bool = False) -> ClusterSpec:
+def parse_in_child(text: str, place: str, *, edition: int = EDITION) -> ClusterSpec:
     """Run `parse_cluster`, in a child if the text is long. This blocks, so call it in a thread."""
     if len(text) <= SHORT_CHARS:
-        return parse_cluster(text, place, upgrading=upgrading)
-    return _run_child(__name__, (text, place, upgrading), ClusterSpec, place, "could not be read")
+        return parse_cluster(text, place, edition=edition)
+    return _run_child(__name__, (text, place, edition), ClusterSpec, place, "could not be read")
 
 
 def edit_in_child(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
@@ -50,9 +51,9 @@ def _run_child(module: str, question: object, kind: type[T], place: str, failure
 
 
 def main() -> None:
-    text, place, upgrading = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, str, bool])
+    text, place, edition = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, str, int])
     try:
-        answer = msgspec.msgpack.encode(parse_cluster(text, place, upgrading=upgrading))
+        answer = msgspec.msgpack.encode(parse_cluster(text, place, edition=edition))
     except ConfigError as error:
         answer = msgspec.msgpack.encode(error.problems)
     sys.stdout.buffer.write(answer)

@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
 from hamail.config.toml_reader import TomlSection, describe_type
+from hamail.config.value_forms import split_words
 from hamail.core.model import cluster_spec as c
 from hamail.core.model.cluster_spec import Objectives
 from hamail.core.model.thresholds import MEASURES, GatewaySpec, Limit, Measure, Threshold, Unit
@@ -119,7 +120,11 @@ def read_gateway(root: TomlSection) -> GatewaySpec | None:
         section.add_problem(
             "ping", f'is missing; write "{DEFAULT_GATEWAY}" for the default gateway, or a list of addresses'
         )
-    texts = section.string_list("ping") if isinstance(given, list) else () if given is None else (section.text("ping"),)
+        texts: tuple[str, ...] = ()
+    elif isinstance(given, str) and split_words(given) == [given]:
+        texts = (section.text("ping"),)  # Here, older versions read a single value too.
+    else:
+        texts = section.string_list("ping")
     if given == [] or len(texts) > ADDRESSES_MAX:
         section.add_problem("ping", f"needs between 1 and {ADDRESSES_MAX} addresses")
     found = GatewaySpec(

@@ -64,6 +64,14 @@ class Problem(Struct, frozen=True):
         return f"{self.place}: {self.reason}"
 
 
+class NewSpelling(Struct, frozen=True):
+    """A value that the versions before `edition` refuse or misread. `remedy` is advice on how to rewrite it."""
+
+    path: KeyPath
+    edition: int
+    remedy: str
+
+
 class ConfigError(HamailError):
     """The configuration is refused as a whole, and nothing has changed."""
 
@@ -85,8 +93,7 @@ class ProblemCollector:
         # wrongly report that entry as missing.
         self.incomplete = False
         self.reported_names: set[str] = set()
-        # The key path of each value whose spelling hamail 0.1.0 cannot read, with advice on how to rewrite the value.
-        self.new_spellings: list[tuple[KeyPath, str]] = []
+        self.new_spellings: list[NewSpelling] = []
 
     def add(self, path: KeyPath, reason: str) -> None:
         line = self._lines.line_of(path)

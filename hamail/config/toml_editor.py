@@ -13,6 +13,7 @@ from tomlkit.exceptions import TOMLKitError
 from tomlkit.items import InlineTable, Table, Whitespace
 
 from hamail.config.problem import KeyPath
+from hamail.config.value_forms import split_words
 from hamail.system.errors import HamailError
 
 # A marker that is inserted into the document to find a position in its text. It is unique, because valid TOML never
@@ -69,11 +70,13 @@ class TomlEditor:
 
     def append(self, path: KeyPath, value: str) -> None:
         """Add a string to the end of a list."""
+        self._make_list(path)
         for root in (self._expected, self._document):
             reduce(getitem, path, root).append(value)
 
     def delete(self, path: KeyPath) -> None:
         """Remove the key or table at `path`. If `path` leads into a list, its last part is the value to remove."""
+        self._make_list(path[:-1])
         around = reduce(getitem, path[:-1], self._expected)
         if isinstance(around, list):
             around.remove(path[-1])
@@ -83,6 +86,12 @@ class TomlEditor:
         while found := [entry for entry in _entries(self._document) if entry.path[: len(path)] == path]:
             headers = [entry for entry in found if isinstance(entry.item, Table)]
             self._load(self._without_table(headers[-1]) if headers else self._without_key(found[0]))
+
+    def _make_list(self, path: KeyPath) -> None:
+        """Replace a string that stands for a list with that list."""
+        value = reduce(getitem, path, self._expected)
+        if isinstance(value, str):
+            self.put(path, split_words(value))
 
     def _insert(self, path: KeyPath, value: str) -> None:
         """Add a new key after the existing entry with the most similar path.

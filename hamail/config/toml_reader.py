@@ -10,10 +10,19 @@ import difflib
 import ipaddress
 import pathlib
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from hamail.config.problem import ConfigError, KeyLineIndex, KeyPath, Problem, ProblemCollector, syntax_problem
+from hamail.config.problem import (
+    ConfigError,
+    KeyLineIndex,
+    KeyPath,
+    NewSpelling,
+    Problem,
+    ProblemCollector,
+    syntax_problem,
+)
+from hamail.config.value_forms import DURATION, SINGLE, Form, split_words
 from hamail.system.text import files
 from hamail.system.text.durations import format_duration, parse_duration
 from hamail.system.text.names import clean_one_line, describe_character, name_problem, require_printable, suggest_name
@@ -25,6 +34,8 @@ _QUOTE = "[\u201c-\u201f]"
 _PARAMETER = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
 # The only form of a duration that hamail 0.1.0 reads.
 _OLD_DURATION = re.compile(r"[0-9]{1,9}(\.[0-9]{1,6})? *(ms|s|m|h|d)")
+_FREE_TEXT_EDITION = 1  # From this edition on, every node reads all units of time, and unusual spaces.
+_FORMS_EDITION = 3  # From this edition on, every node reads the forms of `value_forms`.
 _INNER_TABLES = ("resources", "parameters", "targets", "secret_files")
 _TYPES = {bool: "true or false", int: "a number", float: "a number with a fraction", str: "a string", list: "a list"}
 
@@ -126,9 +137,11 @@ class TomlSection:
 
     def read_duration(self, key: str, text: str) -> int:
         """Parse `text`, which is the value of `key` or a part of it, into milliseconds. Raises ValueError."""
-        found = parse_duration(text)
+        with_unit = DURATION.from_text(text)
+        found = parse_duration(with_unit)
         if not _OLD_DURATION.fullmatch(text.strip()):
-            self._problems.new_spellings.append(((*self.path, key), f"write {format_duration(found)} for {text!r}"))
+            edition = _FREE_TEXT_EDITION if with_unit == text else _FORMS_EDITION
+            self._note_spelling((*self.path, key), f"write {format_duration(found)} for {text!r}", edition)
         return found
 
     def optional_path(self, key: str, default: str | None = None) -> str | None:
@@ -143,8 +156,18 @@ class TomlSection:
         return value or default
 
     def string_list(self, key: str, *, required: bool = False) -> tuple[str, ...]:
-        """Return the value of `key`, which must be a list of strings. A repeated string is reported as a problem."""
-        value = self._typed_value(key, list, None if required else [])
+        """Return the value of `key`, which is a list of strings, or one string with spaces or commas between them.
+
+        A repeated string is reported as a problem.
+        """
+        if isinstance(self.peek(key), str):
+            text = self.text(key)
+            value = split_words(text)
+            if text and not value:
+                self.add_problem(key, "has only commas")
+            self._note_spelling((*self.path, key), f"write the list {value}")
+        else:
+            value = self._typed_value(key, list, None if required else [])
         if value is None:
             return ()
         if not all(isinstance(entry, str) and entry for entry in value):
@@ -154,6 +177,15 @@ class TomlSection:
         for entry in {entry for entry in value if value.count(entry) > 1}:
             self.add_problem(key, f"names {entry!r} twice")
         return tuple(dict.fromkeys(value))
+
+    def joined_text(self, key: str, separator: str, default: str = "") -> str:
+        """Return a free text that has `separator` between its parts. The file may give the parts as a list."""
+        value = self.peek(key)
+        if not isinstance(value, list):
+            return self.optional_text(key, free=True) or default
+        if not value:
+            self.add_problem(key, "is an empty list")
+        return self._joined((*self.path, key), value, separator.join, free=True) or default
 
     def name_list(self, key: str, *, required: bool = False) -> tuple[str, ...]:
         """Return a list of valid names, such as those of nodes or resources."""
@@ -186,18 +218,16 @@ class TomlSection:
                 found[name] = str(value[0]) if len(value) == 1 else tuple(map(str, value))
         return found
 
-    def parameters(self, key: str) -> dict[str, str]:
-        """Return an agent's parameters. Whole numbers, true and false are converted to strings."""
+    def parameters(self, key: str, forms: Mapping[str, Form] | None = None) -> dict[str, str]:
+        """Return an agent's parameters as the strings that it reads. `forms` names its lists and durations."""
         found = {}
         for name, value in self._entries(key):
             if not _PARAMETER.fullmatch(name):
                 self.add_problem(key, f"{name!r} cannot be the name of a parameter")
-            elif isinstance(value, bool):
-                found[name] = "true" if value else "false"
-            elif isinstance(value, int):
-                found[name] = str(value)
-            elif self._check_text(key, name, value):
-                found[name] = value
+                continue
+            text = self._parameter((*self.path, key, name), value, (forms or {}).get(name, SINGLE))
+            if text is not None:
+                found[name] = text
         return found
 
     def tables(self, key: str, *, required: bool = False) -> Iterator[tuple[str, "TomlSection"]]:
@@ -220,6 +250,33 @@ class TomlSection:
         for key in self._data:
             if key not in self._known_keys:
                 self.add_problem(key, f"is not known here{did_you_mean_hint(key, tuple(self._known_keys))}")
+
+    def _parameter(self, path: KeyPath, value: Any, form: Form) -> str | None:
+        if isinstance(value, bool):
+            return "true" if value else "false"
+        if isinstance(value, int):
+            return str(value)
+        if isinstance(value, list) and form.from_list:
+            return self._joined(path, value, form.from_list)
+        if self._checked_text(path, value) is None:
+            return None
+        text = form.from_text(value)
+        if text != value:
+            self._note_spelling(path, f"write {text!r}")
+        return text
+
+    def _joined(
+        self, path: KeyPath, entries: list[Any], join: Callable[[list[str]], str], *, free: bool = False
+    ) -> str | None:
+        if not all(isinstance(entry, str) and entry.strip() for entry in entries):
+            self._problems.add(path, "must be a list of strings, none of which is empty")
+            return None
+        text = self._checked_text(path, join(entries), free=free)
+        self._note_spelling(path, f"write {text!r}")
+        return text
+
+    def _note_spelling(self, path: KeyPath, remedy: str, edition: int = _FORMS_EDITION) -> None:
+        self._problems.new_spellings.append(NewSpelling(path, edition, remedy))
 
     def _register_key(self, key: str) -> None:
         """Mark a key as known, so that `report_unknown_keys` accepts it.
@@ -274,7 +331,7 @@ class TomlSection:
         if free:
             try:
                 text = clean_one_line(value, TEXT_CHARACTERS_MAX)
-                self._problems.new_spellings.append((path, f"use visible characters only ({why})"))
+                self._note_spelling(path, f"use visible characters only ({why})", _FREE_TEXT_EDITION)
                 return text
             except ValueError as error:
                 why = str(error)

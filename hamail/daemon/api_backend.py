@@ -23,7 +23,7 @@ from hamail.core.decide.cluster_facts import Facts
 from hamail.core.engine import upgrade_compatibility
 from hamail.core.explain import group_status
 from hamail.core.explain import why as explain_why
-from hamail.core.model.base import GroupName, LogIndex, NodeName, RequestId
+from hamail.core.model.base import EDITION, GroupName, LogIndex, NodeName, RequestId
 from hamail.core.model.cluster_spec import ClusterSpec, NotifyView, Timings
 from hamail.core.model.jobs import JobView
 from hamail.core.model.log_commands import Annotate, AnyCommand, Outcome, UnknownOutcome
@@ -144,7 +144,7 @@ class DaemonBackend:
         state = self.state()
         try:
             spec = parse_in_child(
-                source, GIVEN_CONFIG_LABEL, upgrading=bool(state.config.revision) and not state.edition
+                source, GIVEN_CONFIG_LABEL, edition=state.edition if state.config.revision else EDITION
             )
         except ConfigError as e:
             return None, tuple(map(str, e.problems)), ()

@@ -19,7 +19,8 @@ from hamail.config.cluster import read_cluster, read_device_kind
 from hamail.config.problem import ConfigError, KeyLineIndex, Problem, ProblemCollector
 from hamail.config.rules.addresses import parse_floating_addresses, standard_addresses
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, did_you_mean_hint, parse_ip, path_problem, read_toml
-from hamail.core.model.hosting_provider import PROVIDER_PARAMETERS
+from hamail.config.value_forms import FENCE_FORMS, split_words
+from hamail.core.model.hosting_provider import COMMAND_PARAMETERS, PROVIDER_PARAMETERS
 from hamail.core.model.mailtest import RECIPIENT_PATTERN
 from hamail.core.timing import DETECTION_MS_MAX, DETECTION_MS_MIN
 from hamail.system.errors import SetupError
@@ -128,7 +129,7 @@ def _normalise(data: dict[str, Any], problems: ProblemCollector) -> None:
     """
     for key in ("vip", "database"):
         if isinstance(data.get(key), str):
-            data[key] = data[key].replace(",", " ").split()
+            data[key] = split_words(data[key])
     if data.get("watchdog") == "" or data.get("watchdog") is False:
         data["watchdog"] = NO_WATCHDOG
     if data.pop("token", None) is not None:
@@ -193,8 +194,11 @@ def _read_answers(root: TomlSection) -> AnswerFile:
 
 def _read_provider(section: TomlSection) -> dict[str, str]:
     found = {"provider": section.text("name")}
-    found |= {key: section.optional_text(key) or "" for key in PROVIDER_PARAMETERS if key != "check_interval_s"}
-    if section.has("check_interval_s"):
+    found["servers"] = section.joined_text("servers", " ")
+    found |= {key: section.optional_text(key) or "" for key in ("credentials_file", *COMMAND_PARAMETERS)}
+    if isinstance(section.peek("check_interval_s"), str):
+        found["check_interval_s"] = str(section.duration_ms("check_interval_s", "5m", "10s", "1d") // 1000)
+    elif section.has("check_interval_s"):
         found["check_interval_s"] = str(section.integer("check_interval_s", 300, 10, 86_400))
     if (file := found["credentials_file"]) and str(Path(file).parent) != SECRETS:
         section.add_problem("credentials_file", f"must be the path of a file in {SECRETS}")
@@ -213,7 +217,7 @@ def _read_node(section: TomlSection) -> NodeAnswers:
         meta_device=section.optional_path("meta_device") or "",
         consents=tuple(key for key in CONSENT_KEYS if section.boolean(key, False)),
         site=section.optional_name("site"),
-        public_address=standard_addresses(section.optional_text("public_address", free=True) or ""),
+        public_address=standard_addresses(section.joined_text("public_address", " ")),
     )
     section.report_unknown_keys()
     return node
@@ -225,7 +229,7 @@ def _read_fence(name: str, section: TomlSection) -> FenceAnswers:
         name=name,
         agent=section.text("agent"),
         targets={node: (plugs,) if isinstance(plugs, str) else plugs for node, plugs in targets.items()},
-        parameters=section.parameters("parameters"),
+        parameters=section.parameters("parameters", FENCE_FORMS),
         secrets=section.parameters("secret_files"),
         together=section.optional_name("together"),
         never_suspended=section.boolean("never_suspended", False),

@@ -1,7 +1,7 @@
 """List the configuration keys, with types, limits and defaults from the parser, and descriptions from keys.toml."""
 
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from msgspec import Struct
@@ -12,6 +12,7 @@ from hamail.config.cluster import read_cluster
 from hamail.config.node_settings import NodeConfig, read_node
 from hamail.config.problem import KeyLineIndex, ProblemCollector
 from hamail.config.toml_reader import TomlSection
+from hamail.config.value_forms import Form
 from hamail.core import timing
 from hamail.core.model.thresholds import MEASURES, Unit
 from hamail.system.text.durations import format_duration
@@ -94,6 +95,10 @@ class KeyRecorder(TomlSection):
         self._record(key, "list", "required" if required else "[]")
         return ()
 
+    def joined_text(self, key: str, separator: str, default: str = "") -> str:
+        self._record(key, "list", f'"{default}"' if default else "none")
+        return default
+
     def optional_name(self, key: str) -> str:
         self._record(key, "name", "none")
         return ""
@@ -106,7 +111,7 @@ class KeyRecorder(TomlSection):
         self._record(key, "table", "{}")
         return {}
 
-    def parameters(self, key: str) -> dict[str, str]:
+    def parameters(self, key: str, forms: Mapping[str, Form] | None = None) -> dict[str, str]:
         self._record(key, "table", "{}")
         return {}
 

@@ -69,6 +69,11 @@ KINDS_OF_EDITION_3: tuple[type[c.Command], ...] = (
     c.FenceOutcomeFound,
     c.ReportWatchdogReset,
 )
+# The agents' parameters that were added with edition 3. hamail 0.3.0 would not start a resource that has one.
+PARAMETERS_OF_EDITION_3 = {
+    "hamail:backup": ("at", "weekly"),
+    "hamail:systemd": ("folders", "settings"),
+}
 
 Payload = TypeVar("Payload", bound=Struct)
 
@@ -98,6 +103,8 @@ def edition_needed_by(command: c.AnyCommand) -> int:
     """Return the oldest edition (version of the log format) that supports this command."""
     if isinstance(command, KINDS_OF_EDITION_3):
         return 3
+    if isinstance(command, c.ApplyConfig | c.ChangeNodes) and _needs_edition_3(command.spec):
+        return 3
     if isinstance(command, c.ApplyConfig):
         return 2 if _needs_edition_2(command.spec) else 1 if _needs_edition_1(command.spec) else 0
     if isinstance(command, c.ChangeNodes) and (command.excused or _needs_edition_2(command.spec)):
@@ -110,6 +117,15 @@ def edition_needed_by(command: c.AnyCommand) -> int:
         else 1
         if isinstance(command, (*KINDS_OF_EDITION_1, c.OrderDrill))
         else 0
+    )
+
+
+def _needs_edition_3(spec: ClusterSpec) -> bool:
+    return any(
+        name in resource.parameters
+        for group in spec.groups.values()
+        for resource in group.resources
+        for name in PARAMETERS_OF_EDITION_3.get(resource.agent, ())
     )
 
 

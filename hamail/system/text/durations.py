@@ -20,6 +20,7 @@ _WHOLE = rf"\+?(?:{_PART})+"
 _THOUSANDS = r"[1-9][0-9]{0,2},[0-9]{3}"
 _MS_MAX = 10**9 * _MS["d"]
 _EXPECTED = 'write a number and a unit, as in "300ms", "10s", "5m", "1h30m"'
+INTERVAL_WORDS = {"minutely": "1m", "hourly": "1h", "daily": "1d", "weekly": "7d"}
 
 
 class BadDuration(ValueError):
@@ -54,6 +55,11 @@ def parse_duration(text: str) -> int:
     if total != int(total):
         raise ValueError(f"{text!r} is finer than a millisecond")
     return int(total)
+
+
+def parse_interval(text: str) -> int:
+    """Return the milliseconds of a duration, or of a word such as "daily". Raises ValueError with the cause."""
+    return parse_duration(INTERVAL_WORDS.get(text.strip().lower(), text))
 
 
 def format_duration(duration_ms: int) -> str:

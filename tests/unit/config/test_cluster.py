@@ -103,7 +103,7 @@ REFUSED = {
         "fencing.pdu.level",
         (),
     ),
-    "text for a list": ([('["n1", "n2"]', '"n1"')], "groups.mail.nodes", ()),
+    "number for a list": ([('["n1", "n2"]', "1")], "groups.mail.nodes", ()),
     "list of numbers": ([('["n1", "n2"]', "[1, 2]")], "groups.mail.nodes", ()),
     "fraction as parameter": (
         [("snmp_version = 3", "snmp_version = 2.5")],

@@ -153,9 +153,9 @@ def test_dashes_and_outer_spaces_in_a_parameter_get_a_warning(device, data, expe
 )
 def test_new_spellings_mean_the_same_and_wait_for_the_end_of_an_upgrade(old, new, remedy, expect_message):
     text = GOOD.replace(old, new)
-    assert parse_cluster(text, "c") == parse_cluster(GOOD, "c", upgrading=True)
+    assert parse_cluster(text, "c") == parse_cluster(GOOD, "c", edition=0)
     with pytest.raises(ConfigError) as raised:
-        parse_cluster(text, "c", upgrading=True)
+        parse_cluster(text, "c", edition=0)
     expect_message(raised.value, remedy)
 
 
