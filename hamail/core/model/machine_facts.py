@@ -216,6 +216,8 @@ class DovecotSurvey(Struct, frozen=True, kw_only=True):
     # The host name that Dovecot writes into lock files; empty if Dovecot uses the machine's own host name.
     lock_name: str = ""
     syncs_mbox: bool | None = None  # Whether Dovecot syncs its mbox files; None if it uses no mbox.
+    # The settings that keep Dovecot's replicator at work; None if the node's hamail does not report them.
+    replication: tuple[str, ...] | None = None
 
 
 def pack_survey(survey: DovecotSurvey | list[PostfixSurvey]) -> dict[str, str]:

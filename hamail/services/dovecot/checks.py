@@ -33,6 +33,7 @@ from hamail.services.dovecot.mailbox_paths import mail_roots
 from hamail.services.dovecot.settings import CONFIG, ConfigBlock
 
 NAMED_MAX = 4
+REPLICATOR_GUIDE = "/usr/share/doc/hamail/docs/guides/replicator.md"
 _HOSTNAME_COMMENT = (
     "\n# One name on both servers, so that Dovecot does not wait for locks that the other one has left behind.\n"
 )
@@ -345,6 +346,27 @@ def _set_common_lock_hostname(editor: DovecotEditor) -> None:
     )
 
 
+@check(
+    "dovecot-replicator",
+    "Dovecot's own replication is switched off",
+    "Dovecot exchanges changes with outdated mailboxes, or with itself after a move",
+)
+def check_replicator(f: Findings) -> CheckResults:
+    for node, survey in _surveys(f).items():
+        if survey.replication is None:
+            yield unknown(node, "its hamail does not report whether Dovecot replicates", f"on {node}: upgrade hamail")
+        elif survey.replication:
+            remedy = f"on {node}: remove these settings; see {REPLICATOR_GUIDE}"
+            yield fail(node, replication_problem(survey.replication), remedy)
+        else:
+            yield ok(node, "Dovecot's replicator is off")
+
+
+def replication_problem(settings: Sequence[str]) -> str:
+    """Describe a replicator that is still on. init has no fix, because the other server may still have newer mail."""
+    return f"Dovecot's replicator is still set up ({', '.join(settings)}), but a pair has only one set of mailboxes"
+
+
 @check("dovecot-base", "base_dir lies on the node's own disk", "sockets of the other machine look like live ones")
 def check_base_dir(f: Findings) -> CheckResults:
     for node, values in f.settings_by_node("dovecot").items():
@@ -364,5 +386,6 @@ CHECKS = (
     check_system_users,
     check_fsync,
     check_lock_hostname,
+    check_replicator,
     check_base_dir,
 )

@@ -122,6 +122,22 @@ def lock_hostname(config: ConfigBlock) -> str:
     return next((block.get("DOVECOT_HOSTNAME") for block in config.walk("import_environment")), "")
 
 
+def replication_settings(config: ConfigBlock) -> tuple[str, ...]:
+    """Name the settings that make Dovecot 2.3 replicate mailboxes to another server.
+
+    The user database can supply mail_replica too. Only the plugin or a permanent replicator process then shows it.
+    """
+    found = []
+    if any(block.get("mail_replica") for block in config.walk()):
+        found.append("mail_replica")
+    if any("replication" in block.list_value("mail_plugins") for block in config.walk()):
+        found.append("replication in mail_plugins")
+    replicators = (block for block in config.walk("service") if block.name == "replicator")
+    if any(block.get("process_min_avail", "0") != "0" for block in replicators):
+        found.append("process_min_avail in service replicator")
+    return tuple(found)
+
+
 def offered_ports(host: Host, file: str, floating: Sequence[str]) -> Iterator[MailPort]:
     """Yield the IMAP and POP3 ports at which Dovecot listens on the floating addresses. Raises ProgramError."""
     config = settings.read_settings(host.ask, str(host.path(file)), *settings.LISTENER_KEYS)
@@ -187,6 +203,7 @@ def survey_instance(
         proxied=is_proxied(config),
         lock_name=lock_hostname(config),
         syncs_mbox=syncs_mbox(config),
+        replication=replication_settings(config),
     )
 
 

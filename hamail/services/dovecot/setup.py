@@ -43,6 +43,11 @@ def plan_changes(proposal: ConfigProposal, config: ConfigBlock, hostname: str) -
 
 
 def _report_blockers(proposal: ConfigProposal, result: ConfigBlock) -> None:
+    if replication := facts.replication_settings(result):
+        proposal.blockers.append(
+            f"{checks.replication_problem(replication)}. Bring all mail to the first server, "
+            f"and then remove these settings, as described in {checks.REPLICATOR_GUIDE}"
+        )
     for old in facts.absolute_socket_paths(result):
         if (new := proposal.path_after_queue_move(old)) != old:
             proposal.blockers.append(f"Dovecot's socket {old} has to become {new}. Spell its path out in the settings")

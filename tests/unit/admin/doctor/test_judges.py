@@ -190,7 +190,7 @@ DRIFT = {f"/etc/postfix/map{i}": "x" for i in range(9)}
 
 # check, facts, the worst verdict, words that are said with it
 def surveyed(**of_n2: Any) -> Findings:
-    both = (DovecotSurvey(people={"anna": "1:1"}, lock_name="mail"), DovecotSurvey(**of_n2))
+    both = (DovecotSurvey(people={"anna": "1:1"}, lock_name="mail", replication=()), DovecotSurvey(**of_n2))
     return findings(*(with_settings("dovecot", **pack_survey(survey)) for survey in both))
 
 
@@ -452,6 +452,9 @@ TABLE = [
     ("dovecot-users", surveyed(people={"anna": "1:1"}, rules={"/home/anna/.forward": "ab"}), WARN, (".forward",)),
     ("dovecot-locks", surveyed(lock_name="mail"), OK, ()),
     ("dovecot-locks", surveyed(), WARN, ("n2",)),
+    ("dovecot-replicator", surveyed(replication=()), OK, ()),
+    ("dovecot-replicator", surveyed(replication=("mail_replica",)), FAIL, ("n2", "mail_replica")),
+    ("dovecot-replicator", surveyed(), UNKNOWN, ("n2",)),
     ("postfix-filters", findings(), OK, ()),
     ("postfix-filters", findings(n2=with_settings("postfix", **pack_survey([NO_MILTER]))), FAIL, ("localhost:8891",)),
     ("dovecot-fsync", findings(n2=with_settings("dovecot", mail_fsync="always")), OK, ()),

@@ -149,6 +149,9 @@ def test_saslauthd_stays_reachable(server: Server) -> None:
         ({MASTER_CF: "192.168.5.1:2525 inet n - y - - smtpd"}, ("192.168.5.1:2525",)),
         ({MASTER_CF: "10.0.0.1:25 inet n - y - - smtpd -o mynetworks=0.0.0.0/0"}, ("25",)),
         ({DOVECOT_CONF: "service lmtp {\ninet_listener {\naddress = 192.168.5.1\nport = 24\n}\n}"}, ("192.168.5.1",)),
+        ({DOVECOT_CONF: "plugin {\nmail_replica = tcp:10.0.0.2\n}"}, ("mail_replica",)),
+        ({DOVECOT_CONF: "protocol lda {\nmail_plugins = notify,replication\n}"}, ("mail_plugins",)),
+        ({DOVECOT_CONF: "service replicator {\nprocess_min_avail = 1\n}"}, ("process_min_avail",)),
     ],
 )
 def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, str], data, expect_message) -> None:
@@ -212,6 +215,12 @@ def test_a_block_that_turns_off_the_syncing_of_mbox_files_is_corrected(server: S
     server.add(DOVECOT_CONF, "protocol imap {\nmail_nfs_storage = no\n}\n")
     server.convert()
     assert dovecot_facts.syncs_mbox(dovecot_facts.read_config(server.host))
+
+
+def test_the_remains_of_a_replicator_that_is_off_do_not_block(server: Server) -> None:
+    server.add(DOVECOT_CONF, "mail_plugins = notify\nplugin {\nmail_replica =\n}\n")
+    server.add(DOVECOT_CONF, "service replicator {\nunix_listener replicator-doveadm {\nmode = 0600\n}\n}\n")
+    assert server.mail().plan().blockers == ()
 
 
 def test_a_dovecot_on_loopback_stays_there_with_a_remark(server: Server) -> None:
