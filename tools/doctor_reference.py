@@ -28,7 +28,7 @@ hamailctl doctor --quiet --json                   # for scripts: only the proble
 | unknown | The check could not run, for example because a name server did not answer. This alone is not a failure. |
 
 If a node could not be inspected completely, doctor names it with the reason, ends with "Incomplete", and exits with 1. With `--json`, the field `incomplete`
-has the reason for each such node. That happens if a node is off, runs hamail 0.1.0, has a disk or a program that hangs, or has not yet tested itself as a spare.
+has the reason for each such node. That happens if a node is off, has a disk or a program that hangs, or has not yet tested itself as a spare.
 
 ## How it collects its facts
 

@@ -153,7 +153,7 @@ def reasons_page() -> str:
         "With `--json`, a sentence comes with its reason in a field whose name",
         "ends in `cause` or `causes`. A reason has a `code`, and may have `values` and a `remedy`, which is another",
         "reason. Values may be reasons, too. Use the code in scripts, because the wording can change, and expect new",
-        "codes in new versions. Free text has no code, nor has history from before the last node left hamail 0.1.0.",
+        "codes in new versions. Free text has no code.",
         "",
         "Below, `{name}` is a value. A part in square brackets is left out when its value is empty.",
     ]

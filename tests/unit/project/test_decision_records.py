@@ -9,12 +9,12 @@ import pytest
 from tests import ROOT
 
 RECORDS = sorted((ROOT / "docs/dev/decisions").glob("0*.md"))
-SOURCE_FOLDERS = ("hamail", "simulator", "tools", "systemd", "packaging", "agents")
+SOURCE_FOLDERS = ("hamail", "simulator", "tools", "systemd", "packaging", "agents", "tests/model")
 PATH = re.compile(r"\w[\w/*-]*(?:/|\.py|\.pml|\.sh|\.md)")
 NAME = re.compile(r"([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?:\(.*\))?")
 COMMENT = re.compile(r'(?ms)^ *""".*?"""|(?:^| )# [^\n]*')
-# Names from other programs, and from designs that a record rejects.
-FOREIGN: set[str] = set()
+# Placeholders, and names that belong to other programs.
+FOREIGN = {"SERIAL", "_hamail.NAME", "asyncio.TaskGroup", "ignoreip"}
 
 
 @cache
@@ -49,8 +49,9 @@ def name_exists(name: str) -> bool:
     *owners, last = name.split(".")
     if owners:
         return is_member(owners[-1], last) or bool(re.search(rf"{re.escape(name)}\b", all_code()))
-    if name.istitle():  # Such a word also begins sentences, so it must be used as a class or a value.
-        return bool(re.search(rf"{name}(?:[(:=\"]| =)", all_code()))
+    if name[0].isupper() and not name.isupper():
+        # It must be a class or a setting of systemd, because the log still has the former names of classes as strings.
+        return any(form in all_code() for form in (f"class {name}(", f"class {name}:", f"{name}="))
     return name in words()
 
 
@@ -73,6 +74,6 @@ def test_a_record_names_only_code_that_exists(record: Path) -> None:
 
 
 def test_names_that_are_gone_are_noticed() -> None:
-    gone = ["core/quorum/leases.py", "Prepare", "editions.refusal", "no_such_function()"]
+    gone = ["core/quorum/leases.py", "Prepare", "TookOver", "editions.refusal", "no_such_function()"]
     present = ["core/quorum/lease.py", "Reason", "ConfigBlock.walk", "detection"]
     assert missing(" ".join(f"`{name}`" for name in gone + present)) == gone
