@@ -16,19 +16,7 @@ table virtual_mailbox_domains "SELECT DISTINCT 1 FROM users WHERE domain = '%s'"
 table virtual_mailbox_maps "SELECT 1 FROM users WHERE email = '%s'"
 table virtual_alias_maps "SELECT destination FROM aliases WHERE source = '%s'"
 
-postconf smtpd_milters=inet:127.0.0.1:11332 'non_smtpd_milters=$smtpd_milters'
-cd /etc/rspamd/local.d
-printf 'extended_spam_headers = true;\nskip_local = false;\nskip_authenticated = false;\n' >milter_headers.conf
-# No internet, no Redis, and no minute to spare for compiling patterns.
-printf 'disable_hyperscan = true;\ndisable_monitoring = true;\n' >options.inc
-printf 'test\nlab\ncom\n' >suffixes.dat
-echo 'url_tld = "/etc/rspamd/local.d/suffixes.dat";' >>options.inc
-echo 'languages_enable = ["en"];' >lang_detection.inc
-echo 'dns { nameserver = ["127.0.0.1"]; timeout = 0.05s; retransmits = 1; }' >>options.inc
-for module in rbl fuzzy_check spf dmarc asn hfilter greylist phishing; do
-    echo 'enabled = false;' >$module.conf
-done
-# A busy machine must not cut a scan short. At shutdown rspamd would wait twice as long, even when idle.
-echo 'task_timeout = 50s;' >>options.inc
+rspamd_as_milter
+# At shutdown rspamd would wait for twice its task_timeout, even when idle.
 mkdir /etc/systemd/system/rspamd.service.d
 printf '[Service]\nTimeoutStopSec=2\n' >/etc/systemd/system/rspamd.service.d/stop.conf
