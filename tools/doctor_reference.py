@@ -12,8 +12,11 @@ HEAD = """\
 `hamailctl doctor` checks the nodes, the configuration and DNS for problems that would show only during a failover. Each finding has a verdict,
 a reason and a fix. Run it after the installation, before planned work, and from a timer.
 
+doctor prints what is wrong and what it could not check, and only counts the checks that have passed. `--all` prints those too, and so does `--json`.
+
 ```
 hamailctl doctor                                  # the running cluster, seen from this node
+hamailctl doctor --all                            # also the checks that are ok
 hamailctl doctor --before-start                   # this machine and cluster.toml, without hamaild
 hamailctl doctor --only fence --only storage      # some areas
 hamailctl doctor --only dns --domain example.org --nameserver 192.0.2.53

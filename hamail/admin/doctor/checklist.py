@@ -30,7 +30,7 @@ def _define_check(name: str, judge: Callable[[Findings], CheckResults], looks_at
     return check(name, looks_at, impact)(judge)
 
 
-CHECKS: tuple[DoctorCheck, ...] = (
+_LISTED: tuple[DoctorCheck, ...] = (
     _define_check(
         "nodes-looked-at", node_setup_checks.check_facts_collected,
         "whether each mail server's executor has reported its facts, and which it could not collect",
@@ -313,7 +313,9 @@ CHECKS: tuple[DoctorCheck, ...] = (
     ),
 )  # fmt: skip
 
-assert tuple(dict.fromkeys(one.area for one in CHECKS)) == AREAS
+# A service may add a check to the area of another one, and each area is printed once.
+CHECKS = tuple(sorted(_LISTED, key=lambda one: AREAS.index(one.area)))
+assert {one.area for one in CHECKS} == set(AREAS)
 
 
 def run_checks(f: Findings, areas: Iterable[str] = AREAS) -> tuple[Line, ...]:

@@ -43,6 +43,7 @@ class DoctorDocument(Struct, frozen=True, kw_only=True):
 @click.command(
     epilog=format_examples(
         "hamailctl doctor",
+        "hamailctl doctor --all",
         "hamailctl doctor --only fence --only storage",
         "hamailctl doctor --before-start",
         "hamailctl doctor --only dns --nameserver 192.0.2.53 --domain example.org",
@@ -53,7 +54,8 @@ class DoctorDocument(Struct, frozen=True, kw_only=True):
 @click.option(
     "--before-start", is_flag=True, help="Check only this machine and the configuration file, without hamaild."
 )
-@click.option("--quiet", "-q", is_flag=True, help="Hide the checks that are ok.")
+@click.option("--all", "show_all", is_flag=True, help="Also show the checks that are ok.")
+@click.option("--quiet", "-q", is_flag=True, help="Leave the checks that are ok out of --json too.")
 @click.option(
     "--nameserver", metavar="ADDRESS", default="", help="Name server to ask, such as 192.0.2.53 or 192.0.2.53#5353."
 )
@@ -74,13 +76,15 @@ class DoctorDocument(Struct, frozen=True, kw_only=True):
 )
 @json_command
 def doctor(
-    app: App, areas: tuple[str, ...], before_start: bool, quiet: bool, nameserver: str, hostname: str,
+    app: App, areas: tuple[str, ...], before_start: bool, show_all: bool, quiet: bool, nameserver: str, hostname: str,
     domains: tuple[str, ...], selectors: tuple[str, ...], no_dns: bool, cluster_file: Path, node_file: Path,
 ) -> None:  # fmt: skip
     """Check nodes, fencing, storage, mail programs and DNS.
 
-    Each line has a verdict (ok, warn, fail, unknown), a reason, and what to do.
+    It prints what is wrong (warn, fail) and what could not be checked (unknown), with the reason and what to do.
     """
+    if show_all and quiet:
+        app.abort(ExitCode.USAGE, "--all and --quiet contradict each other; give only one")
     wanted = areas or AREAS
     findings = _collect_before_start(app, cluster_file) if before_start else _collect_from_cluster(app)
     known = _load_doctor_config(app, node_file)
@@ -94,7 +98,14 @@ def doctor(
         findings = _add_dns_findings(app, findings, given, serving=not before_start)
     lines = run_checks(findings, wanted)
     incomplete = uninspected_nodes(findings)
-    _print_results(app, lines, incomplete, quiet, before_start)
+    counts = {verdict.value: sum(line.verdict is verdict for line in lines) for verdict in Verdict}
+    not_ok = tuple(line for line in lines if line.verdict is not Verdict.OK)
+    in_json = not_ok if quiet else lines
+    app.print_json(DoctorDocument(before_start=before_start, counts=counts, lines=in_json, incomplete=incomplete))
+    _print_areas(app, lines if show_all else not_ok)
+    if counts["ok"] and not (show_all or quiet):
+        app.print("To see the checks that are ok, add --all.", "dim")
+    _print_conclusion(app, counts, incomplete)
     if incomplete or any(line.verdict == "fail" for line in lines):
         raise SystemExit(int(ExitCode.FAILED))
 
@@ -170,14 +181,12 @@ def _add_dns_findings(app: App, findings: Findings, given: DoctorConfig, *, serv
     return msgspec.structs.replace(findings, dns=facts, served=shown)
 
 
-def _print_results(
-    app: App, lines: tuple[Line, ...], incomplete: dict[str, str], quiet: bool, before_start: bool
-) -> None:
-    counts = {verdict: sum(line.verdict == verdict for line in lines) for verdict in ("ok", "warn", "fail", "unknown")}
-    kept = tuple(line for line in lines if not quiet or line.verdict != "ok")
-    app.print_json(DoctorDocument(before_start=before_start, counts=counts, lines=kept, incomplete=incomplete))
-    for area, of_area in groupby(kept, key=lambda line: line.area):
+def _print_areas(app: App, lines: tuple[Line, ...]) -> None:
+    for area, of_area in groupby(lines, key=lambda line: line.area):
         app.print_blocks(Text(AREA_TITLES[area], "bold"), _results_table(_merge_equal_messages(list(of_area))), Text())
+
+
+def _print_conclusion(app: App, counts: Mapping[str, int], incomplete: Mapping[str, str]) -> None:
     for node, why in incomplete.items():
         app.print_blocks(Text(f"{node} was not fully checked: {why}", "bold red"))
     app.print_blocks(_summary_line(counts, list(incomplete)))

@@ -1,6 +1,7 @@
 """hamailctl doctor against the real control server: what is asked, shown, and how it ends."""
 
 import json
+import re
 import tomllib
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from hamail.api.client import ControlClient, SurelyNotDone
 from hamail.api.server.query_handlers import REPORT_REQUESTS_MAX
 from hamail.cli.main import cli
 from hamail.core.model.machine_facts import MachineFacts
+from hamail.services.base.checks import AREA_TITLES
 from hamail.system.programs import TIMED_OUT
 from tests import ROOT
 from tests.screens import mentions
@@ -79,6 +81,24 @@ def test_a_failure_is_named_with_its_remedy_and_the_exit_code(run, backend: Back
     assert "FAIL" in result.output and "chattr +i /srv/mail" in " ".join(result.output.split())
     assert "Postfix\n" not in result.output
     screen(result.output)
+
+
+def test_only_the_checks_that_are_ok_wait_for_a_request(run, backend: Backend) -> None:
+    def verdicts(*words: str) -> list[str]:
+        return re.findall(r"^  (ok|warn|FAIL|unknown) ", run("--no-dns", *words).output, re.MULTILINE)
+
+    backend.found["n2"] = report("n2", machine("n2", **with_storage("n2", bare="open")))
+    everything = verdicts("--all")
+    assert {"ok", "FAIL", "unknown"} <= set(everything)
+    assert verdicts() == verdicts("--quiet") == [verdict for verdict in everything if verdict != "ok"]
+    body = json.loads(run("--no-dns", "--json").stdout)
+    assert len(body["lines"]) == sum(body["counts"].values())
+    assert run("--all", "--quiet").exit_code == 2
+
+
+def test_each_area_has_one_section(run) -> None:
+    titles = [line for line in run("--no-dns", "--all").output.splitlines() if line in AREA_TITLES.values()]
+    assert "Postfix" in titles and len(titles) == len(set(titles))
 
 
 def test_a_silent_node_makes_the_run_incomplete(run, backend: Backend, screen) -> None:
