@@ -95,6 +95,8 @@ def _format_value(key: str, value: Any) -> str:
         return "off"
     if value is None or value is msgspec.UNSET or value == "":
         return "not set"
+    if key == "rpo":
+        return f"{value} lost mails"
     if key.endswith("_ms"):
         return format_duration(value)
     if key.endswith("_s"):

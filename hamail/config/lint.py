@@ -5,7 +5,6 @@
 """
 
 import ipaddress
-import re
 import runpy
 import sys
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from hamail.config.rules import copies
 from hamail.config.rules.cluster import agent_values, formerly_accepted_secrets
 from hamail.config.rules.fencing import eligible_nodes
 from hamail.config.toml_reader import did_you_mean_hint, find_values_with_characters
+from hamail.config.value_forms import SINGLE, forms_of
 from hamail.core.model.cluster_spec import (
     ADD_CHANNEL_HINT,
     NO_CHANNEL_WARNING,
@@ -39,9 +39,10 @@ from hamail.core.model.fence_kinds import (
     is_unknown_agent,
     unresolved_state_when_off,
 )
-from hamail.core.model.group_parts import GroupParts, has_own_agent, is_drain, is_file_system, is_own_file_system
+from hamail.core.model.group_parts import GroupParts, has_own_agent, is_drain, is_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
-from hamail.ocf.parameters import PREFIX, BadParameter, Parameter, parse
+from hamail.ocf.agent import Agent
+from hamail.ocf.parameters import PREFIX, BadParameter, Value, parse
 
 KIND_EXAMPLE = 'kind = "{}", "{}" or "{}"'.format(*KINDS)
 _SUSPICIOUS_CHARACTERS = "[\u2010-\u2015\u2212\u2018-\u201b«»]|^ | $"
@@ -131,6 +132,7 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
     found += (f"{what}; {remedy}" for what, remedy in sites.layout_problems(spec))
     found += fencing_warnings(spec)
     found += _secret_warnings(spec)
+    found += _objective_warnings(spec)
     found += _channel_warnings(spec)
     for node in sorted(spec.nodes):
         devices = spec.fence_devices_for(node)
@@ -226,6 +228,15 @@ def _secret_warnings(spec: ClusterSpec) -> list[str]:
     ]
 
 
+def _objective_warnings(spec: ClusterSpec) -> Iterator[str]:
+    """A number in `rpo` looks like seconds. It is not refused, because released versions read it as mails."""
+    if mails := spec.objectives.rpo:
+        yield (
+            f'objectives.rpo: "{mails}" has no unit, so it is not a time: a drill passes even if it loses that many '
+            'mails. To limit how far behind a far copy may be, write a duration such as "5m"'
+        )
+
+
 def _channel_warnings(spec: ClusterSpec) -> list[str]:
     if not spec.notify or not spec.notify.channels:
         return [f"{NO_CHANNEL_WARNING}; {ADD_CHANNEL_HINT}"]
@@ -254,9 +265,6 @@ AGENT_FOLDERS = (
     Path("/usr/lib/ocf/resource.d/hamail"),
 )
 _AGENTS = tuple(sorted(registry.BY_NAME))
-_BY_UUID = "/dev/disk/by-uuid/"
-# The UUID of an ext4 or XFS file system, as udev spells it.
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem, ...]:
@@ -268,7 +276,7 @@ def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem,
     if folder is None:
         return ()
     problems = ProblemCollector(place, KeyLineIndex(text))
-    declared: dict[str, tuple[Parameter, ...]] = {}
+    declared: dict[str, Agent] = {}
     for group in spec.groups.values():
         for resource in group.resources:
             path = ("groups", group.name, "resources", resource.name)
@@ -277,7 +285,7 @@ def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem,
                 continue
             if kind in _AGENTS and (folder / kind).is_file():
                 if kind not in declared:
-                    declared[kind] = runpy.run_path(str(folder / kind))["AGENT"].parameters
+                    declared[kind] = runpy.run_path(str(folder / kind))["AGENT"]
                 for key, why in _parameter_problems(resource, declared[kind]):
                     problems.add((*path, "parameters", key), why)
             elif not any((other / kind).is_file() for other in AGENT_FOLDERS):
@@ -285,22 +293,20 @@ def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem,
     return problems.in_line_order()
 
 
-def _parameter_problems(resource: ResourceSpec, declared: tuple[Parameter, ...]) -> Iterator[tuple[str, str]]:
+def _parameter_problems(resource: ResourceSpec, agent: Agent) -> Iterator[tuple[str, str]]:
     given = resource.parameters
-    names = tuple(parameter.name for parameter in declared)
+    names = tuple(parameter.name for parameter in agent.parameters)
     for key in given:
         if key not in names:
             yield key, f"is not a parameter of {resource.agent}{did_you_mean_hint(key, names)}"
-    for parameter in declared:
+    environment = {PREFIX + key: value for key, value in given.items()}
+    values: dict[str, Value] = {}
+    for parameter in agent.parameters:
         try:
-            parse((parameter,), {PREFIX + key: value for key, value in given.items()})
+            values |= parse((parameter,), environment)
         except BadParameter as error:
-            yield parameter.name, error.problem
-    if not is_own_file_system(resource):
-        return
-    device = given.get("device", "")
-    options = given.get("options", "")
-    if device.startswith(_BY_UUID) and not _UUID.fullmatch(uuid := device.removeprefix(_BY_UUID)):
-        yield "device", f"{uuid!r} is not a UUID (8-4-4-4-12 characters of 0-9 and a-f); copy it from lsblk -f"
-    if " " in re.sub(r'"[^"]*"', "", options):
-        yield "options", f"mount does not accept spaces; write {re.sub('[ ,]+', ',', options).strip(',')!r}"
+            unit = forms_of(resource.agent).get(parameter.name, SINGLE).unit
+            hint = f'; write whole {unit}, or a duration such as "30s"' if unit else ""
+            yield parameter.name, error.problem + hint
+    if agent.review and len(values) == len(names):
+        yield from agent.review(values)

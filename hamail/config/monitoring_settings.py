@@ -192,17 +192,14 @@ def read_objectives(root: TomlSection) -> Objectives:
 
 
 def _read_rpo(section: TomlSection) -> tuple[int, int | None]:
-    """Return the recovery point objective (`rpo`): the number of mails that may be lost, or the lag of a far copy.
+    """Return the recovery point objective (`rpo`) as (mails that a drill may lose, lag of a far copy).
 
-    The file gives this number as a string, because the other objectives are strings too.
+    The key is a duration. A plain number keeps its released meaning as a count of mails, and `lint` warns of it.
     """
-    text = section.text("rpo", "0")
-    if text.isascii() and text.isdigit() and len(text) <= 6:
+    text = section.peek("rpo")
+    if isinstance(text, str) and text.isascii() and text.isdigit() and len(text) <= 6:
         return int(text), None
-    if re.match(r"\s*[\d.]+\s*(?!mail|mess)[A-Za-z]", text):
-        return 0, section.optional_duration_ms("rpo", "30s", "30d")
-    section.add_problem("rpo", f'is {text!r}; write how many mails may be lost, as in "0", or a time, as in "5m"')
-    return 0, None
+    return 0, section.optional_duration_ms("rpo", "30s", "30d")
 
 
 def _read_availability(section: TomlSection) -> str:

@@ -79,7 +79,7 @@ AGENT_FORMS: dict[str, dict[str, Form]] = {
     "hamail:filesystem": {"options": COMMAS, "probe_timeout": SECONDS, "stall_timeout": SECONDS},
     "hamail:job": {"every": DURATION, "timeout": DURATION},
     "hamail:postfix": {"banner_timeout": SECONDS},
-    "hamail:systemd": {"folders": PATHS, "settings": PATHS},
+    "hamail:systemd": {"folders": PATHS},
     "hamail:vip": {
         "address": WORDS,
         "servers": WORDS_OR_COMMAS,

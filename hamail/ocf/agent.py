@@ -6,7 +6,7 @@ It dispatches the action, sets the exit code, and prints meta-data that fits bot
 import json
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hamail.ocf.codes import LONG_ACTIONS, OWN_ACTION, SHORTAGE, Code, Failure
@@ -227,6 +227,9 @@ class Agent:
     # is called with OCF_CHECK_LEVEL set.
     deep_monitor: Action | None = None
     more: Mapping[str, Action] = field(default_factory=dict)
+    # `hamailctl config check` calls this without a cluster, on any machine, if each parameter is valid on its own. It
+    # yields a parameter's name and its problem. Unlike a parameter's `check`, it can never make an action fail.
+    review: Callable[[Mapping[str, Value]], Iterable[tuple[str, str]]] | None = None
 
     def actions(self) -> dict[str, Action]:
         return {

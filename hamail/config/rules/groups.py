@@ -136,9 +136,11 @@ def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:
                 problems.add((*path[:-1], other.name, "after"), f"{job.name} is a job, and nothing can wait for a job")
             if is_far_copy(job) and sum(map(is_far_copy, group.resources)) > 1:
                 problems.add(path, "a group can have only one far copy")
+            if job.parameters.get("at") and job.parameters.get("every"):
+                problems.add((*path, "parameters"), "has both `at` and `every`; remove one of them")
             if not is_job(job):
                 continue
-            if bool(job.parameters.get("at")) == bool(job.parameters.get("every")):
+            if not job.parameters.get("at") and not job.parameters.get("every"):
                 problems.add((*path, "parameters"), 'needs either `at`, such as "03:30", or `every`, such as "1h"')
             if (unit := job.parameters.get("unit", "").removesuffix(".service")) and units.count(unit) > 1:
                 problems.add((*path, "parameters", "unit"), f"another resource uses {unit} too")

@@ -26,7 +26,7 @@ def _parameter_problems(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
         yield "name_servers", f"{word!r} is not an IP address"
     for key in (key for key in ("ttl_s", "wait_s", "check_interval_s") if key in given):
         if not (given[key].isascii() and given[key].isdigit() and 0 < int(given[key][:9]) <= SECONDS_MAX):
-            yield key, f"is {given[key]!r}; expected a number of seconds from 1 to {SECONDS_MAX}"
+            yield key, f'is {given[key]!r}; expected whole seconds from 1 to {SECONDS_MAX}, as in 60 or "1m"'
     if provider and provider != COMMAND:
         yield "provider", f'is {provider!r}; write "{COMMAND}" for hosted DNS, or leave it out for dynamic updates'
     elif provider and not COMMAND_PATTERN.fullmatch(given.get("command", "")):

@@ -72,7 +72,7 @@ KINDS_OF_EDITION_3: tuple[type[c.Command], ...] = (
 # The agents' parameters that were added with edition 3. hamail 0.3.0 would not start a resource that has one.
 PARAMETERS_OF_EDITION_3 = {
     "hamail:backup": ("at", "weekly"),
-    "hamail:systemd": ("folders", "settings"),
+    "hamail:systemd": ("folders",),
 }
 
 Payload = TypeVar("Payload", bound=Struct)

@@ -21,12 +21,13 @@ from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.monitoring.alerts.jobs import age_limits
 from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.text.durations import BadDuration, parse_duration
+from hamail.system.text.durations import parse_duration
 
 CONFIRM_MS = 60_000  # An unchanged report gets a new time at this interval.
 CURRENT_MS = 180_000  # A report counts as outdated this long after it was confirmed.
 UNREPORTED_MS = 600_000
 DEFAULT_INTERVAL_MS = 3_600_000
+CALENDAR_INTERVAL_MS = 86_400_000  # This is assumed for a backup with `at`, until its agent reports the real gap.
 
 JobKey = tuple[str, str]  # The names of the group and of the resource.
 
@@ -56,9 +57,11 @@ def _configured(state: ClusterState) -> dict[JobKey, ConfiguredJob]:
 
 
 def _interval_ms(backup: ResourceSpec) -> int:
+    if backup.parameters.get("at"):
+        return CALENDAR_INTERVAL_MS
     try:
         return parse_duration(backup.parameters.get("every", ""))
-    except BadDuration:
+    except ValueError:
         return DEFAULT_INTERVAL_MS
 
 

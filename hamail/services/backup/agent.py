@@ -1,16 +1,20 @@
 """The resource agent hamail:backup, which is a job that runs `hamailctl backup run`."""
 
 import sys
+import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamail.ocf import saved_state
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
+from hamail.ocf.parameters import Value
 from hamail.services.backup import settings
 from hamail.services.backup.readings import describe_lacking, one_line, report_backup, report_job
-from hamail.services.job import scheduler
+from hamail.services.job import schedule, scheduler
 from hamail.services.mail import drops
 
 RETRY_S = 300
@@ -33,6 +37,17 @@ def _read(mount: Path, resource: str) -> Stored:
     return Stored(record, drop.describe() if drop else "")
 
 
+def _longest_gap_s(job: schedule.Job, at: str) -> float:
+    """The result is kept in a note, so that an idle monitor starts no program. Raises Failure."""
+    note = scheduler.note(job, "gap")
+    known_s, _, known_at = saved_state.read_note(note).partition(" ")
+    if known_at == at:
+        return float(known_s)
+    gap_s = schedule.longest_gap_s(at, time.time())
+    saved_state.write_note(note, f"{gap_s} {at}")
+    return gap_s
+
+
 def monitor(call: Call) -> Code | None:
     if call.probe:
         return scheduler.probe(call)
@@ -40,19 +55,32 @@ def monitor(call: Call) -> Code | None:
     policy = settings.read_policy({name: str(value) for name, value in call.values.items()})
     try:
         stored = scheduler.read_from_storage(job, lambda: _read(Path(job.mounts[0]), job.name), Stored)
-    except Failure as failure:
-        report_job(call, failure.reason, scheduler.up_since(job))
+        if policy.at:
+            policy = replace(policy, every_s=_longest_gap_s(job, policy.at))
+    except (Failure, OSError) as error:
+        report_job(call, str(error), scheduler.up_since(job))
         return None
     backups = stored.record
     hamailctl = str(Path(sys.executable).with_name("hamailctl"))
     command = [hamailctl, "backup", "run", "--scheduled", f"--group={job.group}", f"--repository={job.name}"]
-    job = replace(job, command=command, every_s=policy.every_s, retry_s=RETRY_S)
+    job = replace(job, command=command, at=policy.at, every_s=policy.every_s, retry_s=RETRY_S)
     record = scheduler.advance(call, job, backups.good_at)
     # A run also ends with 1 if it has done all its work and only mail is lacking, which has an alert of its own.
     only_lacks_mail = backups.lacking and backups.good_at >= record.began_at and not backups.blocked_since
     report_job(call, "" if only_lacks_mail else record.error, record.failing_since)
     report_backup(call, policy, backups, record.added_at, stored.drop)
     return None
+
+
+def validate(call: Call) -> None:
+    """A missing secret or restic must not keep a new server from joining. doctor reports both."""
+    if call.text("at") and not call.preparing:
+        schedule.longest_gap_s(call.text("at"), time.time())
+
+
+def review(values: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+    if values["at"] and (problem := schedule.calendar_problem(str(values["at"]), must_repeat=True)):
+        yield "at", problem
 
 
 AGENT = Agent(
@@ -62,9 +90,9 @@ AGENT = Agent(
     long="Makes, tests and expires backups on the active node. hamailctl backup setup adds this resource. "
     "A failed backup raises an alert, and never moves the group. Works only under hamail.",
     parameters=settings.PARAMETERS,
+    review=review,
     start=Action(run=scheduler.start, timeout_s=5),
     stop=Action(run=scheduler.stop, timeout_s=5),
     monitor=Action(run=monitor, timeout_s=20, interval_s=10, depth=0),
-    # A missing secret or restic must not keep a new server from joining. doctor reports both.
-    validate=Action(run=lambda _: None, timeout_s=10),
+    validate=Action(run=validate, timeout_s=10),
 )

@@ -1,6 +1,7 @@
 """The parameters of hamail:backup, the name of its secret, and the record that its runs keep on the mail disk."""
 
 import os
+import re
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -13,20 +14,23 @@ from hamail.ocf.parameters import PREFIX, Kind, Parameter, absolute_path, parse
 from hamail.system import locks
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
-from hamail.system.text.durations import BadDuration, parse_duration
+from hamail.system.text.durations import parse_interval
 
 AGENT_NAME = "hamail:backup"
 FIRST = "backup"  # The name of the resource for the first repository.
 SECRETS = Path("/etc/hamail/secrets")
 RECORDS = ".hamail-jobs"  # The folder on the mail disk in which jobs and backups record their runs.
 RECORD_LOCK_WAIT_S = 30.0
-TIERS = {"hourly": 48, "daily": 30, "monthly": 12, "yearly": 0}
+TIERS = {"hourly": 48, "daily": 30, "weekly": 0, "monthly": 12, "yearly": 0}
+AT_EXAMPLES = 'A time such as "03:30" or "Sun 03:30 Europe/Berlin", or another calendar expression of systemd.time(7).'
 
 
 def interval_problem(text: str) -> str:
+    if re.search("month|year", text, re.IGNORECASE):
+        return 'must have a fixed length, such as "30d"; for a schedule by the calendar, write at = "monthly"'
     try:
-        interval_ms = parse_duration(text)
-    except BadDuration as error:
+        interval_ms = parse_interval(text)
+    except ValueError as error:
         return f"must be a duration ({error})"
     return "must be at least 1s" if interval_ms < 1000 else ""
 
@@ -44,6 +48,11 @@ def _paths_problem(text: str) -> str:
 
 PARAMETERS = (
     Parameter(name="every", short="Time between backups", default="1h", check=interval_problem),
+    Parameter(
+        name="at",
+        short="When to make backups, instead of `every`",
+        long=f"{AT_EXAMPLES} The alert for overdue backups goes by the longest gap between two of these times.",
+    ),
     *(
         Parameter(name=tier, short=f"Number of {tier} backups to keep", kind=Kind.INTEGER, default=str(kept), minimum=0)
         for tier, kept in TIERS.items()
@@ -58,14 +67,15 @@ PARAMETERS = (
     Parameter(
         name="also",
         short="More paths to back up",
-        long="Absolute paths, separated by spaces. Put a path that contains a space in quotation marks.",
+        long="They must be absolute.",
         check=_paths_problem,
     ),
 )
 
 
 class Policy(Struct, frozen=True, kw_only=True):
-    every_s: float
+    at: str
+    every_s: float  # With `at`, this is taken to be a day. Only the agent works out the real gaps.
     tiers: dict[str, int]
     expire: bool
     also: list[str]
@@ -75,7 +85,8 @@ def read_policy(parameters: Mapping[str, str]) -> Policy:
     """Raises BadParameter."""
     values = parse(PARAMETERS, {PREFIX + name: value for name, value in parameters.items()})
     return Policy(
-        every_s=parse_duration(str(values["every"])) / 1000,
+        at=str(values["at"]),
+        every_s=parse_interval("1d" if values["at"] else str(values["every"])) / 1000,
         tiers={tier: int(values[tier]) for tier in TIERS},
         expire=bool(values["expire"]),
         also=shlex.split(str(values["also"])),

@@ -59,7 +59,7 @@ AGENT = Agent(
     long="Sets the A and AAAA records of names to the active node's public_address, and checks every authoritative "
     "server. A problem raises an alert, and never stops or moves the group. Works only under hamail.",
     parameters=(
-        Parameter(name="name", short="the names, separated by spaces", required=True, unique=True),
+        Parameter(name="name", short="the names that follow the group", required=True, unique=True),
         _seconds("ttl_s", "how long clients may keep an address", TTL_S),
         Parameter(name="credentials_file", short="file with the primary, the zone and the key, or the program's input"),
         Parameter(name="provider", short=f'"{COMMAND}" for hosted DNS; the default is dynamic updates'),

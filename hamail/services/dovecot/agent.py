@@ -8,6 +8,7 @@ import json
 import re
 import signal
 import time
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -25,7 +26,7 @@ from hamail.ocf import (
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import PREPARE_STORAGE, Code, Failure
 from hamail.ocf.commands import require_program, run
-from hamail.ocf.parameters import Kind, Parameter, absolute_path
+from hamail.ocf.parameters import Kind, Parameter, Value, absolute_path
 from hamail.ocf.saved_state import read_note, write_note
 from hamail.services.base import mail_agent_helpers
 from hamail.services.base.mail_agent_helpers import CONNECTION_FAILURES, KILL_WAIT_S
@@ -385,6 +386,11 @@ def validate(call: Call) -> None:
         search_stray_mail(call)
 
 
+def review(values: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+    if values["probe_address"] and not values["probe_user"]:
+        yield "probe_address", "needs `probe_user`, who reads the test mail"
+
+
 AGENT = Agent(
     name="dovecot",
     version="1.0",
@@ -394,6 +400,7 @@ AGENT = Agent(
     "read-only. It also logs in as the probe user, if there is one. A stop closes the sessions and "
     "succeeds only when no process is left.",
     parameters=PARAMETERS,
+    review=review,
     start=Action(run=start, timeout_s=30),
     stop=Action(run=stop, timeout_s=30),
     monitor=Action(run=monitor, timeout_s=30, interval_s=10, depth=0),

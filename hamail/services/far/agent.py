@@ -51,9 +51,7 @@ def addresses_problem(text: str) -> str:
 
 PARAMETERS = (
     Parameter(name="server", short="Far server, as SSH reaches it", required=True, unique=True, check=server_problem),
-    Parameter(
-        name="public_address", short="Its addresses for hamail:dns, separated by spaces", check=addresses_problem
-    ),
+    Parameter(name="public_address", short="Its addresses for hamail:dns", check=addresses_problem),
     Parameter(name="parallel", short="Users copied at once", kind=Kind.INTEGER, default=str(PARALLEL), minimum=1),
 )
 

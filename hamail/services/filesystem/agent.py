@@ -13,14 +13,14 @@ import os
 import re
 import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from hamail.ocf import commands, measurements
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
-from hamail.ocf.parameters import Kind, Parameter, absolute_path
+from hamail.ocf.parameters import Kind, Parameter, Value, absolute_path
 from hamail.ocf.trouble import Trouble
 from hamail.services.filesystem import (
     claim_file,
@@ -55,6 +55,9 @@ FORBIDDEN_OPTION = re.compile(
     r"(x-|helper|uhelper|users?(=|$)|owner|group|loop|offset|sizelimit|bind|rbind|move|remount|make-|suid|dev$)",
     re.IGNORECASE,
 )
+_BY_UUID = "/dev/disk/by-uuid/"
+# The UUID of an ext4 or XFS file system, as udev spells it.
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 DEVICE_WAIT_S = 3.0
 INSPECT_TIMEOUT_S = 15.0
 CLAIM_TIMEOUT_S = 2.0
@@ -505,6 +508,17 @@ def validate(call: Call) -> None:
             raise Failure(Code.ARGUMENTS, f"{directory} is used by {other.source}")
 
 
+def review(values: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+    device = str(values["device"])
+    options = str(values["options"])
+    if device.startswith(_BY_UUID) and not _UUID.fullmatch(uuid := device.removeprefix(_BY_UUID)):
+        yield "device", f"{uuid!r} is not a UUID (8-4-4-4-12 characters of 0-9 and a-f); copy it from lsblk -f"
+    if values["device_check"] and UNSTABLE_DEVICE_NAME.fullmatch(device):
+        yield "device", f"{device} may be another disk after the next boot; use its name below /dev/disk/by-id"
+    if " " in re.sub(r'"[^"]*"', "", options):
+        yield "options", f"mount does not accept spaces; write {re.sub('[ ,]+', ',', options).strip(',')!r}"
+
+
 AGENT = Agent(
     name="filesystem",
     version="1.0",
@@ -514,6 +528,7 @@ AGENT = Agent(
     "the device. With ext4 multiple mount protection, a start after a crash may take most of its timeout, "
     "unless the previous node was fenced. A check of a damaged ext4 may take as long as it needs.",
     parameters=PARAMETERS,
+    review=review,
     start=Action(run=start, timeout_s=120),
     stop=Action(run=stop, timeout_s=60),
     monitor=Action(run=monitor, timeout_s=20, interval_s=10, depth=0),

@@ -2,17 +2,18 @@
 
 import re
 import time
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from hamail.ocf import systemd_units
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
-from hamail.ocf.parameters import Parameter
+from hamail.ocf.parameters import Parameter, Value
 from hamail.services.backup.readings import report_job
-from hamail.services.backup.settings import interval_problem
+from hamail.services.backup.settings import AT_EXAMPLES, interval_problem
 from hamail.services.job import schedule, scheduler
-from hamail.system.text.durations import parse_duration
+from hamail.system.text.durations import parse_interval
 
 
 def _service_problem(text: str) -> str:
@@ -35,11 +36,7 @@ PARAMETERS = (
         unique=True,
         check=_service_problem,
     ),
-    Parameter(
-        name="at",
-        short="When to run",
-        long='A time such as "03:30" or "Sun 03:30 Europe/Berlin", or another calendar expression of systemd.time(7).',
-    ),
+    Parameter(name="at", short="When to run", long=AT_EXAMPLES),
     Parameter(name="every", short="Time between runs, instead of `at`", check=interval_problem),
     Parameter(
         name="timeout", short="Time after which a run is killed and fails", default="12h", check=interval_problem
@@ -52,8 +49,8 @@ def _job(call: Call) -> schedule.Job:
         call,
         unit=service_name(call.text("unit")),
         at=call.text("at"),
-        every_s=parse_duration(call.text("every") or "1d") / 1000,
-        limit_s=parse_duration(call.text("timeout")) / 1000,
+        every_s=parse_interval(call.text("every") or "1d") / 1000,
+        limit_s=parse_interval(call.text("timeout")) / 1000,
     )
 
 
@@ -92,6 +89,11 @@ def validate(call: Call) -> None:
         schedule.next_clock(call.text("at"), time.time())
 
 
+def review(values: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+    if values["at"] and (problem := schedule.calendar_problem(str(values["at"]))):
+        yield "at", problem
+
+
 AGENT = Agent(
     name="job",
     version="1.0",
@@ -99,6 +101,7 @@ AGENT = Agent(
     long="Runs a service on the active node, once per cluster. A missed or interrupted run is made up. "
     "A failed run raises an alert, and never moves the group. Works only under hamail.",
     parameters=PARAMETERS,
+    review=review,
     start=Action(run=scheduler.start, timeout_s=5),
     stop=Action(run=stop, timeout_s=5),
     monitor=Action(run=monitor, timeout_s=20, interval_s=10, depth=0),

@@ -5,6 +5,7 @@ import re
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,13 @@ from hamail.system.text.times import utc_offset_s
 
 DAY_S = 86_400
 NEVER = 1e12  # A wall-clock time that is thousands of years ahead.
+RUNS_COMPARED = 2100  # These cover a week, even with a run every five minutes.
+_ADVICE = 'write it as "03:30" or "Sun 03:30"'
+# Newer versions of systemd print "Iteration #2", and older ones "Iter. #2".
+_ELAPSE = re.compile(r"(?:Next elapse|#\d+): \w+ (\S+ \S+) UTC")
+_CRON = re.compile(r"[\d*]\S*( +\S+){4}|@[a-z]+")
+# This matches "3", "3.30", "3:30pm", "25:00" and "03:60".
+_NO_TIME_OF_DAY = re.compile(r"\d+([.h]\d*)?|[\d:.]*[ap]m|(2[4-9]|[3-9]\d):.*|\d+:[6-9]\d", re.IGNORECASE)
 _WITH_ZONE = re.compile(r"(.*?)(?: +(UTC|[A-Z][A-Za-z_]+/[A-Za-z][\w/+-]*))?")
 
 
@@ -94,15 +102,52 @@ def next_clock(at: str, now: float, *, may_end: bool = False) -> float:
 
     With `may_end`, a schedule whose last time has passed is no error, and the result is NEVER.
     """
-    base = f"--base-time=@{wall_clock(at, now):.0f}"
+    clocks = _coming_clocks(at, now, 1)
+    if not clocks and not may_end:
+        raise Failure(Code.CONFIGURED, f'at = "{at}" names no time in the future; {_ADVICE}')
+    return clocks[0] if clocks else NEVER
+
+
+def longest_gap_s(at: str, now: float) -> float:
+    """Return the longest time between two of the coming runs. Raises Failure."""
+    clocks = _coming_clocks(at, now, RUNS_COMPARED)
+    if len(clocks) < 2:
+        raise Failure(Code.CONFIGURED, f'at = "{at}" names no time that repeats; {_ADVICE}')
+    return max(later - earlier for earlier, later in pairwise(clocks))
+
+
+def calendar_problem(at: str, *, must_repeat: bool = False) -> str:
+    """Return why `at` is no schedule, or "". Without an answer from systemd, only the usual mistakes are found."""
+    try:
+        if must_repeat:
+            longest_gap_s(at, time.time())
+        else:
+            next_clock(at, time.time())
+    except Failure as failure:
+        return failure.reason if failure.code is Code.CONFIGURED else _usual_mistake(at)
+    except OSError:
+        return _usual_mistake(at)
+    return ""
+
+
+def _coming_clocks(at: str, now: float, count: int) -> list[float]:
+    """Return up to `count` wall-clock times after `now` that match the calendar expression. Raises Failure."""
+    options = [f"--base-time=@{wall_clock(at, now):.0f}", f"--iterations={count}"]
     expression = f"{_parse_calendar(at).expression} UTC"
-    done = commands.run(["env", "TZ=UTC", "systemd-analyze", "calendar", base, "--", expression], 5)
-    if may_end and "Next elapse: never" in done.stdout:
-        return NEVER
-    found = re.search(r"Next elapse: \w+ (\S+ \S+) UTC", done.stdout)
-    if not found:
-        raise Failure(Code.CONFIGURED, f'at = "{at}" names no time in the future; write it as "03:30" or "Sun 03:30"')
-    return datetime.fromisoformat(found[1]).replace(tzinfo=UTC).timestamp()
+    commands.require_program("systemd-analyze")
+    done = commands.run(["env", "TZ=UTC", "systemd-analyze", "calendar", *options, "--", expression], 5)
+    times = _ELAPSE.findall(done.stdout)
+    if not times and "Next elapse: never" not in done.stdout:
+        raise Failure(Code.CONFIGURED, _usual_mistake(at) or f'at = "{at}" is not a calendar expression; {_ADVICE}')
+    return [datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp() for text in times]
+
+
+def _usual_mistake(at: str) -> str:
+    if _CRON.fullmatch(at.strip()):
+        return f'at = "{at}" has the form of cron, which hamail does not read; {_ADVICE}'
+    if any(_NO_TIME_OF_DAY.fullmatch(word) for word in at.split()):
+        return f'at = "{at}" has no time of day from 00:00 to 23:59; {_ADVICE}'
+    return ""
 
 
 def needs_plan(job: Job, record: Record, now: float) -> bool:

@@ -14,7 +14,7 @@ With `provider`, a hosting provider is also asked to send the address here: see 
 
 import itertools
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -22,7 +22,7 @@ from hamail.core.model.resource_kinds import interface_for
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
-from hamail.ocf.parameters import Kind, Parameter
+from hamail.ocf.parameters import Kind, Parameter, Value
 from hamail.ocf.saved_state import (
     delete_note,
     kill_background,
@@ -531,6 +531,12 @@ def validate(call: Call) -> None:
         routing.validate(call, note_prefix(call))
 
 
+def review(values: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+    interface = str(values["interface"])
+    if " " in interface or "/" in interface:
+        yield "interface", f"{interface!r} is not the name of one network interface, such as eth0"
+
+
 AGENT = Agent(
     name="vip",
     version="1.0",
@@ -539,6 +545,7 @@ AGENT = Agent(
     "(gratuitous ARP request and reply, unsolicited neighbour advertisement with Override) at once, and repeats that. "
     "A stop removes only these addresses. With `provider`, it also asks a hosting provider to move the address.",
     parameters=PARAMETERS,
+    review=review,
     start=Action(run=start, timeout_s=20),
     stop=Action(run=stop, timeout_s=20),
     monitor=Action(run=monitor, timeout_s=20, interval_s=10, depth=0),

@@ -64,7 +64,7 @@ def test_a_new_public_address_reaches_the_agent_without_a_restart():
         ('agent = "hamail:dns"', 'agent = "hamail:dns"\ncritical = true', "critical"),
         ("credentials_file", "# credentials_file", "credentials_file"),
         ("credentials_file", 'addresses = "n1=192.0.2.9"\ncredentials_file', "addresses"),
-        ("credentials_file", 'ttl_s = "1m"\ncredentials_file', "ttl_s"),
+        ("credentials_file", 'ttl_s = "1500ms"\ncredentials_file', "ttl_s"),
         ("credentials_file", 'name_servers = "ns1.example.org"\ncredentials_file', "name_servers"),
         ("credentials_file", 'provider = "cloudflare"\ncredentials_file', "provider"),
         ("credentials_file", 'provider = "command"\ncommand = "/bin/true"\ncredentials_file', "/etc/hamail/providers"),

@@ -7,7 +7,7 @@ from hamail.admin.backup.repositories.catalogue import Backup
 
 KEEP_ALL_MS = 86_400_000  # Otherwise a backup made just after a deletion would replace the one from before it.
 KEEP_INCOMPLETE_MS = 7 * 86_400_000
-PERIODS = {"hourly": "%Y-%m-%d %H", "daily": "%Y-%m-%d", "monthly": "%Y-%m", "yearly": "%Y"}
+PERIODS = {"hourly": "%Y-%m-%d %H", "daily": "%Y-%m-%d", "weekly": "%G-%V", "monthly": "%Y-%m", "yearly": "%Y"}
 
 
 def expired(backups: Sequence[Backup], tiers: Mapping[str, int]) -> list[Backup]:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import time
+from datetime import datetime
 
 import pytest
 from msgspec.structs import replace
@@ -292,3 +293,12 @@ def test_a_test_that_has_failed_while_a_run_waited_for_the_lock_stops_the_expiry
     monkeypatch.setattr(turns.Turn, "taken", taken)
     scheduled(pair)
     assert pair.record.test_error and not upkeep(pair)
+
+
+def test_one_backup_of_each_week_is_kept_even_across_new_year(pair):
+    pair.with_backups("hourly = 0, daily = 0, weekly = 3, monthly = 0")
+    planted = {}
+    for day in ("2024-12-20", "2024-12-29", "2024-12-30", "2025-01-02"):  # The last two are in the same week.
+        planted[day] = pair.vault.plant((time.time() - datetime.fromisoformat(f"{day} 12:00").timestamp()) / 3600)
+    scheduled(pair, expired_at=2 * DAY_S)
+    assert [day for day, backup in planted.items() if backup in pair.vault.ids] == ["2024-12-29", "2025-01-02"]

@@ -1,12 +1,14 @@
 """One run of a job, its record, and what a stop or a time limit does to it. systemd is a fake."""
 
 import os
+import shutil
 import signal
 import subprocess
 import time
 from contextlib import nullcontext
+from datetime import datetime
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -177,6 +179,27 @@ def test_the_backup_agent_runs_a_scheduled_backup_of_its_own_repository(job, mon
     monkeypatch.setattr(scheduler, "mounted_at", lambda _: None)
     monkeypatch.setattr(scheduler, "run_with_deadline", Mock(side_effect=scheduler.ProbeFailed("not mounted")))
     assert backup_agent.monitor(call) is None and reported.call_args.args[1]
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+def test_a_backup_with_a_time_waits_for_it_and_reports_its_longest_gap(job, monkeypatch):
+    reported = Mock()
+    monkeypatch.setattr(backup_agent, "report_job", Mock())
+    monkeypatch.setattr(backup_agent, "report_backup", reported)
+
+    def monitor(at, moment):
+        """Return the number of runs that have begun, and the gap in hours."""
+        monkeypatch.setattr(time, "time", datetime.fromisoformat(f"{moment}Z").timestamp)
+        backup_agent.monitor(call_for(job, {"at": at, "every": "1h"}))
+        return schedule.load(scheduler.note_file(job, "record")).attempts, reported.call_args.args[1].every_s / 3600
+
+    assert monitor("Mon..Fri 03:30 UTC", "2030-01-01 00:00") == (0, 72)
+    assert monitor("03,12:30 UTC", "2030-01-01 01:00") == (0, 15)
+    with patch.object(schedule.commands, "run", side_effect=AssertionError("an idle monitor starts a program")):
+        assert monitor("03,12:30 UTC", "2030-01-01 03:29") == (0, 15)
+    assert monitor("03,12:30 UTC", "2030-01-01 03:30") == (1, 15)
+    with pytest.raises(Failure):
+        backup_agent.validate(call_for(job, {"at": "25:00"}))
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])
