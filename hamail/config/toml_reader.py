@@ -160,6 +160,7 @@ class TomlSection:
 
         A repeated string is reported as a problem.
         """
+        value: list[Any] | None
         if isinstance(self.peek(key), str):
             text = self.text(key)
             value = split_words(text)
