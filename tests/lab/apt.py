@@ -1,6 +1,8 @@
 """Debian packages for the nodes' release, fetched through the host's own mirrors."""
 
+import hashlib
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -25,6 +27,22 @@ def download(lists: Path, root: Path, names: Sequence[str], target: Path) -> Non
     """Put these packages into `target`, with the dependencies that the system in `root` lacks."""
     words = ["install", "--yes", "--download-only", "--reinstall", "--no-install-recommends", *names]
     apt_get(lists, root / "var/lib/dpkg/status", target, words)
+
+
+def installed(root: Path) -> set[str]:
+    status = (root / "var/lib/dpkg/status").read_text()
+    return set(re.findall(r"(?m)^Package: (.*)\n(?:.+\n)*?Status: install ok installed", status))
+
+
+def write_index(folder: Path) -> None:
+    """Make a folder of packages a source for apt."""
+    entries = []
+    for download in sorted(folder.glob("*.deb")):
+        archive = download.rename(folder / download.name.replace("%", "_"))
+        fields = subprocess.check_output(["dpkg-deb", "--field", archive], text=True)
+        digest = hashlib.sha256(archive.read_bytes()).hexdigest()
+        entries.append(f"{fields}Filename: ./{archive.name}\nSize: {archive.stat().st_size}\nSHA256: {digest}\n")
+    (folder / "Packages").write_text("\n".join(entries))
 
 
 def apt_get(lists: Path, status: Path, target: Path, words: Sequence[str]) -> None:

@@ -48,7 +48,7 @@ MAIL_PACKAGES = ("postfix", "dovecot-core", "dovecot-imapd", "dovecot-lmtpd")
 ARCHIVES = "/var/cache/mail-packages"  # on the nodes of a profile: the packages of Postfix and Dovecot
 # How many layers of each kind stay for each release. A whole run of the tests must not drop one that it needs again.
 KEPT = {"base": 2, "package": 8, "hamail": 20, "lists": 2, "software": 30, "server": 20, "installed": 20}
-KEPT |= {"kernel": 2, "machine": 4, "names": 2, "disk": 2, "booted": 2}
+KEPT |= {"kernel": 2, "machine": 4, "names": 2, "disk": 2, "booted": 2, "bare": 2, "archive": 8}
 RECENT_S = 1800  # another work tree may be about to mount a layer that it has just built or looked up
 
 SOFTWARE = f"""
@@ -60,6 +60,19 @@ DEBIAN_FRONTEND=noninteractive apt-get -qy -o Dpkg::Options::=--force-unsafe-io 
 rm /usr/sbin/policy-rc.d
 install -D -m 0644 -t {ARCHIVES} /tmp/package/postfix*.deb /tmp/package/dovecot*.deb
 """
+
+# The SSH server gets IDs that the mail services have on other nodes, as on a real machine that never had them.
+BARE = """
+DEBIAN_FRONTEND=noninteractive apt-get -qy -o Dpkg::Options::=--force-unsafe-io purge 'postfix*' 'dovecot*' ssl-cert
+rm -rf /etc/postfix /etc/dovecot /etc/aliases* /etc/mailname /var/*/postfix /var/lib/dovecot /etc/ssl/*/*snakeoil*
+sed -i -E '/ssl-cert|postdrop/d' /var/lib/dpkg/statoverride
+for name in postfix postdrop dovecot dovenull ssl-cert; do userdel $name || groupdel $name || true; done
+chown root:root /etc/ssl/private
+DEBIAN_FRONTEND=noninteractive apt-get -qy -o Dpkg::Options::=--force-unsafe-io install /tmp/package/*.deb
+echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/lab
+"""
+LATER = ("restic",)  # what hamail installs after the set-up
+ARCHIVE = "var/local/debian"  # the package source that stands in for Debian's mirrors
 
 NAME_SERVERS = ("bind9", "knot", "pdns-server", "pdns-backend-sqlite3", "unbound")
 UNPACK = """
@@ -96,13 +109,38 @@ class Images:
     def layers(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         """All layers of a node, the top one first; built where they are not cached."""
         base = self._cached("base", self._base_key(), self._build_base)
-        package = self.package()
-        content = hashlib.sha256(next(package.glob("*.deb")).read_bytes()).hexdigest()
         if profile:
             below = self._server(profile, base)
         else:
             below = self._software(base, packages) if packages else [base]
         kind, script = ("installed", mailhost.MACHINE) if profile else ("hamail", mailhost.SCRIPT)
+        return self._with_hamail(below, kind, script)
+
+    def bare_layers(self, profile: Profile) -> list[Path]:
+        """The layers of a Debian with only hamail and sshd. The top one offers apt what the profile's server has."""
+        base = self._cached("base", self._base_key(), self._build_base)
+        software = self._software(base, profile.packages)[0]
+
+        def build_bare(target: Path) -> None:
+            with tempfile.TemporaryDirectory() as archives:
+                apt.download(self._lists(), base, ["openssh-server"], Path(archives))
+                self._run_in_layer(target, [base], Path(archives), BARE)
+
+        def build_archive(target: Path) -> None:
+            (target / ARCHIVE).mkdir(parents=True)
+            names = sorted(apt.installed(software) - apt.installed(bare) | {*LATER})
+            apt.download(self._lists(), bare, names, target / ARCHIVE)
+            apt.write_index(target / ARCHIVE)
+            (target / "etc/apt").mkdir(parents=True)
+            (target / "etc/apt/sources.list").write_text(f"deb [trusted=yes] file:/{ARCHIVE} ./\n")
+
+        bare = self._cached("bare", [base.name, BARE], build_bare)
+        archive = self._cached("archive", [bare.name, _build_of(software), *LATER], build_archive)
+        return [archive, *self._with_hamail([bare, base], "installed", mailhost.MACHINE)]
+
+    def _with_hamail(self, below: list[Path], kind: str, script: str) -> list[Path]:
+        package = self.package()
+        content = hashlib.sha256(next(package.glob("*.deb")).read_bytes()).hexdigest()
         key = [_build_of(below[0]), content, script, (FILES / "fence_lab").read_text()]
         return [self._cached(kind, key, lambda to: self._build_hamail(to, below, package, script)), *below]
 

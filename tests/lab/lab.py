@@ -102,6 +102,7 @@ class Lab:
         packages: Sequence[str] = (),
         storage: str = "lun",
         newcomer: bool = False,
+        bare: Sequence[str] = (),
     ) -> None:
         """Build what is not cached and boot everything, in place of an older lab of this name.
 
@@ -111,11 +112,12 @@ class Lab:
         the LUN is empty (see `ordinary.up`). `volatile`: see `Node.mount_root`. `packages`: further Debian packages
         for nodes without a profile. `storage`: a shared "lun"; "drbd", set up and in sync (see `drbd.py`); or
         "drbd-empty", with DRBD's tools and two empty disks. `newcomer`: a fourth machine on the LUN and the PDU, which
-        is not a node; it needs `hamail=False`.
+        is not a node; it needs `hamail=False`. `bare`: the nodes that lack the software of the profile.
         """
         if storage not in STORAGES:
             raise LabError(f"there is no storage {storage!r}: {', '.join(STORAGES)}")
         layers = self.build(profile, packages)
+        bare_layers = Images(top_folder() / "images", self.say).bare_layers(profile) if bare else []
         machine = None if storage == "lun" else self._build_storage_machine()
         self.down()
         started_s = time.monotonic()
@@ -128,7 +130,9 @@ class Lab:
             self.switch.attach(host)
         for node in self.nodes.values():
             node.folder.mkdir(parents=True, exist_ok=True)
-            (node.folder / "layers").write_text("\n".join(map(str, layers)))
+            (node.folder / "layers").write_text(
+                "\n".join(map(str, bare_layers if node.name in bare else [*bare_layers[:1], *layers]))
+            )
             node.mount_root(volatile)
             if node.replicates:
                 drbd.furnish(node, machine, configured=storage == "drbd")

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from tests.lab import cluster, lun
@@ -24,8 +25,16 @@ SIEVE = 'require "fileinto";\nif header :contains "subject" "newsletter" { filei
 
 
 def up(
-    lab: Lab, profile: Profile, lun_bytes: int = lun.SIZE_BYTES, volatile: bool = True, storage: str = "lun"
+    lab: Lab,
+    profile: Profile,
+    lun_bytes: int = lun.SIZE_BYTES,
+    volatile: bool = True,
+    storage: str = "lun",
+    bare: bool = False,
 ) -> None:
+    """With `bare`, n2 and n3 have only hamail, an SSH server and a package source. Root cannot log in anywhere."""
+    if bare:
+        profile = replace(profile, packages=[*profile.packages, "openssh-server"])
     lab.up(
         hamail=False,
         furnish=lambda node: furnish(lab, node, profile),
@@ -33,11 +42,12 @@ def up(
         lun_bytes=lun_bytes,
         volatile=volatile,
         storage=storage,
+        bare=("n2", cluster.WITNESS) if bare else (),
     )
     first = lab.nodes["n1"]
     if profile.mounted:
         first.run(f"mountpoint {profile.mount} && chown vmail:vmail {profile.mount}")
-    for name in cluster.MAIL_NODES:
+    for name in ("n1",) if bare else cluster.MAIL_NODES:
         wait_for_filters(lab.nodes[name], profile)
     client = clients(lab, profile, floating=False)[0]
     for user in profile.users:

@@ -13,7 +13,7 @@ from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manife
 from hamail.admin.backup.repositories.catalogue import Counts
 from hamail.admin.backup.repositories.repository import CACHE, Backup, Repository
 from hamail.admin.backup.snapshots import counted_links, snapshot
-from hamail.admin.mail_store.packages import PACKAGES, installed_packages
+from hamail.admin.mail_store.packages import server_packages
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.users import Dovecot, printable
 from hamail.core.model.unfinished_work import RESTORE
@@ -54,7 +54,7 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     with _noting_failure(manifest, "the files of the mail services cannot be listed"):
         manifest.files += map(str, contents.named_files(store))
         manifest.settings = [str(path) for path in contents.named_files(store, left_out=contents.LEFT_OUT)]
-        manifest.packages = sorted(filter(PACKAGES.fullmatch, installed_packages()))
+        manifest.packages = server_packages()
     contents.add_paths(store, also, "`also`", manifest)
     with _noting_failure(manifest, "Postfix's queue cannot be found"):
         for config in store.configs("postfix"):

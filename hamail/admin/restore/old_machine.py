@@ -7,16 +7,15 @@ import filecmp
 import grp
 import os
 import pwd
-import re
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.mail_store.packages import MORE_SETTINGS
+from hamail.admin.mail_store.packages import COMPILED_TABLES, MORE_SETTINGS
+from hamail.admin.setup.building import accounts
 from hamail.admin.setup.migration import joining_server, owner_ids, symlinks
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.admin.sync import files
@@ -24,30 +23,9 @@ from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
 from hamail.services.mail import shared_files
 from hamail.services.mail.setup import FolderMove
-from hamail.system import programs
 
-COMPILED_TABLES = (".db", ".lmdb", ".cdb")
 POSTFIX_ACCOUNTS = ("postfix", "postdrop")  # They own only the queue, which is made again.
 REPLACED_SUFFIX = ".before-restore"
-SHADOW = Path("/etc/shadow")
-CHPASSWD_S = 60
-
-
-class Account(NamedTuple):
-    uid: int
-    gid: int
-    comment: str
-    home: str
-    shell: str
-
-
-def _read_table(file: Path) -> dict[str, list[str]]:
-    """Return the fields that follow the name in each line of passwd, group or shadow, if the backup still has it."""
-    if not file.exists():
-        return {}
-    lines = file.read_text(errors="replace").splitlines()
-    rows = (line.split(":") for line in lines if re.match(r"[^+#-].*:.*:", line))
-    return {name: fields for name, *fields in rows}
 
 
 def _mail_owners(known: dict[str, int], numbers: set[int], names: Iterable[str]) -> dict[str, int]:
@@ -66,11 +44,9 @@ class OldMachine:
         self.root = root
         self._manifest = manifest
         self.folders = joining_server.load_mail_folders(self._path(ETC))
-        self._accounts = {}
-        for name, (_, uid, gid, comment, home, shell) in _read_table(self._path("/etc/passwd")).items():
-            self._accounts[name] = Account(int(uid), int(gid), comment, home, shell)
+        self._accounts = accounts.read_users(root)
         self._uids = {name: account.uid for name, account in self._accounts.items()}
-        self._gids = {name: int(gid) for name, (_, gid, *_) in _read_table(self._path("/etc/group")).items()}
+        self._gids = accounts.read_groups(root)
         users = _mail_owners(self._uids, {user.uid for user in manifest.users.values()}, self.folders.users)
         gids = {user.gid for user in manifest.users.values()} | {self._accounts[name].gid for name in users}
         self.owners = MailFolders(users=users, groups=_mail_owners(self._gids, gids, self.folders.groups))
@@ -88,32 +64,10 @@ class OldMachine:
             is_taken = any(name == user.pw_name or account.uid == user.pw_uid for user in pwd.getpwall())
             has_group = any(account.gid == group.gr_gid for group in grp.getgrall())
             if has_group and not is_taken:
-                self._add_user(machine, name, account)
+                accounts.add_user(machine, name, account, (*self._manifest.mounts, *self.folders.links))
         owner_ids.require_same_ids(machine, self.owners)
-        self._restore_passwords()
-
-    def _add_user(self, machine: Machine, name: str, account: Account) -> None:
-        storage_folders = (*self._manifest.mounts, *self.folders.links)
-        is_home_on_storage = any(Path(account.home).is_relative_to(folder) for folder in storage_folders)
-        options = [
-            f"--uid={account.uid}",
-            f"--gid={account.gid}",
-            f"--comment={account.comment}",
-            f"--home-dir={account.home}",
-            f"--shell={account.shell}",
-            "--no-create-home" if is_home_on_storage else "--create-home",
-        ]
-        machine.run_checked("useradd", *options, "--", name)
-
-    def _restore_passwords(self) -> None:
-        """An account that can log in already, such as the administrator's, keeps its password."""
-        saved = _read_table(self._path("/etc/shadow"))
-        lines = []
-        for name, (password, *_) in _read_table(SHADOW).items():
-            if password.startswith("!") and name in self.owners.users and name in saved:
-                lines.append(f"{name}:{saved[name][0]}\n")
-        if lines:
-            programs.run(["chpasswd", "--encrypted"], CHPASSWD_S, stdin="".join(lines).encode()).check()
+        saved = accounts.read_passwords(self.root)
+        accounts.set_passwords(machine, {name: saved[name] for name in self.owners.users if name in saved})
 
     def install_settings(self, machine: Machine, replaced: Path) -> list[str]:
         """Install the services' files and any secrets, keep the former in `replaced`, and return the missing."""

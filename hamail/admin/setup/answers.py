@@ -205,13 +205,15 @@ def validate_node(called: str, address: str, known: dict[str, str]) -> tuple[str
 
 
 def parse_node(text: str, known: dict[str, str], machine: Machine) -> tuple[str, str]:
-    """Parse a node such as "n2=10.0.0.12". A bare address gets a default name. The first node must be this machine."""
+    """Parse a node such as "n2=10.0.0.12", "n2 10.0.0.12" or a bare address. The first must be this machine."""
     number = len(known) + 1
     here = machine.addresses()
     called, equals, address = (part.strip() for part in text.partition("="))
     if not equals:
-        called = f"n{number}"
-        address = text
+        words = text.split()
+        called, address = words if len(words) == 2 else (f"n{number}", text)
+        if parse_ip(called) and not parse_ip(address):  # This is the order of /etc/hosts.
+            called, address = address, called
     ip = parse_ip(address)
     if ip is None:
         raise SetupError(f"{address!r} is not an IP address", f"Example: n{number}=10.0.0.1{number}")

@@ -4,6 +4,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from hamail.admin.setup.building import access
 from hamail.admin.setup.migration.joining_server import update_disk_size
 from hamail.admin.setup.migration.progress_record import RecordStore
 from hamail.api.client import ControlClient, ControlError
@@ -151,8 +152,12 @@ class CaNode:
         node: NodeName,
         witness: bool,
         valid_ms: int = DEFAULT_VALIDITY_MS,
+        kind: str = access.PRINTED,
     ) -> str:
-        """Create a token with which a new machine contacts this node to join the cluster. Return the token's text."""
+        """Create a token with which a new machine contacts this node to join the cluster. Return the token's text.
+
+        A mail server's token can also build that server, unless `kind` is "".
+        """
         self.require_may_join(witness=witness)
         authority = CaStore(self.folder).authority()
         update_disk_size(machine, self.cluster_file.parent, spec)
@@ -170,6 +175,11 @@ class CaNode:
             id=token_id,
             secret=secret,
         )
+        if kind and not witness:
+            access.withdraw_keys(machine, except_for=self.open_tokens())
+            names = [node] if node else self.nodes_not_joined(spec, me)
+            servers = [other for other in spec.nodes.values() if other.name in names and not other.witness]
+            token = access.admit(machine, token, kind, servers, valid_ms)
         return encode_token(token)
 
     def join_command(self, token: str, *, witness: bool) -> str:

@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.setup.building import access
 from hamail.admin.setup.ca_node import CaNode, require_node, state_if_nodes_changed
 from hamail.core.model.base import NodeName
 from hamail.pki.enrolment.tokens import OPEN_MAX
@@ -18,19 +19,27 @@ class NewToken(Struct, frozen=True, kw_only=True):
 class CreateToken(Procedure[NewToken]):
     name = "token create"
 
-    def __init__(self, context: Context, ca: CaNode, *, node: NodeName, witness: bool, valid_ms: int) -> None:
+    def __init__(
+        self, context: Context, ca: CaNode, *, node: NodeName, witness: bool, valid_ms: int, builds: bool = True
+    ) -> None:
         super().__init__(context)
         self._ca = ca
         self._node = node
         self._witness = witness
         self._valid_ms = valid_ms
+        self._kind = access.PRINTED if builds and not witness else ""
         self._text = ""
 
     @property
     def command(self) -> str:
+        words = ["hamailctl token create"]
         if self._node:
-            return f"hamailctl token create --node {self._node}"
-        return "hamailctl token create --witness" if self._witness else "hamailctl token create"
+            words.append(f"--node {self._node}")
+        elif self._witness:
+            words.append("--witness")
+        if not self._kind and not self._witness:
+            words.append("--no-build")
+        return " ".join(words)
 
     @property
     def lock_name(self) -> str:
@@ -66,7 +75,13 @@ class CreateToken(Procedure[NewToken]):
 
     def _create(self) -> None:
         self._text = self._ca.create_token(
-            self.machine, self._spec, self._me, node=self._node, witness=self._witness, valid_ms=self._valid_ms
+            self.machine,
+            self._spec,
+            self._me,
+            node=self._node,
+            witness=self._witness,
+            valid_ms=self._valid_ms,
+            kind=self._kind,
         )
 
     def result(self) -> NewToken:

@@ -82,7 +82,7 @@ def _floating_addresses(group: GroupSpec) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _mirrors_of(spec: ClusterSpec, node: NodeName) -> list[ResourceSpec]:
+def mirrors_of(spec: ClusterSpec, node: NodeName) -> list[ResourceSpec]:
     own_groups = [group for group in spec.groups.values() if node in group.nodes]
     return [mirror for group in own_groups for mirror in GroupParts(group).mirrors]
 
@@ -128,8 +128,8 @@ class JoinSession:
         self._ask: IssuerClient | None = None
         self.has_used_token = False
 
-    def plan(self, *, node: NodeName, addresses: tuple[str, ...], witness: bool) -> JoinPlan:
-        """Ask the certificate issuer which node the token is for, and check that this machine fits that node."""
+    def preview(self, *, node: NodeName, addresses: tuple[str, ...], witness: bool) -> tuple[JoinOffer, ClusterSpec]:
+        """Ask the certificate issuer which node the token is for."""
         require_not_set_up(self._layout, self._machine)
         _ = self._layout.group_id
         try:
@@ -139,19 +139,24 @@ class JoinSession:
             offer = self._ask(request, JoinOffer)
         except IssuerError as error:
             raise SetupError(error.reason, error.hint) from error
-        spec = self._parse_configuration(offer.configuration)
+        return offer, self._parse_configuration(offer.configuration)
+
+    def plan(self, *, node: NodeName, addresses: tuple[str, ...], witness: bool, is_built: bool = False) -> JoinPlan:
+        """Check that this machine fits the token's node. A build has its own, newer list of the owners of mail."""
+        offer, spec = self.preview(node=node, addresses=addresses, witness=witness)
         remarks: list[str] = []
         disk = None
         folders = MailFolders()
         mirror = None
         watchdog = spec.nodes[offer.node].watchdog_device
         if not offer.witness:
-            remarks, disk = self._check_machine(spec, offer.node)
+            remarks, disk = self.check_machine(spec, offer.node)
             mirror = self._missing_drbd_resource(spec, offer.node)
-            if mirror is None and _mirrors_of(spec, offer.node):
+            if mirror is None and mirrors_of(spec, offer.node):
                 remarks.append("DRBD is already set up on this machine, and is used as it is")
             folders = self._fetch_mail_folders()
-            owner_ids.require_same_ids(self._machine, folders)
+            if not is_built:
+                owner_ids.require_same_ids(self._machine, folders)
             if watchdog and not self._machine.path(watchdog).exists():
                 remarks.append(
                     f"{watchdog} is missing: without it nothing resets this machine if a stop hangs. modprobe softdog; "
@@ -211,7 +216,7 @@ class JoinSession:
             problems = tuple(map(str, error.problems))
             raise SetupError("the first node's configuration cannot be used here", reasons=problems) from error
 
-    def _check_machine(self, spec: ClusterSpec, node: NodeName) -> tuple[list[str], Storage | None]:
+    def check_machine(self, spec: ClusterSpec, node: NodeName) -> tuple[list[str], Storage | None]:
         require_vips_fit_interfaces(spec, self._machine, node)
         disks = []
         remarks = []
@@ -231,7 +236,7 @@ class JoinSession:
 
         DRBD resources that are already configured here are only checked, not changed.
         """
-        wanted = _mirrors_of(spec, node)
+        wanted = mirrors_of(spec, node)
         if not wanted:
             return None
         setup.require_ready(self._machine)

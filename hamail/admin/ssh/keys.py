@@ -17,7 +17,15 @@ _PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-[\w@.-]{1,60} [A-Za-z0-9+/]{1,4000}={0
 
 def new_private_key() -> str:
     """Return a new Ed25519 key without a passphrase, in the format of OpenSSH."""
-    key = Ed25519PrivateKey.generate()
+    return _in_openssh_format(Ed25519PrivateKey.generate())
+
+
+def private_key_from(seed: bytes) -> str:
+    """Like `new_private_key`, for the key that consists of these 32 random bytes."""
+    return _in_openssh_format(Ed25519PrivateKey.from_private_bytes(seed))
+
+
+def _in_openssh_format(key: Ed25519PrivateKey) -> str:
     encoded = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.OpenSSH, serialization.NoEncryption()
     )

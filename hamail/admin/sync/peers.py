@@ -35,6 +35,7 @@ systemctl try-reload-or-restart postfix dovecot
 exec /usr/bin/hamailctl sync --from-here --only "$RENEWED_LINEAGE" --force --yes
 """
 INTRODUCTION_PREFIX = "hamail-sync:"
+JOIN_COMMENT = "hamail-join:"  # It marks the key of a join token in authorized_keys. That key can set up sync.
 _KEY = "[A-Za-z0-9+/]{68}"
 _INTRODUCTION = re.compile(
     rf"{INTRODUCTION_PREFIX}(?P<node>{NAME_PATTERN}):(?P<hostname>[\w.-]+):(?P<key>{_KEY}):(?P<host_key>{_KEY})"
@@ -107,6 +108,7 @@ def set_triggers(machine: Machine, *, automatic: bool) -> None:
 
 def disable(machine: Machine) -> None:
     """Remove everything that `sync enable` has set up. The backups stay. This can be repeated after an interruption."""
+    keys.replace_lines(machine.path(keys.AUTHORIZED_KEYS), rf" {JOIN_COMMENT}\w+$")
     folder = state_folder(machine)
     if not folder.exists():
         return

@@ -73,6 +73,33 @@ def digest(path: str, entry: Entry) -> str:
     return hashlib.sha256(attributes + content).hexdigest()
 
 
+def files_named_by(
+    services: list[Service], mounts: list[str], only: list[str], visited: set[str] | None = None
+) -> set[str]:
+    """Return the real paths of the files that the services' settings name, and the links that lead to them."""
+    search = shared_files.Search(mounts, visited)
+    named = set[str]()
+    for service in services:
+        find_files = shared_files.FILE_FINDERS[service.program]
+        named.update(map(str, find_files(service.config, mounts, visited)))
+    for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
+        named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
+    listed = set()
+    for path in named:
+        for step in search.trace(path):
+            if any(is_below(path, top) or is_below(step, top) for top in only or ["/"]):
+                listed.add(step)
+    return listed
+
+
+def adopt_versions(versions: Versions) -> None:
+    """Take over the history of the files that `join` has copied, so that a change made since then is no conflict."""
+    with locks.locked(STATE / "lock", wait_s=LOCK_WAIT_S):
+        files.finish(JOURNAL)
+        new = versions.keys() - _recorded_versions().keys()
+        _record({path: versions[path] for path in new if digest(path, files.read(path)) == versions[path].digest}, {})
+
+
 class Server:
     # The mount points whose settings and tables are shared too. A spare gets them with the disk; a far server does not.
     shared_mounts: tuple[str, ...] = ()
@@ -115,20 +142,7 @@ class Server:
             return Answer(error=str(error))
 
     def listed_files(self, groups: list[str], only: list[str], visited: set[str] | None = None) -> set[str]:
-        """Return the real paths of the files that this server's settings name, and the links that lead to them."""
-        search = shared_files.Search(self._left_out_mounts, visited)
-        named = set[str]()
-        for service in self._services(groups):
-            find_files = shared_files.FILE_FINDERS[service.program]
-            named.update(map(str, find_files(service.config, self._left_out_mounts, visited)))
-        for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
-            named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
-        listed = set()
-        for path in named:
-            for step in search.trace(path):
-                if any(is_below(path, top) or is_below(step, top) for top in only or ["/"]):
-                    listed.add(step)
-        return listed
+        return files_named_by(self._services(groups), self._left_out_mounts, only, visited)
 
     def files_it_has_had(self, paths: set[str]) -> set[str]:
         """Return those of the paths that have a history on this server. None of them is opened."""

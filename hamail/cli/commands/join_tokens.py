@@ -73,9 +73,10 @@ def token() -> None:
 @click.option("--node", metavar="NAME", default="", help="For this node only.")
 @click.option("--for", "for_ms", type=DurationMs(), default="30m", show_default=True, help="How long it is valid.")
 @click.option("--wait", is_flag=True, help="Wait until it is used, or expires.")
+@click.option("--no-build", is_flag=True, help="For a server prepared by hand: it gets no settings and no sync.")
 @dry_run_option
 @json_command
-def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, dry_run: bool) -> None:
+def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, no_build: bool, dry_run: bool) -> None:
     """Print a new token, and the command that uses it."""
     if not VALIDITY_MS_MIN <= for_ms <= VALIDITY_MS_MAX:
         app.abort(ExitCode.USAGE, "--for: a token is valid for at least 1m and at most 24h")
@@ -83,7 +84,7 @@ def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, dry_run:
 
     def make(context: Context) -> CreateToken:
         context = dataclasses.replace(context, console=QuietTerminal(app))
-        return CreateToken(context, _this_node(), node=node, witness=witness, valid_ms=for_ms)
+        return CreateToken(context, _this_node(), node=node, witness=witness, valid_ms=for_ms, builds=not no_build)
 
     if dry_run:
         show_plan(app, make, needs_installation=False)

@@ -13,6 +13,7 @@ from hamail.admin.procedure.context import require_root
 from hamail.admin.procedure.exit_codes import CommandFailed
 from hamail.admin.procedure.model import Context
 from hamail.admin.setup import answer_file, node_provisioning
+from hamail.admin.setup.building.build import RECORD as BUILD_RECORD
 from hamail.admin.setup.migration.progress_record import RecordStore
 from hamail.admin.setup.new_node.cancel import CancelInit
 from hamail.admin.setup.new_node.choices import SetupChoices
@@ -272,6 +273,12 @@ def _init_from_file(app: App, file: LoadedFile, *, check: bool, dry_run: bool) -
 @click.option(
     "--new-cluster", is_flag=True, help="Vote at once. Only for the first join after node reset --new-cluster."
 )
+@click.option(
+    "--build/--no-build",
+    default=None,
+    help="Take packages, system users and settings from the first server, and set up sync."
+    "  [default: if Postfix or Dovecot is missing]",
+)
 @answers_option
 @mail_option
 @start_option
@@ -283,8 +290,9 @@ def join(app: App, /, *, token: str | None, answers: Path | None, dry_run: bool,
     """Make this machine a node, with a TOKEN that the first node has printed ("-": read it from standard input).
 
     The machine gets configuration, certificate and passwords over a connection that the token's fingerprint secures.
-    A mail server gets the same links to the storage as the first one, and ends with a test mail. An interrupted join
-    continues without a token.
+    A mail server gets the same links to the storage as the first one, and ends with a test mail. A bare Debian is first
+    built like that server. An interrupted join continues without a token. --dry-run also shows each line of a prepared
+    server's settings that would change.
     """
     if answers is not None:
         _refuse_other_options(app, "--answers", ("answers", "token", "node", "json", "yes", "dry_run"))
@@ -304,6 +312,8 @@ def join(app: App, /, *, token: str | None, answers: Path | None, dry_run: bool,
         meta_device=given["meta_device"],
         site=given["site"],
         public_address=" ".join(given["public"]),
+        build=given["build"],
+        details=dry_run,
     )
     make = _at_terminal(app, lambda context, terminal: Join(context, choices, terminal, options), yes=yes)
     if dry_run:
@@ -316,7 +326,8 @@ def _is_setup_unfinished() -> bool:
     if any(work.procedure == Join.name for work in work_records.read_all()):
         return True
     try:
-        return RecordStore(node_provisioning.FileLayout().etc).path.exists()
+        etc = node_provisioning.FileLayout().etc
+        return RecordStore(etc).path.exists() or (etc / BUILD_RECORD).exists()
     except PermissionError:
         return False
 

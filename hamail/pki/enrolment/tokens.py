@@ -1,6 +1,7 @@
 """Join tokens, with which a new machine proves that it may become a node, and the store of those that are valid.
 
 A token's text contains the issuer's address, the fingerprint of the CA, and a secret that can be used once.
+A mail server's token can also contain an SSH key, with which `join` copies the first server. The issuer never gets it.
 """
 
 import base64
@@ -19,12 +20,13 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
 
 PREFIX = "hamail1."
-TOKEN_CHARACTERS_MAX = 600
+TOKEN_CHARACTERS_MAX = 800
 SECRET_BYTES = 20
 ID_BYTES = 6
 # The length of a token's checksum, which detects a truncated or mistyped token. It reveals nothing to an attacker.
 CHECK_BYTES = 4
 FINGERPRINT_BYTES = 32
+SSH_SEED_BYTES = 32
 
 
 class Token(Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
@@ -36,6 +38,8 @@ class Token(Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_f
     fingerprint: bytes
     id: bytes
     secret: bytes
+    ssh_seed: bytes = b""  # A private Ed25519 key.
+    host_key: bytes = b""  # The public key of the first server's sshd.
 
     def __repr__(self) -> str:
         """Leave out the secret, so that it is never printed by accident."""
@@ -43,7 +47,9 @@ class Token(Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_f
 
 
 def encode_token(token: Token) -> str:
-    body = msgspec.msgpack.encode(token)
+    """Without an SSH key, the text has the form that all versions can read."""
+    fields = msgspec.structs.astuple(token)
+    body = msgspec.msgpack.encode(fields if token.ssh_seed else fields[:-2])
     return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
 
@@ -71,7 +77,8 @@ def decode_token(text: str) -> Token:
         raise PkiError("the join token is from another version of hamail") from error
     sizes = (len(token.fingerprint), len(token.id), len(token.secret))
     sound = re.fullmatch(NAME_PATTERN, token.cluster) and 0 < token.port < 65_536 and token.host
-    if sizes != (FINGERPRINT_BYTES, ID_BYTES, SECRET_BYTES) or not sound:
+    has_whole_key = len(token.ssh_seed) == (SSH_SEED_BYTES if token.host_key else 0)
+    if sizes != (FINGERPRINT_BYTES, ID_BYTES, SECRET_BYTES) or not sound or not has_whole_key:
         raise PkiError("the join token is from another version of hamail")
     return token
 

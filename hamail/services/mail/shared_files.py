@@ -8,7 +8,7 @@ import os
 import re
 import socket
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -372,6 +372,18 @@ def _own_destinations(new: bytes, old: bytes) -> list[bytes]:
     """Return the machine's own names in the old mydestination that the new one lacks."""
     arriving = destinations(new)
     return [name.encode() for name, is_needed in destinations(old).items() if not is_needed and name not in arriving]
+
+
+def with_addresses(path: Path, content: bytes, counterparts: Mapping[str, str]) -> bytes:
+    """Replace another node's addresses, but only in the settings in which each node has its own."""
+
+    def own_address(address: re.Match[bytes]) -> bytes:
+        return counterparts.get(address[0].decode(), "").encode() or address[0]
+
+    def own_entry(entry: re.Match[bytes]) -> bytes:
+        return _ADDRESS.sub(own_address, entry[0]) if _OWN_ADDRESS.match(entry[0]) else entry[0]
+
+    return _ENTRY.sub(own_entry, content) if _has_settings(path, content) else content
 
 
 def bound_addresses(path: Path, content: bytes) -> set[tuple[str, str]]:

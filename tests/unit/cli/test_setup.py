@@ -35,6 +35,7 @@ def root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     monkeypatch.setattr(node_provisioning, "FileLayout", lambda: real(tmp_path / "etc", tmp_path / "var", "root"))
     for module, name in ((join_tokens, "CA_FOLDER"), (pki, "CA_FOLDER")):
         monkeypatch.setattr(module, name, tmp_path / "keep")
+    monkeypatch.setattr("hamail.admin.ssh.keys.AUTHORIZED_KEYS", str(tmp_path / "authorized_keys"))
     for module in (join_tokens, pki):
         monkeypatch.setattr(module, "CLUSTER_FILE", tmp_path / "cluster.toml")
         monkeypatch.setattr(module, "NODE_FILE", tmp_path / "node.toml")

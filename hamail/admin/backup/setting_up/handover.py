@@ -12,6 +12,7 @@ from msgspec import Struct
 from hamail.admin.backup.repositories.repository import Repository
 from hamail.admin.backup.setting_up import secret as secret_files
 from hamail.admin.backup.setting_up.secret import Secret
+from hamail.admin.mail_store.packages import APT_ENVIRONMENT, APT_INSTALL
 from hamail.admin.ssh import peers
 from hamail.admin.ssh.single import Outcome, SingleRequest
 from hamail.core.model.base import NAME_PATTERN
@@ -25,9 +26,6 @@ from hamail.system.host import is_below
 
 NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs", "gfs2", "ocfs2", "virtiofs")
 SHARE_HINT = "Use a folder that all mail servers mount over the network, or an address such as sftp:USER@HOST:/FOLDER"
-# Without the second variable, needrestart could restart the mail services after the installation.
-APT_ENVIRONMENT = {**programs.CLEAN_ENVIRONMENT, "DEBIAN_FRONTEND": "noninteractive", "NEEDRESTART_SUSPEND": "1"}
-APT_INSTALL = ("apt-get", "install", "-qy", "--no-install-recommends", "-oDPkg::Lock::Timeout=60")
 
 
 class Handover(Struct, frozen=True, kw_only=True):

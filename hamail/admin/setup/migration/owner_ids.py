@@ -58,7 +58,7 @@ def require_same_ids(machine: Machine, published: MailFolders) -> None:
     if mismatches:
         raise SetupError(
             "the owners of the mail must have the same numbers on both servers; nothing was changed",
-            _fix_instructions(steps, _affected_units(machine, steps), published),
+            _fix_instructions(steps, affected_units(machine, steps), published),
             tuple(mismatches),
         )
 
@@ -74,16 +74,15 @@ def plan_id_changes(kind: str, wanted: dict[str, int], here: dict[str, int]) -> 
             continue
         for other in [other for other in now if now[other] == number]:
             taken = {*now.values(), *wanted.values()}
-            free = next(
-                candidate for candidate in itertools.count(max(number, FIRST_SYSTEM_ID)) if candidate not in taken
-            )
+            lowest = FIRST_SYSTEM_ID if number < FIRST_REGULAR_ID else number
+            free = next(candidate for candidate in itertools.count(lowest) if candidate not in taken)
             yield IdChange(kind, other, number, free)
             now[other] = free
         yield IdChange(kind, name, now.get(name), number)
         now[name] = number
 
 
-def _affected_units(machine: Machine, steps: list[IdChange]) -> list[str]:
+def affected_units(machine: Machine, steps: list[IdChange]) -> list[str]:
     """Return the systemd services that run under a user or group id that will change."""
     changing = {(step.kind[0].upper(), str(step.old)) for step in steps}
     units = set()

@@ -21,7 +21,7 @@ from hamail.system.programs import Result
 
 MAIL_UNITS = ("postfix.service", "postfix@*.service", "dovecot.service", "dovecot.socket")
 SLOW_PROGRAMS = ("mount", "umount", "postfix", "systemctl", "drbdadm", "dumpe2fs")
-PROGRAMS_WITHOUT_TIMEOUT = ("e2fsck", "resize2fs", "xfs_growfs", "mkfs.ext4", "mkfs.xfs")
+PROGRAMS_WITHOUT_TIMEOUT = ("e2fsck", "resize2fs", "xfs_growfs", "mkfs.ext4", "mkfs.xfs", "sh")
 SLOW_TIMEOUT_S = 300
 
 

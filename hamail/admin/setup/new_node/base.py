@@ -111,6 +111,10 @@ class SetupProcedure(Procedure[Result]):
         self.ask_consent()
         if plan.steps and plan.question and not self._yes:
             require_yes(self.console, plan.question)
+        self.run_steps(plan)
+
+    def run_steps(self, plan: Plan) -> None:
+        """Run a plan that could be made only after other steps."""
         for step in plan.steps:
             self.console.progress(step.name)
             step.run()

@@ -12,9 +12,12 @@ from msgspec.structs import replace
 
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.admin.procedure.model import Context, Plan, Step
+from hamail.admin.procedure.runner import require_yes
 from hamail.admin.setup import fence_test, node_provisioning
+from hamail.admin.setup.building import build
+from hamail.admin.setup.building.build import Build
 from hamail.admin.setup.databases import NEED_A_SEED, ReplicatedDatabase
-from hamail.admin.setup.join import JoinPlan, JoinSession
+from hamail.admin.setup.join import JoinPlan, JoinSession, mirrors_of
 from hamail.admin.setup.migration import joining_server
 from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
@@ -39,6 +42,7 @@ from hamail.system.errors import HamailError, SetupError
 
 SERVED_TIMEOUT_S = 60
 INVITATION_HINT = "On the first node: hamailctl token create"
+BUILD_HINT = "On the first node, which needs this version of hamail: apt install openssh-server; hamailctl token create"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +55,8 @@ class JoinOptions:
     meta_device: str = ""
     site: str = ""
     public_address: str = ""
+    build: bool | None = None  # With None, a server is built if it lacks Postfix or Dovecot.
+    details: bool = False  # True to show each changed line and every folder.
 
 
 class Join(SetupProcedure[SetupResult]):
@@ -68,19 +74,28 @@ class Join(SetupProcedure[SetupResult]):
         self.options = options
         self._location = sites.OwnLocation(options.site, options.public_address)
         self._is_witness = False
+        self._is_building = False
         self._seeded: list[ReplicatedDatabase] = []
         self._test: MailTest | None = None
         self._dns_records: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def continue_command(self) -> str:
-        return shlex.join(["hamailctl", "join", *self.chosen.options_to_continue(), *self._location.options()])
+        words = ["hamailctl", "join", *self.chosen.options_to_continue(), *self._location.options()]
+        if self._has_begun_build and self._migration is None:
+            values = {"--device": self.options.device, "--meta-device": self.options.meta_device}
+            words += [f"{option}={value}" for option, value in values.items() if value]
+            if self.chosen.new_cluster:
+                words.append("--new-cluster")
+        return shlex.join(words)
 
     @property
     def command(self) -> str:
         if not self.is_handed_over:
             return self.continue_command
         commands = [_seed_command(replicated) for replicated in self._databases_without_copy()]
+        if self._has_begun_build:
+            return "; ".join([*commands, self.continue_command])
         commands += [self._location.renumber_command(self.node), "hamailctl test mail"]
         return "; ".join(filter(None, commands))
 
@@ -97,9 +112,89 @@ class Join(SetupProcedure[SetupResult]):
         if self.continues_without_migration():
             self._load_own_configuration()
             return Plan(steps=[Step("Starting hamail", self._start_units), *self._closing_steps()])
-        self._ask_issuer()
-        setup = self._setup
-        chooser = DrbdDiskChooser(
+        token = build.token_to_use(self.layout.etc, self._read_token_if_any())
+        if token is None:
+            reason = "no join is unfinished here, so this one needs a TOKEN"
+            raise CommandFailed(ExitCode.USAGE, reason, INVITATION_HINT)
+        self._ask_issuer(token)
+        if not self._builds(token):
+            return self._plan_join()
+        server = Build(self.context, self.layout.etc, self._spec, self.node, token)
+        return self._plan_join_of_built(server) if server.is_finished else self._plan_build(server)
+
+    def _read_token_if_any(self) -> Token | None:
+        try:
+            return self.options.read_token()
+        except CommandFailed:  # An answer file asks for a token, but an unfinished build has its own.
+            if self._has_begun_build:
+                return None
+            raise
+
+    @property
+    def _has_begun_build(self) -> bool:
+        return (self.layout.etc / build.RECORD).exists()
+
+    @property
+    def applies_mail_settings(self) -> bool:
+        return super().applies_mail_settings or bool(self.options.build) or self._has_begun_build
+
+    def _builds(self, token: Token) -> bool:
+        """A server that has Postfix and Dovecot counts as prepared by hand."""
+        if self._is_witness or self.options.build is False:
+            return False
+        is_demanded = bool(self.options.build) or self._has_begun_build
+        if not is_demanded and not build.is_bare(self.machine, self._spec, self.node):
+            return False
+        if not token.ssh_seed:
+            if is_demanded:
+                raise SetupError("this token cannot build a server; nothing was changed", BUILD_HINT)
+            self.console.warn(f"This machine lacks Postfix or Dovecot, and this token cannot build it. {BUILD_HINT}")
+            return False
+        if not self.applies_mail_settings:
+            consent = self.chosen.flag_spelling("--apply-mail-settings")
+            self.console.warn(f"This machine lacks Postfix or Dovecot. To build it like the first one, add {consent}")
+        return self.applies_mail_settings
+
+    def _plan_build(self, server: Build) -> Plan:
+        """The join itself can be planned only once the mail programs are there."""
+        self._session.check_machine(self._spec, self.node)
+        if mirrors_of(self._spec, self.node) and not self.machine.has_program("drbdadm"):
+            self._disk_chooser().require_answer()
+        server.check_and_show()
+        self._is_building = True
+        steps = [
+            Step("Checking the package sources", server.check_sources, changes=False),
+            self.last_check_step(),
+            Step("Fetching the settings", server.fetch),
+            Step("Noting the work", self.record_work),
+            *server.steps(),
+            Step("Joining", lambda: self._join_after_build(server)),
+        ]
+        return Plan(steps=steps, question=f"Build this server and join as {self.node}?")
+
+    def _plan_join_of_built(self, server: Build) -> Plan:
+        server.require_fit()
+        self._session = JoinSession(server.token, self.machine, self.layout, self.console.progress)
+        return self._plan_join(is_built=True)
+
+    def _join_after_build(self, server: Build) -> None:
+        """The first yes is enough, unless mail of this server is set aside or a disk is overwritten."""
+        plan = self._plan_join_of_built(server)
+        if self._setup.storage and self.chosen.interactive:
+            record = self._migration_plan.record
+            if record.aside or record.drbd:
+                require_yes(self.console, plan.question)
+        self._is_building = False
+        self.run_steps(plan)
+
+    def undo(self) -> bool:
+        """Packages and users stay, so that the build can continue."""
+        if self._is_building:
+            return not self._has_begun_build
+        return super().undo() and not self._has_begun_build
+
+    def _disk_chooser(self) -> DrbdDiskChooser:
+        return DrbdDiskChooser(
             machine=self.machine,
             console=self.console,
             dialogue=self.dialogue,
@@ -107,7 +202,13 @@ class Join(SetupProcedure[SetupResult]):
             device=self.options.device,
             meta_device=self.options.meta_device,
         )
-        drbd = chooser.choose(setup)
+
+    def _plan_join(self, *, is_built: bool = False) -> Plan:
+        setup = self._session.plan(node=self.node, addresses=(), witness=self._is_witness, is_built=is_built)
+        self._setup = replace(setup, new_cluster=self.chosen.new_cluster)
+        for remark in setup.remarks:
+            self.console.warn(remark)
+        drbd = self._disk_chooser().choose(setup)
         self._require_consent_to_databases()
         if setup.storage is None:
             return self._plan_without_storage()
@@ -132,27 +233,20 @@ class Join(SetupProcedure[SetupResult]):
         ]
         return Plan(steps=steps, question=f"Join as {self.node}, as shown?")
 
-    def _ask_issuer(self) -> None:
-        token = self.options.read_token()
-        if token is None:
-            reason = "no join is unfinished here, so this one needs a TOKEN"
-            raise CommandFailed(ExitCode.USAGE, reason, INVITATION_HINT)
+    def _ask_issuer(self, token: Token) -> None:
         self._session = JoinSession(token, self.machine, self.layout, self.console.progress)
-        setup = self._session.plan(
+        offer, spec = self._session.preview(
             node=self.options.node, addresses=self.options.addresses, witness=self.options.witness
         )
-        self.check_cluster(setup.spec)
-        self._setup = replace(setup, new_cluster=self.chosen.new_cluster)
-        self.node = setup.node
-        self._is_witness = setup.witness
-        role = "the witness" if setup.witness else "a mail server"
-        self.console.say(f"This machine becomes {setup.node}, {role} of cluster {setup.spec.name}.", "bold")
-        if setup.rejoining and not self.chosen.new_cluster:
-            self.console.warn(f"{setup.node} was set up before: this machine takes its place, as after a lost disk")
-        self._locate(setup.spec)
+        self.check_cluster(spec)
+        self.node = offer.node
+        self._is_witness = offer.witness
+        role = "the witness" if offer.witness else "a mail server"
+        self.console.say(f"This machine becomes {offer.node}, {role} of cluster {spec.name}.", "bold")
+        if offer.rejoining and not self.chosen.new_cluster:
+            self.console.warn(f"{offer.node} was set up before: this machine takes its place, as after a lost disk")
+        self._locate(spec)
         self.dialogue.show_distance(self._spec, self.node)
-        for remark in setup.remarks:
-            self.console.warn(remark)
         for problem, remedy in layout_problems(self._spec):
             self.console.warn(f"{problem}; {remedy}")
 
@@ -209,8 +303,8 @@ class Join(SetupProcedure[SetupResult]):
             )
         record = replace(plan.record, aside=self.chosen.aside or bool(own_mail))
         self._migration_plan = replace(plan, record=record)
-        self.dialogue.show_mail_changes(mail, diffs=True)
-        self.dialogue.show_storage(self._migration_plan, briefly=False)
+        self.dialogue.show_mail_changes(mail, diffs=self.options.details)
+        self.dialogue.show_storage(self._migration_plan, briefly=not self.options.details)
         self.warn_if_settings_unchanged(mail)
         if record.running and (record.moved_folders or not self.chosen.no_start):
             self.console.say("Postfix and Dovecot stop on this machine; from now on hamail starts them.", "bold")
@@ -229,7 +323,12 @@ class Join(SetupProcedure[SetupResult]):
     # An unfinished join
 
     def continues_without_migration(self) -> bool:
-        """True if the join of a node without storage was interrupted after it had written its files."""
+        """True if the join of a node without storage was interrupted after it had written its files.
+
+        It is also True for a built server that lacks only the last steps.
+        """
+        if self._has_begun_build and not self._has_incomplete_files():
+            return True
         is_interrupted = any(work.procedure == self.work_name for work in self.interrupted_work())
         if not is_interrupted or not self.ca.cluster_file.exists() or not self.ca.node_file.exists():
             return False
@@ -318,10 +417,18 @@ class Join(SetupProcedure[SetupResult]):
 
     def _closing_steps(self) -> list[Step]:
         return [
+            *([Step("Setting up sync", self._set_up_sync)] if self._has_begun_build else []),
             Step("Testing the fence devices", self._test_fence_devices),
             Step("Completing the node's entry", self._complete_entry),
             Step("Testing mail", self._test_mail),
         ]
+
+    def _set_up_sync(self) -> None:
+        token = build.token_to_use(self.layout.etc, None)
+        assert token is not None
+        problem = Build(self.context, self.layout.etc, self._spec, self.node, token).set_up_sync()
+        if problem:
+            self.problems.append(problem)
 
     def _test_fence_devices(self) -> None:
         if self._is_witness or self.chosen.json:

@@ -51,15 +51,18 @@ class DrbdDiskChooser:
         drbd_setup.require_no_collision(self.machine, resource)
         return resource
 
-    def _select_disk(self, needed_bytes: int) -> BackingDiskPlan:
-        if self.device:
-            return self._plan_disk(self.device, needed_bytes)
-        if not self.choices.interactive:
+    def require_answer(self) -> None:
+        if not self.device and not self.choices.interactive:
             raise CommandFailed(
                 ExitCode.USAGE,
                 "the cluster mirrors its mail with DRBD, so this server needs a disk; nothing was changed",
                 "Add --device PATH, with a name from /dev/disk/by-id",
             )
+
+    def _select_disk(self, needed_bytes: int) -> BackingDiskPlan:
+        self.require_answer()
+        if self.device:
+            return self._plan_disk(self.device, needed_bytes)
         listed = candidate_disks(self.machine, drbd_setup.HARDWARE_BASED_NAMES)
         self.dialogue.show_disks(listed)
 

@@ -151,6 +151,7 @@ class JoinFromFile(Join):
             witness=own.witness,
             device=device if has_own_disk else "",
             meta_device=meta_device if has_own_disk else "",
+            details=True,
         )
         return super().check()
 

@@ -159,13 +159,14 @@ def old(tmp_path, monkeypatch):
 
 
 def test_only_owners_of_mail_are_created_and_only_locked_ones_get_their_password(old, tmp_path, monkeypatch):
-    write(tmp_path, {"shadow": b"anna:!:1\nbert:IN-USE:1\nother:!:1\n"})
+    write(tmp_path, {"etc/shadow": b"anna:!:1\nbert:IN-USE:1\nother:!:1\n"})
     given = []
-    monkeypatch.setattr(old_machine, "SHADOW", tmp_path / "shadow")
     monkeypatch.setattr(pwd, "getpwall", list)
     monkeypatch.setattr(grp, "getgrall", lambda: [SimpleNamespace(gr_name="mail-owners", gr_gid=5000)])
     monkeypatch.setattr(old_machine.owner_ids, "require_same_ids", lambda *_: None)
-    monkeypatch.setattr(old_machine.programs, "run", lambda *_, stdin: given.append(stdin) or Result("chpasswd", 0))
+    monkeypatch.setattr(
+        old_machine.accounts.programs, "run", lambda *_, stdin: given.append(stdin) or Result("chpasswd", 0)
+    )
     machine = Bench(tmp_path)
     machine.said[("useradd",)] = (0, "")
     old.create_accounts(machine)
@@ -176,7 +177,6 @@ def test_only_owners_of_mail_are_created_and_only_locked_ones_get_their_password
 def test_lost_account_files_do_not_stop_the_restore(old, tmp_path, monkeypatch):
     for name in ("passwd", "group", "shadow"):
         (old.root / "etc" / name).unlink()
-    monkeypatch.setattr(old_machine, "SHADOW", tmp_path / "shadow")
     write(old.root / (tmp_path / "new/etc").relative_to("/"), {"main.cf": b"old"})
     write(tmp_path, {"new/etc/main.cf": b"new"})
     damaged = OldMachine(old.root, old._manifest)

@@ -52,6 +52,9 @@ def invited(storage=STORAGE, databases=()):
             def __init__(self, *_):
                 pass
 
+            def preview(self, **_):
+                return self.plan(), self.plan().spec
+
             def plan(self, **_):
                 return JoinPlan(
                     node="n2" if storage else "n3", witness=not storage, spec=parse_cluster(SOURCE, "the test"),

@@ -1,0 +1,119 @@
+"""Gives this machine the system users of another one, for a join or a restore. Each function can be repeated."""
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from hamail.services.base.setup_host import Machine
+from hamail.system import programs
+from hamail.system.host import HUMAN_UIDS, is_below
+
+FIRST_PERSON = HUMAN_UIDS.start
+CHPASSWD_S = 60
+EXPIRY_FIELD = 6  # Its place among the fields that follow the name in /etc/shadow.
+
+
+class Account(NamedTuple):
+    uid: int
+    gid: int
+    group: str  # The name of `gid`, or the number if it has none.
+    comment: str
+    home: str
+    shell: str
+    expires: str  # In days since 1970, or "" for never.
+
+
+class Accounts(Struct, frozen=True, kw_only=True):
+    # The owners of files on the storage, whose IDs must be equal on all servers.
+    uids: dict[str, int] = {}
+    gids: dict[str, int] = {}
+    # These also have the owners of settings, who go by their names. Users of a directory service are left out.
+    users: dict[str, Account] = {}
+    groups: list[str] = []
+    members: dict[str, list[str]] = {}  # The keys are groups.
+    people: list[str] = []  # The users who log in to read mail.
+    stored: list[str] = []  # The folders that are on the storage or lead there. No home is created in them.
+
+
+def _read_table(file: Path) -> dict[str, list[str]]:
+    """Return the fields that follow the name in each line of passwd, group or shadow. A backup may lack the file."""
+    if not file.exists():
+        return {}
+    lines = file.read_text(errors="replace").splitlines()
+    rows = (line.split(":") for line in lines if re.match(r"[^+#-].*:.*:", line))
+    return {name: fields for name, *fields in rows}
+
+
+def read_groups(root: Path) -> dict[str, int]:
+    return {name: int(gid) for name, (_, gid, *_) in _read_table(root / "etc/group").items()}
+
+
+def read_users(root: Path) -> dict[str, Account]:
+    group_names = {gid: name for name, gid in read_groups(root).items()}
+    shadow = _read_table(root / "etc/shadow")
+    users = {}
+    for name, (_, uid, gid, comment, home, shell) in _read_table(root / "etc/passwd").items():
+        expires = "".join(shadow.get(name, [])[EXPIRY_FIELD : EXPIRY_FIELD + 1])
+        users[name] = Account(int(uid), int(gid), group_names.get(int(gid), gid), comment, home, shell, expires)
+    return users
+
+
+def read_passwords(root: Path) -> dict[str, str]:
+    return {name: password for name, (password, *_) in _read_table(root / "etc/shadow").items()}
+
+
+def add_user(machine: Machine, name: str, account: Account, stored: Iterable[str]) -> None:
+    """Create a user with its ID. A service's home is left to its package."""
+    needs_home = account.uid >= FIRST_PERSON and not any(is_below(account.home, folder) for folder in stored)
+    options = [
+        f"--uid={account.uid}",
+        f"--gid={account.gid}",
+        f"--comment={account.comment}",
+        f"--home-dir={account.home}",
+        f"--shell={account.shell}",
+        f"--expiredate={account.expires}",
+        "--create-home" if needs_home else "--no-create-home",
+    ]
+    if account.uid < FIRST_PERSON:
+        options.append("--system")
+    machine.run_checked("useradd", *options, "--", name)
+
+
+def create_owners(machine: Machine, wanted: Accounts) -> None:
+    """Create the accounts whose IDs must be equal. Those IDs must be free."""
+    groups = read_groups(machine.root)
+    for name, gid in wanted.gids.items():
+        if name not in groups and machine.run(["getent", "group", name]).code:
+            machine.run_checked("groupadd", "--gid", str(gid), "--", name)
+    users = read_users(machine.root)
+    for name in sorted(wanted.uids.keys() & wanted.users.keys()):
+        account = wanted.users[name]
+        if name not in users:
+            add_user(machine, name, account, wanted.stored)
+        elif users[name].gid != account.gid:
+            machine.run_checked("usermod", f"--gid={account.gid}", "--", name)
+
+
+def complete(machine: Machine, wanted: Accounts) -> None:
+    """Create the owners of settings that no package has created, without a login, and add users to their groups."""
+    for name in sorted(wanted.groups - read_groups(machine.root).keys()):
+        machine.run_checked("groupadd", "--force", "--system", "--", name)
+    for name in sorted(wanted.users.keys() - read_users(machine.root).keys()):
+        account = wanted.users[name]
+        options = ["--system", f"--gid={account.group}", f"--home-dir={account.home}", "--shell=/usr/sbin/nologin"]
+        machine.run_checked("useradd", *options, "--", name)
+    users = read_users(machine.root)
+    for group in sorted(wanted.members.keys() & read_groups(machine.root).keys()):
+        for name in sorted(wanted.members[group] & users.keys()):
+            machine.run_checked("usermod", "--append", f"--groups={group}", "--", name)
+
+
+def set_passwords(machine: Machine, hashes: Mapping[str, str]) -> None:
+    """An account that can log in already, such as the administrator's, keeps its password."""
+    present = read_passwords(machine.root)
+    lines = [f"{name}:{hashed}\n" for name, hashed in hashes.items() if present.get(name, "").startswith("!")]
+    if lines:
+        programs.run(["/usr/sbin/chpasswd", "--encrypted"], CHPASSWD_S, stdin="".join(lines).encode()).check()

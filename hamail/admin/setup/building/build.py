@@ -1,0 +1,255 @@
+"""The part of `hamailctl join` that builds a mail server, and sets up sync once it has joined.
+
+Every step can be repeated. The record exists from the first change until sync is set up.
+"""
+
+import stat
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.admin.mail_store.packages import installed_packages
+from hamail.admin.procedure.model import Context, Step
+from hamail.admin.setup.building import access, accounts, renumbering, settings, software
+from hamail.admin.setup.building.gate import require_sync_login
+from hamail.admin.setup.building.messages import DESCRIBE, ENABLE_SYNC, TAKE, Blueprint, Contents, Request
+from hamail.admin.setup.migration import owner_ids
+from hamail.admin.ssh.single import Answer, SingleRequest
+from hamail.admin.sync import peers, server
+from hamail.admin.sync.messages import Versions
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.group_parts import GroupParts
+from hamail.pki.enrolment.messages import MailFolders
+from hamail.pki.enrolment.tokens import Token, decode_token, encode_token
+from hamail.services.base.setup_host import Machine
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.errors import HamailError, SetupError
+
+RECORD = ".build"  # In /etc/hamail. It holds a token.
+PROGRAMS = {"postfix": "postconf", "dovecot": "doveconf"}
+NAMES_SHOWN_MAX = 30
+
+
+class BuildRecord(Struct, frozen=True, kw_only=True):
+    printed_id: bytes  # The ID of the token that the administrator has given.
+    token: str  # The token for which that one was exchanged.
+    blueprint: Blueprint
+    versions: Versions
+    introduction: str
+    is_built: bool = False
+
+
+def load_record(etc: Path) -> BuildRecord | None:
+    try:
+        return msgspec.json.decode((etc / RECORD).read_bytes(), type=BuildRecord)
+    except FileNotFoundError:
+        return None
+    except msgspec.MsgspecError as error:
+        hint = "Remove it, and join with a new token and --build"
+        raise SetupError(f"{etc / RECORD} is damaged: {error}", hint) from None
+
+
+def token_to_use(etc: Path, given: Token | None) -> Token | None:
+    """An unfinished build continues with its own token, unless the administrator brings a new one."""
+    record = load_record(etc)
+    if record is not None and (given is None or given.id == record.printed_id):
+        return decode_token(record.token)
+    return given
+
+
+def is_bare(machine: Machine, spec: ClusterSpec, node: str) -> bool:
+    groups = [group for group in spec.groups.values() if node in group.nodes]
+    needed = {found.program for group in groups for found in GroupParts(group).mail_servers}
+    return not all(machine.has_program(PROGRAMS[program]) for program in needed)
+
+
+class Build:
+    """The methods raise HamailError or OSError."""
+
+    _blueprint: Blueprint
+    _contents: Contents
+
+    def __init__(self, context: Context, etc: Path, spec: ClusterSpec, node: str, token: Token) -> None:
+        self._machine = context.machine
+        self._console = context.console
+        self._etc = etc
+        self._spec = spec
+        self._node = node
+        self.token = token
+
+    @property
+    def _record(self) -> BuildRecord:
+        record = load_record(self._etc)
+        assert record is not None
+        return record
+
+    def _save(self, record: BuildRecord) -> None:
+        self._etc.mkdir(0o755, parents=True, exist_ok=True)
+        write_atomically(RealDisk(), self._etc / RECORD, msgspec.json.encode(record), mode=0o600)
+
+    def _ask(self, kind: SingleRequest[Request, Answer], introduction: str = "") -> Answer:
+        request = kind.encode(Request(node=self._node, introduction=introduction))
+        own_address = self._spec.nodes[self._node].address
+        answer = kind.decode_answer(access.send(self._machine, self.token, own_address, request))
+        if answer.error:
+            raise SetupError(f"{self.token.host}: {answer.error}")
+        return answer
+
+    @property
+    def is_finished(self) -> bool:
+        """With a new token the server is built again, because the first one may have changed long since."""
+        record = load_record(self._etc)
+        return record is not None and record.is_built and record.token == encode_token(self.token)
+
+    # The plan
+
+    def check_and_show(self) -> None:
+        self._blueprint = blueprint = self._ask(DESCRIBE)
+        if blueprint.release != software.release() or not blueprint.packages:
+            raise SetupError(
+                f"{blueprint.node} runs {blueprint.release} and this machine {software.release()}, "
+                "but join can copy packages and settings only within one release of Debian; nothing was changed",
+                "Install the same release, or prepare this server by hand: /usr/share/doc/hamail/docs/migration.md",
+            )
+        wanted = blueprint.accounts
+        from_directory = sorted(wanted.uids.keys() - wanted.users.keys())
+        if from_directory and self._machine.run(["getent", "passwd", *from_directory]).code:
+            raise SetupError(
+                f"{blueprint.node} has system users from a directory service: {_listed(from_directory)}",
+                "Connect this machine to it first, as in /etc/nsswitch.conf there",
+            )
+        lines = [*self._describe_packages(), *self._describe_accounts(), *self._describe_settings()]
+        self._console.say(f"\nThis server is built like {blueprint.node}:", "bold")
+        for line in lines:
+            self._console.say(f"  {line}")
+        for remark in blueprint.remarks:
+            self._console.warn(remark)
+        if self._spec.nodes[self._node].public_address:
+            self._console.warn(f"smtp_helo_name is copied too. hamailctl doctor shows the right one for {self._node}")
+
+    def _describe_packages(self) -> list[str]:
+        installed = installed_packages()
+        missing = sorted(self._blueprint.packages.keys() - installed)
+        lines = [f"Packages to install: {', '.join(missing) or 'none'}"]
+        replaced = sorted(filter(software.OTHER_MAIL_SERVERS.fullmatch, installed))
+        if replaced:
+            lines.append(f"Postfix replaces: {', '.join(replaced)}")
+        return lines
+
+    def _describe_accounts(self) -> list[str]:
+        wanted = self._blueprint.accounts
+        lines = [
+            f"System users, with the same IDs: {_listed([f'{name} ({uid})' for name, uid in wanted.uids.items()])}"
+        ]
+        if wanted.people:
+            lines.append(f"Passwords and login shells of those without a password here: {_listed(wanted.people)}")
+        changes = renumbering.plan(self._machine, wanted.uids, wanted.gids)
+        if changes:
+            moved = [f"{change.kind} {change.name} ({change.old} to {change.new})" for change in changes]
+            lines.append(f"IDs that change here to make room, with their files: {', '.join(moved)}")
+        restarted = owner_ids.affected_units(self._machine, changes)
+        if restarted:
+            lines.append(f"Services that restart for that: {', '.join(restarted)}")
+        return lines
+
+    def _describe_settings(self) -> list[str]:
+        blueprint = self._blueprint
+        places = Counter(Path(*Path(path).parts[: 3 if path.startswith("/etc/") else 4]) for path in blueprint.files)
+        named = [f"{place} ({count} files)" if count > 1 else str(place) for place, count in places.items()]
+        when = "automatically" if blueprint.syncs_automatically else "when you ask"
+        return [
+            f"Settings and keys: {_listed(named)}",
+            f"The files that they replace are kept in {server.BACKUPS}.",
+            f"{blueprint.node} and {self._node} then sync their settings {when}, over SSH as root.",
+        ]
+
+    # The steps
+
+    def check_sources(self) -> None:
+        software.require_available(self._blueprint.packages, self._blueprint.node)
+
+    def steps(self) -> list[Step]:
+        return [
+            Step("Creating the system users", self._create_owners),
+            Step("Installing the packages", self._install_packages),
+            Step("Installing the settings", self._install_settings),
+        ]
+
+    def fetch(self) -> None:
+        self._contents = contents = self._ask(TAKE)
+        files = sorted(path for path, entry in contents.entries.items() if not stat.S_ISDIR(entry.mode))
+        self._blueprint = replace(self._blueprint, files=files)
+        record = BuildRecord(
+            printed_id=self.token.id if contents.token else self._record.printed_id,
+            token=contents.token or encode_token(self.token),
+            blueprint=self._blueprint,
+            versions=contents.versions,
+            introduction=contents.introduction,
+        )
+        self._save(record)
+        self.token = decode_token(record.token)
+
+    def _create_owners(self) -> None:
+        wanted = self._blueprint.accounts
+        renumbering.apply(self._machine, wanted.uids, wanted.gids)
+        accounts.create_owners(self._machine, wanted)
+        accounts.set_passwords(self._machine, self._contents.passwords)
+
+    def _install_packages(self) -> None:
+        self._console.say("Installing the packages, which can take some minutes ...", "dim")
+        software.install(self._machine, self._blueprint.packages)
+        software.stop_units(self._machine, self._blueprint.units)
+        accounts.complete(self._machine, self._blueprint.accounts)
+
+    def _install_settings(self) -> None:
+        blueprint = self._blueprint
+        nodes = self._spec.nodes
+        settings.install(self._contents.entries, settings.counterparts(nodes[blueprint.node], nodes[self._node]))
+        settings.remove_surplus(blueprint)
+        for unit in software.start_units(self._machine, blueprint.units, blueprint.packages):
+            self._console.warn(f"{unit} runs on {blueprint.node}, but does not start here: systemctl status {unit}")
+        self._save(replace(self._record, is_built=True))
+
+    def require_fit(self) -> None:
+        blueprint = self._record.blueprint
+        owners = MailFolders(users=blueprint.accounts.uids, groups=blueprint.accounts.gids)
+        owner_ids.require_same_ids(self._machine, owners)
+        settings.require_own_addresses(blueprint, self._spec)
+
+    # After the join
+
+    def set_up_sync(self) -> str:
+        """End the build. Return what has gone wrong, or ""."""
+        first = self._record.blueprint.node
+        problem = ""
+        try:
+            self._exchange_keys()
+            self._console.say(f"Sync with {first} is set up.")
+        except HamailError as error:
+            problem = f"sync is not set up ({error.reason}). Run: hamailctl sync enable"
+        partners = {name for group in self._spec.groups.values() if self._node in group.nodes for name in group.nodes}
+        for name in sorted(partners - {first, self._node}):
+            self._console.warn(f"To sync with {name} too: hamailctl sync enable {self._spec.nodes[name].address}")
+        (self._etc / RECORD).unlink()
+        return problem
+
+    def _exchange_keys(self) -> None:
+        record = self._record
+        first = peers.find_introduction(record.introduction)
+        assert first is not None
+        own = peers.own_introduction(self._machine, self._node)
+        peers.trust(self._machine, first)
+        server.adopt_versions(record.versions)
+        peers.set_triggers(self._machine, automatic=record.blueprint.syncs_automatically)
+        with suppress(access.NotAdmitted):  # An interrupted run may have come further, which closes the token.
+            self._ask(ENABLE_SYNC, str(own))
+        require_sync_login(first.node, self.token.host)
+
+
+def _listed(names: list[str]) -> str:
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,105 @@
+"""Decides on the first server what the holder of a token's SSH key gets."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from hamail.admin.setup.building import access
+from hamail.admin.setup.building.messages import DESCRIBE, ENABLE_SYNC, TAKE, Blueprint, Contents, Request
+from hamail.admin.setup.building.original import Original, syncs_automatically
+from hamail.admin.setup.ca_node import CaNode
+from hamail.admin.ssh import peers as ssh_peers
+from hamail.admin.ssh.single import Handler, Outcome
+from hamail.admin.sync import messages as sync_messages
+from hamail.admin.sync import peers
+from hamail.api.client import ControlClient
+from hamail.pki.enrolment.issuer import AuditLog
+from hamail.pki.enrolment.tokens import OpenToken
+from hamail.services.base.setup_host import Machine
+from hamail.system import locks
+from hamail.system.errors import SetupError
+
+BUILD_MS = 4 * 3_600_000  # How long a machine may take from the copy of the settings to the end of its join.
+LOCK_WAIT_S = 60
+
+
+@dataclass(frozen=True)
+class Gate:
+    """The last three fields come from root's authorized_keys, which neither the issuer nor hamaild can change."""
+
+    machine: Machine
+    cluster: ControlClient
+    ca: CaNode
+    token_id: str
+    kind: str
+    nodes: Sequence[str]
+
+    def handlers(self) -> list[Handler]:
+        return [
+            DESCRIBE.answered_by(self.describe),
+            TAKE.answered_by(self.take),
+            ENABLE_SYNC.answered_by(self.enable_sync),
+        ]
+
+    def _open_token(self, node: str) -> OpenToken:
+        token = next((token for token in self.ca.open_tokens() if token.id == self.token_id), None)
+        if token is None:
+            raise SetupError("this token is not open: it has expired, was closed, or was made before a restart")
+        if node not in self.nodes or (not token.node and self.ca.has_joined(node)):
+            raise SetupError(f"this token is not for {node}")
+        return token
+
+    def _unused_token(self, node: str) -> OpenToken:
+        token = self._open_token(node)
+        if token.used_by:
+            raise SetupError(f"this token was already used by {token.used_by}")
+        return token
+
+    def _original(self, node: str) -> Original:
+        return Original(self.machine, self.cluster, self.ca.own_name(), node)
+
+    def describe(self, request: Request) -> Blueprint:
+        self._unused_token(request.node)
+        return self._original(request.node).blueprint()
+
+    def take(self, request: Request) -> Contents:
+        """Only the first to ask gets the secrets. If that is a thief, the real machine is refused, which shows it."""
+        node = request.node
+        self._unused_token(node)
+        contents = self._original(node).contents()
+        with locks.locked(peers.state_folder(self.machine) / "join.lock", wait_s=LOCK_WAIT_S):
+            token = self._unused_token(node)
+            AuditLog(self.ca.folder).append("settings handed out", node=node, token=token.id)
+            if self.kind == access.PRIVATE:
+                return contents
+            self.ca.tokens.use(token, node, "the settings")
+            spec = self.ca.load_spec()
+            private = self.ca.create_token(
+                self.machine, spec, self.ca.own_name(), node=node, witness=False, valid_ms=BUILD_MS, kind=access.PRIVATE
+            )
+        return replace(contents, token=private)
+
+    def enable_sync(self, request: Request) -> Outcome:
+        node = request.node
+        token = self._open_token(node)
+        other = peers.find_introduction(request.introduction)
+        if self.kind != access.PRIVATE or token.used_by != node or other is None or other.node != node:
+            raise SetupError("sync is set up only with the server that this token has built, once it has joined")
+        AuditLog(self.ca.folder).append("sync set up", node=node, token=token.id)
+        is_automatic = syncs_automatically(self.machine)
+        peers.set_triggers(self.machine, automatic=is_automatic)  # It is first, because `trust` changes the default.
+        peers.trust(self.machine, other)
+        require_sync_login(node, self.ca.load_spec().nodes[node].address)
+        self.ca.tokens.close(token.id)
+        access.withdraw_keys(self.machine, except_for=[found for found in self.ca.open_tokens() if found.node != node])
+        return Outcome()
+
+
+def require_sync_login(node: str, address: str) -> None:
+    """Raise HamailError unless that server admits this one's key for sync. The request asks for nothing."""
+    request = sync_messages.SYNC.encode(sync_messages.Request(action="read", groups=[]))
+    try:
+        ssh_peers.send(node, address, request)
+    except SetupError as error:
+        raise SetupError(f"sync cannot log in on {node}: {error.reason}") from None

@@ -1,0 +1,50 @@
+"""What a bare machine may ask of the first server over SSH, in the order of the requests."""
+
+from msgspec import Struct
+
+from hamail.admin.setup.building.accounts import Accounts
+from hamail.admin.ssh.single import Outcome, SingleRequest
+from hamail.admin.sync.files import Entries
+from hamail.admin.sync.messages import Versions
+from hamail.admin.sync.trial import Service
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    node: str  # The node that the machine is becoming.
+    introduction: str = ""  # Its keys, for the request that sets up sync.
+
+
+class Units(Struct, frozen=True, kw_only=True):
+    enabled: list[str] = []
+    disabled: list[str] = []
+    running: list[str] = []  # Only those that hamail does not start.
+
+
+class Blueprint(Outcome, Struct, frozen=True, kw_only=True):
+    """All that the plan shows. It has no secret, and asking for it leaves the token unused."""
+
+    node: str = ""
+    release: str = ""
+    packages: dict[str, str] = {}  # Each name with its version.
+    units: Units = Units()
+    accounts: Accounts = Accounts()
+    services: list[Service] = []
+    mounts: list[str] = []
+    files: list[str] = []
+    syncs_automatically: bool = True
+    remarks: list[str] = []
+
+
+class Contents(Outcome, Struct, frozen=True, kw_only=True):
+    """The secrets. Asking for them uses up the printed token, and `token` takes its place."""
+
+    token: str = ""
+    entries: Entries = {}  # The files, and the folders above them.
+    versions: Versions = {}
+    passwords: dict[str, str] = {}  # The hashes from /etc/shadow.
+    introduction: str = ""
+
+
+DESCRIBE = SingleRequest[Request, Blueprint](b"describe ")
+TAKE = SingleRequest[Request, Contents](b"take ")
+ENABLE_SYNC = SingleRequest[Request, Outcome](b"sync ")

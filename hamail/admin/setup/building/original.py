@@ -1,0 +1,176 @@
+"""Describes this server, so that another one can be built like it. As in sync, its own settings choose the files."""
+
+import grp
+import os
+import pwd
+import stat
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from hamail.admin.mail_store import packages
+from hamail.admin.setup import databases
+from hamail.admin.setup.building import accounts, software
+from hamail.admin.setup.building.accounts import Accounts
+from hamail.admin.setup.building.messages import Blueprint, Contents
+from hamail.admin.setup.migration.joining_server import load_mail_folders
+from hamail.admin.setup.node_provisioning import ETC
+from hamail.admin.sync import files, peers
+from hamail.admin.sync.messages import Request
+from hamail.admin.sync.server import Server, services_of
+from hamail.api.client import ControlClient
+from hamail.core.model.group_parts import GroupParts, agent_type
+from hamail.services.base.setup_host import Machine
+from hamail.services.companions.table import ACCOUNTS
+from hamail.services.dovecot import facts as dovecot_facts
+from hamail.services.dovecot.mailbox_paths import UserListing
+from hamail.services.mail import folder_discovery, shared_files
+from hamail.system.errors import SetupError
+from hamail.system.host import User
+
+USUAL_OWNERS = ("postfix", "postdrop", "vmail")
+
+
+def syncs_automatically(machine: Machine) -> bool:
+    """A server that syncs only by hand goes on like that."""
+    is_set_up = (peers.state_folder(machine) / peers.KNOWN_HOSTS.name).exists()
+    return not is_set_up or machine.is_unit_enabled(peers.TIMER)
+
+
+class Original:
+    """The methods raise HamailError or OSError."""
+
+    def __init__(self, machine: Machine, cluster: ControlClient, name: str, newcomer: str) -> None:
+        self._machine = machine
+        self._server = Server(name, cluster)
+        all_groups = self._server.state.spec.groups.values()
+        self._groups = [group for group in all_groups if name in group.nodes and newcomer in group.nodes]
+        if not self._groups:
+            raise SetupError(f"it runs no group together with {newcomer}, so prepare {newcomer} by hand")
+        self._group_names = [group.name for group in self._groups]
+        self._services = [service for group in self._groups for service in services_of(group)]
+        self._mounts = [storage.directory for group in all_groups for storage in GroupParts(group).file_systems]
+        self._resources = [resource for group in self._groups for resource in group.resources]
+        units = [
+            resource.parameters.get("unit", "") for resource in self._resources if agent_type(resource) == "systemd"
+        ]
+        self._package_of = {unit: software.package_of(machine, unit) for unit in units}
+        self._packages = sorted({*packages.server_packages(), *self._package_of.values()} - {""})
+        # This also refuses a configuration that hamaild could have written, before any program reads it.
+        self._synced_files = self._server.listed_files(self._group_names, [])
+
+    def blueprint(self) -> Blueprint:
+        return Blueprint(
+            node=self._server.name,
+            release=software.release(),
+            packages=software.versions_with_helpers(self._machine, self._packages),
+            units=software.unit_states(self._machine, self._packages),
+            accounts=self._accounts(),
+            services=self._services,
+            mounts=self._mounts,
+            files=sorted(path for path, entry in self._entries.items() if not stat.S_ISDIR(entry.mode)),
+            syncs_automatically=syncs_automatically(self._machine),
+            remarks=self._remarks(),
+        )
+
+    def contents(self) -> Contents:
+        introduction = peers.own_introduction(self._machine, self._server.name)
+        described = self._server.answer(Request(action="describe", groups=self._group_names))
+        if described.error:
+            raise SetupError(described.error)
+        hashes = accounts.read_passwords(self._machine.root)
+        return Contents(
+            entries=self._entries,
+            versions=described.versions,
+            passwords={user.name: hashes[user.name] for user in self._people if user.name in hashes},
+            introduction=str(introduction),
+        )
+
+    @cached_property
+    def _people(self) -> list[User]:
+        """The system users who can read mail. With only virtual users there are none, and no password is copied."""
+        people = set[User]()
+        for service in self._services:
+            if service.program == "dovecot":
+                config = dovecot_facts.read_config(self._machine, service.config)
+                found = folder_discovery.find_mail_folders(self._machine, self._mounts, config, [], UserListing)
+                people.update(found.people)
+        return sorted(people)
+
+    @cached_property
+    def _entries(self) -> files.Entries:
+        search = shared_files.Search(self._mounts)
+        for place in software.own_settings(self._machine, self._packages):
+            search.add(place, shared_files.DEPTH_MAX)
+        paths = self._synced_files | {step for path in search.found for step in search.trace(path)}
+        paths |= {path + suffix for path in paths for suffix in packages.COMPILED_TABLES}
+        paths |= {path.removesuffix(".sieve") + ".svbin" for path in paths if path.endswith(".sieve")}
+        paths.update(packages.MORE_SETTINGS)
+        for path in map(Path, folder_discovery.personal_rule_files(self._machine, self._people, self._mounts)):
+            paths.update(f"{home}/{path.name}" for home in search.trace(str(path.parent))[-1:])
+        entries = {path: files.read(path) for path in paths if os.path.lexists(path)}
+        entries = {
+            path: entry for path, entry in entries.items() if stat.S_ISREG(entry.mode) or stat.S_ISLNK(entry.mode)
+        }
+        folders = {str(folder) for path in entries for folder in Path(path).parents[:-1]}
+        return entries | {folder: files.read(folder) for folder in folders}
+
+    def _accounts(self) -> Accounts:
+        published = load_mail_folders(ETC)
+        usual = (*USUAL_OWNERS, *ACCOUNTS)
+        local_users = accounts.read_users(self._machine.root)
+        uids = _ids_of([*usual, *published.users, *(user.name for user in self._people)], pwd.getpwnam)
+        owners = {*uids, *(entry.owner for entry in self._entries.values())} - {"root"}
+        users = {name: account for name, account in local_users.items() if name in owners}
+        own_groups = [account.group for name, account in users.items() if name in uids]
+        gids = _ids_of([*usual, *published.groups, *own_groups], grp.getgrnam)
+        groups = {*gids, *(entry.group for entry in self._entries.values()), *(user.group for user in users.values())}
+        # Services reach each other's sockets through groups. People get no group that makes them administrators.
+        daemons = {name for name, account in local_users.items() if 0 < account.uid < accounts.FIRST_PERSON}
+        members = {}
+        for group in grp.getgrall():
+            members[group.gr_name] = [
+                name for name in group.gr_mem if name in daemons or (name in users and group.gr_name in gids)
+            ]
+        return Accounts(
+            uids=uids,
+            gids=gids,
+            users=users,
+            groups=sorted(name for name in groups if not name.isdigit()),
+            members={group: names for group, names in members.items() if names},
+            people=[user.name for user in self._people if user.name in users],
+            stored=[*self._mounts, *published.links],
+        )
+
+    def _remarks(self) -> list[str]:
+        name = self._server.name
+        remarks = []
+        for unit, package in self._package_of.items():
+            if not package:
+                remarks.append(f"{unit} does not come from a package. Install it here by hand")
+        replicated = list(filter(None, map(databases.database_from_resource, self._resources)))
+        for database in replicated:
+            remarks.append(
+                f"{database.title} gets Debian's settings. If you have changed them on {name}, do so here too"
+            )
+        for database in databases.all_running_databases():
+            if not any(map(database.is_same, replicated)):
+                remarks.append(
+                    f"{database.title} on {name} is not replicated, so it starts empty here. "
+                    "If mail needs it, see: hamailctl database add --help"
+                )
+        skipped = shared_files.read_rules().skip
+        if skipped:
+            remarks.append(f"{shared_files.RULES} skips {', '.join(skipped)}: give this server its own")
+        return remarks
+
+
+def _ids_of(names: Iterable[str], find: Callable[[str], Sequence[Any]]) -> dict[str, int]:
+    """Return the present IDs. An owner of mail may have been deleted since `init`."""
+    found = {}
+    for name in sorted(set(names) - {"root"}):
+        with suppress(KeyError):
+            found[name] = find(name)[2]
+    return found

@@ -1,0 +1,96 @@
+"""Changes the IDs of this machine's accounts and their files, so that the owners of mail can have the right ones.
+
+Debian numbers the accounts of packages in the order of their installation. So on a new machine, the ID of `postfix`
+often belongs to `sshd` or `messagebus`. Between the change of an account and that of its files, only a journal knows
+whose files they are.
+"""
+
+import contextlib
+import re
+from collections.abc import Mapping
+
+import msgspec
+from msgspec import Struct
+
+from hamail.admin.setup.building import accounts
+from hamail.admin.setup.migration.owner_ids import RENUMBER_SCRIPT, IdChange, affected_units, plan_id_changes
+from hamail.services.base.setup_host import Machine
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.errors import SetupError
+
+JOURNAL = "/var/lib/hamail-renumbering.json"
+
+
+class Journal(Struct):
+    changes: list[IdChange]  # Those that are not finished yet.
+    affected: list[str]  # The units that run with an old ID.
+    running: list[str]  # A restart of D-Bus ends other services too.
+
+
+def plan(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> list[IdChange]:
+    """Return the changes to existing accounts. Raises SetupError if one would take the files of a logged-in user."""
+    users = {name: account.uid for name, account in accounts.read_users(machine.root).items()}
+    changes = [
+        *plan_id_changes("group", dict(gids), accounts.read_groups(machine.root)),
+        *plan_id_changes("user", dict(uids), users),
+    ]
+    changes = [change for change in changes if change.old is not None]
+    busy = _uids_of_processes(machine)
+    for change in changes:
+        if change.old == 0:
+            raise SetupError(f"an owner of mail has the ID of the {change.kind} {change.name}; nothing was changed")
+        if change.kind == "user" and change.old in busy and change.old >= accounts.FIRST_PERSON:
+            raise SetupError(
+                f"{change.name} needs another user ID than {change.old}, but is logged in or runs programs",
+                "Mail belongs to numbers, which must be equal on all servers. "
+                f"End the sessions of {change.name}, log in as root or as another user, and repeat the command",
+            )
+    return changes
+
+
+def _uids_of_processes(machine: Machine) -> set[int]:
+    found = set[int]()
+    for status in machine.path("/proc").glob("[0-9]*/status"):
+        with contextlib.suppress(OSError):
+            found.update(map(int, re.findall(r"(?m)^Uid:\s+(\d+)", status.read_text(errors="replace"))))
+    return found
+
+
+def apply(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> None:
+    _finish(machine)
+    changes = plan(machine, uids, gids)
+    if changes:
+        listing = machine.run_checked("systemctl", "list-units", "--plain", "--no-legend", "--state=running")
+        running = re.findall(r"(?m)^\s*([^\s@]+\.service)\s", listing)
+        _save(machine, Journal(changes, affected_units(machine, changes), running))
+        _finish(machine)
+
+
+def _save(machine: Machine, journal: Journal) -> None:
+    write_atomically(RealDisk(), machine.path(JOURNAL), msgspec.json.encode(journal))
+
+
+def _finish(machine: Machine) -> None:
+    file = machine.path(JOURNAL)
+    if not file.exists():
+        return
+    journal = msgspec.json.decode(file.read_bytes(), type=Journal)
+    while journal.changes:
+        change = journal.changes.pop(0)
+        # With a prefix, usermod accepts an account that a service is using. Stopping the service first would not do,
+        # because a socket may start it again, and because the network or this very login may depend on it.
+        option = "--gid" if change.kind == "group" else "--uid"
+        prefix = f"{machine.root}/."
+        machine.run_checked(f"{change.kind}mod", "--prefix", prefix, f"{option}={change.new}", "--", change.name)
+        _change_files(machine, change)
+        _save(machine, journal)
+    if journal.affected:
+        machine.run_checked("systemctl", "try-restart", *journal.affected)
+        machine.run(["systemctl", "start", *journal.running])
+    file.unlink()
+
+
+def _change_files(machine: Machine, change: IdChange) -> None:
+    test, owner = ("-gid", f":{change.new}") if change.kind == "group" else ("-uid", str(change.new))
+    script = f"{RENUMBER_SCRIPT}\nrenumber {test} {change.old} {owner} && sync -f / /var/lib /home"
+    machine.run(["sh", "-c", script]).check()

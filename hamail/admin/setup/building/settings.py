@@ -1,0 +1,72 @@
+"""Installs the first server's files in place of those that the packages have brought."""
+
+import os
+import stat
+from collections.abc import Mapping
+from ipaddress import ip_address
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamail.admin.setup.building.messages import Blueprint
+from hamail.admin.sync import files, old_files, server
+from hamail.admin.sync.files import Entries, Entry
+from hamail.config.toml_reader import parse_ip
+from hamail.core.model.cluster_spec import ClusterSpec, NodeSpec
+from hamail.core.model.group_parts import GroupParts
+from hamail.services.base.mail_agent_helpers import is_local_host
+from hamail.services.mail import shared_files
+from hamail.system.errors import SetupError
+
+# `hamailctl system-mail` sets this on each server, together with the folder that it names.
+NOT_COPIED = ("alternate_config_directories",)
+
+
+def counterparts(first: NodeSpec, own: NodeSpec) -> dict[str, str]:
+    """Map each known address of the first server to this server's address of the same kind."""
+    found = {}
+    for theirs in map(ip_address, (first.public_address or "").split()):
+        for ours in map(ip_address, (own.public_address or "").split()):
+            if theirs.version == ours.version:
+                found[str(theirs)] = str(ours)
+    return found | {first.address: own.address}
+
+
+def install(entries: Entries, addresses: Mapping[str, str]) -> None:
+    new = {}
+    for path, entry in entries.items():
+        if stat.S_ISREG(entry.mode):
+            content = shared_files.with_addresses(Path(path), entry.content, addresses)
+            present = files.read(path).content
+            new[path] = replace(entry, content=shared_files.with_own_settings(Path(path), content, present, NOT_COPIED))
+        elif not stat.S_ISDIR(entry.mode) or not os.path.lexists(path):
+            new[path] = entry
+    _replace(new)
+
+
+def remove_surplus(blueprint: Blueprint) -> None:
+    """Remove the packages' settings that the first server does not have, such as a web server's default site."""
+    listed = server.files_named_by(blueprint.services, blueprint.mounts, [])
+    _replace(dict.fromkeys(listed - {*blueprint.files, str(shared_files.RULES)}, Entry()))
+
+
+def _replace(new: Entries) -> None:
+    old = {path: files.read(path) for path in new}
+    for path, entry in old.items():
+        if stat.S_ISDIR(entry.mode):
+            raise SetupError(f"{path} is a folder here, but not on the first server", "Move it away")
+    old_files.keep({path: entry for path, entry in old.items() if entry.content != new[path].content}, server.BACKUPS)
+    files.put_in_place(files.write_drafts(new))
+
+
+def require_own_addresses(blueprint: Blueprint, spec: ClusterSpec) -> None:
+    """Refuse if a service would use a further address of the first server, whose counterpart is not known."""
+    floating = {parse_ip(address) for group in spec.groups.values() for address in GroupParts(group).floating_addresses}
+    problems = []
+    for path in blueprint.files:
+        for setting, address in sorted(shared_files.bound_addresses(Path(path), files.read(path).content)):
+            if parse_ip(address) not in (None, *floating) and not is_local_host(address):
+                problems.append(f"{path}: {setting} names {address}")
+    if problems:
+        reason = "the settings name addresses that this server does not have"
+        raise SetupError(reason, "Write this server's own addresses there", tuple(problems))

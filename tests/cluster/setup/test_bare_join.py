@@ -1,0 +1,102 @@
+"""A running server and two bare machines become a pair, with `init` and the two commands that it prints."""
+
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster.conftest import NAME, SAY, missing
+from tests.lab import ordinary, profile
+from tests.lab.lab import Lab, Missing
+from tests.lab.ordinary import until
+from tests.lab.profile import Profile
+from tests.profiles import administrator
+from tests.profiles.administrator import COMMAND_S, run
+
+OPTIONS = ("--detection", "10s")
+KEEP_COMMAND = "echo '{} --yes' >/root/join"
+STATE = "cat /etc/passwd /etc/group /var/lib/dpkg/status; find /etc -type f"
+# The new machine's own administrator has the ID of alice, and D-Bus, which is running, has that of postfix.
+TAKE_IDS = """
+useradd -m -u 1000 debian
+systemctl stop dbus.socket dbus.service
+other=$(id -nu {postfix}) && usermod -u 400 $other
+usermod -u {postfix} messagebus
+systemctl start dbus.service
+"""
+
+
+@pytest.fixture
+def machines() -> Iterator[Lab]:
+    lab = Lab(f"{NAME[:6]}b", **SAY)
+    yield lab
+    lab.down()
+
+
+def start(lab: Lab, name: str) -> Profile:
+    server = profile.load(name)
+    try:
+        ordinary.up(lab, server, bare=True)
+    except Missing as error:
+        missing(error)
+    lab.run("n2", "! command -v postconf && ! command -v doveconf")
+    return server
+
+
+def assert_change_arrives(lab: Lab, target: str, size: int) -> None:
+    until(lambda: lab.run(target, "postconf -h message_size_limit").stdout == f"{size}\n", f"{target} has the change")
+
+
+def assert_spare_serves(lab: Lab, server: Profile) -> None:
+    administrator.wait_for_status(lab, "n1")
+    administrator.check_doctor(lab, "n1", lost="")
+    client = ordinary.clients(lab, server, floating=True)[0]
+    before = client.folders(server.users[1])
+    run(lab, "n1", "hamailctl switchover mail --yes")
+    assert lab.active() == "n2" and client.folders(server.users[1]) == before
+    run(lab, "n2", "hamailctl test mail")
+    lab.run("n2", "postconf message_size_limit=22000000")
+    assert_change_arrives(lab, "n1", 22000000)
+    assert administrator.ask(lab, "n2", "sync --dry-run")["equal"]
+    for node, other in (("n1", "n2"), ("n2", "n1")):
+        admitted = lab.run(node, "cat /root/.ssh/authorized_keys").stdout
+        assert re.findall(r"(?m)\S+$", admitted) == [f"hamail-sync:{other}"]
+    lab.run("n3", "! command -v postconf && test ! -e /var/lib/hamail-sync")
+
+
+@pytest.mark.debian(13)
+def test_a_whole_server_is_built(machines: Lab) -> None:
+    lab = machines
+    server = start(lab, "webmail")
+    administrator.make_pair(lab, server, options=OPTIONS)
+    lab.run("n1", "postconf message_size_limit=21000000")
+    assert_change_arrives(lab, "n2", 21000000)
+    assert_spare_serves(lab, server)
+
+
+def test_system_users_arrive_despite_taken_ids_and_a_kill(machines: Lab) -> None:
+    lab = machines
+    server = start(lab, "maildir")
+    second = lab.nodes["n2"]
+    second.run(TAKE_IDS.format(postfix=int(lab.run("n1", "id -u postfix").stdout)))
+    lab.run("n1", "runuser -u carol -- sh -c 'echo carol >~/.forward'; rm /etc/dovecot/conf.d/90-acl.conf")
+    administrator.make_pair(lab, server, options=OPTIONS, join=KEEP_COMMAND)
+    command = second.run("cat /root/join").stdout.strip()
+
+    before = second.run(STATE).stdout
+    assert "dovecot-pop3d" in run(lab, "n2", f"{command} --dry-run")
+    no_source = "cd /etc/apt; mv sources.list away; {}; code=$?; mv away sources.list; exit $code"
+    assert second.run(no_source.format(command), check=False, timeout_s=COMMAND_S).returncode == 3
+    assert sorted(second.run(STATE).stdout.splitlines()) == sorted(before.splitlines())
+
+    second.run(f"systemd-run --unit join {command}")
+    until((second.root / "usr/sbin/postconf").exists, "dpkg is at work")
+    second.run("systemctl kill --signal KILL join")
+    run(lab, "n2", "hamailctl join --yes")
+    lab.run("n1", "postconf message_size_limit=21000000")
+    assert_change_arrives(lab, "n2", 21000000)
+    assert second.run("stat -c %U /home/debian /home/carol/.forward").stdout.split() == ["debian", "carol"]
+    assert second.run("ps -o user:20= -C dbus-daemon").stdout.split() == ["messagebus"]
+
+    second.run("userdel -r debian")  # Dovecot counts every person as a user, and doctor wants them on both servers.
+    assert_spare_serves(lab, server)
