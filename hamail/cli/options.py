@@ -10,6 +10,7 @@ import click
 from msgspec import Struct
 
 from hamail.cli.app import App, Decorator, json_command, stack_decorators, yes_option
+from hamail.services.companions import table
 from hamail.system.patience import stretched_limit_ms
 from hamail.system.text.durations import parse_duration
 from hamail.system.text.past_times import parse_past
@@ -186,4 +187,13 @@ preflight_options = stack_decorators(
 group_argument = click.argument("group", required=False, callback=default_to_only_group)
 output_option = click.option(
     "-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: standard output]"
+)
+
+
+service_option = click.option(
+    "--service",
+    "services",
+    metavar="NAME",
+    multiple=True,
+    help=f"Move another service and its data with the mail: {', '.join(table.BY_NAME)}, all, none, or UNIT=FOLDER.",
 )

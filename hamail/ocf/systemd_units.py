@@ -173,8 +173,11 @@ def _ignore_dependencies_if_queued(unit: str) -> list[str]:
     This avoids a deadlock while the machine shuts down. systemd's queued job would stop the unit only after hamail has
     exited, while hamail would wait for the unit to stop.
     """
-    job = systemctl(["show", "--property=Job", "--value", unit], SHOW_TIMEOUT_S).stdout
-    return [] if job in ("", "0") else [IGNORE_DEPENDENCIES]
+    return [IGNORE_DEPENDENCIES] if has_queued_job(unit) else []
+
+
+def has_queued_job(unit: str) -> bool:
+    return systemctl(["show", "--property=Job", "--value", unit], SHOW_TIMEOUT_S).stdout not in ("", "0")
 
 
 def begin_stop(unit: str, *, alone: bool = False) -> None:

@@ -44,6 +44,14 @@ class Dump(Struct, frozen=True, kw_only=True):
         return self.agent.rpartition(":")[2]
 
 
+class SavedService(Struct, kw_only=True):
+    """Another service of the group, whose folders are in the tree."""
+
+    units: list[str] = []
+    places: dict[str, str] = {}  # The real path of each folder's place on the storage.
+    is_consistent: bool = True  # True if all of its files are from the same instant.
+
+
 class Manifest(Struct, kw_only=True):
     edition: int = EDITION
     cluster: str
@@ -59,6 +67,7 @@ class Manifest(Struct, kw_only=True):
     # All other mail can be restored, so the backup can still be good.
     lacking: dict[str, list[str]] = {}
     dumps: list[Dump] = []
+    services: dict[str, SavedService] = {}  # By their titles.
     queues: list[str] = []  # The real paths of Postfix's queues. Only their deferred and held mail is in the tree.
     files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
     settings: list[str] = []  # The mail services' own files among those, which a bare machine gets.

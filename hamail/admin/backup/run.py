@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from hamail.admin.backup import contents, databases, mailboxes
+from hamail.admin.backup import contents, databases, mailboxes, service_data
 from hamail.admin.backup.coverage import Coverage
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repositories.catalogue import Counts
@@ -65,6 +65,7 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     keys = {key for user in manifest.users.values() for key in user.keys}
     contents.add_paths(store, sorted(keys), "Dovecot", manifest)
     database_folders = databases.dump_all(store, manifest, progress)
+    service_data.describe(store, manifest, progress)
     _note_counted_links(store, manifest, folder)
     coverage = Coverage(store, manifest, progress)
     snapshot.update(manifest, database_folders, progress, folder)

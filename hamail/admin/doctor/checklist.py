@@ -18,6 +18,7 @@ from hamail.admin.doctor.dns import host_records, mail_policies
 from hamail.services.backup import checks as backup_checks
 from hamail.services.backup import verdict_checks
 from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
+from hamail.services.companions import checks as companion_checks
 from hamail.services.dns import checks as dns_checks
 from hamail.services.drain import checks as drain_checks
 from hamail.services.drbd import checks as drbd_checks
@@ -154,6 +155,7 @@ _LISTED: tuple[DoctorCheck, ...] = (
         "what a stop may be unable to release on the active node: swap files, loop devices, NFS exports, overlays",
         "the storage cannot be unmounted, so a planned switchover ends in a fence",
     ),
+    companion_checks.check_services,
     _define_check(
         "storage-fstab", filesystem_checks.check_fstab,
         "/etc/fstab names neither device nor mount point of a group",

@@ -10,7 +10,7 @@ from pathlib import PurePath
 from cryptography import x509
 
 from hamail.core.model.base import KEY_GROUP
-from hamail.core.model.group_parts import is_basic_mail_resource
+from hamail.core.model.group_parts import folders_of, is_auxiliary, is_basic_mail_resource
 from hamail.services.base.checks import CheckResults, Findings, fail, format_by_node, ok, unknown, warn
 
 EXPIRY_WARN_DAYS = 21
@@ -28,9 +28,9 @@ def check_users(f: Findings) -> CheckResults:
     if len(machines) < 2:
         return
     mismatch = False
-    only_mail = all(
-        is_basic_mail_resource(resource) for group in f.spec.groups.values() for resource in group.resources
-    )
+    resources = [resource for group in f.spec.groups.values() for resource in group.resources]
+    # The folders of a unit get the numbers of each node that mounts them.
+    only_mail = all(is_basic_mail_resource(each) or is_auxiliary(each) or folders_of(each) for each in resources)
     local = {name for name in NODE_LOCAL_USERS if only_mail and all(name in m.users for m in machines.values())}
     for name in sorted({name for m in machines.values() for name in m.users} - local):
         ids = {node: f"{m.users[name].uid}:{m.users[name].gid}" for node, m in machines.items() if name in m.users}

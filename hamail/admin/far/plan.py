@@ -6,6 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamail.admin.backup import contents
 from hamail.admin.far import changes, names
 from hamail.admin.far.protocol import FarPlan
 from hamail.admin.mail_store.packages import MORE_SETTINGS, PACKAGES, installed_packages
@@ -16,6 +17,7 @@ from hamail.admin.setup.node_provisioning import ETC
 from hamail.admin.sync import files
 from hamail.core.model.group_parts import GroupParts
 from hamail.pki.enrolment.messages import MailFolders
+from hamail.services.companions.model import all_folders, companions_in
 from hamail.system import programs
 from hamail.system.errors import SetupError
 
@@ -67,8 +69,18 @@ def _files_beyond_sync(store: Store) -> files.Entries:
         wanted += filter(None, (settings.credentials_file, settings.command))
     for server in GroupParts(store.group).mail_servers:
         wanted += filter(None, [server.resource.parameters.get("probe_password_file")])
+    wanted += _keys_in_folders_of_services(store)
     entries = {path: files.read(path) for path in map(os.path.realpath, wanted)}
     return {path: entry for path, entry in entries.items() if entry.mode}
+
+
+def _keys_in_folders_of_services(store: Store) -> list[str]:
+    """A spare gets rspamd's keys and maps with the disk, so sync skips them. Their folders are listed too."""
+    folders = all_folders(companions_in([store.group]))
+    found = set()
+    for file in contents.named_files(store) if folders else ():
+        found.update(str(path) for path in (file, *file.parents) if any(map(path.is_relative_to, folders)))
+    return sorted(found)
 
 
 def _folders_to_create(store: Store, users: dict[str, User], links: MailFolders) -> set[Path]:

@@ -33,6 +33,7 @@ from hamail.ocf.codes import Failure
 from hamail.ocf.replica import Mistake
 from hamail.services.backup import checks as backup_checks
 from hamail.services.base import conflicting_software
+from hamail.services.companions import checks as companion_checks
 from hamail.services.dns import checks as dns_checks
 from hamail.services.drbd import checks
 from hamail.services.filesystem import settings as filesystem_settings
@@ -225,6 +226,9 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
     others: dict[str, ProgramFacts] = seen("mail servers", lambda: other_mail_servers(groups), {})
     others[backup_checks.FACTS] = seen("backups", lambda: backup_checks.collect_facts(groups), ProgramFacts())
     others[job_checks.FACTS] = seen("jobs", lambda: job_checks.collect_facts(groups), ProgramFacts(problem="unknown"))
+    others[companion_checks.FACTS] = seen(
+        "other services", lambda: companion_checks.collect_facts(groups), ProgramFacts(problem="unknown")
+    )
     others[dns_checks.FACTS] = seen("names", lambda: dns_checks.collect_facts(groups), ProgramFacts())
     no_digests: tuple[dict[str, str], int] = ({}, 0)
     digests, left_out = seen("configuration files", lambda: mail_facts.config_digests(groups), no_digests)

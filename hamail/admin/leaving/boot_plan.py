@@ -14,6 +14,8 @@ from hamail.core.resource_order import all_dependencies
 from hamail.ocf.codes import Failure
 from hamail.services.base.file_transaction import write_config
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions import stored
+from hamail.services.companions.model import all_folders, companions_in
 from hamail.services.filesystem.mount_validation import mount_options
 from hamail.services.filesystem.settings import fstab_text
 from hamail.services.filesystem.setup import add_to_fstab
@@ -37,6 +39,7 @@ class BootDisk(Struct, frozen=True):
 
 class BootPlan(Struct):
     disks: list[BootDisk] = []
+    folders: list[str] = []  # The lines of /etc/fstab that mount the folders of other services from these disks.
     files: dict[str, str] = {}
     units: list[str] = []
     jobs: list[str] = []  # These jobs and backups no longer run without hamail.
@@ -70,7 +73,7 @@ def check_spare(groups: Iterable[GroupSpec], machine: Machine) -> None:
 
 
 def write_boot_files(machine: Machine, boot: BootPlan) -> None:
-    add_to_fstab(machine, [disk.fstab for disk in boot.disks])
+    add_to_fstab(machine, [*(disk.fstab for disk in boot.disks), *boot.folders])
     for path, text in boot.files.items():
         write_config(machine.path(path), text)
     machine.run_checked("systemctl", "daemon-reload")
@@ -101,7 +104,12 @@ def _plan_group(boot: BootPlan, group: GroupSpec, machine: Machine, copies: Repl
         elif resource.name in units and resource not in parts.databases:
             unit = units[resource.name]
             boot.units.append(unit)
-            boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in_text(unit, needed, after)
+            boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in_text(unit, resource, needed, after)
+    for folder in all_folders(companions_in([group])):
+        found = stored.find([machine.path(disk.directory) for disk in parts.file_systems], folder)
+        if found is None:
+            raise SetupError(f"the storage lacks {folder}", "Restore it, or remove its resource: hamailctl config edit")
+        boot.folders.append(fstab_text(machine.name(found.data), folder, "none", ("bind", "nofail", "_netdev")))
 
 
 def _units_by_resource(group: GroupSpec) -> dict[str, str]:
@@ -160,11 +168,12 @@ def _require_not_in_fstab(disk: FileSystem, machine: Machine) -> None:
         raise SetupError(problem, "Remove that line first")
 
 
-def _drop_in_text(unit: str, needed: list[ResourceSpec], after: list[str]) -> str:
+def _drop_in_text(unit: str, resource: ResourceSpec, needed: list[ResourceSpec], after: list[str]) -> str:
     lines = ["[Unit]"]
     for disk in filter(None, map(group_parts.file_system_of, needed)):
         escaped = disk.directory.replace("%", "%%")
         lines.append(f'RequiresMountsFor="{escaped}"')
+    lines += [f"RequiresMountsFor={folder}" for folder in group_parts.folders_of(resource)]
     lines += [f"After={other}" for other in after]
     if any(map(group_parts.addresses_of, needed)):
         lines.append(f"After={ADDRESS_UNIT}")

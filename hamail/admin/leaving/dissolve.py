@@ -222,6 +222,7 @@ def _describe_remaining_server(record: DissolveRecord) -> list[str]:
         actions.append(f"Let {database.title} run standalone, and start at boot. It may be restarted once.")
     actions += [f"Remove all keys and the reservation from {disk}." for disk in record.disk_keys]
     actions += [f"Add to /etc/fstab: {disk.fstab}" for disk in boot.disks]
+    actions += [f"Add to /etc/fstab: {line}" for line in boot.folders]
     actions += [f"Write {path}" for path in boot.files]
     actions += [f"Mark {disk.device}, so that hamail refuses to mount it anywhere." for disk in boot.disks]
     actions += [f"End the schedule of {job}, which needs hamail. Set up a replacement." for job in boot.jobs]

@@ -12,12 +12,12 @@ from hamail.admin.mail_store import sql_scripts
 from hamail.admin.mail_store.room import Allowance
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.setup.databases import Database, all_running_databases, database_from_resource
+from hamail.services.companions.local_servers import DRIVERS
 from hamail.services.mail.shared_files import FILE_FINDERS
 from hamail.system import processes
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.programs import read_head
 
-DRIVERS = {"postgresql": "pgsql", "mariadb": "mysql"}  # The names that Postfix and Dovecot use for them.
 SERVER_PROGRAMS = ("postgres", "mariadbd", "mysqld")
 
 

@@ -16,7 +16,7 @@ from hamail.admin.mail_store import databases as live_databases
 from hamail.admin.mail_store.packages import installed_packages
 from hamail.admin.mail_store.store import Store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
-from hamail.admin.restore import mending, new_cluster, node_files, restored_databases, storage
+from hamail.admin.restore import mending, new_cluster, node_files, restored_databases, service_data, storage
 from hamail.admin.restore.choice import Choice, choose_backup, require_mailboxes, warnings_about
 from hamail.admin.restore.journal import WORK, Journal
 from hamail.admin.restore.old_machine import OldMachine
@@ -187,6 +187,9 @@ class BareRestore(Procedure[RestoreAllDocument]):
         self._tell_far_copy(swap)
         swap.save(unpacked=True)
         swap.swap()
+        service_data.stop_on_bare_machine(self.machine, self._journal.manifest)
+        service_data.restore(swap)
+        self._problems += service_data.start_on_bare_machine(self.machine, self._journal.manifest)
         mending.mend(swap, self.console.progress)
         self._journal = swap.journal
         self._old.make_links(self.machine)

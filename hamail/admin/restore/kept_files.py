@@ -13,6 +13,7 @@ from pathlib import Path
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.snapshots.mail_files import is_folder, is_mail_root
 from hamail.admin.mail_store.users import ATTACHMENTS, PLACES
+from hamail.services.companions import bind_mounts
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 
@@ -49,6 +50,7 @@ class NewerFiles:
         self.problems: list[str] = []
         self._tree = tree
         self._mount = mount
+        self._services = mount / bind_mounts.TOP  # Their newer files would not fit the restored ones.
         self._places = mailbox_places(manifest)
         self._attachments = attachment_folders(manifest)
         self._above_places = {parent for path in self._places | self._attachments for parent in path.parents}
@@ -89,7 +91,7 @@ class NewerFiles:
         has_lost_files = any(not is_folder(live, name) for name in set(os.listdir(live)) - set(names))
         for name in names:
             is_sieve = _is_sieve(former, path / name)
-            if (is_mailbox and not is_sieve) or path / name in self._attachments:
+            if (is_mailbox and not is_sieve) or path / name in self._attachments or path / name == self._services:
                 continue
             try:
                 if is_folder(former, name):

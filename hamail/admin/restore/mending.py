@@ -28,6 +28,7 @@ from hamail.admin.restore.journal import UNPACKED, WORK, Loss
 from hamail.admin.restore.kept_files import link_file
 from hamail.admin.restore.newer_mail import maildir_name
 from hamail.admin.restore.storage import StorageSwap
+from hamail.services.companions import bind_mounts
 from hamail.services.filesystem import restore_detection
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
@@ -49,6 +50,8 @@ def mend(swap: StorageSwap, progress: Progress) -> None:
     by_owner: dict[str, list[Path]] = defaultdict(list, {name: [] for name in split})
     problems = []
     for path in map(Path, swap.journal.damaged):
+        if any(path.is_relative_to(mount / bind_mounts.TOP) for mount in swap.mounts):
+            continue  # `service_data` has dealt with it.
         _remove_rest_of_index(path)
         names = {name for place, name in owners.items() if path.is_relative_to(place) or place.is_relative_to(path)}
         is_mail = is_mail_file(path) or path.is_dir() or not path.parent.is_dir() or _holds_mbox(mailboxes, names)

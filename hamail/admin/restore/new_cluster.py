@@ -9,6 +9,8 @@ from hamail.admin.setup.databases import database_from_resource
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS, Machine
+from hamail.services.companions.model import companions_in
+from hamail.services.companions.table import KINDS
 from hamail.services.drbd.setup import HARDWARE_BASED_NAMES
 from hamail.services.filesystem.setup import Storage, group_storages
 
@@ -36,6 +38,9 @@ def init_command(spec: ClusterSpec, group_name: str, disk: Storage) -> str:
     databases = [database.option for database in map(database_from_resource, group.resources) if database]
     for option in databases or ["none"]:
         words += ["--database", option]
+    for companion in companions_in([group]):
+        if companion.kind in KINDS:
+            words += ["--service", companion.option]
     return shlex.join([*words, "--no-fencing", "until the old configuration is applied", "--apply-mail-settings"])
 
 

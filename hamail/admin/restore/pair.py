@@ -18,7 +18,7 @@ from hamail.admin.mail_store.store import Store, describe_store, join_store, ope
 from hamail.admin.procedure.hold import GroupHold
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.procedure.runner import require_yes, show_plan
-from hamail.admin.restore import making_room, mending, new_disk, node_files, restored_databases, storage
+from hamail.admin.restore import making_room, mending, new_disk, node_files, restored_databases, service_data, storage
 from hamail.admin.restore.carry_over import CarryOver, present_users
 from hamail.admin.restore.choice import choose_backup
 from hamail.admin.restore.journal import Carried, read_journal
@@ -305,6 +305,7 @@ class PairRestore(RestoreOnPair):
         if swap.journal.surplus is None:
             making_room.link_twins(swap)
         swap.swap()
+        service_data.restore(swap)
         swap.keep_newer_files()
         swap.recreate(link.target for link in load_mail_folders(ETC).links.values())
         mending.mend(swap, self.console.progress)

@@ -11,7 +11,7 @@ from hamail.admin.backup.whole_backup import RoomGuard, describe_backup
 from hamail.admin.far import restores as far_copy
 from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store.store import Store
-from hamail.admin.restore import making_room, storage
+from hamail.admin.restore import making_room, service_data, storage
 from hamail.admin.restore.choice import choose_backup, require_mailboxes, saved_files, warnings_about
 from hamail.admin.restore.journal import UNPACKED, WORK, Journal, read_journal
 from hamail.admin.restore.kept_files import mailbox_places
@@ -175,6 +175,7 @@ class Preparation:
         rows = "" if journal.exact else ", carry over its newer rows"
         for dump in self.dumps:
             actions.append(f"replace the database {dump.resource}{rows}, and set a dump of it aside")
+        actions += service_data.actions(journal.manifest, exact=journal.exact)
         if journal.queue:
             actions.append("put the backup's queued mail on hold")
         actions.append("start the services again; the queue and /etc stay")

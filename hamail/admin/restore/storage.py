@@ -27,6 +27,7 @@ from hamail.core.model.unfinished_work import RESTORE
 from hamail.services.backup import snapshot_folder
 from hamail.services.backup.settings import make_private_folder
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions import bind_mounts
 from hamail.services.filesystem import restore_detection
 from hamail.system import mounts as mount_table
 from hamail.system import safe_walk
@@ -84,6 +85,7 @@ class StorageSwap:
         self.present_users: Mapping[str, User] = {}  # A new entry notes them, so that their mail can be opened.
         self._untouched = {Path(path) for path in journal.untouched}
         self._untouched |= {mount / name for mount in self.mounts for name in FILE_SYSTEMS_OWN}
+        self._untouched |= {mount / bind_mounts.TOP for mount in self.mounts}  # `service_data` restores these.
         self._untouched |= {Path(mount.point) for mount in mount_table.mounts()}
 
     def unpacked(self, mount: Path) -> Path:
@@ -208,7 +210,7 @@ class StorageSwap:
                 safe_walk.copy_attributes(tree, top)
             self._move_in(self.unpacked(mount) / TREE, mount)
         for path in self.journal.surplus or ():
-            self._set_aside(Path(path))
+            self.set_aside(Path(path))
         self.save(swapped=True)
 
     def _surplus_in(self, folder: Path) -> Iterator[Path]:
@@ -233,10 +235,10 @@ class StorageSwap:
                 if _is_folder(new):
                     self._move_in(new, path)
                 continue
-            self._set_aside(path)
+            self.set_aside(path)
             new.rename(path)
 
-    def _set_aside(self, path: Path) -> None:
+    def set_aside(self, path: Path) -> None:
         """If mail has run since an earlier attempt, the path is there a second time, and needs another entry."""
         if not os.path.lexists(path):
             return

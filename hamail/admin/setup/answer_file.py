@@ -68,6 +68,7 @@ class AnswerFile(Struct, frozen=True, kw_only=True):
     mount: str
     fstype: str
     database: tuple[str, ...]
+    service: tuple[str, ...]
     fencing: tuple[FenceAnswers, ...]
     no_fencing: str
     watchdog: str
@@ -174,6 +175,7 @@ def _read_answers(root: TomlSection) -> AnswerFile:
         mount=(root.optional_path("mount") or "").rstrip("/"),
         fstype=root.optional_text("fstype") or "",
         database=tuple(kind for kind in root.string_list("database") if kind != "none"),
+        service=tuple(root.string_list("service")),
         fencing=tuple(_read_fence(name, section) for name, section in root.tables("fencing")),
         no_fencing=root.optional_text("no_fencing", free=True) or "",
         watchdog=root.optional_text("watchdog") or "",
@@ -387,6 +389,7 @@ apply_mail_settings = true          # change Postfix and Dovecot, and move the m
 # mount = "/srv/mail"
 # fstype = "ext4"                   # default: what is on the disk
 # database = ["postgresql"]         # replicate these: "mariadb", "postgresql" or "postgresql:15/main"
+# service = ["all"]                 # move these too, such as "rspamd", "roundcube" or "UNIT=FOLDER"
 # watchdog = "/dev/watchdog"        # or "none"; default: what the first server has
 # detection = "5s"                  # how long a node may be silent; default: what suits the machines
 # no_fencing = "a test system"      # instead of [fencing.NAME]: why a failover may wait for you

@@ -5,15 +5,18 @@ from collections.abc import Iterator
 from hamail.admin.setup import databases, probe_account
 from hamail.admin.setup.answer_file import NO_WATCHDOG, AnswerFile
 from hamail.admin.setup.answers import FenceAnswers
+from hamail.admin.setup.companion_choice import ALL, NONE
 from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.config.problem import KeyPath
 from hamail.config.rules.addresses import parse_floating_addresses, vip_resources
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, ResourceSpec
-from hamail.core.model.group_parts import GroupParts
+from hamail.core.model.group_parts import GroupParts, folders_of
 from hamail.core.wording.render import format_exact_duration
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions.model import companion_of
+from hamail.services.companions.table import kind_of
 from hamail.services.drbd import settings
 from hamail.services.filesystem.setup import group_storages
 from hamail.system.text.files import TextError, read_secret
@@ -127,6 +130,11 @@ def _storage_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
     for option in answers.database:
         if not any(option in (database.kind, database.option) for database in replicated):
             yield ("database",), f"the cluster does not replicate {option}"
+    moving = {companion_of(resource).kind.name for resource in resources if folders_of(resource)}
+    for option in answers.service:
+        name = option.partition("=")[0]
+        if name not in (ALL, NONE) and moving.isdisjoint([name.lower(), kind_of(name).name]):
+            yield ("service",), f"{name} does not move with the mail; run: hamailctl storage adopt --service {option}"
 
 
 def _fence_differences(fence: FenceAnswers, device: FenceDeviceSpec) -> Differences:

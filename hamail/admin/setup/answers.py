@@ -17,6 +17,7 @@ from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import DeviceName, NodeName
 from hamail.core.model.fence_kinds import KINDS
 from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS, SYSTEM_MOUNTS, Machine
+from hamail.services.companions.model import Companion
 from hamail.services.drbd import setup
 from hamail.services.filesystem.setup import CandidateDisk
 from hamail.system.errors import SetupError
@@ -79,6 +80,7 @@ class Answers(Struct, frozen=True, kw_only=True):
     drbd_resource: str = ""
     drbd_device: str = ""
     databases: tuple[Database, ...] = ()
+    companions: tuple[Companion, ...] = ()  # The other services that move with the mail.
     # The parameters with which the agent hamail:vip moves a floating address through a hosting provider's API.
     provider: dict[str, str] = {}
     probe: ProbeAccount | None = None

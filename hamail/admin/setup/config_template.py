@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Callable
 from ipaddress import ip_interface
 from itertools import chain, count
 from pathlib import PurePath
@@ -13,6 +14,7 @@ from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.timing import STRETCH_ABOVE_MS, guest_detection_ms, guest_watchdog_s
 from hamail.core.wording.render import format_exact_duration
+from hamail.services.companions.model import Companion
 
 CLUSTER = """\
 # {title}: a pair of mail servers and a witness. Written by `hamailctl init`; the same on every node.
@@ -85,15 +87,24 @@ RESOURCES = """
 [groups.mail.resources.storage]
 agent = "hamail:filesystem"
 parameters = {{ device = {device}, directory = {mount}, fstype = {fstype} }}
-{on_disk}
+{on_disk}{companions}
 [groups.mail.resources.dovecot]
 agent = "hamail:dovecot"
-{probe}after = [{needs}]
+{probe}after = [{dovecot_needs}]
 
 [groups.mail.resources.postfix]
 agent = "hamail:postfix"
 after = [{needs}]
 {instances}"""
+COMPANION = """
+[groups.mail.resources.{name}]
+agent = "hamail:systemd"
+parameters = {{ unit = {unit}, folders = [{folders}] }}
+after = [{needs}]
+"""
+NOT_CRITICAL = """\
+critical = false            # its failure never stops or moves mail
+"""
 VIP = """
 [groups.mail.resources.vip]
 agent = "hamail:vip"
@@ -144,7 +155,7 @@ def cluster_toml(answers: Answers) -> str:
         parts.append(DATABASE.format(name=database.name, kind=database.kind))
         if database.parameters:
             parts.append(f"parameters = {{ {_format_pairs(database.parameters)} }}\n")
-    needs = ", ".join(toml_string(name) for name in ("storage", *(database.name for database in answers.databases)))
+    needs = _needs(answers, lambda companion: "postfix" in companion.kind.needed_by)
     named = _name_instances(answers.instances)
     parts.append(
         RESOURCES.format(
@@ -152,6 +163,8 @@ def cluster_toml(answers: Answers) -> str:
             on_disk='after = ["disk"]\n' if answers.drbd_resource else "",
             mount=toml_string(answers.mount),
             fstype=toml_string(answers.fstype),
+            companions="".join(_companion_section(answers, companion) for companion in answers.companions),
+            dovecot_needs=_needs(answers, lambda companion: "dovecot" in companion.kind.needed_by),
             needs=needs,
             probe=f"parameters = {{ {_format_pairs(answers.probe.parameters)} }}\n" if answers.probe else "",
             instances="".join(
@@ -166,6 +179,23 @@ def cluster_toml(answers: Answers) -> str:
     if _vip_is_in_another_network(answers):
         parts.append('network_check = "off"       # the nodes talk to each other over another network\n')
     return "".join([*parts, DRAIN.format(last='"vip"' if answers.vips else servers)])
+
+
+def _needs(answers: Answers, is_needed: Callable[[Companion], bool]) -> str:
+    """Return the entries of a service's `after`."""
+    names = ["storage", *(database.name for database in answers.databases)]
+    names += [companion.resource_name for companion in answers.companions if is_needed(companion)]
+    return ", ".join(map(toml_string, names))
+
+
+def _companion_section(answers: Answers, companion: Companion) -> str:
+    text = COMPANION.format(
+        name=companion.resource_name,
+        unit=toml_string(companion.unit),
+        folders=", ".join(map(toml_string, companion.folders)),
+        needs=_needs(answers, companion.needs),
+    )
+    return text if companion.kind.needed_by else text + NOT_CRITICAL
 
 
 def _location(answers: Answers, node: NodeName) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.setup import probe_account
+from hamail.admin.setup import companion_choice, probe_account
 from hamail.admin.setup.answers import Answers
 from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.databases import ReplicatedDatabase
@@ -101,6 +101,11 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     mail = MailPlanner(machine, answers.mount, answers.vips).plan()
     for job in cron.unguarded_jobs(machine, [answers.mount, *(folder.path for folder in mail.folders)]):
         remarks.append(f"{job}, and will run even while the mail is on the other server: {cron.REMEDY}")
+    taken = [answers.mount, *(folder.path for folder in mail.folders)]
+    floating = GroupParts(spec.groups["mail"]).floating_addresses
+    companion_choice.require_movable(machine, answers.companions, taken, floating)
+    replicated = [database.kind for database in answers.databases]
+    remarks += companion_choice.what_stays_behind(machine, answers.mount, answers.companions, replicated)
     remarks += _protection_remarks(answers, spec.groups["mail"])
     if mirrored:
         if public := unencrypted_path(machine, answers.nodes.values(), machine.interfaces):

@@ -11,6 +11,7 @@ from hamail.admin.setup import node_provisioning
 from hamail.admin.setup.migration import copying, joining_server, service_control
 from hamail.admin.setup.migration.adopt_folders import FolderAdoption, folders_outside_storage, plan_adoption
 from hamail.admin.storage import alerts
+from hamail.admin.storage.adopt_services import steps_to_follow_configuration
 from hamail.admin.storage.pause import ServicePause
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
@@ -94,6 +95,7 @@ class AdoptFolders(Procedure[tuple[str, ...]]):
         self._plan = plan_adoption(self.machine, self._disk, outside, self._group.name)
         servers = [server.resource.name for server in GroupParts(self._group).mail_servers]
         self._pause = ServicePause(self, state, self._group.name, servers)
+        self._steps_for_services = steps_to_follow_configuration(self.machine, state, self.cluster.status().node)
         record = self._plan.record
         if not record.moved_folders:
             return Plan(steps=self._steps(), warnings=self._plan.remarks)
@@ -129,7 +131,7 @@ class AdoptFolders(Procedure[tuple[str, ...]]):
             ]
         if record.moved_folders:
             steps.append(Step("Waiting for the alert to clear", self._wait_for_alert, changes=False))
-        return steps
+        return [*steps, *self._steps_for_services]
 
     def _find_mail_storage(self, state: ClusterState) -> tuple[GroupSpec, Storage]:
         me = self.cluster.status().node

@@ -9,17 +9,20 @@ from functools import partial
 import click
 from msgspec import Struct
 
+from hamail.admin.procedure.model import Context
 from hamail.admin.storage.accept_drop import AcceptDrop
 from hamail.admin.storage.adopt import AdoptFolders
+from hamail.admin.storage.adopt_services import AdoptServices
 from hamail.admin.storage.grow import GrownDisk, GrowStorage
 from hamail.admin.storage.reclaim import ReclaimStorage
 from hamail.cli.app import App, format_examples, json_command, yes_option
+from hamail.cli.options import service_option
 from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
 
 
 class AdoptionDocument(Struct, frozen=True, kw_only=True):
     result: str  # It is "done", or "planned" with --dry-run.
-    folders: tuple[str, ...]  # The folders that are now symlinks to the storage.
+    folders: tuple[str, ...]  # The folders that now lead to the storage.
 
 
 class ReclaimDocument(Struct, frozen=True, kw_only=True):
@@ -66,27 +69,55 @@ def reclaim(app: App, directory: str, dry_run: bool, yes: bool) -> None:
     app.print(f"Reclaimed: {', '.join(directories)}", "bold green")
 
 
-@storage.command(short_help="Move the mail folders of new users.", epilog=format_examples("hamailctl storage adopt"))
+@storage.command(
+    short_help="Move the mail of new users, or other services.",
+    epilog=format_examples(
+        "hamailctl storage adopt",
+        "hamailctl storage adopt --service all",
+        "hamailctl storage adopt --service radicale=/var/lib/radicale",
+    ),
+)
+@service_option
+@click.option("--group", default="", metavar="GROUP", help="The group for --service, if there are several.")
 @click.option("--force", is_flag=True, help="Even for system users that the other server does not have.")
 @dry_run_option
 @yes_option
 @json_command
-def adopt(app: App, force: bool, dry_run: bool, yes: bool) -> None:
+def adopt(app: App, services: tuple[str, ...], group: str, force: bool, dry_run: bool, yes: bool) -> None:
     """Move mail folders that lie outside the group's storage onto it, and leave links in their place.
 
     Run it after adding a system user, or when status reports a missing link: first on the active server, then on the
     other one. Mail that was delivered to a local folder is added to the mailbox on the storage. If there is something
     to copy, Postfix and Dovecot stop for a few seconds at the end. It can be repeated at any time.
+
+    With --service, it makes other services move with the mail instead, such as the spam filter or the webmail. Run
+    that on the active server, whose data is used. Then run it without options on the other server.
     """
-    make = partial(AdoptFolders, force=force)
+    if group and not services:
+        raise click.UsageError("--group needs --service")
+
+    def make(context: Context) -> AdoptServices | AdoptFolders:
+        return AdoptServices(context, services, group) if services else AdoptFolders(context, force=force)
+
     if dry_run:
         app.print_json(AdoptionDocument(result="planned", folders=show_plan(app, make).result()))
         return
     folders = run_procedure(app, make, yes=yes)
     app.print_json(AdoptionDocument(result="done", folders=folders))
+    if services:
+        _report_services(app, folders)
+        return
     app.print("All mail folders of this server lead to the storage.", "bold green")
     if folders:
         app.print("Run the same command on the other mail server, if you have not yet.")
+
+
+def _report_services(app: App, folders: tuple[str, ...]) -> None:
+    if not folders:
+        app.print("No other service was found that belongs to the mail server.")
+        return
+    app.print(f"These folders move with the mail: {', '.join(folders)}", "bold green")
+    app.print("Now run hamailctl sync here, and hamailctl storage adopt on the other mail server.")
 
 
 @storage.command(short_help="Use the new space of an enlarged disk.", epilog=format_examples("hamailctl storage grow"))

@@ -24,7 +24,7 @@ from hamail.admin.setup.new_node.unattended import InitFromFile, JoinFromFile, L
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.commands.join_tokens import read_token_or_abort
 from hamail.cli.commands.mailtest import validate_recipient
-from hamail.cli.options import DurationMs
+from hamail.cli.options import DurationMs, service_option
 from hamail.cli.procedures import SomeProcedure, dry_run_option, run_procedure, show_plan
 from hamail.cli.root_command_helpers import abort_on_bad_config
 from hamail.cli.setup import conclusions
@@ -127,6 +127,7 @@ def _validate_detection(_context: click.Context, _option: click.Parameter, detec
     multiple=True,
     help="Replicate a database that runs here: mariadb, postgresql, postgresql:15/main, or none.",
 )
+@service_option
 @click.option(
     "--fence",
     "fences",

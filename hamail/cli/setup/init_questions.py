@@ -8,7 +8,7 @@ import click
 from msgspec.structs import replace
 
 from hamail.admin.setup import answers as setup_answers
-from hamail.admin.setup import databases, probe_account
+from hamail.admin.setup import companion_choice, databases, probe_account
 from hamail.admin.setup.answers import (
     Answers,
     FenceAnswers,
@@ -16,6 +16,7 @@ from hamail.admin.setup.answers import (
     parse_name_and_address,
     parse_public_address,
 )
+from hamail.admin.setup.companion_choice import ALL, NONE
 from hamail.admin.setup.databases import Database
 from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.cli.app import App, ExitCode
@@ -23,6 +24,7 @@ from hamail.cli.setup.fence_questions import FenceQuestions
 from hamail.cli.setup.output_and_prompts import ask_until_valid, print_answer_error, show_disks
 from hamail.config.sites import are_apart
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions.model import Companion, titles
 from hamail.services.drbd.setup import HARDWARE_BASED_NAMES
 from hamail.services.filesystem.setup import CandidateDisk, candidate_disks
 from hamail.system.errors import SetupError
@@ -41,6 +43,7 @@ PROBE_INTRODUCTION = (
     "With a test account, hamail regularly logs in and sends itself a mail.\n"
     "It must be an existing mailbox that nobody else uses. You can add it later."
 )
+SERVICES_BY_ANSWER = {"yes": ALL, "y": ALL, "no": NONE, "n": NONE}
 T = TypeVar("T")
 
 
@@ -160,6 +163,7 @@ class InitQuestions:
             drbd=drbd,
             meta_device=self._ask_meta_device(drbd),
             databases=self._ask_databases(),
+            companions=self._ask_companions(mount),
             provider=provider if isinstance(provider, dict) else {},
             probe=self._choose_probe_account(),
         )
@@ -283,6 +287,19 @@ class InitQuestions:
             if self._answer_for(f"Replicate {database.title}", more, "", "", _parse_yes_or_no) == "yes":
                 chosen.append(database)
         return tuple(chosen)
+
+    def _ask_companions(self, mount: str) -> tuple[Companion, ...]:
+        options = _as_strings(self._options.get("services"))
+        if options or not self._interactive:
+            return companion_choice.select(self._machine, mount, options)
+        found = companion_choice.found_here(self._machine, mount)
+        if not found:
+            return ()
+
+        def read(text: str) -> tuple[Companion, ...]:
+            return companion_choice.select(self._machine, mount, [SERVICES_BY_ANSWER.get(text.lower(), text)])
+
+        return self._answer_for(f"Move {titles(found)} with the mail", "? (yes, no, or some names)", "", "yes", read)
 
     def _choose_probe_account(self) -> ProbeAccount | None:
         """Return the test account from the answer file, the earlier answers or the dialogue."""

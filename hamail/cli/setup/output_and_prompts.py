@@ -58,7 +58,7 @@ def show_protection(app: App, answers: Answers, spec: ClusterSpec) -> None:
     when = f"once it is fenced, or after {wait} if the device fails" if answers.fences else f"after {wait}"
     app.print(f'\nFailover is automatic, and loses no acknowledged mail (requires = "{RequiredProof.COPIES}").', "bold")
     app.print(f"  If the active server dies, the other one starts mail {when}.")
-    app.print("  A service that you add later needs stateless = true, and must keep its data on the mirrored disk.")
+    app.print("  To let a further service move with the mail, use hamailctl storage adopt --service.")
 
 
 def show_details(app: App, setup: InitPlan, plan: MigrationPlan) -> None:

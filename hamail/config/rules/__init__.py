@@ -39,6 +39,7 @@ RULES_FOR_NEW = (
     fencing.check_privilege,
     fencing.check_loss_limits,
     groups.check_drbd_devices,
+    groups.check_folders_of_units,
     groups.check_jobs,
     groups.check_drains,
     names.check_names,

@@ -10,6 +10,7 @@ from hamail.config.problem import ProblemCollector
 from hamail.core import resource_order
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, RequiredProof, ResourceSpec
 from hamail.core.model.group_parts import (
+    folders_of,
     has_own_mail_agent,
     is_file_system,
     is_replicated_by_hamail,
@@ -75,6 +76,8 @@ def _why_data_is_unprotected(group: GroupSpec, resource: ResourceSpec) -> str:
         group, resource.name
     ):
         return "this storage does not start after a disk that hamail:drbd mirrors"
+    if folders_of(resource) and _starts_after_file_system(group, resource.name):
+        return ""
     if (is_unit(resource) or own_service_of(resource) is None) and not resource.stateless:
         program = resource.parameters.get("unit", resource.agent)
         return f"hamail cannot tell where {program} keeps its data; {DECLARE_STATELESS}"

@@ -9,6 +9,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
 from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.group_parts import (
     GroupParts,
+    folders_of,
     is_far_copy,
     is_file_system,
     is_job,
@@ -184,6 +185,20 @@ def check_replicated_resources(spec: ClusterSpec, problems: ProblemCollector) ->
                 problems.add((*path, "after"), "a copy also runs where the rest of its group does not: remove `after`")
             if not resource.critical:
                 problems.add((*path, "critical"), "a replicated resource is always critical")
+
+
+def check_folders_of_units(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    """Only hamail's own agent unmounts these folders together with their storage."""
+    groups_by_folder: dict[str, str] = {}
+    for name, group in sorted(spec.groups.items()):
+        storages = {resource.name for resource in group.resources if is_own_file_system(resource)}
+        for resource in filter(folders_of, group.resources):
+            path = ("groups", name, "resources", resource.name, "parameters", "folders")
+            if storages.isdisjoint(resource_order.all_dependencies(group.resources, resource.name)):
+                problems.add(path, "they come from the storage, so name the group's hamail:filesystem in `after`")
+            for folder in folders_of(resource):
+                if groups_by_folder.setdefault(folder, name) != name:
+                    problems.add(path, f"{folder} moves with the group {groups_by_folder[folder]} already")
 
 
 def check_drbd_devices(spec: ClusterSpec, problems: ProblemCollector) -> None:

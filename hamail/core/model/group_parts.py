@@ -93,6 +93,15 @@ def is_unit(resource: ResourceSpec) -> bool:
     return _is_run_by(resource, "systemd")
 
 
+def split_folders(text: str) -> tuple[str, ...]:
+    return tuple(word.rstrip("/") or word for word in text.split())
+
+
+def folders_of(resource: ResourceSpec) -> tuple[str, ...]:
+    """Return the folders that move with a unit. They are mounted from the group's storage."""
+    return split_folders(resource.parameters.get("folders", "")) if is_unit(resource) else ()
+
+
 def is_job(resource: ResourceSpec) -> bool:
     """True for one of the administrator's own jobs."""
     return _is_run_by(resource, "job")

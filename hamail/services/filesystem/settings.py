@@ -143,7 +143,8 @@ def fstab_entries(host: Host, sources: Iterable[str], points: Iterable[str]) -> 
 
 def fstab_text(device: str, directory: str, fstype: str, options: Iterable[str]) -> str:
     """Return the line of /etc/fstab that mounts this file system."""
-    fields = (device, directory, fstype, ",".join(dict.fromkeys(options)), "0", "2")
+    check_order = "0" if fstype == "none" else "2"
+    fields = (device, directory, fstype, ",".join(dict.fromkeys(options)), "0", check_order)
     return " ".join(
         re.sub(r"[\s\\]", lambda found: f"\\{ord(found[0]):03o}", field, flags=re.ASCII) for field in fields
     )

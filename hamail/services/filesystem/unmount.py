@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from hamail.ocf.codes import Code, Failure
+from hamail.services.companions import bind_mounts
 from hamail.services.filesystem import mountpoint, storage_check
 from hamail.services.filesystem.claim_file import FITHAW
 from hamail.system.mounts import (
@@ -70,10 +71,25 @@ def unmount(mount: Mount, device: str, seconds: float, warn: Warn) -> None:
     could still write to a lazily unmounted file system.
     """
     end_s = boottime_s() + seconds
+    _unmount_folders_of_services(mount, seconds / 2)
     others = OtherMounts(mount, warn)
     if not _unmount_with_retries(mount, seconds, warn) or _is_device_still_in_use(mount, device):
         _evict_users(mount, device, others, end_s, warn)
     _verify_released(mount, device, others)
+
+
+def _unmount_folders_of_services(mount: Mount, seconds: float) -> None:
+    """These bind mounts are hamail's own. If one is busy, it is dealt with like any other."""
+    folders = bind_mounts.mounted_from(mount)
+
+    def unmount_all() -> None:
+        for folder in folders:
+            with suppress(OSError):
+                bind_mounts.unmount(folder)
+
+    if folders:
+        with suppress(ProbeFailed, ProbeHung):
+            run_with_deadline(unmount_all, seconds)
 
 
 def _is_device_still_in_use(mount: Mount, device: str) -> bool:

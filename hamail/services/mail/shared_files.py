@@ -14,6 +14,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
+from hamail.services.companions.table import SETTINGS as SETTINGS_OF_COMPANIONS
 from hamail.system import mounts as mount_table
 from hamail.system.programs import read_head
 
@@ -52,7 +53,7 @@ _SIEVE_SCRIPTS = re.compile(
     r"\s*=\s*\"?(?:file:)?(/[^\s;%\"]+)(?=[\s;\"])"
 )
 _FILTER_FILES = re.compile(
-    r"(?im)^\s*(?:Key(?:File|Table)|\w+(?:Table|List|Hosts))\s+(?:\w+:)?(/\S+)|(/[^\s:\"']+\.(?:key|pem|private|map))\b"
+    r"(?im)^\s*(?:Key(?:File|Table)|\w+(?:Table|List|Hosts))\s+(?:\w+:)?(/\S+)|(/[^\s:\"']+\.(?:key|pem|crt|private|map))\b"
 )
 # Each local filter's customary port, and its files. The first file may set another port.
 FILTERS: dict[str, tuple[str, ...]] = {
@@ -202,7 +203,10 @@ class Search:
 
     def result(self) -> list[Path]:
         for pattern in (str(RULES), *self._rules.add):
-            self.add(pattern, DEPTH_MAX)
+            if pattern in SETTINGS_OF_COMPANIONS:
+                _add_filter(self, [pattern])  # Their certificates and keys are needed too.
+            else:
+                self.add(pattern, DEPTH_MAX)
         return sorted(map(Path, self.found))
 
 
@@ -242,13 +246,19 @@ def postfix_files(
                 for inner_path in _paths_in_table(file, name, value):
                     search.add(inner_path, named_by=file)
     filter_settings = " ".join(value for name, value in settings if re.search("milter|filter|restrictions", name))
-    for name, (usual_port, *places) in FILTERS.items():
-        ports = [usual_port, *re.findall(r"(?:inet[:=]|bind_socket\W+)(?:[\w.*]+:)?(\d+)", _text(places[0]))]
-        if name in filter_settings or re.search(rf":({'|'.join(ports)})\b", filter_settings):
-            _add_filter(search, places)
-            if name == "rspamd":
-                search.add("/var/lib/rspamd/dkim", 1)
+    for name in filters_in(filter_settings):
+        _add_filter(search, list(FILTERS[name][1:]))
+        if name == "rspamd":
+            search.add("/var/lib/rspamd/dkim", 1)
     return search.result()
+
+
+def filters_in(settings: str) -> Iterator[str]:
+    """Yield the names of the FILTERS whose socket or port appears in these settings of Postfix."""
+    for name, (usual_port, first_file, *_) in FILTERS.items():
+        ports = [usual_port, *re.findall(r"(?:inet[:=]|bind_socket\W+)(?:[\w.*]+:)?(\d+)", _text(first_file))]
+        if name in settings or re.search(rf":({'|'.join(ports)})\b", settings):
+            yield name
 
 
 def _paths_in_table(file: str, setting: str, value: str) -> list[str]:

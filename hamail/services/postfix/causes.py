@@ -15,6 +15,8 @@ from hamail.ocf.disk_space import find_full_disk
 from hamail.ocf.trouble import Trouble, combine, decode, encode
 from hamail.ocf.unmounted_paths import is_below
 from hamail.services.base.mail_agent_helpers import ProgramRunner
+from hamail.services.companions import table
+from hamail.services.mail import shared_files
 from hamail.services.postfix import dependency_probes, diagnose, flaws
 from hamail.services.postfix.dependency_probes import Dependency, Late
 from hamail.services.postfix.diagnose import POSTCONF_S, RunningPostfix
@@ -101,12 +103,25 @@ def check_spare(instance: PostfixInstance, group: Group) -> None:
 
 def _may_run_on_spare(instance: PostfixInstance, helper: Dependency, group: Group) -> bool:
     """True for the DNS and for local filters, unless one of the group's resources could provide them."""
-    if not group.resources or not all(map(_NO_FILTER.fullmatch, group.resources)):
+    if not group.resources or any(_may_provide(resource, helper) for resource in group.resources):
         return False
     if helper.is_in_dns:
         return True
     chroot = any(service.chroot for service in instance.services_running("smtpd"))
     return bool(_LOCAL_PORT.fullmatch(helper.setting) or (re.match(r"(unix|local):/", helper.setting) and not chroot))
+
+
+def _may_provide(resource: str, helper: Dependency) -> bool:
+    """`resource` is an agent or a unit. One that hamail does not know could be anything."""
+    if _NO_FILTER.fullmatch(resource):
+        return False
+    kind = table.kind_of(resource)
+    if kind not in table.KINDS:
+        return True
+    if kind.name not in shared_files.FILTERS or helper.is_in_dns:
+        return False
+    recognised = set(shared_files.filters_in(helper.setting))
+    return not recognised or kind.name in recognised
 
 
 def _runs_on_spare(instance: PostfixInstance, helper: Dependency, group: Group) -> bool:

@@ -32,6 +32,8 @@ from hamail.services.base.checks import (
     warn,
 )
 from hamail.services.base.listen_addresses import is_loopback, is_machine_specific, split_list, split_listener
+from hamail.services.companions.model import companions_in
+from hamail.services.mail.shared_files import filters_in
 from hamail.services.postfix import facts
 from hamail.services.postfix.config_editor import PostfixEditor
 from hamail.services.postfix.facts import BIND_SETTINGS
@@ -381,14 +383,18 @@ def _move_queue(editor: PostfixEditor) -> None:
 def check_filters(f: Findings) -> CheckResults:
     resources = [resource for group in f.spec.groups.values() for resource in group.resources]
     starts_more = not all(map(is_basic_mail_resource, resources))
+    moving = {companion.kind.name for companion in companions_in(f.spec.groups.values())}
     for node, subject, instance in _instance_surveys(f):
-        missing = ", ".join(peer for peer, there in instance.peers.items() if not there)
         active = any(storage.mounted for storage in f.machines()[node].storage.values())
+        silent = [peer for peer, there in instance.peers.items() if not there]
+        missing = ", ".join(peer for peer in silent if active or moving.isdisjoint(filters_in(peer)))
         if missing and starts_more and not active:
             yield unknown(subject, f"nothing listens at {missing}; that is right if the group starts that program")
         elif missing:
             text = f"nothing listens at {missing}: mail is deferred, or passes unchecked"
             yield fail(subject, text, f"on {node}: systemctl enable --now that program, or correct its socket")
+        elif silent:
+            yield ok(subject, f"the group starts the filter at {', '.join(silent)}")
         else:
             yield ok(subject, f"finds {', '.join(instance.peers)}" if instance.peers else "no local filter was found")
 

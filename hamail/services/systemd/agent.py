@@ -10,6 +10,7 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.parameters import Parameter
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import find_overload
+from hamail.services.systemd import folders
 from hamail.system.patience import stretched_s
 from hamail.system.processes import send_signal, wait_gone
 
@@ -27,6 +28,13 @@ PARAMETERS = (
         required=True,
         unique=True,
         check=systemd_units.unit_name_problem,
+    ),
+    Parameter(
+        name="folders",
+        short="Folders with the unit's data",
+        long="Each is mounted from the group's storage before the unit starts. `hamailctl storage adopt --service` "
+        "copies them there, and sets this parameter. Such a unit is killed if its stop takes half of the time limit.",
+        check=folders.parameter_problem,
     ),
 )
 
@@ -46,13 +54,19 @@ def start(call: Call) -> None:
     state = unit_state(call)
     if state.load != "loaded":
         raise Failure(Code.INSTALLED, f"systemd has no unit {state.name} on this node ({state.load})")
-    if state.active in RUNNING_STATES and not start_guard.started_under_current_epoch(call, note_name(state)):
+    is_ours = start_guard.started_under_current_epoch(call, note_name(state)) and not folders.unmounted(call)
+    # A unit that is just starting may have opened this node's own folders already.
+    is_running = not state.down if folders.named(call) else state.active in RUNNING_STATES
+    if is_running and not is_ours:
         call.warn(f"{state.name} was already running here, but not for this group: restarting it")
-        systemd_units.stop(state.name, call.remaining_s())
+        stop_unit(call, state)
         state = systemd_units.query_state(state.name)
     if state.active not in RUNNING_STATES:
+        folders.mount(call, state.name)
         start_guard.before_start(call, note_name(state))
         slow_start.start_patiently(call, state.name, partial(systemd_units.start, state.name))
+        if folders.named(call):
+            folders.wait_until_listening(call, systemd_units.query_state(state.name))
         state = systemd_units.wait_until_settled(state.name, call.remaining_s())
     if state.active not in RUNNING_STATES:
         last_log = systemd_units.last_journal_error(state.name)
@@ -71,6 +85,13 @@ def report_to_executor(call: Call, state: systemd_units.UnitState) -> None:
     call.cgroup(state.name)
 
 
+def stop_unit(call: Call, state: systemd_units.UnitState) -> None:
+    if folders.named(call):
+        folders.stop_in_time(call, state)
+    else:
+        systemd_units.stop(state.name, call.remaining_s())
+
+
 def stop(call: Call) -> None:
     if not systemd_units.systemd_runs():
         return  # Without systemd, no unit can be running.
@@ -78,7 +99,7 @@ def stop(call: Call) -> None:
     if state.load == "not-found" and state.down:
         return
     if not state.down:
-        systemd_units.stop(state.name, call.remaining_s())
+        stop_unit(call, state)
         state = systemd_units.wait_until_settled(state.name, call.remaining_s())
     left = state.processes()
     if left:
@@ -119,6 +140,8 @@ def monitor(call: Call) -> Code | None:
     unresponsive.record_answer(note_name(state))
     if state.active in RUNNING_STATES:
         report_to_executor(call, state)
+        if not call.probe and (local := folders.unmounted(call)):
+            raise Failure(Code.GENERIC, f"{state.name} runs, but {local[0]} is not mounted from the storage")
         return None
     left = state.processes()
     if left:
@@ -132,6 +155,7 @@ def validate(call: Call) -> None:
     state = unit_state(call)
     if state.load != "loaded":
         raise Failure(Code.INSTALLED, f"systemd has no unit {state.name} on this node ({state.load})")
+    folders.require_installed(call, state.name)
     if state.enabled == "enabled":
         call.warn(f"{state.name} is enabled: it would also start at boot. Run: systemctl disable {state.name}")
 

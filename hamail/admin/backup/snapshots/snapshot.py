@@ -12,11 +12,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hamail.admin.backup import service_data
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.snapshots.link_tree import NO_ROOM, TICK_S, LinkTree, Target
 from hamail.admin.mail_store.store import Progress
 from hamail.admin.mail_store.users import ATTACHMENTS, printable
 from hamail.services.backup.snapshot_folder import FOLDER, discard_tree
+from hamail.services.mail.drops import NOBODY
 from hamail.system.errors import SetupError
 
 # A user counts as busy only after this time and this many passes.
@@ -73,6 +75,7 @@ def _update(manifest: Manifest, skip: Sequence[Path], progress: Progress, target
 def _mirror(trees: Sequence[LinkTree], manifest: Manifest) -> None:
     listed = _listed_mailboxes(manifest)
     listed_paths = {path for mailbox in listed for path in mailbox.paths}
+    listed_paths.update(place for service in manifest.services.values() for place in service.places.values())
     other_roots = []
     for tree in trees:
         other_roots += tree.sweep_common_part(listed_paths)
@@ -82,6 +85,19 @@ def _mirror(trees: Sequence[LinkTree], manifest: Manifest) -> None:
     # A mail that arrived or moved before its user's turn has attachments that the first pass did not see.
     for folder in {user.settings.get(ATTACHMENTS, "") for user in manifest.users.values()}:
         _sweep(trees, folder, only_adding=True)
+    _mirror_services(trees, manifest)
+
+
+def _mirror_services(trees: Sequence[LinkTree], manifest: Manifest) -> None:
+    """Files from one instant are what a service finds after a crash, so it can open them without knowing of backups."""
+    for title, service in manifest.services.items():
+        places = list(service.places.values())
+        if _sweep_until_unchanged(trees, places):
+            continue
+        with service_data.halted(service.units):
+            service.is_consistent = _sweep_until_unchanged(trees, places)
+        if not service.is_consistent:
+            manifest.note_lacking(NOBODY, f"The data of {title} changed without a pause, so its copy may be damaged.")
 
 
 def _sweep(trees: Sequence[LinkTree], path: str, *, only_adding: bool = False) -> bool:

@@ -8,10 +8,11 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.admin.setup.migration import service_control
+from hamail.admin.setup.migration import service_control, service_folders
 from hamail.admin.setup.migration.progress_record import MigrationRecord
 from hamail.core.wording import render
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions import bind_mounts
 from hamail.services.filesystem import setup
 from hamail.services.mail.setup import FolderMove, MailPlan
 from hamail.system import safe_walk
@@ -22,6 +23,7 @@ ORIGINAL_SUFFIX = ".before-hamail"
 SPACE_FACTOR = 1.05
 USABLE_SHARE = 0.85  # The share of a disk that remains usable once it has a file system.
 RESTART_S = 15  # The estimated time to stop the mail services, change their settings, and start them under hamail.
+SERVICE_RESTART_S = 3  # What each other service adds to that.
 FILES_CHECKED_PER_S = 10_000
 BYTES_PER_S = 50e6
 # A folder with one of these subfolders counts as a mailbox, even if it contains no mail yet.
@@ -31,6 +33,7 @@ MAILBOX_SIGNS = ("cur", "Maildir", "mailboxes")
 class MigrationPlan(Struct, frozen=True, kw_only=True):
     record: MigrationRecord
     surveys: dict[str, FolderSurvey]  # The result of scanning each mail folder, keyed by the folder's path.
+    service_surveys: tuple[FolderSurvey, ...] = ()  # The same for the folders of other services that are copied.
     free: int = 0
     remarks: tuple[str, ...] = ()
 
@@ -43,7 +46,9 @@ class MigrationPlan(Struct, frozen=True, kw_only=True):
         """
         files = sum(found.changing for found in self.surveys.values())
         largest = max((found.largest for found in self.surveys.values()), default=0)
-        return round(RESTART_S + files / FILES_CHECKED_PER_S + largest / BYTES_PER_S)
+        compared = largest + sum(found.size for found in self.service_surveys)
+        restart_s = RESTART_S + SERVICE_RESTART_S * len(self.record.services.companions)
+        return round(restart_s + files / FILES_CHECKED_PER_S + compared / BYTES_PER_S)
 
 
 def plan_migration(
@@ -72,7 +77,21 @@ def plan_migration(
     )
     if record.first:
         return _plan_for_storage(machine, replace(plan, remarks=_check_outward_links(machine, plan)))
-    return _check_joining_server(plan)
+    return _check_joining_server(_with_services(machine, plan, None))
+
+
+def _with_services(machine: Machine, plan: MigrationPlan, top: Path | None) -> MigrationPlan:
+    """Add what happens to the other services. `top` is where the storage can be read, unless it is blank."""
+    record = plan.record
+    move = service_folders.plan_move(machine, record.services.companions, record.storage.mount, top)
+    if not record.first:
+        return replace(plan, record=replace(record, services=replace(move, copies=())))
+    return replace(
+        plan,
+        record=replace(record, services=move),
+        service_surveys=tuple(survey(machine.path(folder), queue=False) for folder in move.copies),
+        remarks=(*plan.remarks, *service_folders.remarks_on(move, record.storage.mount)),
+    )
 
 
 def _unused_suffix(machine: Machine, folders: tuple[FolderMove, ...]) -> str:
@@ -166,11 +185,11 @@ def _plan_for_storage(machine: Machine, plan: MigrationPlan) -> MigrationPlan:
     record = plan.record
     disk = plan.record.storage
     if record.drbd and record.is_disk_blank:
-        return _plan_for_blank_disk(machine, plan, record.drbd.disk.size)
+        return _plan_for_blank_disk(machine, _with_services(machine, plan, None), record.drbd.disk.size)
     if not record.mail.folders:
         return plan
     with setup.mount_for_reading(machine, disk, ours=record.needs_mount) as top:
-        if top is None and not record.moved_folders:
+        if top is None and not (record.moved_folders or record.services.companions):
             return plan
         if top is None:
             raise SetupError(
@@ -179,7 +198,10 @@ def _plan_for_storage(machine: Machine, plan: MigrationPlan) -> MigrationPlan:
             )
         there = {folder.target: top / Path(folder.target).relative_to(disk.mount) for folder in record.mail.folders}
         claim = setup.describe_claim(top)
-        if record.needs_mount or record.moved_folders:
+        plan = _with_services(machine, plan, top)
+        record = plan.record
+        writes = record.needs_mount or bool(record.moved_folders or record.services.copies)
+        if writes:
             setup.require_unclaimed(top, record.claim)
         ours = {folder.target for folder in record.copies}
         new = [
@@ -187,8 +209,8 @@ def _plan_for_storage(machine: Machine, plan: MigrationPlan) -> MigrationPlan:
             for folder in record.moved_folders
             if folder.target not in ours and _needs_copy(machine, plan, folder, there[folder.target])
         ]
-        free = _require_room(top, disk.device, [plan.surveys[folder.path] for folder in new])
-        needed = record.needs_mount or bool(record.moved_folders) or not all(map(safe_walk.has_content, there.values()))
+        free = _require_room(top, disk.device, [*(plan.surveys[folder.path] for folder in new), *plan.service_surveys])
+        needed = writes or not all(map(safe_walk.has_content, there.values()))
         needed = needed or (disk.mount in there and not claim)
         remarks = _storage_remarks(top, disk.mount, list(there.values())) if needed and not claim else []
     record = replace(record, copies=(*record.copies, *new), claim=claim, needs_mount=needed)
@@ -199,7 +221,8 @@ def _plan_for_blank_disk(machine: Machine, plan: MigrationPlan, size: int) -> Mi
     record = plan.record
     free = int(size * USABLE_SHARE)
     copies = tuple(folder for folder in record.moved_folders if machine.path(folder.path).exists())
-    if (space := SPACE_FACTOR * sum(plan.surveys[folder.path].space for folder in copies)) > free:
+    surveys = [*(plan.surveys[folder.path] for folder in copies), *plan.service_surveys]
+    if (space := SPACE_FACTOR * sum(found.space for found in surveys)) > free:
         device = record.storage.device
         raise SetupError(
             f"the mail needs {render.format_bytes(space)}, but {device} has room for {render.format_bytes(free)}",
@@ -210,7 +233,7 @@ def _plan_for_blank_disk(machine: Machine, plan: MigrationPlan, size: int) -> Mi
 
 def _storage_remarks(top: Path, mount: str, targets: list[Path]) -> list[str]:
     remarks = []
-    used = {path.relative_to(top).parts[0] for path in targets if path != top}
+    used = {path.relative_to(top).parts[0] for path in targets if path != top} | {bind_mounts.TOP}
     if top not in targets and (other := sorted(set(setup.non_system_file_names(top)) - used)):
         remarks.append(f"the storage also holds {', '.join(other[:5])}, which init leaves alone")
     if not top.stat().st_mode & stat.S_IXOTH:

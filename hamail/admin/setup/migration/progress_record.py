@@ -9,6 +9,8 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin.setup.databases import ReplicatedDatabase
+from hamail.admin.setup.migration.service_folders import ServiceMove
+from hamail.services.companions.table import OPENLDAP
 from hamail.services.drbd.setup import NewResource
 from hamail.services.filesystem.setup import Storage
 from hamail.services.mail.setup import FolderMove, MailPlan
@@ -70,6 +72,7 @@ class MigrationRecord(Struct, frozen=True, kw_only=True):
     drbd: NewResource | None = None  # The DRBD resource to create if the storage is this server's own disk.
     databases: tuple[ReplicatedDatabase, ...] = ()
     databases_changed: bool = False
+    services: ServiceMove = ServiceMove()  # The other services that move with the mail.
 
     @property
     def is_disk_blank(self) -> bool:
@@ -78,12 +81,13 @@ class MigrationRecord(Struct, frozen=True, kw_only=True):
 
     @property
     def awaits_user_database(self) -> bool:
-        """True if this is a joining server and the cluster has replicated databases.
+        """True if this is a joining server and the cluster has replicated databases or a directory.
 
         The mail users may be stored in such a database, so they may be unknown here until the database has been
         replicated.
         """
-        return bool(self.databases) and not self.first
+        has_directory = any(companion.kind is OPENLDAP for companion in self.services.companions)
+        return (bool(self.databases) or has_directory) and not self.first
 
     @property
     def moved_folders(self) -> tuple[FolderMove, ...]:

@@ -20,8 +20,10 @@ from hamail.admin.setup import node_provisioning
 from hamail.admin.setup.migration import service_control, symlinks
 from hamail.admin.setup.migration.folder_copier import FolderCopier
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase, RecordStore
+from hamail.admin.setup.migration.service_folders import ServiceMover
 from hamail.services.base.file_transaction import replace_contents
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions import sync_rules
 from hamail.services.drbd import setup as drbd_setup
 from hamail.services.filesystem import claim_file
 from hamail.services.filesystem import setup as filesystem_setup
@@ -52,6 +54,10 @@ class Migration:
         self.stopped_s: float | None = None
         self.failure = ""  # The reason why hamail failed to start mail and the migration was rolled back, or "".
         self.settings = PlanApplier(machine)
+
+    @property
+    def services(self) -> ServiceMover:
+        return ServiceMover(self._machine, self.record.storage.mount, self.record.services)
 
     def save_record(self, record: MigrationRecord) -> None:
         self._records.save(record)
@@ -107,7 +113,7 @@ class Migration:
         service_control.install_mail_recovery_unit(machine)
         self.save_record(replace(record, phase=Phase.SWITCHING))
         # Disable the mail services, so that a reboot cannot start them with half-changed settings.
-        service_control.systemctl(machine, "disable", record.mail.disable)
+        service_control.systemctl(machine, "disable", (*record.mail.disable, *record.services.enabled))
         self._flush_settings()
         if record.start or record.moved_folders:
             self.stopped_s = time.monotonic() if record.running else None
@@ -120,6 +126,7 @@ class Migration:
         for mirror in mirrors:
             mirror.finish()
         self._switch_folders_and_settings(mirrors)
+        self._switch_other_services()
         if record.needs_mount and not filesystem_setup.is_mounted(machine, record.storage):
             raise SetupError(f"something has unmounted {record.storage.mount} in the middle of the switch")
         if record.start and record.was_mounted:
@@ -133,6 +140,14 @@ class Migration:
         self._flush_settings()
         last_check()
         self.save_record(replace(self.record, phase=Phase.HANDED_OVER))
+
+    def _switch_other_services(self) -> None:
+        """They have run until now, because the test of the new settings needs the filters and the accounts."""
+        self.services.stop()
+        self.services.finish()
+        self.services.unmount()
+        if self.record.first or not sync_rules.are_written(self._machine):
+            sync_rules.write(self._machine, self.record.services.companions)
 
     def _set_up_drbd_on_disk(self) -> None:
         machine = self._machine
@@ -159,7 +174,7 @@ class Migration:
         # Comment out the fstab lines of the storage and of the old mail partitions. The old mount points become
         # symbolic links to the storage, so a reboot would otherwise mount the old partitions on top of the migrated
         # mail.
-        filesystem_setup.disable_fstab_lines(machine, record.storage, record.partitions)
+        filesystem_setup.disable_fstab_lines(machine, record.storage, (*record.partitions, *record.services.mounted))
         for folder in record.moved_folders:
             path = machine.path(folder.path)
             if path not in copied and not record.aside and (record.first or survey(path, not folder.link).personal):
@@ -257,6 +272,7 @@ class Migration:
             self.save_record(replace(record, phase=Phase.SWITCHING))
             return
         filesystem_setup.mount(machine, record.storage)
+        self.services.copy_back()
         record = replace(record, phase=Phase.SWITCHING, needs_mount=True)
         if (found := filesystem_setup.describe_claim(machine.path(record.storage.mount))) != record.claim:
             for queue in self._queues():
@@ -299,6 +315,8 @@ class Migration:
             for replicated in record.databases:
                 with _collect_failure(failures):
                     replicated.database.undo()
+        with _collect_failure(failures):
+            self.services.start_as_before()
         # Ignore a mail filter that fails to restart, so that the mail services, including IMAP, still start.
         with contextlib.suppress(SetupError):
             self._restart_filters()
@@ -331,6 +349,7 @@ class Migration:
         for target in (self._machine.path(folder.target) for folder in self.record.copies):
             with safe_walk.open_folder(target.parent) as parent:
                 safe_walk.remove(parent, target.name)
+        self.services.remove_copies()
         if self.record.served:
             (self._machine.path(self.record.storage.mount) / claim_file.CLAIM_FILE).unlink(missing_ok=True)
         self.close_storage()

@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from hamail.admin.procedure.exit_codes import CANCELLED, CommandFailed, ExitCode
 from hamail.admin.procedure.model import Context, Plan, Step
-from hamail.admin.setup import fence_test, init, node_provisioning, probe_account
+from hamail.admin.setup import companion_choice, fence_test, init, node_provisioning, probe_account
 from hamail.admin.setup.answers import Answers, parse_choice
 from hamail.admin.setup.ca_node import ISSUER_SOCKET
 from hamail.admin.setup.migration import copying, joining_server
 from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
+from hamail.admin.setup.migration.service_folders import ServiceMove
 from hamail.admin.setup.new_node import init_checks, invitations, sites
 from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure
 from hamail.admin.setup.new_node.choices import SetupChoices
@@ -149,6 +150,7 @@ class Init(SetupProcedure[SetupResult]):
             was_mounted=filesystem_setup.is_mounted(self.machine, storage),
             drbd=setup.drbd,
             databases=setup.databases,
+            services=ServiceMove(companions=answers.companions),
         )
         init_checks.require_replication_can_start(record, self.chosen)
         init_checks.require_consent_to_shrink(record, self.chosen)
@@ -157,6 +159,7 @@ class Init(SetupProcedure[SetupResult]):
         init.require_no_ca(self.ca.folder)
         self.console.say("Counting the mail ...", "dim")
         plan = plan_migration(self.machine, record, self.permitted_mail_plan(setup.mail))
+        init_checks.require_services_can_move(plan.record, self.chosen)
         return Proposal(answers=answers, setup=setup, plan=plan)
 
     def _show_summary(self, *, with_details: bool) -> None:
@@ -176,6 +179,10 @@ class Init(SetupProcedure[SetupResult]):
         plan = self._migration_plan
         record = plan.record
         self.dialogue.show_storage(plan, briefly=True)
+        if record.services.companions:
+            self.console.say("\nThese services and their data will move with the mail:", "bold")
+            for line in companion_choice.describe(self.machine, record.services.companions):
+                self.console.say(f"  {line}")
         if not (record.drbd or record.databases):
             self.console.say("Nothing is erased.")
         if not record.running or (self.chosen.no_start and not record.moved_folders):
@@ -219,6 +226,7 @@ class Init(SetupProcedure[SetupResult]):
         if self.migration.record.phase is not Phase.COPYING:
             return Plan(steps=self._closing_steps())
         init_checks.require_replication_can_start(self.migration.record, self.chosen)
+        init_checks.require_services_can_move(self.migration.record, self.chosen)
         try:
             self._plan_migration_again({})
         finally:
@@ -281,6 +289,7 @@ class Init(SetupProcedure[SetupResult]):
 
     def _copy_mail(self) -> None:
         copying.copy_and_verify(self._migration_plan, self.migration.open_storage(), self.dialogue.begin_copy)
+        self.migration.services.copy()
         # Close the storage now, while mail is still running. Closing makes the kernel drop its cache of the copied
         # files, and the time for that would otherwise be downtime.
         self.migration.close_storage()

@@ -21,6 +21,7 @@ from hamail.admin.setup.join import JoinPlan, JoinSession, mirrors_of
 from hamail.admin.setup.migration import joining_server
 from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase
+from hamail.admin.setup.migration.service_folders import ServiceMove
 from hamail.admin.setup.migration.steps import signals_ignored
 from hamail.admin.setup.new_node import requests, sites
 from hamail.admin.setup.new_node.base import SetupProcedure
@@ -35,6 +36,7 @@ from hamail.core.model.mailtest import MailTest
 from hamail.core.timing import stretch_factor
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.pki.enrolment.tokens import Token
+from hamail.services.companions.model import companions_on
 from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import MailPlan, MailPlanner
 from hamail.system import patience, work_records
@@ -221,6 +223,7 @@ class Join(SetupProcedure[SetupResult]):
             was_mounted=filesystem_setup.is_mounted(self.machine, setup.storage),
             drbd=drbd,
             databases=setup.databases,
+            services=ServiceMove(companions=companions_on(setup.spec, setup.node)),
         )
         self._mail_folders = setup.mail_folders
         self._plan_migration(record)

@@ -1,11 +1,13 @@
 """What `init` refuses unless the administrator has allowed it. Each function raises SetupError, and changes nothing."""
 
+from fnmatch import fnmatchcase
 from pathlib import PurePath
 
 from hamail.admin.setup.migration.progress_record import MigrationRecord
 from hamail.admin.setup.new_node.choices import SetupChoices
-from hamail.config.node_settings import ALLOWED_MOUNTS
+from hamail.config.node_settings import ALLOWED_MOUNTS, ALLOWED_UNITS
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions.model import all_folders
 from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import MailPlan
 from hamail.system.errors import SetupError
@@ -29,6 +31,23 @@ def require_replication_can_start(record: MigrationRecord, choices: SetupChoices
         raise SetupError(
             "DRBD cannot take a disk that stays mounted, as it would with --no-start", "Leave --no-start out"
         )
+
+
+def require_services_can_move(record: MigrationRecord, choices: SetupChoices) -> None:
+    companions = record.services.companions
+    if companions and choices.no_start:
+        raise SetupError("other services need hamail to run, so --no-start cannot be combined with --service")
+    if companions and not record.applying:
+        hint = f"Add {choices.flag_spelling('--apply-mail-settings')}"
+        raise SetupError("other services can move only together with the mail; nothing was changed", hint)
+    for companion in companions:
+        if not any(fnmatchcase(companion.unit, pattern) for pattern in ALLOWED_UNITS):
+            hint = "Leave it out. Later, add it to allow.units in node.toml, and run: hamailctl storage adopt --service"
+            raise SetupError(f"hamail is not allowed to run {companion.unit}", f"{hint} {companion.option}")
+    # After `dissolve` or a restore, a service may have its data on the disk that hamail is about to take over.
+    for folder in sorted(set(record.services.mounted) - set(all_folders(companions))):
+        hint = "Name its service with --service. Or stop that, and remove the folder's mount, also from /etc/fstab"
+        raise SetupError(f"{folder} is mounted from the disk for mail, so it has to move with the mail", hint)
 
 
 def require_consent_to_shrink(record: MigrationRecord, choices: SetupChoices) -> None:

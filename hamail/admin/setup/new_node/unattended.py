@@ -226,6 +226,7 @@ def _as_options(answers: AnswerFile, me: str) -> dict[str, object]:
         "device": device,
         "meta_device": meta_device,
         "databases": answers.database,
+        "services": answers.service,
         "fences": answers.fencing,
         "provider": answers.provider,
         "watchdog": "" if watchdog == NO_WATCHDOG else watchdog,

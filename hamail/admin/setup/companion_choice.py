@@ -1,0 +1,146 @@
+"""Turns the values of --service into units with their folders, and refuses what cannot move. It raises SetupError."""
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from hamail import registry
+from hamail.ocf.systemd_units import unit_name_problem
+from hamail.services.base.setup_host import Machine
+from hamail.services.companions import bind_mounts, redis, table
+from hamail.services.companions.discovery import Survey
+from hamail.services.companions.model import Companion, all_folders
+from hamail.system.errors import SetupError
+from hamail.system.host import is_below
+from hamail.system.programs import ProgramError
+from hamail.system.text.names import did_you_mean
+
+ALL = "all"
+NONE = "none"
+FORMS = f"Choose {', '.join(table.BY_NAME)} or {ALL}. For any other service, write UNIT=FOLDER"
+# Each node needs its own version of these folders, or hamail takes care of them in another way.
+_OWN_FOLDERS = re.compile(
+    r"/(usr/(?!local/.*/)|(s?bin|lib\d*|boot|dev|proc|sys|run|tmp)/).*|/var/(lib|spool|cache|log|tmp|backups)"
+    r"|/(etc|var/lib|var/spool)/(hamail.*|postfix.*|(dovecot|systemd|dpkg|apt|ssh|network|drbd(\.d)?)(/.*)?)"
+)
+_OWN_UNITS = re.compile(r"(postfix|dovecot|hamail).*")
+_DATABASE_UNITS = re.compile(r"(mariadb|mysql|postgresql)(@.*)?")
+
+
+def found_here(machine: Machine, mount: str) -> list[Companion]:
+    try:
+        return Survey(machine, [mount]).companions()
+    except ProgramError:
+        return []  # Without systemd, there are no units.
+
+
+def select(machine: Machine, mount: str, options: Iterable[str]) -> tuple[Companion, ...]:
+    """Return the services that the options name, each after those that it needs."""
+    chosen: dict[str, Companion] = {}
+    for option in options:
+        for word in [option] if "=" in option else option.replace(",", " ").split():
+            for companion in _select_one(machine, mount, word.strip()):
+                earlier = chosen.get(companion.unit, companion)
+                chosen[companion.unit] = Companion(companion.unit, tuple(all_folders([earlier, companion])))
+    position = {kind.name: number for number, kind in enumerate(table.KINDS)}
+    return tuple(sorted(chosen.values(), key=lambda companion: position.get(companion.kind.name, len(position))))
+
+
+def _select_one(machine: Machine, mount: str, option: str) -> list[Companion]:
+    if option.lower() == NONE:
+        return []
+    if option.lower() == ALL:
+        return found_here(machine, mount)
+    if "=" in option:
+        return [_unit_with_folders(machine, option)]
+    kind = table.BY_NAME.get(option.lower()) or table.kind_of(option.lower())
+    if kind not in table.KINDS:
+        raise SetupError(f"hamail does not know the service {option!r}{did_you_mean(option, table.BY_NAME)}", FORMS)
+    found = Survey(machine, [mount]).of_kind(kind)
+    if not found:
+        hint = "Start it first. If its unit or its folder is unusual, write UNIT=FOLDER"
+        raise SetupError(f"{kind.title} does not run here, or has no data outside the storage", hint)
+    return found
+
+
+def _unit_with_folders(machine: Machine, option: str) -> Companion:
+    name, _, listed = option.partition("=")
+    unit = name.strip().removesuffix(".service")
+    if _OWN_UNITS.fullmatch(unit):
+        raise SetupError(f"{unit} cannot be adopted, because hamail runs it already")
+    if _DATABASE_UNITS.fullmatch(unit):
+        raise SetupError(f"{unit} is replicated instead of moved", "See: hamailctl database add --help")
+    if unit_name_problem(unit) or machine.run(["systemctl", "cat", "--", f"{unit}.service"]).code:
+        raise SetupError(f"this server has no unit {unit}.service", "To list its units: systemctl -t service")
+    folders = [folder.strip() for folder in listed.split(",")]
+    for folder in folders:
+        if not folder.startswith("/"):
+            raise SetupError(f"the folder of {unit} must be an absolute path, not {folder!r}")
+    return Companion(unit, tuple(machine.real_path(os.path.normpath(folder)) for folder in folders))
+
+
+def require_movable(
+    machine: Machine, companions: Sequence[Companion], taken: Sequence[str], floating: Sequence[str]
+) -> None:
+    """`taken` are the mount points and the folders of mail, and `floating` the addresses that move with the group."""
+    if not companions:
+        return
+    folders = all_folders(companions)
+    for folder in folders:
+        _require_movable_folder(machine, folder, [*taken, *(other for other in folders if other != folder)])
+    survey = Survey(machine)
+    own_addresses = [address for address in machine.addresses() if address not in floating]
+    for kind in dict.fromkeys(companion.kind for companion in companions):
+        if survey.replicates(kind):
+            raise SetupError(f"{kind.title} has a replication of its own", "Leave it out, or end that replication")
+        if kind is table.OPENLDAP and survey.has_system_users_in_ldap:
+            problem = "the system's own accounts come from OpenLDAP, so the spare could not do without it"
+            raise SetupError(problem, "Leave it out, and replicate the directory with syncrepl")
+        if redis.never_saves(machine, kind):
+            hint = f"First run: {kind.name}-cli config set appendonly yes; {kind.name}-cli config rewrite"
+            raise SetupError(f"{kind.title} never saves its data, and would lose it when it stops", hint)
+        if line := survey.line_with_own_address(kind, own_addresses):
+            problem = f"{kind.title} would not work on the other server, because a setting names this one: {line}"
+            raise SetupError(problem, "Use 127.0.0.1 there, or let the service listen on all addresses")
+
+
+def _require_movable_folder(machine: Machine, folder: str, taken: Sequence[str]) -> None:
+    if problem := bind_mounts.folder_problem(folder):
+        raise SetupError(f"the folder {folder!r} cannot move: it {problem}")
+    if _OWN_FOLDERS.fullmatch(folder):
+        raise SetupError(f"{folder} cannot move, because each server needs its own")
+    if not machine.path(folder).is_dir():
+        raise SetupError(f"{folder} is not a folder on this server")
+    for other in taken:
+        if is_below(folder, other) or is_below(other, folder):
+            raise SetupError(f"{folder} overlaps {other}, which moves already")
+    for point in machine.mounts():
+        if point.startswith(f"{folder}/"):
+            raise SetupError(f"{folder} cannot move, because {point} is mounted in it")
+
+
+def describe(machine: Machine, companions: Sequence[Companion]) -> list[str]:
+    """Return a line for each service that is about to move."""
+    lines = []
+    for kind in dict.fromkeys(companion.kind for companion in companions):
+        own = [companion for companion in companions if companion.kind == kind]
+        line = f"{kind.title}: {', '.join(all_folders(own))}"
+        if redis.lacks_log(machine, kind):
+            line += "; it gets the setting appendonly yes"
+        if kind is table.ROUNDCUBE:
+            line += f"; all other sites of {' and '.join(companion.unit for companion in own)} move too, without files"
+        lines.append(line)
+    return lines
+
+
+def what_stays_behind(
+    machine: Machine, mount: str, moving: Sequence[Companion], replicated: Sequence[str]
+) -> Iterator[str]:
+    """Yield a warning for each service that is left out. `replicated` are the kinds of the replicated databases."""
+    units = {companion.unit for companion in moving}
+    for kind in dict.fromkeys(found.kind for found in found_here(machine, mount) if found.unit not in units):
+        yield f"{kind.title} stays on this server, with {kind.data}; to move it, add --service {kind.name}"
+    database = Survey(machine).webmail_database()
+    if database and database not in replicated:
+        title = registry.BY_NAME[database].title
+        yield f"Roundcube's address books are in {title}, and stay on this server unless that is replicated"

@@ -1,0 +1,132 @@
+"""Copies the folders of other services to the storage, for `init` and `storage adopt`.
+
+The originals are left as they are, and stay valid until a copy has first been mounted. So until then, a new run simply
+copies again. Everything here can be repeated, and raises SetupError or OSError.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from hamail.admin.setup.migration import service_control
+from hamail.admin.setup.migration.folder_copier import FolderCopier
+from hamail.services.base.setup_host import Machine
+from hamail.services.companions import bind_mounts, redis
+from hamail.services.companions.model import Companion, all_folders
+from hamail.services.companions.stored import StoredFolder
+from hamail.system import mounts, safe_walk
+from hamail.system.errors import SetupError
+from hamail.system.waiting import wait_until
+
+
+class ServiceMove(Struct, frozen=True, kw_only=True):
+    companions: tuple[Companion, ...] = ()
+    copies: tuple[str, ...] = ()  # The folders to copy. The storage has the others already.
+    # What a rollback brings back: the folders that were mounted from the storage, and the state of the units.
+    mounted: tuple[str, ...] = ()
+    enabled: tuple[str, ...] = ()
+    running: tuple[str, ...] = ()
+
+
+def plan_move(machine: Machine, companions: Sequence[Companion], mount: str, top: Path | None) -> ServiceMove:
+    """`top` is where the storage can be read now, or None if it is blank."""
+    folders = all_folders(companions)
+    storage = mounts.mounted_at(str(machine.path(mount)))
+    units = [companion.service for companion in companions]
+    return ServiceMove(
+        companions=tuple(companions),
+        copies=tuple(folder for folder in folders if top is None or not StoredFolder(top, folder).is_used),
+        mounted=tuple(bind_mounts.mounted_from(storage)) if storage else (),
+        enabled=tuple(filter(machine.is_unit_enabled, units)),
+        running=tuple(filter(machine.is_unit_active, units)),
+    )
+
+
+def remarks_on(move: ServiceMove, mount: str) -> list[str]:
+    remarks = []
+    for folder in all_folders(move.companions):
+        if folder not in (*move.copies, *move.mounted):
+            place = StoredFolder(Path(mount), folder).place
+            remarks.append(f"the storage has {folder} already; to use this server's instead, first move {place} away")
+    return remarks
+
+
+class ServiceMover:
+    def __init__(self, machine: Machine, mount: str, move: ServiceMove) -> None:
+        self._machine = machine
+        self._top = machine.path(mount)
+        self._move = move
+        self._copies = [StoredFolder(self._top, folder) for folder in move.copies]
+
+    def _copier(self, copy: StoredFolder) -> FolderCopier:
+        if copy.is_used:
+            raise SetupError(f"the storage has got {copy.folder} in the meantime", "Run the command again")
+        copy.begin_copy()
+        return FolderCopier(self._machine.path(copy.folder), copy.data)
+
+    def copy(self) -> None:
+        """Do most of the work while the services still run."""
+        for copy in self._copies:
+            self._copier(copy).run_pass()
+
+    def stop(self) -> None:
+        for companion in reversed(self._move.companions):
+            if not self._is_down(companion):
+                self._stop(companion)
+
+    def _stop(self, companion: Companion) -> None:
+        lingers_s = companion.kind.lingers_s
+        if lingers_s is not None:
+            self._machine.run_checked("systemctl", "stop", "--no-block", companion.service)
+            if not wait_until(lambda: self._is_down(companion), lingers_s):
+                self._machine.run(["systemctl", "kill", "--signal=KILL", companion.service])
+        self._machine.run_checked("systemctl", "stop", companion.service)
+        self._machine.run(["systemctl", "reset-failed", companion.service])
+
+    def _is_down(self, companion: Companion) -> bool:
+        return self._machine.run(["systemctl", "is-active", companion.service]).stdout.strip() in ("inactive", "failed")
+
+    def finish(self) -> None:
+        """Complete the copies. The services must be stopped."""
+        if not self._copies:
+            return
+        service_control.require_no_writer(self._machine, list(self._move.copies))
+        for copy in self._copies:
+            self._copier(copy).finish()
+        for companion in self._move.companions:
+            if not self._is_down(companion):
+                raise SetupError(f"{companion.unit} was started while its data was copied", "Run the command again")
+            if redis.lacks_log(self._machine, companion.kind):
+                redis.switch_log_on(self._machine, companion.kind, {copy.folder: copy.data for copy in self._copies})
+        for copy in self._copies:
+            copy.finish_copy()
+
+    def unmount(self) -> None:
+        for folder in filter(mounts.mounted_at, self._move.mounted):
+            bind_mounts.unmount(folder)
+
+    def copy_back(self) -> None:
+        """Before a rollback, give the originals what the services have written to the storage."""
+        self.stop()
+        for copy in self._copies:
+            if copy.is_used:
+                if copy.is_mounted():
+                    bind_mounts.unmount(copy.folder)
+                FolderCopier(copy.data, self._machine.path(copy.folder)).finish()
+                copy.begin_copy()
+
+    def start_as_before(self) -> None:
+        for folder in self._move.mounted:
+            StoredFolder(self._top, folder).mount_in_place()
+        service_control.systemctl(self._machine, "enable", self._move.enabled)
+        service_control.systemctl(self._machine, "start", self._move.running)
+
+    def remove_copies(self) -> None:
+        for copy in self._copies:
+            if copy.place.exists() and not copy.is_used:
+                with safe_walk.open_folder(copy.place.parent) as top:
+                    safe_walk.remove(top, copy.place.name)
+        with suppress(OSError):
+            (self._top / bind_mounts.TOP).rmdir()

@@ -1,0 +1,63 @@
+"""The bind mounts that show a service's folder on the storage at its usual path.
+
+Whether a folder is mounted is read from the mount table alone, so that a monitor cannot hang on dead storage.
+"""
+
+import ctypes
+import os
+import re
+from pathlib import Path
+
+from hamail.system import mounts
+from hamail.system.mounts import Mount
+
+TOP = "service-data"
+DATA = "data"
+MS_BIND = 0x1000
+MNT_DETACH = 2
+UMOUNT_NOFOLLOW = 8
+_PLAIN_FOLDER = re.compile(r"(/(?!\.\.?(/|$))[A-Za-z0-9_.@=-]+){2,}")
+_STORED_ROOT = re.compile(rf".*/{TOP}/[^/]+/{DATA}(//deleted)?")
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def folder_problem(folder: str) -> str:
+    if _PLAIN_FOLDER.fullmatch(folder):
+        return ""
+    return "must be a path such as /var/lib/NAME, made of letters, digits and . _ @ = -"
+
+
+def source_of(mount_point: str | Path, folder: str) -> Path:
+    """Return where the storage at this mount point keeps the folder."""
+    return Path(mount_point, TOP, folder.strip("/").replace("/", "+"), DATA)
+
+
+def is_mounted(mount_point: str | Path, folder: str) -> bool:
+    storage = mounts.mounted_at(str(mount_point))
+    shown = mounts.mounted_at(folder)
+    if storage is None or shown is None:
+        return False
+    return shown.device == storage.device and shown.root == str(source_of(storage.root, folder))
+
+
+def is_service_mount(mount: Mount) -> bool:
+    return bool(_STORED_ROOT.fullmatch(mount.root))
+
+
+def mounted_from(storage: Mount) -> list[str]:
+    """Return the services' folders that are mounted from this storage."""
+    others = (mount for mount in mounts.mounts(naming=TOP) if mount.id != storage.id)
+    return [mount.point for mount in others if mount.device == storage.device and is_service_mount(mount)]
+
+
+def bind(source: Path, target: Path) -> None:
+    _check(_libc.mount(bytes(source), bytes(target), None, MS_BIND, None), str(target.resolve()))
+
+
+def unmount(folder: str, flags: int = 0) -> None:
+    _check(_libc.umount2(os.fsencode(folder), flags | UMOUNT_NOFOLLOW), folder)
+
+
+def _check(result: int, folder: str) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), folder)

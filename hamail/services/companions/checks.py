@@ -1,0 +1,136 @@
+"""doctor's rule for the local services that mail relies on, and whose data would stay behind after a move."""
+
+import os
+import re
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hamail import registry
+from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts, agent_type
+from hamail.core.model.machine_facts import LINES_MAX, TEXT_CHARS_MAX, ProgramFacts
+from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, warn
+from hamail.services.companions import local_servers, redis, sync_rules, table
+from hamail.services.companions.discovery import Survey
+from hamail.services.companions.model import all_folders, companion_of, companions_in
+from hamail.system.host import Host, is_below
+from hamail.system.mounts import mounted_at
+from hamail.system.processes import printable
+
+FACTS = "other services"  # The key in MachineFacts.programs. Its settings map each problem to its remedy.
+ADOPT = "hamailctl storage adopt"
+DATABASE_UNITS = {"mariadb": "mariadb", "mysql": "mariadb", "postgresql": "postgresql"}
+# The other checks cover the first three. The data of the others is downloaded, or is only a cache.
+_NOTHING_TO_MOVE = re.compile(r"(postfix|dovecot|hamail|clam|unbound|named|systemd-|opendkim|postsrsd).*")
+_NO_DATA = re.compile(
+    r"/(dev|proc|sys|run|tmp|var/(log|tmp|cache|run)|memfd:[^/]*)(/.*)?|.*(\.(log|pid|lock)| \(deleted\))"
+)
+
+Problems = Iterator[tuple[str, str]]
+
+
+def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
+    """Only a node that has the storage runs all of the services."""
+    mounts = [disk.directory for group in groups for disk in GroupParts(group).file_systems]
+    if not any(map(mounted_at, mounts)) or not any(GroupParts(group).mail_servers for group in groups):
+        return ProgramFacts()
+    problems = list(LeftBehind(Host(), groups, mounts).problems())[:LINES_MAX]
+    return ProgramFacts(settings={_shown(problem): _shown(remedy) for problem, remedy in problems})
+
+
+def _shown(text: str) -> str:
+    return printable(text)[:TEXT_CHARS_MAX]
+
+
+class LeftBehind:
+    def __init__(self, host: Host, groups: Sequence[GroupSpec], mounts: Sequence[str]) -> None:
+        self._host = host
+        self._survey = Survey(host, mounts)
+        self._companions = companions_in(groups)
+        self._moving = [*mounts, *all_folders(self._companions)]
+        parts = [GroupParts(group) for group in groups]
+        self._replicated = {agent_type(database) for part in parts for database in part.databases}
+        self._units = {companion_of(resource).unit for part in parts for resource in part.units}
+
+    def problems(self) -> Problems:
+        yield from self._known_services()
+        yield from self._other_servers()
+        yield from self._moving_services()
+
+    def _stays(self, path: str) -> bool:
+        return not any(is_below(path, folder) for folder in self._moving)
+
+    def _known_services(self) -> Problems:
+        for found in self._survey.companions():
+            kind = found.kind
+            if folders := ", ".join(filter(self._stays, found.folders)):
+                yield (
+                    f"{kind.title} keeps {kind.data} in {folders}, which stays behind",
+                    f"{ADOPT} --service {kind.name}",
+                )
+            elif found.unit not in self._units:
+                yield f"{found.unit} serves {kind.title}, but stays behind", f"{ADOPT} --service {kind.name}"
+        for file in sorted(self._host.root.glob("home/*/.spamassassin/bayes_toks"))[:1]:
+            if self._stays(self._host.real_path(self._host.name(file))):
+                problem = f"SpamAssassin learns in each user's home, such as {self._host.name(file.parent)}"
+                yield f"{problem}, which stays behind", "set its bayes_path to a place in /var/lib/spamassassin"
+
+    def _other_servers(self) -> Problems:
+        """Find what listens where the mail settings point to, whatever it is."""
+        settings = [*self._survey.mail_settings]
+        if database := self._survey.webmail_database():
+            settings.append(f"driver = {local_servers.DRIVERS[database]}")
+        for unit, pids in local_servers.named_in(self._host, settings).items():
+            database = DATABASE_UNITS.get(unit.partition("@")[0], "")
+            if table.kind_of(unit) in table.KINDS or _NOTHING_TO_MOVE.fullmatch(unit) or database in self._replicated:
+                continue
+            folders = sorted(filter(self._stays, self._data_folders(unit, pids)))
+            if folders and database:
+                title = registry.BY_NAME[database].title
+                remedy = f"unless you replicate it yourself, run: hamailctl database add {database}"
+                yield f"mail relies on {title}, whose data in {folders[0]} stays behind", remedy
+            elif folders:
+                remedy = f"{ADOPT} --service {unit}={folders[0]}"
+                yield f"mail relies on {unit}, whose data in {folders[0]} stays behind", remedy
+
+    def _data_folders(self, unit: str, pids: Sequence[int]) -> set[str]:
+        """Return the folders of the files that the unit has open for writing, or else its folder in /var/lib."""
+        files = []
+        for link in (link for pid in pids for link in self._host.path(f"/proc/{pid}/fd").glob("*")):
+            with suppress(OSError):
+                if os.lstat(link).st_mode & stat.S_IWUSR:
+                    files.append(str(link.readlink()))
+        folders = {str(Path(file).parent) for file in files if file.startswith("/") and not _NO_DATA.fullmatch(file)}
+        usual = self._host.real_path(f"/var/lib/{unit.partition('@')[0]}")
+        if not folders and any(self._host.path(usual).glob("*")):
+            folders.add(usual)
+        return folders
+
+    def _moving_services(self) -> Problems:
+        for companion in self._companions:
+            kind = companion.kind
+            if mounted_at(companion.folders[0]) and redis.lacks_log(self._host, kind):
+                remedy = f"{kind.name}-cli config set appendonly yes; {kind.name}-cli config rewrite"
+                yield f"{kind.title} keeps its newest data only in memory, so a failover loses it", remedy
+        if not sync_rules.are_current(self._host, self._companions):
+            yield "sync.conf does not match the services that move, so settings or keys may stay behind", ADOPT
+
+
+@check(
+    "storage-services",
+    "whether filters, directories, databases and webmail on the active node keep data that does not move with the mail",
+    "after a move, the spam filter has forgotten what it had learnt, or users find old passwords and address books",
+)
+def check_services(findings: Findings) -> CheckResults:
+    for node, machine in findings.machines().items():
+        facts = findings.program_facts(node, FACTS)
+        if facts is None or not any(storage.mounted for storage in machine.storage.values()):
+            continue
+        if facts.problem:
+            yield unknown(node, "its other services could not be inspected")
+        for problem, remedy in facts.settings.items():
+            yield warn(node, problem, f"on {node}: {remedy}")
+        if not facts.settings and not facts.problem:
+            yield ok(node, "no service was found whose data stays behind")

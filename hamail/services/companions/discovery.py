@@ -1,0 +1,146 @@
+"""Finds the services of the table that belong to this mail server, and the folders of their data. It only reads."""
+
+import ipaddress
+import os
+import re
+import socket
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from hamail.services.companions import table
+from hamail.services.companions.model import Companion
+from hamail.services.companions.table import Kind
+from hamail.system.host import Host, is_below
+from hamail.system.programs import read_head
+
+MAIL_SETTINGS = ("/etc/postfix*", "/etc/dovecot", "/etc/saslauthd.conf")
+CLIENT_SETTINGS = (*table.RSPAMD.settings, "/etc/spamassassin/*.cf", "/etc/roundcube/config.inc.php")
+SYSTEM_LOGIN_SETTINGS = ("/etc/nslcd.conf", "/etc/sssd/sssd.conf")
+LOCAL_HOST = r"(?:localhost|127\.\d+\.\d+\.\d+|\[::1\])"
+_SETTINGS_FILE = re.compile(r"[^.]+|.*\.(cf|conf|ext|inc|local|override|ldif|php)")
+_NO_SETTINGS = re.compile(r"defaults\.inc\.php|dynamicmaps\.cf|postfix-(files|script)|post-install|README")
+_COMMENT = re.compile(r"\s*(#|//|;|$)")
+_KEY_FILE = re.compile(r"(?i)^(?:olcTLS\w+File:|tls-\S+-file)\s+\"?(/[^\s\"]+)")
+_ROUNDCUBE_DATABASE = re.compile(r"\$dbtype='(mysql|pgsql)|^\s*\$config\['db_dsnw'\].*\b(mysql|pgsql)i?://")
+_REMOTE_DATABASE = re.compile(rf"(\$dbserver='|db_dsnw.*@)(?!{LOCAL_HOST}|unix|['$])")
+
+
+def lines_of(host: Host, patterns: Iterable[str]) -> list[str]:
+    """Return the lines of these files, and of the settings in these folders, without comments."""
+    lines = []
+    for pattern in patterns:
+        for top in sorted(host.root.glob(pattern.lstrip("/"))):
+            for file in _settings_below(top) if top.is_dir() else [top]:
+                text = read_head(file)
+                if file.suffix == ".ldif":
+                    text = text.replace("\n ", "")
+                lines += [line for line in text.splitlines() if not _COMMENT.match(line)]
+    return lines
+
+
+def _settings_below(folder: Path) -> Iterator[Path]:
+    for file in sorted(folder.rglob("*")):
+        if _SETTINGS_FILE.fullmatch(file.name) and not _NO_SETTINGS.fullmatch(file.name) and file.is_file():
+            yield file
+
+
+def _matches(pattern: str | re.Pattern[str], lines: Iterable[str]) -> list[re.Match[str]]:
+    return list(filter(None, map(re.compile(pattern).search, lines))) if pattern else []
+
+
+class Survey:
+    """`mounts` are the mount points of the storage. The methods raise ProgramError or OSError."""
+
+    def __init__(self, host: Host, mounts: Sequence[str] = ()) -> None:
+        self._host = host
+        self._mounts = mounts
+
+    @cached_property
+    def mail_settings(self) -> list[str]:
+        return lines_of(self._host, MAIL_SETTINGS)
+
+    @cached_property
+    def _client_settings(self) -> list[str]:
+        return [*self.mail_settings, *lines_of(self._host, CLIENT_SETTINGS)]
+
+    def settings_of(self, kind: Kind) -> list[str]:
+        return lines_of(self._host, (*kind.settings, *kind.own_settings))
+
+    def companions(self) -> list[Companion]:
+        """Return the services that mail seems to use, and whose data is only on this server."""
+        found = []
+        for kind in table.KINDS:
+            units = self.of_kind(kind)
+            if units and self._is_used(kind) and not self.replicates(kind):
+                found += units
+        return found
+
+    def of_kind(self, kind: Kind) -> list[Companion]:
+        folders = self.folders_of(kind)
+        return [Companion(unit, folders) for unit in self._units_in_use(kind)] if folders else []
+
+    def folders_of(self, kind: Kind) -> tuple[str, ...]:
+        if not any(self._host.path(folder).is_dir() for folder in kind.folders):
+            return ()
+        named = [found[1] for found in _matches(kind.names_folder, self.settings_of(kind))]
+        folders = []
+        for path in map(self._host.real_path, (*kind.folders, *named)):
+            folder = str(Path(path).parent) if self._host.path(path).is_file() else path
+            is_covered = any(is_below(folder, other) for other in (*self._mounts, *folders))
+            if self._host.path(folder).is_dir() and not is_covered:
+                folders = [*(other for other in folders if not is_below(other, folder)), folder]
+        return tuple(folders)
+
+    def _units_in_use(self, kind: Kind) -> list[str]:
+        """Return the units that run. If none does, return those that start at boot."""
+        patterns = [f"{unit}.service" for unit in kind.units]
+        listed = self._systemctl("list-unit-files", "--no-legend", "--full", *patterns)
+        units = sorted(re.findall(r"(?m)^(\S+)\.service +(?!alias|masked)\S", listed))
+        running = [unit for unit in units if self._systemctl("is-active", f"{unit}.service") == "active"]
+        return running or [unit for unit in units if self._systemctl("is-enabled", f"{unit}.service") == "enabled"]
+
+    def _systemctl(self, *words: str) -> str:
+        return self._host.ask("systemctl", *words, codes=range(5)).strip()
+
+    def _is_used(self, kind: Kind) -> bool:
+        if kind is table.OPENLDAP and self.has_system_users_in_ldap:
+            return True
+        return not kind.sign_of_use or bool(_matches(kind.sign_of_use, self._client_settings))
+
+    def replicates(self, kind: Kind) -> bool:
+        return bool(_matches(kind.replicates, self.settings_of(kind)))
+
+    @property
+    def has_system_users_in_ldap(self) -> bool:
+        return bool(_matches(rf"ldapi:|ldaps?://{LOCAL_HOST}", lines_of(self._host, SYSTEM_LOGIN_SETTINGS)))
+
+    def line_with_own_address(self, kind: Kind, addresses: Sequence[str]) -> str:
+        """Return a setting by which the service is bound to one of these addresses, or is looked for there."""
+        for found in _matches(kind.names_address, (*self.settings_of(kind), *self._client_settings)):
+            words = re.findall(r"[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:]+|[\w.-]+", found.string)
+            if any(_is_own(word, addresses) for word in words[1:]):
+                return found.string.strip()
+        return ""
+
+    def key_files(self, kind: Kind) -> list[str]:
+        """Return the certificates and keys that are named in the settings which move with the data."""
+        return [found[1] for found in _matches(_KEY_FILE, lines_of(self._host, kind.own_settings))]
+
+    def webmail_database(self) -> str:
+        """Return "mariadb" or "postgresql" if Roundcube uses such a server on this machine."""
+        lines = lines_of(self._host, ("/etc/roundcube/debian-db.php", "/etc/roundcube/config.inc.php"))
+        drivers = _matches(_ROUNDCUBE_DATABASE, lines)
+        if not drivers or _matches(_REMOTE_DATABASE, lines):
+            return ""
+        return "postgresql" if "pgsql" in drivers[-1].groups() else "mariadb"
+
+
+def _is_own(word: str, addresses: Sequence[str]) -> bool:
+    with suppress(ValueError):
+        return str(ipaddress.ip_address(word)) in addresses
+    if word == os.uname().nodename or re.fullmatch(r"[a-z][\w-]*(\.[\w-]+)+", word):
+        with suppress(OSError, UnicodeError):
+            return any(found[4][0] in addresses for found in socket.getaddrinfo(word, None))
+    return False

@@ -1,0 +1,56 @@
+"""Finds out from the kernel which processes listen on this machine, and to which units they belong."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.system.host import TCP_LISTEN, Host
+from hamail.system.processes import read_proc_lines
+from hamail.system.programs import read_head
+
+DRIVERS = {"postgresql": "pgsql", "mariadb": "mysql"}  # The names that Postfix and Dovecot use for them.
+# Where a driver looks for its server unless the settings name a place.
+USUAL_PLACES = {"mysql": ("3306", "mysqld.sock"), "pgsql": ("5432", ".s.PGSQL.5432"), "mongodb": ("27017",)}
+UNIX_LISTEN = "00010000"
+_PORT = re.compile(r"(?:(?:localhost|127\.[\d.]+|::1)\]?:|\bport\s*=\s*|\binet:)(\d{2,5})\b(?!\.)")
+_SOCKET = re.compile(r"(?:\b(?:unix|local):|(?:host|path|socket)\s*=\s*)([\w./-]+)")
+_DRIVER = re.compile(r"\b(\w+):[/$]|driver\s*=\s*(\w+)")
+_UNIT = re.compile(r"(?m)/([^/\n]+)\.service(?:/.*)?$")
+
+
+def listening_sockets(host: Host) -> dict[str, str]:
+    """Map the inode of each listening socket to its TCP port, or to the last part of its path."""
+    found = {}
+    for name in ("tcp", "tcp6"):
+        for row in map(str.split, read_head(host.path(f"/proc/net/{name}")).splitlines()):
+            if len(row) > 9 and row[3] == TCP_LISTEN:
+                found[row[9]] = str(int(row[1].rpartition(":")[2], 16))
+    for row in map(str.split, read_proc_lines(host.path("/proc/net/unix"))):
+        if len(row) > 7 and row[3] == UNIX_LISTEN:
+            found[row[6]] = Path(row[7]).name
+    return found
+
+
+def sockets_of(host: Host, pid: int) -> set[str]:
+    inodes = set()
+    with suppress(OSError):  # The process may end, or close a file, at any time.
+        for link in host.path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                inodes.update(re.findall(r"^socket:\[(\d+)\]", str(link.readlink())))
+    return inodes
+
+
+def named_in(host: Host, settings: Iterable[str]) -> dict[str, list[int]]:
+    """Return the units that listen at a place which these lines of settings name, each with all of its processes."""
+    text = "\n".join(settings)
+    places = {*_PORT.findall(text), *(Path(path).name for path in _SOCKET.findall(text))}
+    for table, driver in _DRIVER.findall(text):
+        places.update(USUAL_PLACES.get(table or driver, ()))
+    wanted = {inode for inode, place in listening_sockets(host).items() if place in places}
+    processes = defaultdict(list)
+    for folder in host.path("/proc").glob("[0-9]*"):
+        if unit := _UNIT.search(read_head(folder / "cgroup")):
+            processes[unit[1]].append(int(folder.name))
+    return {unit: pids for unit, pids in processes.items() if any(wanted & sockets_of(host, pid) for pid in pids)}

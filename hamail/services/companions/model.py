@@ -1,0 +1,60 @@
+"""A unit that moves with its folders, and the resource that stands for it in the configuration."""
+
+import re
+from collections.abc import Iterable, Sequence
+
+from msgspec import Struct
+
+from hamail import registry
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
+from hamail.core.model.group_parts import GroupParts, folders_of
+from hamail.services.companions.table import Kind, kind_of
+
+AGENT = registry.BY_NAME["systemd"].agent
+NAME_CHARS_MAX = 32
+
+
+class Companion(Struct, frozen=True):
+    unit: str  # It has no ".service".
+    folders: tuple[str, ...]
+
+    @property
+    def kind(self) -> Kind:
+        return kind_of(self.unit)
+
+    @property
+    def service(self) -> str:
+        return f"{self.unit}.service"
+
+    @property
+    def resource_name(self) -> str:
+        return re.sub(r"[^a-z0-9]+", "-", self.unit.lower())[:NAME_CHARS_MAX].strip("-")
+
+    @property
+    def option(self) -> str:
+        """The value of --service that selects exactly this."""
+        return f"{self.unit}={','.join(self.folders)}"
+
+    def needs(self, other: "Companion") -> bool:
+        return other.kind.name in self.kind.after
+
+
+def companion_of(resource: ResourceSpec) -> Companion:
+    return Companion(resource.parameters.get("unit", "").removesuffix(".service"), folders_of(resource))
+
+
+def companions_in(groups: Iterable[GroupSpec]) -> tuple[Companion, ...]:
+    units = (resource for group in groups for resource in GroupParts(group).units)
+    return tuple(companion_of(resource) for resource in units if folders_of(resource))
+
+
+def companions_on(spec: ClusterSpec, node: str) -> tuple[Companion, ...]:
+    return companions_in(group for group in spec.groups.values() if node in group.nodes)
+
+
+def all_folders(companions: Iterable[Companion]) -> list[str]:
+    return list(dict.fromkeys(folder for companion in companions for folder in companion.folders))
+
+
+def titles(companions: Sequence[Companion]) -> str:
+    return ", ".join(dict.fromkeys(companion.kind.title for companion in companions))

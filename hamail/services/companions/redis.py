@@ -1,0 +1,65 @@
+"""Makes Redis or Valkey write each change to the disk. With Debian's settings, a power cut could cost an hour."""
+
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from hamail.services.companions import discovery, table
+from hamail.services.companions.table import Kind
+from hamail.system import safe_walk
+from hamail.system.host import Host
+
+KINDS = (table.REDIS, table.VALKEY)
+SETTING = b"\n# hamail has added this, so that a failover loses only the last second.\nappendonly yes\n"
+INCLUDES_MAX = 4
+
+
+def _main_file(kind: Kind) -> Path:
+    return Path(f"/etc/{kind.name}/{kind.name}.conf")
+
+
+def _read(host: Host, file: str, depth: int = 0) -> dict[str, str]:
+    settings = {}
+    for line in discovery.lines_of(host, [file]):
+        name, *values = line.split()
+        value = " ".join(values).strip("\"'")
+        if name.lower() == "include" and value.startswith("/") and depth < INCLUDES_MAX:
+            settings |= _read(host, value, depth + 1)
+        settings[name.lower()] = value
+    return settings
+
+
+def lacks_log(host: Host, kind: Kind) -> bool:
+    return kind in KINDS and _read(host, str(_main_file(kind))).get("appendonly", "").lower() != "yes"
+
+
+def never_saves(host: Host, kind: Kind) -> bool:
+    return lacks_log(host, kind) and _read(host, str(_main_file(kind))).get("save") == ""
+
+
+def switch_log_on(host: Host, kind: Kind, copies: Mapping[str, Path]) -> None:
+    """Change the new `copies` of a stopped server's folders. The originals stay as they are. Raises OSError.
+
+    With the log switched on, the server ignores its dump. But a dump is a valid beginning of a log.
+    """
+    file = _main_file(kind)
+    settings = _read(host, str(file))
+    folder = host.real_path(settings.get("dir", kind.folders[0]))
+    if folder not in copies or str(file.parent) not in copies:
+        return
+    dump = Path(settings.get("dbfilename", "dump.rdb")).name
+    log = Path(settings.get("appendfilename", "appendonly.aof")).name
+    with safe_walk.open_folder(copies[folder]) as data:
+        for outdated in {log, settings.get("appenddirname", "appendonlydir")} & set(os.listdir(data)):
+            safe_walk.remove(data, outdated)
+        if safe_walk.stat_entry(data, dump):
+            with (
+                open(os.open(dump, safe_walk.FILE, dir_fd=data), "rb") as source,
+                open(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=data), "wb") as target,
+            ):
+                shutil.copyfileobj(source, target)
+                safe_walk.copy_attributes(source.fileno(), target.fileno())
+        with open(os.open(copies[str(file.parent)] / file.name, os.O_WRONLY | os.O_NOFOLLOW), "ab") as main:
+            main.write(SETTING)
+        safe_walk.sync_file_system(data)

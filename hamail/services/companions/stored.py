@@ -1,0 +1,151 @@
+"""A service's folder on the storage: whether its copy is complete, who owns it, and how it is put in place.
+
+The configuration comes through hamaild, which must not choose what root mounts. So a folder is mounted only if root
+has given it a place on the storage, where nobody else can write. The functions raise OSError.
+"""
+
+import errno
+import fcntl
+import grp
+import json
+import os
+import pwd
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from hamail.services.companions import bind_mounts
+from hamail.services.companions.bind_mounts import DATA
+from hamail.system import mounts, safe_walk
+from hamail.system.disk import RealDisk, write_atomically
+
+RECORD = "record.json"
+
+
+class Record(NamedTuple):
+    """It exists once a folder's copy is complete."""
+
+    # The folder's owner, whose numbers may differ between the nodes.
+    user: str
+    group: str
+    # The numbers that stand for that owner in the folder. There are several only while they are being changed.
+    uids: list[int]
+    gids: list[int]
+    # True once it has been mounted. From then on, it is newer than the folder that it was copied from.
+    is_used: bool = False
+
+
+class StoredFolder(NamedTuple):
+    mount: Path  # The real path of the storage's mount point.
+    folder: str  # The path at which the service looks for it.
+
+    @property
+    def place(self) -> Path:
+        return self.data.parent
+
+    @property
+    def data(self) -> Path:
+        return bind_mounts.source_of(self.mount, self.folder)
+
+    @property
+    def is_complete(self) -> bool:
+        return (self.place / RECORD).exists() and self.data.is_dir()
+
+    @property
+    def is_used(self) -> bool:
+        return self.is_complete and _read_record(self.place).is_used
+
+    def begin_copy(self) -> None:
+        safe_walk.make_folder(self.place.parent, mode=0o700)
+        with self._locked_place() as place:
+            place.mkdir(0o700, exist_ok=True)
+            (place / RECORD).unlink(missing_ok=True)
+            RealDisk().sync_directory(place)
+
+    def finish_copy(self) -> None:
+        status = self.data.stat()
+        record = Record(user="", group="", uids=[status.st_uid], gids=[status.st_gid])
+        with suppress(KeyError):
+            record = record._replace(user=pwd.getpwuid(status.st_uid).pw_name)
+        with suppress(KeyError):
+            record = record._replace(group=grp.getgrgid(status.st_gid).gr_name)
+        _write_record(self.place, record)
+
+    def is_mounted(self) -> bool:
+        return bind_mounts.is_mounted(self.mount, self.folder)
+
+    def mount_in_place(self) -> None:
+        """The mount stays for as long as the storage's does, so that the service's own tools see its real data."""
+        with self._locked_place() as place:
+            if self.is_mounted():
+                return
+            _use_own_numbers(place)
+            outdated = mounts.mounted_at(self.folder)  # A restore has replaced the folder that it shows.
+            if outdated is not None and bind_mounts.is_service_mount(outdated):
+                bind_mounts.unmount(self.folder, bind_mounts.MNT_DETACH)
+            _bind(place / DATA, Path(self.folder))
+
+    @contextmanager
+    def _locked_place(self) -> Iterator[Path]:
+        """Yield a path to the place that stays valid even if the owner of the mount point renames its parent."""
+        with safe_walk.open_folder(self.place.parent) as top:
+            status = os.fstat(top)
+            if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+                raise OSError(errno.EPERM, f"{self.place.parent} must belong to root, and be writable only by root")
+            fcntl.flock(top, fcntl.LOCK_EX)
+            yield Path(f"/proc/self/fd/{top}", self.place.name)
+
+
+def find(mount_points: Iterable[str | Path], folder: str) -> StoredFolder | None:
+    candidates = (StoredFolder(Path(point).resolve(), folder) for point in mount_points)
+    return next((candidate for candidate in candidates if candidate.is_complete), None)
+
+
+def _bind(source: Path, folder: Path) -> None:
+    if folder.resolve() != folder:
+        raise OSError(errno.ELOOP, "a symbolic link leads elsewhere on this node", str(folder))
+    safe_walk.make_folder(folder)
+    with safe_walk.open_folder(folder) as target:
+        bind_mounts.bind(source, Path(f"/proc/self/fd/{target}"))
+
+
+def _read_record(place: Path) -> Record:
+    try:
+        values = json.loads((place / RECORD).read_bytes())
+        return Record(*(values[field] for field in Record._fields))
+    except (ValueError, LookupError, TypeError):
+        raise OSError(errno.EBADMSG, f"{place.resolve() / RECORD} is damaged") from None
+
+
+def _write_record(place: Path, record: Record) -> None:
+    write_atomically(RealDisk(), place / RECORD, json.dumps(record._asdict()).encode())
+
+
+def _use_own_numbers(place: Path) -> None:
+    """Give the files the numbers that their owner has on this node. Any node can finish that after a power cut."""
+    record = _read_record(place)
+    uid = record.uids[-1]
+    gid = record.gids[-1]
+    with suppress(KeyError):
+        uid = pwd.getpwnam(record.user).pw_uid
+    with suppress(KeyError):
+        gid = grp.getgrnam(record.group).gr_gid
+    wanted = record._replace(uids=[uid], gids=[gid], is_used=True)
+    if record.uids != wanted.uids or record.gids != wanted.gids:
+        _write_record(place, record._replace(uids=[*record.uids, uid], gids=[*record.gids, gid]))
+        _change_owner(place / DATA, record, uid, gid)
+    if record != wanted:
+        _write_record(place, wanted)
+
+
+def _change_owner(top: Path, former: Record, uid: int, gid: int) -> None:
+    for _, _, files, folder in os.fwalk(top):
+        for name in (".", *files):
+            status = os.lstat(name, dir_fd=folder)
+            new_uid = uid if status.st_uid in former.uids else -1
+            new_gid = gid if status.st_gid in former.gids else -1
+            os.chown(name, new_uid, new_gid, dir_fd=folder, follow_symlinks=False)
+    with safe_walk.open_folder(top.resolve()) as folder:
+        safe_walk.sync_file_system(folder)

@@ -1,0 +1,89 @@
+"""What hamail:systemd does for a unit whose `folders` move with it."""
+
+import signal
+from pathlib import Path
+
+from hamail.core.model.group_parts import split_folders
+from hamail.ocf import systemd_units
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.systemd_units import UnitState
+from hamail.services.companions import bind_mounts
+from hamail.services.companions.table import kind_of
+from hamail.system.host import Host
+from hamail.system.patience import ExactLimit
+from hamail.system.processes import send_signal
+from hamail.system.waiting import wait_until
+
+POLL_S = 0.05
+
+
+def parameter_problem(text: str) -> str:
+    return next(filter(None, map(bind_mounts.folder_problem, split_folders(text))), "")
+
+
+def named(call: Call) -> tuple[str, ...]:
+    return split_folders(call.text("folders"))
+
+
+def unmounted(call: Call) -> list[str]:
+    points = call.meta("hamail_mounts").splitlines()
+    return [folder for folder in named(call) if not any(bind_mounts.is_mounted(point, folder) for point in points)]
+
+
+def mount(call: Call, unit: str) -> None:
+    for folder in unmounted(call):
+        from hamail.services.companions import stored  # The agents' server need not keep its libraries in memory.
+
+        try:
+            found = stored.find(call.meta("hamail_mounts").splitlines(), folder)
+            if found is None:
+                command = f"hamailctl storage adopt --service {unit.removesuffix('.service')}={folder}"
+                reason = f"the storage lacks {folder}: restore it from a backup, or use this node's own with {command}"
+                raise Failure(Code.GENERIC, reason, "mail-outside")
+            found.mount_in_place()
+        except OSError as error:
+            raise Failure(Code.GENERIC, f"{folder} cannot be mounted from the storage: {error.strerror}") from None
+
+
+def require_installed(call: Call, unit: str) -> None:
+    """A web server's unit does not show that the webmail is installed."""
+    kind = kind_of(unit)
+    if set(named(call)) & set(kind.folders) and not any(Path(folder).parent.is_dir() for folder in kind.folders):
+        raise Failure(Code.INSTALLED, f"{kind.title} is not installed on this node")
+
+
+def wait_until_listening(call: Call, state: UnitState) -> None:
+    """Otherwise Postfix would defer the first mail, or let it pass unchecked. Its checks report a filter that is dead."""
+    from hamail.services.companions import local_servers
+
+    host = Host()
+
+    def listens_or_has_ended() -> bool:
+        processes = state.processes()
+        listening = local_servers.listening_sockets(host).keys()
+        return not processes or any(listening & local_servers.sockets_of(host, process.pid) for process in processes)
+
+    if kind_of(state.name).listens_late:
+        wait_until(listens_or_has_ended, ExactLimit(call.remaining_s() / 2), POLL_S)
+
+
+def stop_in_time(call: Call, state: UnitState) -> None:
+    """Kill what has not ended after half of the time limit, because a failed stop would get this node fenced."""
+    lingers_s = kind_of(state.name).lingers_s
+    patience_s = min(call.remaining_s() / 2, lingers_s or float("inf"))
+    systemd_units.begin_stop(state.name, alone=systemd_units.has_queued_job(state.name))
+
+    def has_stopped() -> bool:
+        return not state.processes() and systemd_units.query_state(state.name).down
+
+    if wait_until(has_stopped, ExactLimit(patience_s), POLL_S):
+        return
+    if not lingers_s:
+        call.warn(f"{state.name} has not stopped within {patience_s:.1f} s: killing it")
+
+    def kill_the_rest() -> bool:
+        send_signal(state.processes(), signal.SIGKILL)
+        return systemd_units.query_state(state.name).down
+
+    wait_until(kill_the_rest, ExactLimit(call.remaining_s()), POLL_S)
