@@ -15,6 +15,7 @@ from hamail.core.model.fence_kinds import uses_reservations
 from hamail.core.model.group_parts import (
     GroupParts,
     agent_type,
+    folders_of,
     has_own_agent,
     is_auxiliary,
     is_far_copy,
@@ -26,6 +27,7 @@ from hamail.core.model.state import ClusterState
 from hamail.core.resource_order import ready_to_start
 from hamail.core.wording.render import format_two_units
 from hamail.services.backup.settings import secret_file
+from hamail.services.companions.bind_mounts import source_of
 from hamail.system import holds
 from hamail.system.text.markup import (
     Block,
@@ -336,12 +338,12 @@ def _manual_failover_section(spec: ClusterSpec, group: GroupSpec) -> Iterator[Bl
         Paragraph(("Only if hamaild does not run, so that", Code("hamailctl takeover"), "cannot be used.", where)),
         ProcedureStep("On EVERY mail server, the spare first: stop hamail, so that it does not interfere", STOP_ALL),
         *_power_off_steps(spec, group),
-        *(step for resource in resources for step in _start_steps(resource)),
+        *(step for resource in resources for step in (*_folder_steps(group, resource), *_start_steps(resource))),
     )
     yield from _procedure(
         f"Back to hamail after a manual failover of {group.name}",
         Paragraph("Later, when hamail can be used again. Stop everything on the machine where you started it."),
-        *map(_stop_step, reversed(resources)),
+        *(_stop_step(group, resource) for resource in reversed(resources)),
         ProcedureStep("Then on every machine", START_ALL, "hamailctl status: active on one"),
     )
 
@@ -468,12 +470,25 @@ def _find_interface_command(address: str) -> str:
     return f"ip -o address show up to {floating.network} | awk '{{print $2; exit}}'"
 
 
-def _stop_step(resource: ResourceSpec) -> ProcedureStep:
+def _folder_steps(group: GroupSpec, resource: ResourceSpec) -> Iterator[ProcedureStep]:
+    """The folder that is about to be hidden shows the numbers that the service's user has on this server."""
+    points = [disk.directory for disk in GroupParts(group).file_systems] or ["DIRECTORY"]
+    for folder in folders_of(resource):
+        source = shlex.quote(str(source_of(points[0], folder)))
+        target = shlex.quote(folder)
+        command = (
+            f"chown -R --reference={target} {source}; mountpoint {target} || mount --mkdir --bind {source} {target}"
+        )
+        yield ProcedureStep(f"{resource.name}: its data", command, f"findmnt {target}")
+
+
+def _stop_step(group: GroupSpec, resource: ResourceSpec) -> ProcedureStep:
     p = resource.parameters
     name = resource.name
     if is_file_system(resource):
         directory = shlex.quote(p.get("directory", "DIRECTORY"))
-        return ProcedureStep(f"{name}: unmount", f"umount {directory}", f"findmnt {directory} shows nothing")
+        umount = "umount --all-targets" if any(map(folders_of, group.resources)) else "umount"
+        return ProcedureStep(f"{name}: unmount", f"{umount} {directory}", f"findmnt {directory} shows nothing")
     if is_own_address(resource):
         interface = p.get("interface")
         command = "; ".join(

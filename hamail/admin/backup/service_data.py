@@ -1,4 +1,4 @@
-"""What a backup does for the other services of a group, besides mirroring their folders like the rest of the storage."""
+"""What a backup does for the other services of a group, besides mirroring their folders."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -37,7 +37,7 @@ def describe(store: Store, manifest: Manifest, progress: Progress) -> None:
 
 @contextmanager
 def halted(units: Sequence[str]) -> Iterator[None]:
-    """Halt the units' processes if that is possible. systemd lets them go on after HALT_S, even if this process dies."""
+    """Halt the units' processes if possible. systemd lets them go on after HALT_S, even if this process dies."""
     services = [f"{unit}.service" for unit in units]
     resume = ["systemctl", "kill", "--signal=CONT", "--", *services]
     timer = ["--quiet", "--collect", f"--on-active={HALT_S}", "--timer-property=AccuracySec=100ms"]

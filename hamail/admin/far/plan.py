@@ -77,7 +77,7 @@ def _files_beyond_sync(store: Store) -> files.Entries:
 def _keys_in_folders_of_services(store: Store) -> list[str]:
     """A spare gets rspamd's keys and maps with the disk, so sync skips them. Their folders are listed too."""
     folders = all_folders(companions_in([store.group]))
-    found = set()
+    found: set[str] = set()
     for file in contents.named_files(store) if folders else ():
         found.update(str(path) for path in (file, *file.parents) if any(map(path.is_relative_to, folders)))
     return sorted(found)

@@ -212,7 +212,7 @@ class AdoptServices(Procedure[tuple[str, ...]]):
         self._configuration.apply(self._draft(), reason=self.name)
 
     def _start(self) -> None:
-        """hamail starts what it has taken over. But the configuration may be unchanged, or its change may be waiting."""
+        """Start what hamail has not taken over, because the change of the configuration has failed or is waiting."""
         try:
             for companion in self._chosen:
                 if not self._is_run_by_hamail(companion):

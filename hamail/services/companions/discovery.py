@@ -85,7 +85,7 @@ class Survey:
         if not any(self._host.path(folder).is_dir() for folder in kind.folders):
             return ()
         named = [found[1] for found in _matches(kind.names_folder, self.settings_of(kind))]
-        folders = []
+        folders: list[str] = []
         for path in map(self._host.real_path, (*kind.folders, *named)):
             folder = str(Path(path).parent) if self._host.path(path).is_file() else path
             is_covered = any(is_below(folder, other) for other in (*self._mounts, *folders))

@@ -20,7 +20,7 @@ def _main_file(kind: Kind) -> Path:
 
 
 def _read(host: Host, file: str, depth: int = 0) -> dict[str, str]:
-    settings = {}
+    settings: dict[str, str] = {}
     for line in discovery.lines_of(host, [file]):
         name, *values = line.split()
         value = " ".join(values).strip("\"'")
@@ -50,8 +50,9 @@ def switch_log_on(host: Host, kind: Kind, copies: Mapping[str, Path]) -> None:
         return
     dump = Path(settings.get("dbfilename", "dump.rdb")).name
     log = Path(settings.get("appendfilename", "appendonly.aof")).name
+    present = [path.name for path in copies[folder].iterdir()]
     with safe_walk.open_folder(copies[folder]) as data:
-        for outdated in {log, settings.get("appenddirname", "appendonlydir")} & set(os.listdir(data)):
+        for outdated in {log, settings.get("appenddirname", "appendonlydir")} & set(present):
             safe_walk.remove(data, outdated)
         if safe_walk.stat_entry(data, dump):
             with (

@@ -106,7 +106,8 @@ def find(mount_points: Iterable[str | Path], folder: str) -> StoredFolder | None
 def _bind(source: Path, folder: Path) -> None:
     if folder.resolve() != folder:
         raise OSError(errno.ELOOP, "a symbolic link leads elsewhere on this node", str(folder))
-    safe_walk.make_folder(folder)
+    owner = source.stat()
+    safe_walk.make_folder(folder, owner.st_uid, owner.st_gid, stat.S_IMODE(owner.st_mode))
     with safe_walk.open_folder(folder) as target:
         bind_mounts.bind(source, Path(f"/proc/self/fd/{target}"))
 

@@ -54,7 +54,7 @@ def require_installed(call: Call, unit: str) -> None:
 
 
 def wait_until_listening(call: Call, state: UnitState) -> None:
-    """Otherwise Postfix would defer the first mail, or let it pass unchecked. Its checks report a filter that is dead."""
+    """Otherwise Postfix would defer the first mail, or let it pass unchecked. Its checks report a dead filter."""
     from hamail.services.companions import local_servers
 
     host = Host()

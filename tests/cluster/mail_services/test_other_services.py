@@ -1,0 +1,234 @@
+"""rspamd, Redis, Roundcube and OpenLDAP keep their data through everything that happens to a pair."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.backup.restored_pair import Site, machines
+from tests.cluster.backup.test_restore_all import BareLab, follow_the_manual
+from tests.cluster.mail_services.whole_server import Belongings, left_behind, reboot, whole_server
+from tests.lab import fenced, ordinary
+from tests.lab.cluster import MAIL_NODES
+from tests.lab.ordinary import until
+from tests.profiles import administrator
+
+PATIENT = ["--detection", "10s"]
+RENUMBER_REDIS = """
+systemctl stop redis-server
+usermod -u 777 redis
+groupmod -g 778 redis
+chown -R redis: /var/lib/redis /etc/redis /var/log/redis
+"""
+BREAK_APACHE = "echo Nonsense >/etc/apache2/conf-enabled/broken.conf"
+# A policy service that hamail knows nothing of. It counts the recipients in a file.
+COUNTER = """
+mkdir /var/lib/counts
+cat >/usr/local/bin/policyd-counter <<'END'
+import socketserver
+counts = open("/var/lib/counts/all", "ab", buffering=0)
+class Policy(socketserver.StreamRequestHandler):
+    def handle(self):
+        for line in self.rfile:
+            if line.startswith(b"sender=friend"):
+                counts.write(line)
+            if not line.strip():
+                self.wfile.write(b"action=dunno\\n\\n")
+socketserver.ThreadingTCPServer.allow_reuse_address = True
+socketserver.ThreadingTCPServer(("127.0.0.1", 10055), Policy).serve_forever()
+END
+printf '[Service]\\nExecStart=python3 /usr/local/bin/policyd-counter\\n[Install]\\nWantedBy=multi-user.target\\n' \\
+    >/etc/systemd/system/policyd-counter.service
+systemctl enable --now policyd-counter
+postconf 'smtpd_recipient_restrictions=check_policy_service inet:127.0.0.1:10055'
+postfix reload
+"""
+VALKEY_AND_QUICK_GREYLISTING = """
+systemctl disable --now redis-server
+systemctl reset-failed
+echo 'POSTGREY_OPTS="--inet=127.0.0.1:10023 --delay=1"' >/etc/default/postgrey
+systemctl restart valkey-server postgrey
+"""
+ASK_POSTGREY = """
+exec 3<>/dev/tcp/127.0.0.1/10023
+printf 'request=smtpd_access_policy\\nclient_address=192.0.2.1\\nclient_name=a\\nsender=a@b\\nrecipient=c@d\\n\\n' >&3
+head -n 1 <&3
+"""
+SA_LEARN = "cd /; runuser -u debian-spamd -- sa-learn --local"
+
+
+def make_pair(site: Site, belongings: Belongings) -> None:
+    site.lab.nodes["n2"].run(RENUMBER_REDIS)
+    belongings.add(site.lab.nodes["n1"])
+    administrator.make_pair(site.lab, site.profile, options=[*PATIENT, "--service", "all"])
+    administrator.wait_for_status(site.lab, "n1")
+    belongings.check(site.active)
+    administrator.check_doctor(site.lab, "n1", "")
+    assert left_behind(site) == []
+
+
+def switch_over(site: Site, belongings: Belongings) -> None:
+    belongings.add(site.active)
+    site.switch_over()
+    site.deliver(f"moved{belongings.rounds}")
+    belongings.check(site.active)
+    assert "service-data" not in site.spare.run("cat /proc/1/mountinfo").stdout
+    assert not site.spare.run("pgrep -x 'slapd|rspamd|apache2|(redis|valkey)-server'", check=False).stdout
+
+
+def cut_the_power(site: Site, belongings: Belongings) -> None:
+    lost, spare = site.active, site.spare
+    belongings.add(lost)
+    lost.cut()
+    until(lambda: site.group().get("owner") == spare.name, "the spare takes over")
+    if not lost.powered:
+        site.lab.on(lost.name)
+    site.until_whole()
+    belongings.check(spare)
+
+
+def reconfigure_packages(site: Site, belongings: Belongings) -> None:
+    """The packages' scripts run at each upgrade, and expect real folders on both servers."""
+    for node in (site.spare, site.active):
+        node.run("dpkg-reconfigure -f noninteractive redis-tools redis-server", timeout_s=180)
+    administrator.wait_for_status(site.lab, site.active.name)
+    belongings.check(site.active)
+
+
+def break_the_webmail(site: Site, belongings: Belongings) -> None:
+    epoch = site.group()["epoch"]
+    fences = fenced.since(site.lab, 0)
+    site.active.run(f"{BREAK_APACHE}; pkill -KILL -x apache2")
+    until(lambda: site.group()["troubles"].get("apache2", {}).get("down"), "the restarts of Apache have failed")
+    site.deliver("without-webmail")
+    assert site.group()["epoch"] == epoch
+    assert {alert["severity"] for alert in site.lab.status("n3")["alerts"]} == {"warning"}
+
+    site.spare.run(BREAK_APACHE)
+    site.ctl("switchover mail --yes --force", code=None)
+    until(lambda: site.group()["phase"] == "active", "mail runs on the other server")
+    assert site.group()["epoch"] > epoch
+    site.deliver("moved-without-webmail")
+    for name in MAIL_NODES:
+        site.lab.run(name, "rm -f /etc/apache2/conf-enabled/broken.conf")
+    site.ctl("restart mail apache2 --yes", code=None)
+    administrator.wait_for_status(site.lab, site.active.name)
+
+    site.active.run("pkill -STOP -x apache2")
+    site.switch_over()
+    belongings.check(site.active)
+    assert fenced.since(site.lab, 0) == fences
+
+
+def back_up(site: Site) -> None:
+    site.set_up()
+    until(lambda: site.record(kind="job").get("ended_at"), "the first backup has run to its end")
+    assert site.record()["tested_at"]
+
+
+def restore(site: Site, belongings: Belongings) -> None:
+    node = site.active
+    node.run("systemd-run --unit=writer redis-cli -r -1 -i 0.002 incr busy")
+    site.ctl("backup run")
+    node.run("systemctl stop writer")
+    node.run("redis-cli flushall; rm /var/lib/dbconfig-common/sqlite3/roundcube/*")
+    root = "dn: olcDatabase={1}mdb,cn=config\nreplace: olcRootPW\nolcRootPW: root\n"
+    node.run("ldapmodify -Y EXTERNAL -H ldapi:///", input=root)
+    node.run("ldapdelete -x -H ldapi:/// -D cn=admin,dc=lab -w root mail=alice@example.test,dc=lab")
+    belongings.change_password(node)
+    site.ctl("restore --all --yes")
+    site.until_whole()
+    belongings.check(node)
+
+    site.ctl("backup run")
+    site.ctl("stop mail --yes")
+    node.run("mkfs.ext4 -q -F -i 4096 /dev/lun")
+    site.ctl("restore --all --yes", node=node)
+    site.until_whole()
+    belongings.check(node)
+
+
+def dissolve(site: Site, belongings: Belongings) -> None:
+    kept, spare = site.active, site.spare
+    belongings.add(kept)
+    for node in (spare, kept, site.lab.nodes["n3"]):
+        site.ctl(f"dissolve --keep {kept.name} --yes", node=node)
+    belongings.check(kept)
+    reboot(kept)
+    ordinary.wait_for_filters(kept, site.profile)
+    belongings.check(kept)
+    site.deliver("alone")
+
+
+def on_debian(release: int) -> object:
+    marks = [pytest.mark.debian(release), pytest.mark.xdist_group(f"other services on Debian {release}")]
+    return pytest.param(release, marks=marks)
+
+
+@pytest.mark.parametrize("release", [on_debian(12), on_debian(13)])
+def test_the_whole_server_moves_is_restored_and_is_given_back(release: int, tmp_path: Path) -> None:
+    with whole_server(tmp_path) as site:
+        assert site.lab.nodes["n1"].run("cat /etc/debian_version").stdout.startswith(str(release))
+        belongings = Belongings(site.lab)
+        for step in (make_pair, switch_over, cut_the_power, reconfigure_packages, break_the_webmail):
+            step(site, belongings)
+        back_up(site)
+        restore(site, belongings)
+        dissolve(site, belongings)
+
+
+@pytest.mark.xdist_group("other services on new machines")
+def test_the_whole_server_comes_back_on_new_machines(tmp_path: Path) -> None:
+    with whole_server(tmp_path) as site:
+        belongings = Belongings(site.lab)
+        make_pair(site, belongings)
+        back_up(site)
+        secret = site.server.secret()
+        belongings.lab = BareLab(site.lab)
+        belongings.lab._claim_number()
+    with machines(belongings.lab, site.profile, tmp_path) as site:
+        for name in MAIL_NODES:
+            site.lab.nodes[name].run("userdel vmail; cat >/root/secret", input=secret)
+        follow_the_manual(site)
+        belongings.check(site.active)
+        switch_over(site, belongings)
+
+
+def pair_without_services(site: Site, belongings: Belongings) -> None:
+    for name in MAIL_NODES:
+        site.lab.nodes[name].run(VALKEY_AND_QUICK_GREYLISTING + COUNTER, timeout_s=180)
+    administrator.make_pair(site.lab, site.profile, options=PATIENT)
+    site.until_whole()
+    belongings.add(site.active)
+    site.deliver("counted")
+    assert "DEFER" in site.active.run(["bash", "-c", ASK_POSTGREY]).stdout
+    site.active.run(f"{SA_LEARN} --spam", input="Subject: offer\n\nBuy these watches now.\n", timeout_s=180)
+
+
+def adopt_what_doctor_names(site: Site, belongings: Belongings) -> None:
+    options = [remedy.rpartition(" ")[2] for remedy in left_behind(site)]
+    known = ["openldap", "valkey", "rspamd", "spamassassin", "postgrey", "roundcube"]
+    assert options == [*known, "policyd-counter=/var/lib/counts"]
+    epoch = site.group()["epoch"]
+    site.ctl("storage adopt --service all --yes", node=site.spare, code=3)
+    site.ctl(f"storage adopt --service {options[-1]} --yes")
+    site.ctl("storage adopt --service all --yes")
+    site.spare.run("cat >/etc/hamail/sync.conf", input=site.active.run("cat /etc/hamail/sync.conf").stdout)
+    site.ctl("storage adopt --yes", node=site.spare)
+    administrator.wait_for_status(site.lab, "n1")
+    assert site.group()["epoch"] == epoch
+    assert left_behind(site) == []
+    administrator.check_doctor(site.lab, "n1", "")
+    belongings.check(site.active)
+
+
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("other services are adopted")
+def test_an_existing_pair_adopts_the_services_that_doctor_names(tmp_path: Path) -> None:
+    with whole_server(tmp_path, ["valkey-server", "postgrey", "spamd"]) as site:
+        belongings = Belongings(site.lab)
+        pair_without_services(site, belongings)
+        adopt_what_doctor_names(site, belongings)
+        switch_over(site, belongings)
+        assert len(site.active.run("cat /var/lib/counts/all").stdout.splitlines()) == 2
+        assert "PREPEND" in site.active.run(["bash", "-c", ASK_POSTGREY]).stdout
+        assert site.active.run(f"{SA_LEARN} --dump magic | grep nspam", timeout_s=180).stdout.split()[2] == "1"

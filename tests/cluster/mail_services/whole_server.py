@@ -1,0 +1,120 @@
+"""What users leave in the other services of the profile `webmail`, put there and read back as they would."""
+
+import imaplib
+import json
+import re
+import secrets
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from tests.cluster.backup.restored_pair import Site, machines
+from tests.cluster.conftest import NAME, SAY
+from tests.lab import ordinary, profile
+from tests.lab.clients import TIMEOUT_S, TLS, message
+from tests.lab.instruments import netns
+from tests.lab.kernel import in_netns
+from tests.lab.lab import Lab
+from tests.lab.node import Node
+from tests.lab.ordinary import until
+from tests.lab.profile import PASSWORD
+
+WEBMAIL_USER = "alice@example.test"
+CHANGING_USER = "alice@other.test"
+REDIS_SYNC_S = 3  # Redis writes its log to the disk every second, and waits up to two for a slow disk.
+
+
+class Browser:
+    """A session in Roundcube."""
+
+    def __init__(self, lab: Lab, host: str) -> None:
+        self._netns = netns(lab, "client")
+        self._url = f"http://{host}/roundcube/"
+        self._opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor()
+        )
+        self._token = ""
+        self._open("")
+        self._open("_task=login&_action=login", {"_user": WEBMAIL_USER, "_pass": PASSWORD})
+
+    def _open(self, query: str, form: dict[str, str] | None = None) -> str:
+        body = urllib.parse.urlencode({"_token": self._token, **form}).encode() if form else None
+        with in_netns(self._netns), self._opener.open(f"{self._url}?{query}", body, TIMEOUT_S) as answer:
+            page = answer.read().decode()
+        if found := re.search(r'"request_token":"(\w+)"', page):
+            self._token = found[1]
+        return page
+
+    def save_contact(self, name: str) -> None:
+        form = {"_source": "0", "_name": name, "_email[]": f"{name}@client.lab", "_subtype_email[]": "home"}
+        self._open("_task=addressbook&_action=save&_framed=1", form)
+
+    def contacts(self) -> set[str]:
+        return set(re.findall(r"friend\d+", self._open("_task=addressbook&_action=list&_source=0&_remote=1")))
+
+
+class Belongings:
+    """Learnt spam, contacts and a changed password. Each round adds to them, so that an older state shows."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab = lab
+        self.rounds = 0
+        self.password = PASSWORD
+
+    def add(self, server: Node) -> None:
+        self.rounds += 1
+        words = " ".join(f"offer{secrets.token_hex(3)}" for _ in range(50))
+        spam = message("seller@client.lab", WEBMAIL_USER, f"spam{self.rounds}").decode() + words
+        server.run("rspamc -t 60 learn_spam | grep 'success = true'", input=spam)
+        server.run(f"sleep {REDIS_SYNC_S}")
+        Browser(self.lab, self.lab.addresses.v4(server.name)).save_contact(f"friend{self.rounds}")
+        self.change_password(server)
+
+    def change_password(self, server: Node) -> None:
+        new = secrets.token_hex(6)
+        server.run(f"ldappasswd -x -H ldap://127.0.0.1 -D mail={CHANGING_USER},dc=lab -w {self.password} -s {new}")
+        self.password = new
+
+    def check(self, server: Node) -> None:
+        host = self.lab.addresses.vip
+        assert learnt_spam(server) == self.rounds
+        assert Browser(self.lab, host).contacts() == {f"friend{number + 1}" for number in range(self.rounds)}
+        with in_netns(netns(self.lab, "client")), imaplib.IMAP4(host, timeout=TIMEOUT_S) as imap:
+            imap.starttls(TLS)
+            imap.login(CHANGING_USER, self.password)
+
+
+def learnt_spam(server: Node) -> int:
+    files = json.loads(server.run("rspamc -t 60 -j stat").stdout)["statfiles"]
+    return sum(file["revision"] for file in files if file["symbol"] == "BAYES_SPAM")
+
+
+@contextmanager
+def whole_server(folder: Path, packages: Sequence[str] = (), storage: str = "lun") -> Iterator[Site]:
+    """Yield the machines before hamail is set up."""
+    chosen = profile.load("webmail")
+    chosen = replace(chosen, packages=[*chosen.packages, *packages])
+    with machines(Lab(f"{NAME[:7]}w", **SAY), chosen, folder, storage) as site:
+        first = site.lab.nodes["n1"]
+        first.run("mkfs.ext4 -q -F -i 4096 /dev/lun")
+        ordinary.wait_for_filters(first, chosen)
+        ordinary.fill(ordinary.clients(site.lab, chosen, floating=False)[0], WEBMAIL_USER)
+        yield site
+
+
+def left_behind(site: Site) -> list[str]:
+    """Return the remedies of doctor's check of the other services."""
+    lines = json.loads(site.ctl("doctor --no-dns --json", code=None).stdout)["lines"]
+    own = [line for line in lines if line["check"] == "storage-services"]
+    assert own
+    return [line["remedy"] for line in own if line["verdict"] != "ok"]
+
+
+def reboot(node: Node) -> None:
+    generation = node.generation
+    node.run("systemctl reboot", check=False)
+    until(lambda: node.generation > generation, f"{node.name} boots again")
+    node.wait_booted()
