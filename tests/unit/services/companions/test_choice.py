@@ -1,0 +1,165 @@
+"""Which services are found, which are refused, and what configuration they get."""
+
+import pytest
+
+from hamail.admin.setup import companion_choice
+from hamail.admin.setup.config_template import cluster_toml
+from hamail.config.cluster import parse_cluster
+from hamail.config.problem import ConfigError
+from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.resource_order import all_dependencies, all_dependents
+from hamail.services.companions import sync_rules
+from hamail.services.companions.checks import LeftBehind
+from hamail.services.companions.discovery import Survey
+from hamail.services.companions.model import companions_in
+from hamail.services.postfix import causes
+from hamail.services.postfix.dependency_probes import Dependency
+from hamail.system.errors import SetupError
+from tests.unit.admin.setup.kit import answers
+from tests.unit.services.companions.kit import UNITS, WholeServer
+
+MOUNT = "/srv/mail"
+
+
+@pytest.fixture
+def server(tmp_path):
+    return WholeServer(tmp_path.resolve())
+
+
+def choose(server, *options):
+    chosen = companion_choice.select(server, MOUNT, options)
+    companion_choice.require_movable(server, chosen, [MOUNT, "/var/vmail"], ["10.0.0.100"])
+    return chosen
+
+
+def folders(server, *options):
+    return {companion.unit: companion.folders for companion in choose(server, *options)}
+
+
+def configuration(server, *options):
+    return cluster_toml(answers(server.root, drbd=True, companions=choose(server, *options)))
+
+
+def group_with(server, *options):
+    return parse_cluster(configuration(server, *options), "cluster.toml").groups["mail"]
+
+
+def test_the_services_are_found_with_the_folders_that_their_settings_name(server):
+    server.write("etc/ldap/slapd.d/cn=config/olcDatabase={2}mdb.ldif", "olcDbDirectory: /opt/sec\n ond\n")
+    server.write("opt/second/data.mdb", "")
+    server.write("etc/roundcube/config.inc.php", "$config['db_dsnw'] = 'sqlite:////var/www/db/mail.db?mode=0646';\n")
+    server.write("var/www/db/mail.db", "")
+    found = folders(server, "all")
+    assert tuple(found) == UNITS
+    assert found["slapd"] == ("/var/lib/ldap", "/etc/ldap/slapd.d", "/opt/second")
+    assert "/var/www/db" in found["apache2"]
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [("etc/rspamd/local.d/redis.conf", "# servers = 1"), ("etc/redis/redis.conf", "replicaof 10.0.0.12 6379")],
+)
+def test_a_redis_that_is_unused_or_replicated_is_not_offered(server, file, text):
+    server.write(file, text)
+    assert "redis-server" not in folders(server, "all")
+
+
+def test_names_are_understood_as_people_type_them(server):
+    assert list(folders(server, "Roundcube, slapd.service", "redis redis")) == ["slapd", "redis-server", "apache2"]
+    assert folders(server, "rspamd.service = /var/lib/rspamd/") == {"rspamd": ("/var/lib/rspamd",)}
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        *("rpsamd", "postgrey", "missing=/var/lib/redis", "dovecot=/var/lib/redis", "rspamd=", "rspamd=var/lib"),
+        *("rspamd=/etc", "rspamd=/var/lib", "rspamd=/etc/hamail", "rspamd=/srv/mail", "rspamd=/var/vmail/a"),
+        *("rspamd=/var/lib/none", "rspamd=/var/lib/a b", "rspamd=/etc/ldap,/etc/ldap/slapd.d"),
+    ],
+)
+def test_what_cannot_move_is_refused(server, option):
+    server.add_unit("dovecot")
+    server.write("var/vmail/a/file", "")
+    server.write("var/lib/a b/file", "")
+    with pytest.raises(SetupError):
+        choose(server, option)
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("etc/postfix/users.cf", "server_host = ldap://10.0.0.11:389"),
+        ("etc/redis/redis.conf", "bind 127.0.0.1 fd00::11"),
+        ("etc/redis/redis.conf", 'save ""'),
+        ("etc/nslcd.conf", "uri ldapi:///"),
+    ],
+)
+def test_a_service_that_a_move_would_break_is_refused(server, file, text):
+    server.write(file, text)
+    with pytest.raises(SetupError):
+        choose(server, "all")
+
+
+def test_the_group_needs_no_fence_and_nothing_waits_for_the_webmail(server):
+    group = group_with(server, "all")
+    assert group.requires is RequiredProof.COPIES
+    assert companions_in([group]) == choose(server, "all")
+    assert {"slapd", "rspamd", "redis-server"} <= set(all_dependencies(group.resources, "postfix"))
+    assert "slapd" in all_dependencies(group.resources, "dovecot")
+    assert all_dependents(group.resources, "apache2") == ()
+    assert not next(resource for resource in group.resources if resource.name == "apache2").critical
+
+
+def test_folders_need_the_storage(server):
+    text = configuration(server, "roundcube").replace('after = ["storage"]\ncritical', "critical")
+    with pytest.raises(ConfigError):
+        parse_cluster(text, "cluster.toml")
+
+
+def test_the_rules_for_sync_leave_the_administrators_lines_alone(server):
+    file = server.root / "etc/hamail/sync.conf"
+    file.write_bytes(b"# caf\xe9\r\nkeep relayhost")
+    server.write("etc/ldap/slapd.d/cn=config.ldif", "olcTLSCertificateKeyFile: /etc/ssl/ldap.key\n")
+    sync_rules.write(server, choose(server, "all"))
+    wanted = {b"keep relayhost", b"add /etc/roundcube", b"add /etc/ssl/ldap.key", b"skip /var/lib/rspamd"}
+    assert wanted <= set(file.read_bytes().splitlines())
+    sync_rules.write(server, ())
+    assert file.read_bytes() == b"# caf\xe9\r\nkeep relayhost\n"
+
+
+def left_behind(server, *options):
+    sync_rules.write(server, choose(server, *options))
+    problems = LeftBehind(server, [group_with(server, *options)], [MOUNT]).problems()
+    return [remedy.rpartition(" ")[2] for _, remedy in problems]
+
+
+def listen(server, unit, port, file):
+    server.write("proc/net/tcp", f"0: 0100007F:{port:04X} 00000000:0000 0A 0:0 0:0 0 0 0 4711 1\n")
+    server.write("proc/7/cgroup", f"0::/system.slice/{unit}.service\n")
+    (server.root / "proc/7/fd").mkdir()
+    (server.root / "proc/7/fd/3").symlink_to("socket:[4711]")
+    (server.root / "proc/7/fd/4").symlink_to(file)
+
+
+def test_doctor_names_what_stays_behind(server):
+    assert left_behind(server, "rspamd", "openldap") == ["redis", "roundcube"]
+    listen(server, "policyd", 10040, "/var/lib/limits/counts")
+    assert left_behind(server, "all") == []
+    server.write("etc/postfix/master.cf", " -o smtpd_data_restrictions=check_policy_service,inet:localhost:10040")
+    assert left_behind(server, "all") == ["policyd=/var/lib/limits"]
+
+
+def test_doctor_names_the_database_of_the_webmail_only_if_it_is_local(server):
+    listen(server, "mariadb", 3306, "/var/lib/mysql/ibdata1")
+    server.write("etc/roundcube/debian-db.php", "$dbserver='localhost';\n$dbtype='mysql';\n")
+    assert left_behind(server, "all") == ["mariadb"]
+    server.write("etc/roundcube/debian-db.php", "$dbserver='db.example.test';\n$dbtype='mysql';\n")
+    assert Survey(server).webmail_database() == ""
+
+
+@pytest.mark.parametrize(
+    ("unit", "port", "is_excused"),
+    [("rspamd", 11332, True), ("rspamd", 8891, False), ("apache2", 11332, False), ("unknown", 8891, True)],
+)
+def test_a_spare_still_tests_the_filters_that_do_not_move(unit, port, is_excused):
+    assert causes._may_provide(unit, Dependency("milter", "", str, f"inet:127.0.0.1:{port}")) == is_excused
