@@ -20,7 +20,9 @@ def case(name: str, release: int) -> object:
     return pytest.param(name, id=f"{name}-{release}", marks=marks)
 
 
-CASES = [case(name, 13) for name in profile.names()] + [case(name, 12) for name in ALSO_ON_DEBIAN_12]
+# The journey of this profile is in tests/cluster/mail_services/test_other_services.py.
+NAMES = [name for name in profile.names() if name != "webmail"]
+CASES = [case(name, 13) for name in NAMES] + [case(name, 12) for name in ALSO_ON_DEBIAN_12]
 
 
 @pytest.mark.parametrize("name", CASES)
