@@ -33,6 +33,7 @@ NAMING = {
 }
 ATTACHMENTS = "mail_ext_attachment_path"
 ATTRIBUTES = "attributes"
+INBOX_PATH = "mail_inbox_path"
 NO_HOME = "/nonexistent"
 ESCAPE = "mailbox_list_storage_escape_char"
 # Up to this many paths with rare variables are expanded for many users at once. More mean that users have their own.
@@ -164,6 +165,11 @@ class Dovecot:
         self.config = read_settings(_ask, file, "-nP")
         plugin = next(self.config.walk("plugin"), ConfigBlock())
         self._settings = self.config.global_settings() | plugin.values
+        if self.config.is_2_4_or_later and INBOX_PATH not in self._settings:
+            # An empty value has an effect, but only -N shows it.
+            explicit = read_settings(_ask, file, "-N").values
+            if explicit.get(INBOX_PATH) == "":
+                self._settings[INBOX_PATH] = ""
         self._names: list[str] = []  # The users who are being described.
         self._expanded: dict[str, dict[str, str]] = {}  # For each path with rare variables, its value for each user.
 
@@ -338,6 +344,8 @@ def _storage(settings: Fields, namespace: ConfigBlock, home: str) -> dict[str, s
     if not space["mail_path"]:
         _detect_storage(space, home)
     space["mail_driver"] = DRIVER_ALIASES.get(space["mail_driver"], space["mail_driver"])
+    if merged.get(INBOX_PATH) == "" and namespace.get("inbox") == "yes" and not space[INBOX_PATH]:
+        space[INBOX_PATH] = inbox_as_folder(space)
     if "listescape" in settings.get("mail_plugins", ""):
         space[ESCAPE] = settings.get("listescape_char", "\\").replace("\\\\", "\\")
     space["prefix"] = namespace.get("prefix")
@@ -355,6 +363,13 @@ def _detect_storage(space: dict[str, str], home: str) -> None:
     space["mail_path"] = f"~/{folder}"
     if space["mail_driver"] == "mbox" and not space["mail_inbox_path"]:
         space["mail_inbox_path"] = "/var/mail/%u"
+
+
+def inbox_as_folder(space: Mapping[str, str]) -> str:
+    """With an empty mail_inbox_path, Dovecot 2.4 stores the inbox like any other folder. Return that folder's name."""
+    if space["mail_driver"] == "maildir" and has_dotted_folders(space):
+        return ".INBOX"
+    return "INBOX" if space["mail_driver"] in ("maildir", "mbox") else ""
 
 
 def has_dotted_folders(space: Mapping[str, str]) -> bool:

@@ -6,7 +6,16 @@ No path in it leads to the live mail, and it has no quota, dictionary, search in
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from hamail.admin.mail_store.users import ATTACHMENTS, ATTRIBUTES, ESCAPE, NAMING, PLACES, User
+from hamail.admin.mail_store.users import (
+    ATTACHMENTS,
+    ATTRIBUTES,
+    ESCAPE,
+    INBOX_PATH,
+    NAMING,
+    PLACES,
+    User,
+    inbox_as_folder,
+)
 from hamail.admin.mailbox.mail_reader import PUBLIC, is_2_3, version
 from hamail.system.errors import SetupError
 
@@ -129,6 +138,8 @@ class ReaderConfig:
             for key in space.keys() & PLACES.values():
                 settings[key] = str(self._find(space[key]) or self._home / f"{number}-{key}")
             settings["inbox"] = "yes" if number == 0 and not is_public else "no"
+            if settings["inbox"] == "yes" and INBOX_PATH not in space:
+                settings |= _unrecorded_inbox(settings)
             lines += _namespace(f"own{number}", settings)
         outbox = {
             "prefix": OUTBOX,
@@ -150,6 +161,13 @@ class ReaderConfig:
                 space |= {"mail_driver": "mdbox", "mail_path": f"{self._home}/foreign{number}"}
                 lines += _namespace(f"foreign{number}", space)
         return lines
+
+
+def _unrecorded_inbox(space: Mapping[str, str]) -> dict[str, str]:
+    """Find a Maildir's inbox that is stored like any other folder. The backups of 0.3.0 do not record that."""
+    root = Path(space["mail_path"])
+    inbox = root / inbox_as_folder(space)
+    return {INBOX_PATH: str(inbox)} if (inbox / "cur").is_dir() and not (root / "cur").exists() else {}
 
 
 def _block(heading: str, lines: list[str]) -> list[str]:

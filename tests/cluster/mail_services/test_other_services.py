@@ -13,6 +13,7 @@ from tests.lab.ordinary import until
 from tests.profiles import administrator
 
 PATIENT = ["--detection", "10s"]
+RESTARTS = 3  # After that many, a critical resource would move its group.
 RENUMBER_REDIS = """
 systemctl stop redis-server
 usermod -u 777 redis
@@ -89,7 +90,7 @@ def cut_the_power(site: Site, belongings: Belongings) -> None:
 def reconfigure_packages(site: Site, belongings: Belongings) -> None:
     """The packages' scripts run at each upgrade, and expect real folders on both servers."""
     for node in (site.spare, site.active):
-        node.run("dpkg-reconfigure -f noninteractive redis-tools redis-server", timeout_s=180)
+        node.run("DPKG_ROOT= dpkg-reconfigure -f noninteractive redis-tools redis-server", timeout_s=180)
     administrator.wait_for_status(site.lab, site.active.name)
     belongings.check(site.active)
 
@@ -98,7 +99,8 @@ def break_the_webmail(site: Site, belongings: Belongings) -> None:
     epoch = site.group()["epoch"]
     fences = fenced.since(site.lab, 0)
     site.active.run(f"{BREAK_APACHE}; pkill -KILL -x apache2")
-    until(lambda: site.group()["troubles"].get("apache2", {}).get("down"), "the restarts of Apache have failed")
+    attempts = "journalctl -q -u apache2 -g Nonsense -o cat | wc -l"
+    until(lambda: int(site.active.run(attempts).stdout) > RESTARTS, "the restarts of Apache are used up")
     site.deliver("without-webmail")
     assert site.group()["epoch"] == epoch
     assert {alert["severity"] for alert in site.lab.status("n3")["alerts"]} == {"warning"}
@@ -122,7 +124,7 @@ def break_the_webmail(site: Site, belongings: Belongings) -> None:
 def back_up(site: Site) -> None:
     site.set_up()
     until(lambda: site.record(kind="job").get("ended_at"), "the first backup has run to its end")
-    assert site.record()["tested_at"]
+    site.ctl("backup test")
 
 
 def restore(site: Site, belongings: Belongings) -> None:
@@ -130,6 +132,10 @@ def restore(site: Site, belongings: Belongings) -> None:
     node.run("systemd-run --unit=writer redis-cli -r -1 -i 0.002 incr busy")
     site.ctl("backup run")
     node.run("systemctl stop writer")
+    site.deliver("newer")
+    inbox = len(site.folders()["INBOX"].mails)
+    node.run("doveadm expunge -u alice@example.test mailbox INBOX 1:3")
+    assert site.ctl_json("restore alice@example.test --in-place --yes")["restored"] == 3
     node.run("redis-cli flushall; rm /var/lib/dbconfig-common/sqlite3/roundcube/*")
     root = "dn: olcDatabase={1}mdb,cn=config\nreplace: olcRootPW\nolcRootPW: root\n"
     node.run("ldapmodify -Y EXTERNAL -H ldapi:///", input=root)
@@ -138,6 +144,7 @@ def restore(site: Site, belongings: Belongings) -> None:
     site.ctl("restore --all --yes")
     site.until_whole()
     belongings.check(node)
+    assert len(site.folders()["INBOX"].mails) == inbox
 
     site.ctl("backup run")
     site.ctl("stop mail --yes")
