@@ -1,5 +1,6 @@
 """rspamd, Redis, Roundcube and OpenLDAP keep their data through everything that happens to a pair."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,14 @@ exec 3<>/dev/tcp/127.0.0.1/10023
 printf 'request=smtpd_access_policy\\nclient_address=192.0.2.1\\nclient_name=a\\nsender=a@b\\nrecipient=c@d\\n\\n' >&3
 head -n 1 <&3
 """
+WRITE_UNDER_HAMAIL = """
+mkdir -p /run/systemd/system/rspamd.service.d
+cat >/run/systemd/system/rspamd.service.d/write.conf <<'END'
+[Service]
+ExecStartPre=sh -c '! mountpoint /var/lib/redis || redis-cli set written yes'
+END
+systemctl daemon-reload
+"""
 SA_LEARN = "cd /; runuser -u debian-spamd -- sa-learn --local"
 
 
@@ -65,6 +74,29 @@ def make_pair(site: Site, belongings: Belongings) -> None:
     belongings.check(site.active)
     administrator.check_doctor(site.lab, "n1", "")
     assert left_behind(site) == []
+
+
+def fail_to_make_pair(site: Site, belongings: Belongings) -> None:
+    """Under hamail, Redis gets a write, and then the address is found taken. The rollback must keep that write."""
+    first = site.lab.nodes["n1"]
+    belongings.add(first)
+    first.run(WRITE_UNDER_HAMAIL)
+    taken = f"{site.lab.addresses.vip}/24 dev eth0"
+    site.lab.run("n2", f"ip address add {taken}")
+    with pytest.raises(AssertionError):
+        administrator.make_pair(site.lab, site.profile, options=[*PATIENT, "--service", "all"])
+    assert first.run("redis-cli get written").stdout.strip() == "yes"
+    assert "service-data" not in first.run("cat /proc/1/mountinfo").stdout
+    for unit in site.profile.units:
+        first.run(f"systemctl is-active {unit} && systemctl is-enabled {unit}")
+    site.lab.run("n2", f"ip address del {taken}")
+    first.run("rm /run/systemd/system/*/write.conf; systemctl daemon-reload")
+    ordinary.wait_for_filters(first, site.profile)
+    belongings.add(first)
+    invitation = json.loads(first.run("hamailctl init --yes --json", timeout_s=600).stdout)["join"]["n2"]
+    administrator.run(site.lab, "n2", f"{invitation} --yes")
+    site.until_whole()
+    belongings.check(site.active)
 
 
 def switch_over(site: Site, belongings: Belongings) -> None:
@@ -184,10 +216,10 @@ def test_the_whole_server_moves_is_restored_and_is_given_back(release: int, tmp_
 
 
 @pytest.mark.xdist_group("other services on new machines")
-def test_the_whole_server_comes_back_on_new_machines(tmp_path: Path) -> None:
+def test_the_whole_server_survives_a_failed_init_and_comes_back_on_new_machines(tmp_path: Path) -> None:
     with whole_server(tmp_path) as site:
         belongings = Belongings(site.lab)
-        make_pair(site, belongings)
+        fail_to_make_pair(site, belongings)
         back_up(site)
         secret = site.server.secret()
         belongings.lab = BareLab(site.lab)
