@@ -50,6 +50,7 @@ from hamail.cli.commands import (
     takeover_far,
     timing_version_help,
 )
+from hamail.cli.commands.protect import ProtectDocument
 from hamail.cli.page import command as page
 from hamail.cli.views import status_details
 from hamail.core.model.cluster_spec import NotifyView
@@ -149,6 +150,8 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "node-replace": (nodes.NodeChangeDocument, "The result of replacing a node's machine."),
     "node-status": (nodes.NodeStatusDocument, "The state of each node."),
     "notify-status": (NotifyView, "The state of each notification channel."),
+    "notify-add": (NotifyTest, "The test messages through a new channel."),
+    "protect": (ProtectDocument, "The steps that protect a pair, and which of them are open."),
     "notify-test": (NotifyTest, "The result of sending test notifications."),
     "page-disable": (page.PageDocument, "The status page's settings after it was disabled."),
     "page-enable": (page.PageDocument, "The status page's settings after it was enabled."),

@@ -13,9 +13,10 @@ from hamail.admin.procedure.model import Console
 from hamail.api.client import ControlClient
 from hamail.api.messages import ConfigCheck, OrderResult
 from hamail.config import edits
-from hamail.config.toml_editor import TomlEditError
+from hamail.config.toml_editor import TomlEditError, TomlEditor
 from hamail.core.explain.group_status import pending_changes
 from hamail.core.model.api_requests import ActivateRequest, ConfigRequest
+from hamail.core.model.cluster_spec import channel_kind
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState, Event
 from hamail.core.state.placement_vetoes import maintenance_reason
@@ -50,6 +51,19 @@ class Draft:
         self.source = state.config.source
         self.revision = state.config.revision
         self._groups = state.spec.groups
+        self._channels = state.spec.notify.channels if state.spec.notify else {}
+
+    def set_channel(self, kind: str, name: str, keys: Mapping[str, object]) -> None:
+        """Add a channel for notifications, in place of any other of this name."""
+        with _explaining_layout():
+            if name in self._channels:
+                editor = TomlEditor(self.source)
+                editor.delete(("notify", channel_kind(self._channels[name]), name))
+                self.source = editor.text()
+            editor = TomlEditor(self.source)
+            for key, value in keys.items():
+                editor.put(("notify", kind, name, key), value)
+            self.source = editor.text()
 
     def set_resource(self, group: str, name: str, keys: Mapping[str, object], parameters: Mapping[str, object]) -> None:
         """Set these keys and parameters of a resource, which may be new."""
@@ -74,7 +88,7 @@ def _explaining_layout() -> Iterator[None]:
     try:
         yield
     except TomlEditError:
-        hint = "Give each resource a table of its own: hamailctl config edit"
+        hint = "Give each resource and channel a table of its own: hamailctl config edit"
         raise SetupError("the layout of the configuration cannot be changed automatically", hint) from None
 
 

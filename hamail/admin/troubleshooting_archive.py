@@ -191,6 +191,7 @@ UNITS = (
     "hamail-sync",
     "hamail-sync-finish",
     "hamail-notify@*",
+    "hamail-secrets@*",
     "hamail-page",
     "hamail-system-mail",
     "hamail-verify",

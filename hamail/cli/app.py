@@ -58,6 +58,7 @@ class App:
         self.is_mutating = False
         # True while the terminal's last line is a progress line, which must be erased before anything else is printed.
         self.progress_shown = False
+        self.has_declined = False  # True if the last question was answered with no.
         self.time_converter = LocalTimeConverter(self._fetch_state)
 
     def _fetch_state(self) -> object:
@@ -200,10 +201,11 @@ class App:
     def ask_yes_or_no(self, question: str) -> bool | None:
         """Return None if nobody answers."""
         try:
-            return click.confirm(self.time_converter.convert(question), err=True)
+            self.has_declined = not click.confirm(self.time_converter.convert(question), err=True)
         except click.Abort:
             click.echo(err=True)
             return None
+        return not self.has_declined
 
     def confirm(self, question: str, yes: bool) -> None:
         agreed = yes or self.ask_yes_or_no(question)

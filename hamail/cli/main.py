@@ -68,7 +68,7 @@ SECTIONS = {
         "timing": ("commands.timing_version_help:timing", "Show all durations that are derived from `detection`."),
     },
     "Monitoring and records": {
-        "notify": ("commands.monitoring:notify", "Test the notifications, and see whether they work."),
+        "notify": ("commands.monitoring:notify", "Add and test channels for notifications."),
         "readings": ("commands.monitoring:readings", "Show disk space, queue, load and other readings."),
         "metrics": ("commands.monitoring:metrics", "Print the state of the cluster for Prometheus."),
         "availability": (
@@ -80,6 +80,7 @@ SECTIONS = {
     "Set up and change": {
         "init": ("setup.commands:init", "Set up the first node of a new cluster."),
         "join": ("setup.commands:join", "Make this machine a node of a cluster."),
+        "protect": ("commands.protect:protect", "Walk through the steps that a new pair still lacks."),
         "token": ("commands.join_tokens:token", "Let another machine join."),
         "config": ("commands.config:config", "Check, apply or show the configuration."),
         "sync": ("commands.sync:sync", "Copy mail settings and accounts from the active node."),
@@ -119,6 +120,8 @@ COMMAND_SUGGESTIONS = {
         "An alert ends when its cause is fixed. To change a threshold or a notification channel: hamailctl config edit",
     ),
 }
+YES_FLAGS = ("--yes", "-y")
+ALWAYS_ASKING = ("protect", "confirm")  # No option answers the questions of the walk, or of `fence confirm`.
 TYPO_SIMILARITY = 0.75  # With less, unrelated words are suggested, such as `fence` for `silence`.
 # The number of allocations between two runs of the garbage collector. The number is high because imports create tens of
 # thousands of objects, which never become garbage.
@@ -135,6 +138,14 @@ class _CommandsWithSummaries(LazyCommands):
         command = super().__getitem__(name)
         command.short_help = SUMMARIES.get(name)
         return command
+
+
+def _accept_yes(command: click.Command, arguments: Sequence[str]) -> None:
+    """Let a command without a question take --yes too, so that nobody has to know which commands ask."""
+    if isinstance(command, click.Group) and arguments and arguments[0] in command.commands:
+        _accept_yes(command.commands[arguments[0]], arguments[1:])
+    elif command.name not in ALWAYS_ASKING and not any("--yes" in option.opts for option in command.params):
+        command.params.append(click.Option(YES_FLAGS, is_flag=True, hidden=True, expose_value=False))
 
 
 class _RootGroup(click.Group):
@@ -173,7 +184,10 @@ class _RootGroup(click.Group):
         return names + click.Command.shell_complete(self, ctx, incomplete)
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
-        return super().resolve_command(ctx, [ALIASES.get(args[0], args[0]), *args[1:]])
+        name, command, rest = super().resolve_command(ctx, [ALIASES.get(args[0], args[0]), *args[1:]])
+        if command is not None and not set(YES_FLAGS).isdisjoint(rest):
+            _accept_yes(command, rest)
+        return name, command, rest
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = super().get_command(ctx, cmd_name)

@@ -49,7 +49,7 @@ from hamail.core.wording import render_reason
 from hamail.daemon.config_checks import ConfigChecks, config_size_problem
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.node_reports import ReportCollector
-from hamail.monitoring import unfinished_work
+from hamail.monitoring import open_steps, unfinished_work
 from hamail.monitoring.alerts import majority, pending
 from hamail.monitoring.alerts.tracker import AlertTracker
 
@@ -217,6 +217,7 @@ class DaemonBackend:
         """Return the cluster's status with its alerts. Call this regularly, because it also tracks each alert's age."""
         status = self._status_without_alerts()
         status = replace(status, unfinished=unfinished_work.find_all(status, self.state(), self.work_records()))
+        status = replace(status, steps=open_steps.list_steps(self.state(), status))
         leaderless_ms = self._board.lasted_ms(majority.NO_COORDINATOR, status.node, status.at_ms)
         return replace(status, alerts=self._board.update(pending.pending_alerts(status, leaderless_ms), status.at_ms))
 

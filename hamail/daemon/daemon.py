@@ -45,6 +45,7 @@ from hamail.daemon.watch.differences import DifferenceWatch
 from hamail.daemon.watch.measurement_collector import DiskSpaceWatch, ReadingsCollector
 from hamail.daemon.watch.network import NetworkPathWatch
 from hamail.daemon.watch.port_prober import PortProber
+from hamail.daemon.watch.secrets import SecretsWatch
 from hamail.daemon.watch.work_reports import work_route
 from hamail.executor.allowlist import Policy
 from hamail.monitoring.audit_trail import FILE_NAME, TrailWriter
@@ -139,7 +140,10 @@ class Daemon:
             self.engine, self.rpc, self.control.changes.status, node.state_dir, node.executor_socket.parent
         )
         self.backend.notify = self.notifications.view
+        self.secrets = SecretsWatch(self.shell, node.executor_socket.parent)
+        self.notifications.on_delivery = self.secrets.on_delivery
         self.control.add_routes(
+            self.secrets.route(),
             mail_test_route(self.mail_tests.run),
             notify_test_route(self.notifications.send_test),
             restore_note_route(),
@@ -190,6 +194,7 @@ class Daemon:
             self.link.start()
         self.shell.start()
         self.takeover.start()
+        self.secrets.start()
         for watch in (self.prober, self.disk_space, self.readings, self.paths, self.differences, self.clients):
             watch.start()
         if self.shell.executor is not None:
@@ -216,6 +221,7 @@ class Daemon:
             self.paths,
             self.differences,
             self.clients,
+            self.secrets,
             self.served,
             self.certificates,
             self.revocations,

@@ -134,6 +134,8 @@ class Notifier:
         self._saving = self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Supervisor()
+        # This is called when a receiver has accepted a message from this node, or has rejected this node's secret.
+        self.on_delivery: Callable[[Channel, bool], None] = lambda _channel, _is_accepted: None
         rpc.listen(NotifierStateUpdate, self._on_peer_state)
 
     def close(self) -> None:
@@ -305,6 +307,9 @@ class Notifier:
         return len(decide.candidate_senders(self._get_status())) == 1
 
     def _on_own_attempt(self, channel: ChannelName, notification: Notification, result: SendResult, slow: bool) -> None:
+        is_rejected = result.obstacle in (SendFailureKind.ADDRESS, SendFailureKind.LOGIN)
+        if channel in self._spec.channels and (result.sent or is_rejected):
+            self.on_delivery(self._spec.channels[channel], result.sent)
         if result.unconfirmed or (slow and not result.sent):
             at_ms = self._get_status().at_ms
             self.ledger = ledger.postpone(self.ledger, notification.id, channel, at_ms, result.unconfirmed)

@@ -19,6 +19,7 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import EDITION
 from hamail.core.model.drills import DrillRecord, Fault
 from hamail.core.model.manual_takeover import TakeoverRecord
+from hamail.core.model.protection import SecretFacts, StepName
 from hamail.core.model.state import ClusterState
 from hamail.core.state import apply as machine
 from simulator import checked_world
@@ -108,6 +109,10 @@ def people(recorder: Recorder) -> None:
     enter(c.ReportMacs(at_ms=8, node="n1", macs=("020000000001",)))
     enter(c.ReportAudit(at_ms=8, node="n1", sequence=1, digest="00"))
     enter(c.ReportAudit(at_ms=9, node="n1", sequence=1, digest="11"))
+    for machine_id, secret in (("first", "aaaa"), ("first", "bbbb"), ("second", "bbbb")):
+        enter(c.ReportSecrets(at_ms=9, node="n1", secrets=SecretFacts(machine=machine_id, backups={"backup": secret})))
+    for what in ("decline", "saved", "reopen"):
+        enter(c.ChangeProtection(at_ms=9, what=what, step=StepName.SAVED_CA, items={"ca": "1"}, place="a safe"))
     enter(power)
     enter(c.RequestFence(at_ms=10, target="n1", actor="anna", reason="it is odd"))
     enter(c.OwnerBack(at_ms=11, group="mail", node="n1", epoch=epoch))

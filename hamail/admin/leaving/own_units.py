@@ -32,6 +32,7 @@ UNITS_TO_STOP = (
     "hamail-notify*.*",
     "hamail-page.*",
     "hamail-ping.*",
+    "hamail-secrets*.*",
     "hamail-sync*.*",
     "hamail-verify.*",
 )

@@ -18,6 +18,7 @@ from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.drills import TEXT_CHARS_MAX
 from hamail.core.model.log_commands import AnyCommand
 from hamail.core.model.preflight import Preflight, PreflightRequest
+from hamail.core.model.protection import ITEM_CHARS_MAX, ITEMS_MAX
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.state import TimedSetting
 from hamail.monitoring.alerts import missing_spares
@@ -54,8 +55,20 @@ def validate_request(body: r.AnyOrder) -> None:
             raise http_server.bad_request("name either a group or a node")
         case r.ScopedMaintenanceRequest() | r.BanRequest():
             expiry_time_ms(0, body.for_ms, needed=isinstance(body, r.BanRequest))
+        case r.ProtectionRequest():
+            _validate_saved_items(body)
         case r.IncidentRequest():
             validated_text("text", body.text, TEXT_CHARS_MAX)
+
+
+def _validate_saved_items(body: r.ProtectionRequest) -> None:
+    if (body.what == "saved") != bool(body.items) or len(body.items) > ITEMS_MAX:
+        raise http_server.bad_request(f"items: 1 to {ITEMS_MAX} for a saved copy, and otherwise none")
+    for item, fingerprint in body.items.items():
+        if not body.step.covers(item) or len(item) > ITEM_CHARS_MAX or not 0 < len(fingerprint) <= ITEM_CHARS_MAX:
+            raise http_server.bad_request(f"items: each needs a name that fits {body.step}, and a short fingerprint")
+    if body.place:
+        validated_text("place", body.place, TEXT_CHARS_MAX)
 
 
 class CommandBuilder:
@@ -113,7 +126,7 @@ class CommandBuilder:
             case r.QuarantineRequest():
                 return c.LiftQuarantine(**head, node=node(body.node))
             case r.FenceRequest():
-                return self._build_fence(node(body.node))
+                return self._build_fence(node(body.node), body.switch_on)
             case r.FenceConfirmRequest():
                 # Refuse the administrator's confirmation that a node is powered off if that node still sends
                 # heartbeats. A false confirmation could lead to two active nodes, and no later check would catch it.
@@ -136,6 +149,8 @@ class CommandBuilder:
                 return c.EndDrill(**head)
             case r.BackupRequest():
                 return self._build_backup_report(body)
+            case r.ProtectionRequest():
+                return c.ChangeProtection(**head, what=body.what, step=body.step, items=body.items, place=body.place)
             case r.DrillRecordRequest():
                 return c.RecordDrill(**head, record=body.record)
             case r.IncidentRequest():
@@ -231,10 +246,10 @@ class CommandBuilder:
         self._refuse_if_set_for_work(body, self._state.group(group).maintenance)
         return c.SetScopedMaintenance(**self._head, on=body.on, group=group, node=node, until_ms=until_ms)
 
-    def _build_fence(self, node: NodeName) -> AnyCommand:
+    def _build_fence(self, node: NodeName, switch_on: bool) -> AnyCommand:
         if not self._state.spec.fence_devices_for(node):
             raise self._refusal(reason("order.no_fence", node=node), reason("order.no_device", node=node))
-        return c.RequestFence(**self._head, target=node)
+        return c.RequestFence(**self._head, target=node, switch_on=switch_on)
 
     def _refuse_if_online(self, node: NodeName, error: Reason) -> None:
         for view in self._backend.status().nodes:

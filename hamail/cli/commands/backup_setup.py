@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import click
 from hamail.admin.backup.setting_up.secret_choice import SetupOptions
 from hamail.admin.backup.setting_up.setup import BackupSetup, BackupSetupDocument
 from hamail.admin.procedure.model import Context
+from hamail.admin.protect import listing
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
 from hamail.core.model.base import NAME_PATTERN
@@ -54,14 +56,21 @@ def setup(app: App, /, dry_run: bool, yes: bool, **given: Any) -> None:
     problem = interval_problem(options.every) if options.every else ""
     if problem:
         app.abort(ExitCode.USAGE, f"--every: {problem}")
-
-    def make(context: Context) -> BackupSetup:
-        return BackupSetup(context, options, _ask_secret, is_interactive=sys.stdin.isatty())
-
     if dry_run:
-        app.print_json(show_plan(app, make).result())
+        app.print_json(show_plan(app, partial(_procedure, options)).result())
     else:
-        _print_result(app, run_procedure(app, make, yes=yes))
+        _print_result(app, set_up_backups(app, options, yes=yes))
+
+
+def _procedure(options: SetupOptions, context: Context) -> BackupSetup:
+    return BackupSetup(context, options, _ask_secret, is_interactive=sys.stdin.isatty())
+
+
+def set_up_backups(app: App, options: SetupOptions, *, yes: bool) -> BackupSetupDocument:
+    try:
+        return run_procedure(app, partial(_procedure, options), yes=yes)
+    finally:
+        listing.refresh(app.client)  # A new secret reopens the step that saves it.
 
 
 def _ask_secret(variable: str, description: str) -> str:

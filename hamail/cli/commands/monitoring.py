@@ -6,7 +6,7 @@ import click
 
 from hamail.admin.metrics_file import write_metrics
 from hamail.api.client import ControlClient, ControlError
-from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app
+from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command, pass_app
 from hamail.cli.options import OrderOptions, with_cluster_change_options
 from hamail.cli.order_progress import print_order_json, send_order
 from hamail.cli.views.layout import Table, Text
@@ -24,29 +24,14 @@ DOUBTFUL_REPORT = (
 )
 
 
-@click.group(epilog=format_examples("hamailctl notify test", "hamailctl notify status"))
+@click.group(
+    commands=LazyCommands({"add": "hamail.cli.commands.notify_add:add"}),
+    epilog=format_examples("hamailctl notify add", "hamailctl notify test", "hamailctl notify status"),
+)
 def notify() -> None:
     """hamail reports failovers and alerts by mail, to a webhook or through a program.
 
-    Add channels with `hamailctl config edit`. Put their secret files on every node, the witness too (owner root, mode
-    0600).
-
-    \b
-      [notify.mail.admins]
-      relay = "smtp.example.net"    # not this cluster
-      from = "hamail@example.org"
-      to = ["anna@example.net"]
-      username = "hamail@example.org"
-      password_file = "/etc/hamail/secrets/notify-relay"
-
-    \b
-      [notify.webhook.chat]
-      format = "slack"    # json mattermost teams discord telegram ntfy
-      url_file = "/etc/hamail/secrets/notify-chat"
-
-    \b
-      [notify.command.sms]
-      program = "/etc/hamail/notify.d/sms"
+    `notify add` sets up a channel on all nodes. To change or remove one, use `hamailctl config edit`.
     """
 
 
@@ -72,7 +57,11 @@ def test(app: App, channel: str, node: str) -> None:
     if node:
         app.require_known("node", node, [view.name for view in status.nodes])
     client = ControlClient(app.socket, timeout_ms=(SEND_LIMIT_S + 20) * 1000)
-    result = client.post(TEST_PATH, NotifyTestRequest(channel=channel, node=node), NotifyTest)
+    print_test_result(app, client.post(TEST_PATH, NotifyTestRequest(channel=channel, node=node), NotifyTest))
+
+
+def print_test_result(app: App, result: NotifyTest) -> None:
+    """Print each attempt, and exit if one has failed."""
     app.print_json(result)
     for attempt in result.attempts:
         words = "sent"

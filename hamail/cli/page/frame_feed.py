@@ -19,7 +19,7 @@ from hamail.core.model.plan import SITUATION_MOVES_MAX
 from hamail.core.model.state import MOVES_KEPT, ClusterState, Move, Phase
 from hamail.core.model.status import Status, StatusChange
 from hamail.monitoring.status_summary import summarize
-from hamail.system.text.markup import Html
+from hamail.system.text.markup import Html, join
 
 # The size limit of the status page. Older moves are left out of the page to stay below this limit.
 PAGE_BYTES_MAX = 96_000
@@ -85,7 +85,9 @@ class FrameReader:
         parts = [
             versioned_section("top", status_html.header_html(status)),
             versioned_section("failure", Html()),
-            versioned_section("headline", status_html.headline_html(summary, local)),
+            versioned_section(
+                "headline", join(status_html.headline_html(summary, local), status_html.reminder_html(status))
+            ),
             versioned_section("alerts", status_html.alerts_html(summary, status, local)),
             versioned_section("groups", status_html.groups_html(summary, status, local)),
             versioned_section("nodes", status_html.nodes_html(status, local)),

@@ -16,6 +16,7 @@ from hamail.core.model.status import CopyView, GroupView, NodeView, Status
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
 from hamail.core.wording.render import format_elapsed, format_rough_duration
 from hamail.monitoring.alerts.thresholds import NEVER, RANK
+from hamail.monitoring.open_steps import reminder
 from hamail.monitoring.status_summary import Level, Summary, SummaryLine, format_reading
 from hamail.system.text.markup import Content, Html, html_page, join, tag
 from hamail.system.text.times import format_time
@@ -207,6 +208,11 @@ def headline_html(summary: Summary, local: TimeConversion) -> Html:
         lines.append(tag("p", problem))
     more = f"{pluralize(len(others), 'more group')} below. " if others else ""
     return tag(f"div.hero.{TONES[worst]}", lines, tag("p.dim", more, _describe_alert_counts(summary)), role="status")
+
+
+def reminder_html(status: Status) -> Content:
+    text = reminder(status)
+    return tag("p.note", mark_commands(text.capitalize())) if text else None
 
 
 def _describe_alert_counts(summary: Summary) -> Content:

@@ -17,6 +17,7 @@ from hamail.core.model.reason import reason_code
 from hamail.core.model.state import Phase, TimedSetting
 from hamail.core.model.status import CopyView, GroupView, NodeView, PolicyView, Status
 from hamail.core.wording.render import format_bytes, format_elapsed, format_rough_duration, format_two_units
+from hamail.monitoring.open_steps import reminder
 from hamail.monitoring.status_summary import Level, Summary, SummaryLine, counted_alerts, summarize
 
 WARNING_STYLE = "yellow"
@@ -325,6 +326,7 @@ MARKS = {Level.CRITICAL: "!!", Level.WARNING: "! ", Level.NOTE: "- ", Level.GOOD
 # parts go before any headline or problem.
 DETAILS_RANK = len(Level)
 NODES_RANK = len(Level) + 1
+REMINDER_RANK = NODES_RANK + 1
 # How many headlines (one-line summaries of a group's state) a small screen keeps in preference to any warning.
 HEADLINES_FIRST = 6
 LABEL_COLUMNS = 9  # The room for the label in front of a reason, a plan or a next step.
@@ -410,6 +412,8 @@ def _ranked_parts(
         yield (DETAILS_RANK, -1), [Text("no alert is pending", DIM if summary.causes else STYLES[Level.GOOD])], None
     for number, line in enumerate(summary.causes):
         yield (line.level.rank, number), [_cause_row(line, status), _parts_table(line, 3, why_chars_max)], line
+    if text := reminder(status):
+        yield (REMINDER_RANK, 0), [Text(text, DIM)], None
 
 
 def _headline_text(line: SummaryLine) -> Text:

@@ -68,6 +68,8 @@ KINDS_OF_EDITION_2: tuple[type[c.Command], ...] = (
 KINDS_OF_EDITION_3: tuple[type[c.Command], ...] = (
     c.FenceOutcomeFound,
     c.ReportWatchdogReset,
+    c.ReportSecrets,
+    c.ChangeProtection,
 )
 # The agents' parameters that were added with edition 3. hamail 0.3.0 would not start a resource that has one.
 PARAMETERS_OF_EDITION_3 = {
@@ -101,7 +103,7 @@ def why_command_needs_upgrade(state: ClusterState, command: c.AnyCommand) -> Rea
 
 def edition_needed_by(command: c.AnyCommand) -> int:
     """Return the oldest edition (version of the log format) that supports this command."""
-    if isinstance(command, KINDS_OF_EDITION_3):
+    if isinstance(command, KINDS_OF_EDITION_3) or (isinstance(command, c.RequestFence) and command.switch_on):
         return 3
     if isinstance(command, c.ApplyConfig | c.ChangeNodes) and _needs_edition_3(command.spec):
         return 3

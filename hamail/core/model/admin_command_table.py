@@ -223,6 +223,13 @@ ORDERS = (
         rule="The time of the last backup is kept by the cluster; it decides nothing.",
     ),
     OrderDefinition(
+        "protect",
+        path="protection",
+        request=r.ProtectionRequest,
+        command=c.ChangeProtection,
+        rule="Declined steps and saved copies are kept by the cluster; they decide nothing.",
+    ),
+    OrderDefinition(
         "incident",
         path="incidents",
         request=r.IncidentRequest,

@@ -7,6 +7,7 @@ from msgspec import UNSET, Struct, UnsetType
 from hamail.core.model.base import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
 from hamail.core.model.drills import DrillRecord, Fault
 from hamail.core.model.log_commands import CopyAction
+from hamail.core.model.protection import Fingerprints, ProtectionChange, StepName
 from hamail.core.model.unfinished_work import UnfinishedWork
 
 
@@ -45,8 +46,9 @@ class ClearRequest(Request, frozen=True, kw_only=True):
     group: GroupName
 
 
-class FenceRequest(Request, frozen=True, kw_only=True):
+class FenceRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
     node: NodeName
+    switch_on: bool = False  # True for a test, after which the node gets its power back.
 
 
 class FenceConfirmRequest(Request, frozen=True, kw_only=True):
@@ -160,6 +162,15 @@ class BackupRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
     from_spare: bool = False  # This node has fetched the mail from the active node.
 
 
+class ProtectionRequest(Request, frozen=True, kw_only=True):
+    """Decline or reopen a step of `hamailctl protect`, or record that its `items` were saved to `place`."""
+
+    what: ProtectionChange
+    step: StepName
+    items: Fingerprints = {}
+    place: str = ""
+
+
 class IncidentRequest(Request, frozen=True, kw_only=True):
     what: Literal["open", "note", "close"]
     incident: LogIndex = 0
@@ -241,6 +252,7 @@ AnyOrder: TypeAlias = (
     | EndDrillRequest
     | DrillRecordRequest
     | BackupRequest
+    | ProtectionRequest
     | IncidentRequest
     | CopyRequest
     | StopRequest

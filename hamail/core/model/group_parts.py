@@ -107,6 +107,11 @@ def is_job(resource: ResourceSpec) -> bool:
     return _is_run_by(resource, "job")
 
 
+def backup_secret_name(resource: str) -> str:
+    """Return the name of a backup resource's file in /etc/hamail/secrets."""
+    return resource if resource.startswith("backup") else f"backup-{resource}"
+
+
 def is_backup(resource: ResourceSpec) -> bool:
     return _is_run_by(resource, "backup")
 

@@ -24,6 +24,7 @@ from hamail.core.model.base import (
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec
 from hamail.core.model.drills import DrillRecord, Fault
 from hamail.core.model.manual_takeover import TakeoverRecord
+from hamail.core.model.protection import Fingerprints, ProtectionChange, SecretFacts, StepName
 from hamail.core.model.reason import Text
 from hamail.core.model.state import ExpiringSetting
 
@@ -378,6 +379,7 @@ class RequestFence(Command, frozen=True, kw_only=True, tag="request_fence"):
     """An administrator wants a node fenced."""
 
     target: NodeName
+    switch_on: bool = False  # True for a test, after which the node gets its power back.
 
 
 class OrderFence(Command, frozen=True, kw_only=True, tag="order_fence"):
@@ -712,6 +714,23 @@ class RecordBackup(Command, frozen=True, kw_only=True, tag="record_backup"):
     """Record that an external backup has just succeeded. hamail makes no backups itself."""
 
 
+class ReportSecrets(Command, frozen=True, kw_only=True, tag="report_secrets"):
+    """The fingerprints of a node's secrets have changed, or the channels through which it has delivered a message."""
+
+    node: NodeName
+    secrets: SecretFacts
+    delivered: Fingerprints = {}
+
+
+class ChangeProtection(Command, frozen=True, kw_only=True, tag="change_protection"):
+    """Decline or reopen a step of `hamailctl protect`, or record that its `items` were saved to `place`."""
+
+    what: ProtectionChange
+    step: StepName
+    items: Fingerprints = {}
+    place: str = ""
+
+
 class Annotate(Command, frozen=True, kw_only=True, tag="annotate"):
     """Add a note to the history, or add late timestamps to a move, such as when the service first answered again."""
 
@@ -767,6 +786,8 @@ AnyCommand: TypeAlias = (
     | EndDrill
     | RecordDrill
     | RecordBackup
+    | ReportSecrets
+    | ChangeProtection
     | ChangeIncident
     | ReportAudit
     | Leave

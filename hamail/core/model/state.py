@@ -23,6 +23,7 @@ from hamail.core.model.base import (
 )
 from hamail.core.model.cluster_spec import ClusterSpec, LastPlacement, ResourceSpec
 from hamail.core.model.drills import AuditHead, DrillOrder, DrillRecord, Incident
+from hamail.core.model.protection import FenceTest, MachineRecord, ProtectionNotes
 from hamail.core.model.reason import Reason, Text
 
 # At most this many moves can be scheduled. The state keeps each one until it is due.
@@ -278,6 +279,8 @@ class NodeState(Struct, frozen=True, kw_only=True):
     refuted: RefutedFence | None = None
     macs: tuple[str, ...] = ()  # The MAC addresses in hexadecimal, if a group of the node has `requires = "copies"`.
     unsettled: dict[DeviceName, FenceRecord] = {}  # Each device's last failed fence, while that may still take effect.
+    machine: MachineRecord | None = None
+    fence_test: FenceTest | None = None
 
     @property
     def is_powering_off(self) -> bool:
@@ -443,6 +446,14 @@ class Move(Struct, frozen=True, kw_only=True):
     detail_cause: Reason | None = None
     failures_causes: dict[NodeName, Reason] = {}
 
+    @property
+    def switched_nodes(self) -> tuple[NodeName, ...]:
+        """Return both nodes if this was a switchover that ended as requested, and otherwise none."""
+        is_planned = self.trigger in (Trigger.SWITCHOVER, Trigger.STANDBY) and self.evidence is Evidence.RELEASED
+        if is_planned and self.result == "done" and not self.detail and self.source and self.target:
+            return self.source, self.target
+        return ()
+
 
 class Event(Struct, frozen=True, kw_only=True):
     """One entry of the cluster's history."""
@@ -543,6 +554,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     incidents: tuple[Incident, ...] = ()  # The most recent incidents, newest last.
     audit: dict[NodeName, AuditHead] = {}  # The newest entry that each node has reported from its audit trail.
     roster: Roster = Roster()
+    protection: ProtectionNotes = ProtectionNotes()
     # The id, log index and any refusal of each recent request. A retried request gets this stored result instead of
     # being applied twice.
     requests: tuple[tuple[RequestId, LogIndex, Text], ...] = ()

@@ -12,6 +12,7 @@ from hamail.core.model.client_access import ClientView
 from hamail.core.model.cluster_spec import NotifyView, Objectives
 from hamail.core.model.drills import DrillRecord, Incident
 from hamail.core.model.jobs import JobView
+from hamail.core.model.protection import StepView
 from hamail.core.model.reason import Reason
 from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.state import (
@@ -268,6 +269,7 @@ class Status(Struct, frozen=True, kw_only=True):
     incidents: tuple[Incident, ...] = ()  # Only the open incidents.
     notify: NotifyView | None = None  # None if no channel is configured.
     unfinished: tuple[UnfinishedWork, ...] = ()  # The commands that are changing a server, or were interrupted.
+    steps: tuple[StepView, ...] = ()  # The list of `hamailctl protect`. It is empty while a node has no such list.
     alerts: tuple[Alert, ...] = ()  # The pending alerts, worst first.
 
     @property

@@ -88,6 +88,7 @@ RULES: dict[type[c.AnyCommand], CommandRule] = {
     ),
     c.AdoptEdition: CommandRule(Permission.LEADER, "New rules for the log apply only once every node knows them."),
     c.DrillDone: CommandRule(Permission.SUBJECT, "The node that carried out a drill's fault reports the result."),
+    c.ReportSecrets: CommandRule(Permission.SUBJECT),
     c.ReportAudit: CommandRule(Permission.SUBJECT),
     c.Leave: CommandRule(
         Permission.SUBJECT,

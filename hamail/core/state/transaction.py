@@ -122,10 +122,13 @@ class Transaction:
         self.incidents = state.incidents
         self.audit = state.audit
         self.roster = state.roster
+        self.protection = state.protection
         self._moves = list(state.moves)
         self._events = list(state.events)
 
     def finish(self) -> ClusterState:
+        for move in self._moves[:-MOVES_KEPT]:
+            self._remember_switchover(move)
         expected = self._state.expected_since_ms
         if self.edition and (self.config.revision, self.edition) != (self._state.config.revision, self._state.edition):
             expected = drill_and_backup_baselines(expected, self.spec, self.at_ms)
@@ -150,10 +153,19 @@ class Transaction:
             incidents=self.incidents,
             audit=self.audit,
             roster=self.roster,
+            protection=self.protection,
             scheduled=self.scheduled,
             moves=tuple(self._moves[-MOVES_KEPT:]),
             events=tuple(self._events[-EVENTS_KEPT:]),
         )
+
+    def _remember_switchover(self, move: Move) -> None:
+        """A switchover that drops out of the history still counts for the list of open steps."""
+        for name in move.switched_nodes:
+            machine = self.node(name).machine
+            if machine is not None and move.id > machine.since:
+                groups = {*machine.switched, move.group}.intersection(self.spec.groups)
+                self.set_node(name, machine=replace(machine, switched=tuple(sorted(groups))))
 
     def group(self, name: GroupName) -> GroupState:
         return self._groups.get(name, GroupState())

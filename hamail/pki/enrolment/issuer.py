@@ -21,7 +21,7 @@ from hamail.config.problem import ConfigError
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, secret_files
-from hamail.core.model.group_parts import has_own_agent, is_backup, is_mirror
+from hamail.core.model.group_parts import backup_secret_name, has_own_agent, is_backup, is_mirror
 from hamail.pki.authority import PkiError, public_pem, sign_database_certificate, verified_key_from_request
 from hamail.pki.ca_store import CaStore, CertificateStatus, NodeCertificateReport, RotationPhase, fingerprint
 from hamail.pki.enrolment.messages import (
@@ -31,9 +31,11 @@ from hamail.pki.enrolment.messages import (
     Authorities,
     CertificateInstructions,
     CertifyDatabase,
+    ChannelSecrets,
     CheckCertificates,
     Credential,
     GetAuthorities,
+    GetChannelSecrets,
     GetMailFolders,
     Join,
     JoinAccepted,
@@ -47,6 +49,7 @@ from hamail.pki.enrolment.messages import (
     Request,
     drbd_secret_file,
 )
+from hamail.pki.enrolment.offers import SecretOffers
 from hamail.pki.enrolment.tokens import OpenToken, TokenRefused, TokenStore
 from hamail.system.errors import HamailError
 from hamail.system.text.names import did_you_mean
@@ -126,6 +129,7 @@ class Issuer:
     ) -> None:
         """`now_ns` returns CLOCK_BOOTTIME, by which tokens expire. `wall` is for the dates in certificates."""
         self._store = store
+        self._offers = SecretOffers(store.folder)
         self._tokens = tokens
         self._audit = audit
         self._cluster_file = cluster_file
@@ -180,6 +184,8 @@ class Issuer:
                 self._store.record_joined(node)
                 self._audit.append("joined", node=node, host=peer.host)
                 return Acknowledged()
+            case GetChannelSecrets():
+                return self._channel_secrets(request, peer)
             case CheckCertificates():
                 return self._check(request, peer)
             case Renew() | CertifyDatabase():
@@ -224,6 +230,7 @@ class Issuer:
                 str(error), "Nothing was issued. Try again: the token is still valid.", slow=True
             ) from error
         secrets = self._secrets(spec, request.node)
+        secrets |= {str(SECRETS_FOLDER / name): text for name, text in _read_offered(self._offers.all()).items()}
         self._tokens.use(token, request.node, request.request)
         certificate = self._store.certify(request.node, key, days=NODE_DAYS)
         self._audit.append(
@@ -234,6 +241,7 @@ class Issuer:
             serial=f"{certificate.serial_number:x}",
             secrets=", ".join(sorted(secrets)),
         )
+        self._offers.close(request.node, self._offers.all())
         return JoinAccepted(
             certificate=public_pem(certificate).decode(),
             authorities=self._store.bundle(),
@@ -301,9 +309,8 @@ class Issuer:
             named = [resource.parameters.get(key) for key in ("credentials_file", "probe_password_file")]
             if is_mirror(resource):
                 named = [drbd_secret_file(resource.parameters.get("resource", ""))]
-            elif is_backup(resource):  # See `secret_file` in hamail.services.backup.settings.
-                name = resource.name if resource.name.startswith("backup") else f"backup-{resource.name}"
-                named = [str(SECRETS_FOLDER / name)]
+            elif is_backup(resource):
+                named = [str(SECRETS_FOLDER / backup_secret_name(resource.name))]
             files |= {file for file in named if file and Path(file).exists()}
         channels = spec.notify.channels.values() if spec.notify else ()
         files |= {file for channel in channels for file in secret_files(channel).values() if Path(file).exists()}
@@ -321,6 +328,14 @@ class Issuer:
                     f"{file}, which {node} needs, cannot be read on the first node: {why}"
                 ) from error
         return found
+
+    def _channel_secrets(self, request: GetChannelSecrets, peer: Requester) -> ChannelSecrets:
+        node = self._authenticate_node(peer)
+        self._offers.close(node, request.stored)
+        secrets = _read_offered(self._offers.open_for(node))
+        if secrets:
+            self._audit.append("secrets sent", node=node, host=peer.host, secrets=", ".join(secrets))
+        return ChannelSecrets(secrets=secrets)
 
     def _check(self, request: CheckCertificates, peer: Requester) -> CertificateInstructions:
         node = self._authenticate_node(peer)
@@ -409,6 +424,11 @@ class Issuer:
                 f"the first node's {self._cluster_file} cannot be used: {error.problems[0]}",
                 f"There: hamailctl config check {self._cluster_file}",
             ) from error
+
+
+def _read_offered(names: list[str]) -> dict[str, str]:
+    files = [SECRETS_FOLDER / name for name in names]
+    return {file.name: file.read_bytes().decode(errors="replace") for file in files if file.exists()}
 
 
 def _is_signed_by(certificate: x509.Certificate | None, authority: x509.Certificate) -> bool:

@@ -99,7 +99,23 @@ class CertifyDatabase(_Message, frozen=True, tag="database"):
     request: str
 
 
-Request = GetAuthorities | PreviewJoin | GetMailFolders | Join | Joined | CheckCertificates | Renew | CertifyDatabase
+class GetChannelSecrets(_Message, frozen=True, tag="channels"):
+    """Asks for the secrets that are on offer to the authenticated node. The offers of those in `stored` end."""
+
+    stored: tuple[str, ...] = ()
+
+
+Request = (
+    GetChannelSecrets
+    | GetAuthorities
+    | PreviewJoin
+    | GetMailFolders
+    | Join
+    | Joined
+    | CheckCertificates
+    | Renew
+    | CertifyDatabase
+)
 
 
 class _Answer(Struct, frozen=True, kw_only=True, tag_field="answer", forbid_unknown_fields=True):
@@ -169,6 +185,13 @@ class Renewed(_Answer, frozen=True, tag="renewed"):
     authorities: str
 
 
+class ChannelSecrets(_Answer, frozen=True, tag="channels"):
+    secrets: dict[str, str]  # By the names of their files.
+
+    def __repr__(self) -> str:
+        return f"ChannelSecrets({sorted(self.secrets)})"
+
+
 class Acknowledged(_Answer, frozen=True, tag="noted"):
     pass
 
@@ -179,7 +202,15 @@ class Refused(_Answer, frozen=True, tag="refused"):
 
 
 Answer = (
-    Authorities | JoinOffer | MailFolders | JoinAccepted | CertificateInstructions | Renewed | Acknowledged | Refused
+    Authorities
+    | JoinOffer
+    | MailFolders
+    | JoinAccepted
+    | CertificateInstructions
+    | Renewed
+    | Acknowledged
+    | ChannelSecrets
+    | Refused
 )
 
 

@@ -347,7 +347,7 @@ class FakeBackend:
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()
                 return outcome
-            case c.RequestPowerOn() | c.TrustFence() | c.RecordBackup():
+            case c.RequestPowerOn() | c.TrustFence() | c.RecordBackup() | c.ChangeProtection():
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()
                 return outcome

@@ -61,7 +61,7 @@ def stage(name, backend, tmp_path, monkeypatch):
 
 
 def with_yes(command, *path):
-    if any("--yes" in option.opts for option in command.params):
+    if any("--yes" in option.opts and option.expose_value for option in command.params):
         yield " ".join(path)
     for name in command.commands if isinstance(command, click.Group) else ():
         yield from with_yes(command.commands[name], *path, name)

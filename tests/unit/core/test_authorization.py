@@ -8,6 +8,7 @@ from hamail.core.model.base import Evidence, Incarnation
 from hamail.core.model.drills import DrillRecord, Fault
 from hamail.core.model.manual_takeover import TakeoverRecord
 from hamail.core.model.peer_messages import Heartbeat, LeaseRequest, ReleaseAnswer, ReleaseRequest
+from hamail.core.model.protection import SecretFacts, StepName
 from hamail.core.model.state import ExpiringSetting, FenceOrder, NodeState, PowerOnOrder
 from hamail.core.quorum.lease import MS
 from hamail.core.state.apply import apply, empty_state
@@ -46,6 +47,7 @@ ABOUT_N1 = [
     c.Leave(at_ms=0, node="n1", how="reboot"),
     c.CancelLeave(at_ms=0, node="n1"),
     c.ReportMacs(at_ms=0, node="n1", macs=()),
+    c.ReportSecrets(at_ms=0, node="n1", secrets=SecretFacts()),
     c.ReportWatchdogReset(at_ms=0, node="n1", boot="b"),
     c.AckVoters(at_ms=0, node="n1", since=3),
     c.MarkCopyOld(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),
@@ -81,6 +83,7 @@ OF_OPERATORS = [
     ),
     c.ChangeIncident(at_ms=0, what="open", text="x"),
     c.RecordBackup(at_ms=0),
+    c.ChangeProtection(at_ms=0, what="decline", step=StepName.SYNC),
 ]
 OF_OPERATORS += [
     c.SetBan(at_ms=0, group="mail", node="n1", until_ms=1),

@@ -22,6 +22,7 @@ EXPOSURE_MAX = {
     "hamail-mailtest": 4.7,
     "hamail-leave": 1.5,
     "hamail-notify@": 2.4,
+    "hamail-secrets@": 2.0,
 }
 
 pytestmark = pytest.mark.needs("systemd-analyze")

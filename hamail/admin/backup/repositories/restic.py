@@ -122,13 +122,13 @@ def _file_with(name: str, secret: Mapping[str, str], stack: ExitStack) -> str:
 
 def sftp_command(secret: Mapping[str, str], stack: ExitStack, ssh_log: str) -> str:
     """Return the command that connects to the repository's SFTP server. It works until `stack` is closed."""
-    login, port = _login_and_port(secret[ADDRESS])
+    login, port = login_and_port(secret[ADDRESS])
     key = _file_with(SSH_KEY, secret, stack)
     known_hosts = _file_with(SSH_HOSTS, secret, stack)
     return shlex.join(commands.for_sftp(login, port=port, key=key, known_hosts=known_hosts, log=ssh_log))
 
 
-def _login_and_port(address: str) -> tuple[str, str]:
+def login_and_port(address: str) -> tuple[str, str]:
     """Return USER@HOST and the port, which may be empty, of an SFTP address in either of its forms."""
     if not address.startswith("sftp://"):
         return address.split(":")[1], ""

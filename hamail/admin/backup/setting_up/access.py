@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 from urllib.parse import quote, urlsplit
 
+from hamail.admin.backup.repositories.restic import login_and_port
 from hamail.admin.backup.setting_up.secret import FORMS, Secret, sftp_server
 from hamail.admin.ssh import keys
-from hamail.services.backup.secret_format import ADDRESS
+from hamail.admin.ssh.sftp_login import logged_in
+from hamail.services.backup.secret_format import ADDRESS, SSH_HOSTS, SSH_KEY
 from hamail.system import programs
 from hamail.system.errors import SetupError
 
@@ -58,6 +60,13 @@ def _add_rest_login(secret: Secret, ask: AskSecret) -> None:
 def authorized_line(private_key: str) -> str:
     """Return the line for authorized_keys that lets this key use SFTP and nothing else."""
     return keys.authorized_line(keys.public_key_of(private_key), command="internal-sftp", comment="hamail-backup")
+
+
+def authorize_key(secret: Secret) -> None:
+    """Add the secret's key on the SFTP server, with the administrator's own login there, as ssh-copy-id does."""
+    login, port = login_and_port(secret[ADDRESS])
+    with logged_in(login, port, secret[SSH_HOSTS]) as sftp:
+        sftp.authorize(authorized_line(secret[SSH_KEY]))
 
 
 def host_keys(address: str) -> HostKeys:

@@ -72,6 +72,7 @@ class BackupSetup(Procedure[BackupSetupDocument]):
         self._yes = False
         self._unreachable: dict[str, str] = {}  # The servers that SSH does not reach, and why.
         self._is_missing = False
+        self._has_offered_login = False
         self._has_created = False
         self._has_changed = False
 
@@ -317,6 +318,9 @@ class BackupSetup(Procedure[BackupSetupDocument]):
         if not self._repository().has_other_password():
             if SSH_KEY not in self._secret:
                 raise error
+            if self._authorize_key():
+                self._open()
+                return
             hint = "Add that line to the SFTP user's ~/.ssh/authorized_keys, and repeat this command"
             line = access.authorized_line(self._secret[SSH_KEY])
             raise SetupError("the SFTP server does not accept this key yet", hint, (line,)) from None
@@ -325,6 +329,20 @@ class BackupSetup(Procedure[BackupSetupDocument]):
         self.console.progress("")
         self._secret[PASSWORD] = self._ask_secret(PASSWORD, "the password of the repository that exists there")
         self._repository().identity()
+
+    def _authorize_key(self) -> bool:
+        """Offer once to add the key on the SFTP server, and return whether that was done."""
+        if not self._is_interactive or self._yes or self._has_offered_login:
+            return False
+        self._has_offered_login = True
+        if not self.console.confirm("The SFTP server does not accept hamail's key yet. Log in there and add it?"):
+            return False
+        try:
+            access.authorize_key(self._secret)
+        except SetupError as error:
+            self.console.warn(": ".join((error.reason, *error.reasons)))
+            return False
+        return True
 
     def _repository(self) -> Repository:
         return Repository(self._secret, self.console.progress)

@@ -56,6 +56,8 @@ def why_needs_manual_power_on(spec: ClusterSpec, node: NodeState, target: NodeNa
         device is None or fence_kinds.possible_state_when_off(device.agent, device.kind) for device in used
     ):
         return reason("power.off_or_suspended", step=hand)
+    if node.fence_test is not None and node.fence_test.switch_on and node.fence_test.fenced == cut.since:
+        return None
     if cut.actor or cut.shut_down:
         return (
             reason("power.wanted_off", actor=cut.actor, remedy=hand)

@@ -23,7 +23,7 @@ from hamail.core.model.state import (
     Trigger,
 )
 from hamail.core.state import manual_mount_cleanup, proof_of_stop
-from hamail.core.state.changes import replica_records, unsettled_fences
+from hamail.core.state.changes import protection, replica_records, unsettled_fences
 from hamail.core.state.changes.failure_records import maintenance_refusal, record_failure, record_node_return
 from hamail.core.state.changes.group_ownership import clear_group_owner, has_other_eligible_node
 from hamail.core.state.group_transitions import GroupEvent
@@ -186,6 +186,7 @@ def fence_done(tx: Transaction, command: c.FenceDone) -> None:
         tx.event("fence", reason("event.fenced_after_restart", devices=devices, node=target), node=target)
     elif command.ok and not distrust:
         why = reason("fence.done", by=order.by, devices=devices, detail=command.detail)
+        protection.record_tested_devices(tx, target, cut)
         mark_node_off(tx, target, GroupEvent.FENCED, Evidence.FENCED, command, why, cut)
     else:
         detail = reason("fence.proves_nothing", detail=command.detail, why=distrust) if command.ok else command.detail
@@ -290,6 +291,7 @@ def request_fence(tx: Transaction, command: c.RequestFence) -> None:
     for name, _ in held:
         if why_not := maintenance_refusal(tx, name):
             raise Rejected(why_not)
+    protection.begin_fence_test(tx, command)
     for name, g in held:
         # Begin a new move, unless a move that takes the group from its present owner is already in progress.
         if not g.move or (tx.edition and g.move < g.epoch):
@@ -322,6 +324,7 @@ def record_ineffective_fence(tx: Transaction, target: NodeName, *, heard: bool) 
     """
     cut = tx.node(target).cut
     assert cut is not None
+    protection.discard_fence_test(tx, target)
     tx.set_node(
         target,
         refuted=RefutedFence(

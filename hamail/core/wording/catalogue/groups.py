@@ -310,4 +310,7 @@ WORDING = {
     "gateway.pause": "it has recently moved for the same reason, and will not do so again before {until_ms:clock}",
     "check.target_no_gateway": "{target} has lost its gateway, so clients may not reach {group} there",
     "event.backup": "{actor} has reported a backup.",
+    "event.step_declined": "{actor} has declined the set-up step {name}.",
+    "event.step_reopened": "{actor} has reopened the set-up step {name}.",
+    "event.step_saved": "{actor} has completed the set-up step {name}.",
 }

@@ -1,0 +1,30 @@
+"""Fetches the secrets of notification channels from the node with the CA."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from hamail.admin import local_node
+from hamail.config.node_settings import load_node
+from hamail.core.model.protection import SecretsQuery
+from hamail.pki.authority import CA_CERTIFICATE, NODE_CERTIFICATE, NODE_KEY
+from hamail.pki.enrolment.client import CertificateAndKey, IssuerClient, find_issuer
+from hamail.pki.enrolment.messages import DEFAULT_PORT, ChannelSecrets, GetChannelSecrets
+from hamail.system.disk import RealDisk, write_atomically
+
+
+def issuer_of(query: SecretsQuery) -> IssuerClient:
+    folder = load_node(local_node.NODE_CONFIG).certificates
+    separate_key = folder / NODE_KEY
+    pair = CertificateAndKey(folder / NODE_CERTIFICATE, separate_key if separate_key.exists() else None)
+    addresses = [(address, DEFAULT_PORT) for address in query.addresses]
+    return find_issuer(addresses, query.cluster, (folder / CA_CERTIFICATE).read_text(), pair)
+
+
+def fetch_secrets(issuer: IssuerClient, missing: Sequence[Path]) -> None:
+    """Store those of the missing files that are on offer, and then end their offers."""
+    offered = issuer(GetChannelSecrets(), ChannelSecrets).secrets
+    arrived = [file for file in missing if file.name in offered]
+    for file in arrived:
+        write_atomically(RealDisk(), file, offered[file.name].encode(), mode=0o600)
+    if arrived:
+        issuer(GetChannelSecrets(stored=tuple(file.name for file in arrived)), ChannelSecrets)

@@ -1,0 +1,51 @@
+"""Reads the list of open steps from the cluster, and waits for its changes."""
+
+from contextlib import suppress
+
+from hamail.api.client import ControlClient, ControlError
+from hamail.core.model.base import RELEASES
+from hamail.core.model.protection import (
+    FIRST_EDITION,
+    REFRESH_PATH,
+    RefreshRequest,
+    RefreshResult,
+    StepName,
+    StepState,
+)
+from hamail.core.model.state import ClusterState
+from hamail.monitoring.open_steps import nodes_with_ca
+from hamail.system.errors import SetupError
+from hamail.system.waiting import wait_until
+
+REPORT_S = 45.0  # The time in which the other nodes notice a change and report it.
+POLL_S = 1.0
+
+
+def require_list(state: ClusterState) -> None:
+    if not state.config.revision:
+        raise SetupError("the cluster has not started yet", "Let the other nodes join first. See: hamailctl status")
+    if state.edition < FIRST_EDITION:
+        reason = f"this needs hamail {RELEASES[FIRST_EDITION]} on every node"
+        raise SetupError(reason, "Finish the upgrade first. See: hamailctl status -v")
+
+
+def refresh(cluster: ControlClient) -> str:
+    """Have this node report its secrets now, and return why it could not. Only root may ask for that."""
+    with suppress(ControlError):
+        return cluster.post(REFRESH_PATH, RefreshRequest(), RefreshResult).error
+    return ""
+
+
+def is_open(cluster: ControlClient, name: StepName) -> bool:
+    return any(step.name is name and step.state is StepState.OPEN for step in cluster.status().steps)
+
+
+def wait_until_done(cluster: ControlClient, name: StepName) -> bool:
+    refresh(cluster)
+    return wait_until(lambda: not is_open(cluster, name), REPORT_S, POLL_S)
+
+
+def ca_is_elsewhere(state: ClusterState, otherwise: str) -> SetupError:
+    holders = nodes_with_ca(state)
+    hint = f"Run this command on {holders[0]}" if holders else otherwise
+    return SetupError("this needs the certificate authority (CA), which is not on this node", hint)

@@ -1,0 +1,102 @@
+"""The places outside the cluster to which the backups' secrets and the CA can be saved."""
+
+import ipaddress
+import os
+import re
+import socket
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+from hamail.admin.backup.setting_up.handover import NETWORK_FILE_SYSTEMS
+from hamail.admin.ssh.sftp_login import SftpLogin, logged_in
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.group_parts import GroupParts
+from hamail.system import mounts
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.errors import SetupError
+from hamail.system.host import is_below
+
+FORMS = "Write USER@HOST:FOLDER, sftp://USER@HOST:PORT/FOLDER, or a folder on a network share or a removable disk"
+PLACE_CHARS_MAX = 200
+REMOVABLE_MOUNTS = ("/media", "/mnt", "/run/media")
+_LOGIN = r"(?P<user>\w[\w.-]*)@(?P<host>\w[\w.-]*|\[[\w:]+\])"
+_URL = re.compile(rf"sftp://{_LOGIN}(?::(?P<port>\d{{1,5}}))?(?:/(?P<folder>.*))?")
+_SHORT = re.compile(rf"(?:sftp:)?{_LOGIN}(?::(?P<folder>.*))?")
+
+
+class LocalFolder:
+    def write(self, file: PurePosixPath, content: bytes) -> None:
+        Path(file.parent).mkdir(0o700, parents=True, exist_ok=True)
+        write_atomically(RealDisk(), Path(file), content, mode=0o600)
+        RealDisk().sync_directory(Path(file.parent.parent))
+
+    def read(self, file: PurePosixPath) -> bytes:
+        return Path(file).read_bytes()
+
+
+class Place(NamedTuple):
+    folder: PurePosixPath
+    user: str = ""
+    host: str = ""  # This is empty for a folder that is mounted here.
+    port: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.user}@{self.host}:{self.folder}" if self.host else str(self.folder)
+
+    def opened(self) -> AbstractContextManager[SftpLogin | LocalFolder]:
+        return logged_in(f"{self.user}@{self.host}", self.port) if self.host else nullcontext(LocalFolder())
+
+
+def parse_place(text: str) -> Place:
+    """An error never repeats the text, which may be a password that was typed too early."""
+    text = text.strip()
+    if text.isprintable() and len(text) <= PLACE_CHARS_MAX:
+        if text.startswith("/"):
+            return Place(PurePosixPath(os.path.realpath(text)))
+        if parts := _URL.fullmatch(text) or _SHORT.fullmatch(text):
+            folder = PurePosixPath(re.sub(r"^~(/|$)", "", parts["folder"] or ""))
+            return Place(folder, parts["user"], parts["host"].strip("[]"), parts.groupdict().get("port") or "")
+    raise SetupError("that is not a place for the copies", FORMS)
+
+
+def addresses_of(host: str) -> set[str]:
+    """Return the host's name and addresses. A name that only SSH's configuration knows has no addresses."""
+    found = {host.lower()}
+    with suppress(OSError, UnicodeError):
+        found.update(str(entry[4][0]) for entry in socket.getaddrinfo(host, None))
+    return found
+
+
+def doubts_about(place: Place, spec: ClusterSpec) -> list[str]:
+    """Refuse a place that would be lost with the cluster. Return what only the administrator can judge."""
+    if place.host:
+        _require_other_machine(place.host, spec)
+        return []
+    folder = str(place.folder)
+    storage = [part.directory for group in spec.groups.values() for part in GroupParts(group).file_systems]
+    mount = mounts.mount_of(folder)
+    system = mounts.mount_of("/")
+    is_on_storage = any(is_below(folder, os.path.realpath(directory)) for directory in storage)
+    if mount and system and mount.device != system.device and not is_on_storage:
+        if mount.fstype.startswith(NETWORK_FILE_SYSTEMS):
+            return []
+        if mount.source.startswith("/dev/") and any(is_below(mount.point, top) for top in REMOVABLE_MOUNTS):
+            return [f"{mount.source} is attached to this server. Unmount it afterwards, and take it away."]
+    raise SetupError(f"{folder} is on this server, and would be lost together with it", FORMS)
+
+
+def _require_other_machine(host: str, spec: ClusterSpec) -> None:
+    inside = set(spec.nodes)
+    for node in spec.nodes.values():
+        inside.update((node.address, node.optional_second_address or "", *node.public_addresses))
+    for group in spec.groups.values():
+        inside.update(GroupParts(group).floating_addresses)
+    if any(address in inside or _is_loopback(address) for address in addresses_of(host)):
+        raise SetupError(f"{host} belongs to this cluster, and could be lost together with it", "Name another machine")
+
+
+def _is_loopback(address: str) -> bool:
+    with suppress(ValueError):
+        return ipaddress.ip_address(address).is_loopback
+    return False

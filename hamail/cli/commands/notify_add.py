@@ -1,0 +1,148 @@
+"""`hamailctl notify add` adds a channel for notifications, hands its secret to all nodes, and tests it."""
+
+import re
+import sys
+from functools import partial
+from typing import Any
+
+import click
+
+from hamail.admin.protect.add_channel import AddChannel, NewChannel
+from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.commands.monitoring import print_test_result
+from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.core.model.base import NAME_PATTERN
+from hamail.core.model.cluster_spec import SMTP_PORTS, WEBHOOK_FORMATS
+from hamail.system.errors import SetupError
+from hamail.system.text.files import SECRET_BYTES_MAX
+
+EXAMPLES = (
+    "hamailctl notify add",
+    "hamailctl notify add chat --webhook slack",
+    "hamailctl notify add admins --relay smtp.example.net --from ha@example.org --to anna@example.net --username ha",
+)
+# The setting that selects each kind of channel, followed by the others that it takes.
+KEYS = {
+    "mail": ("relay", "from", "to", "username", "port", "tls", "ca_file", "severity"),
+    "webhook": ("format", "chat_id", "ca_file", "severity"),
+    "command": ("program", "severity"),
+}
+SECRET_NAMES = {
+    "url": "the webhook's URL",
+    "token": "the webhook's token",
+    "password": "the relay's password",
+    "secret": "the program's secret",
+}
+
+
+@click.command(short_help="Add a channel, and test it from every node.", epilog=format_examples(*EXAMPLES))
+@click.argument("name", default="")
+@click.option("--webhook", "format", type=click.Choice(WEBHOOK_FORMATS), help="Post to a webhook in this format.")
+@click.option("--chat-id", metavar="ID", help="For Telegram, the chat.")
+@click.option("--relay", metavar="HOST", help="Send mail through this relay, which must not be this cluster.")
+@click.option("--from", metavar="ADDRESS", help="The sender of the mail.")
+@click.option("--to", metavar="ADDRESS", multiple=True, help="A recipient. Repeatable.")
+@click.option("--username", metavar="NAME", help="Log in to the relay as this user.")
+@click.option("--port", type=click.IntRange(1, 65_535), help="The relay's port.  [default: 587]")
+@click.option("--tls", type=click.Choice(tuple(SMTP_PORTS)), help="How to encrypt.  [default: tls on 465, or starttls]")
+@click.option("--program", metavar="PATH", help="Run this program, which every node must have.")
+@click.option("--with-token", is_flag=True, help="Also ask for a webhook's bearer token, or a program's secret.")
+@click.option("--ca-file", metavar="PATH", help="Trust this certificate authority. Every node must have the file.")
+@click.option("--severity", type=click.Choice(["warning", "critical"]), help="The least severe alerts to send.")
+@click.option("--replace", is_flag=True, help="Replace the channel of this name, for example to change its secret.")
+@dry_run_option
+@json_command
+def add(app: App, /, name: str, with_token: bool, replace: bool, dry_run: bool, **given: Any) -> None:
+    """Add the channel NAME. Run it as root on the node where you ran `init`. Without options, it asks for them.
+
+    You type the URL or password once, and every node gets it. A script passes it as a line on standard input.
+    Nothing is changed unless a first message is accepted. The exit code is 1 if some node could not send.
+    """
+    if name and not re.fullmatch(NAME_PATTERN, name):
+        app.abort(ExitCode.USAGE, "NAME: use at most 32 small letters, digits and hyphens, such as chat")
+    settings = {key: value for key, value in given.items() if value}
+    if sys.stdin.isatty() and not app.json:
+        _ask_for_missing(settings)
+    kind = _kind_of(settings)
+    if kind == "mail":
+        _complete_mail_settings(settings, with_token)
+    new = NewChannel(
+        name=name or settings.get("format", kind),
+        kind=kind,
+        settings={key: settings[key] for key in KEYS[kind] if key in settings},
+        secrets=_secrets_of(kind, settings, with_token),
+        replace=replace,
+    )
+    make = partial(AddChannel, new=new, ask_secret=_ask_secret)
+    if dry_run:
+        app.print_json(show_plan(app, make).result())
+    else:
+        print_test_result(app, run_procedure(app, make, yes=True))
+
+
+def _ask(question: str, **options: Any) -> str:
+    return str(click.prompt(question, err=True, **options)).strip()
+
+
+def _ask_for_missing(settings: dict[str, Any]) -> None:
+    if not any(keys[0] in settings for keys in KEYS.values()):
+        choices = click.Choice(("mail", *WEBHOOK_FORMATS), case_sensitive=False)
+        way = "mail" if "to" in settings else _ask("Notify by", type=choices)
+        if way != "mail":
+            settings["format"] = way
+        else:
+            settings["relay"] = _ask("Mail relay outside this cluster, as HOST or HOST:PORT")
+            if user := settings.get("username") or _ask("User name there, if any", default="", show_default=False):
+                settings["username"] = user
+    if "relay" in settings:
+        settings["from"] = settings.get("from") or _ask("Sender's address")
+        settings["to"] = settings.get("to") or [_ask("Recipients, with mailboxes outside this cluster")]
+    if settings.get("format") == "telegram" and "chat_id" not in settings:
+        settings["chat_id"] = _ask("ID of the chat")
+
+
+def _kind_of(settings: dict[str, Any]) -> str:
+    kinds = [kind for kind, keys in KEYS.items() if keys[0] in settings]
+    if len(kinds) != 1:
+        raise click.UsageError("give exactly one of --relay, --webhook and --program")
+    for key in settings:
+        if key not in KEYS[kinds[0]]:
+            raise click.UsageError(f"--{key.replace('_', '-')} does not apply to a {kinds[0]} channel")
+    return kinds[0]
+
+
+def _complete_mail_settings(settings: dict[str, Any], with_token: bool) -> None:
+    if with_token:
+        raise click.UsageError("--with-token does not apply to a mail channel; for a login, give --username")
+    if "from" not in settings or "to" not in settings:
+        raise click.UsageError("a mail channel needs --from and --to")
+    settings["to"] = re.findall(r"[^\s,;]+", " ".join(settings["to"]))
+    if with_port := re.fullmatch(r"(\[.+\]|[^:]+):([0-9]{1,5})", settings["relay"]):
+        settings["relay"] = with_port[1].strip("[]")
+        settings.setdefault("port", int(with_port[2]))
+    if settings.get("port") == SMTP_PORTS["tls"]:
+        settings.setdefault("tls", "tls")
+
+
+def _secrets_of(kind: str, settings: dict[str, Any], with_token: bool) -> tuple[str, ...]:
+    if kind == "webhook":
+        return ("url", "token") if with_token else ("url",)
+    if kind == "mail":
+        return ("password",) if "username" in settings else ()
+    return ("secret",) if with_token else ()
+
+
+def _ask_secret(kind: str) -> str:
+    what = SECRET_NAMES[kind]
+    try:
+        if sys.stdin.isatty():
+            value = str(click.prompt(f"Enter {what}", hide_input=True, err=True))
+        else:
+            value = sys.stdin.readline(SECRET_BYTES_MAX).removeprefix("\ufeff").rstrip("\r\n")
+    except UnicodeError:
+        raise SetupError(f"{what} is not text in UTF-8") from None
+    if not value.strip():
+        raise SetupError(f"{what} is needed", "Pass it as a line on standard input, or run this on a terminal")
+    if not value.strip().isprintable() or len(value.encode()) >= SECRET_BYTES_MAX:
+        raise SetupError(f"{what} must be one line of text in UTF-8, with fewer than {SECRET_BYTES_MAX} bytes")
+    return value if kind == "password" else value.strip()

@@ -1,0 +1,190 @@
+"""The dialogue of `hamailctl protect`. It runs the commands that an administrator could type for each step."""
+
+from collections.abc import Callable
+from functools import partial
+
+import click
+
+from hamail.admin.backup.setting_up.secret_choice import SetupOptions
+from hamail.admin.procedure.context import context_of_this_machine, require_root
+from hamail.admin.protect import fence_test, first_backup, listing, saving
+from hamail.cli.app import App, ExitCode
+from hamail.cli.commands.backup_setup import set_up_backups
+from hamail.cli.procedures import Terminal, run_procedure
+from hamail.core.model.api_requests import ProtectionRequest
+from hamail.core.model.protection import SAVING_STEPS, StepName
+from hamail.monitoring import open_steps
+from hamail.system.errors import HamailError, SetupError
+
+PURPOSES = {
+    StepName.SYNC: "Sync copies new accounts, settings and certificates to the spare, over SSH.",
+    StepName.NOTIFICATIONS: "A mail or a chat message reports each failover and alert.",
+    StepName.BACKUPS: "A failover cannot undo a deletion. Hourly backups can.",
+    StepName.SAVED_SECRET: "If the servers are lost, nobody can read the backups without their secret.",
+    StepName.SAVED_CA: "No node can join without the certificate authority (CA), which is in no backup.",
+    StepName.SWITCHOVER: "A switchover shows that the spare serves mail. Clients are disconnected briefly.",
+    StepName.FENCE_TEST: "Only a real fence shows that the device hits the right server.",
+}
+ANSWERS = {"y": "yes", "yes": "yes", "l": "later", "later": "later", "n": "later", "no": "later", "never": "never"}
+
+
+def confirm_saved(app: App, step: StepName, place: str) -> None:
+    machine = context_of_this_machine(app.client, Terminal(app)).machine
+    items = saving.items_of(step, machine, app.client.state())
+    shown = f"saved by hand: {place}" if place else "saved by hand"
+    app.client.send_order(ProtectionRequest(what="saved", step=step, items=items, place=shown, reason=place))
+
+
+def _choice(typed: str) -> str:
+    if typed.strip().lower() not in ANSWERS:
+        raise click.BadParameter("answer yes, later or never")
+    return ANSWERS[typed.strip().lower()]
+
+
+def _ask(question: str) -> str:
+    return str(click.prompt(question, err=True)).strip()
+
+
+class Walk:
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._cluster = app.client
+        self._terminal = Terminal(app)
+        self._me = self._cluster.status().node
+        self._actions: dict[StepName, Callable[[], None]] = {
+            StepName.SYNC: self._sync,
+            StepName.NOTIFICATIONS: self._notifications,
+            StepName.BACKUPS: self._backups,
+            StepName.SAVED_SECRET: self._save_secret,
+            StepName.SAVED_CA: partial(self._save, StepName.SAVED_CA),
+            StepName.SWITCHOVER: self._switchover,
+            StepName.FENCE_TEST: self._fence_test,
+        }
+
+    def run(self) -> bool:
+        """Offer each open step. Return False if one has failed."""
+        require_root("the walk")
+        has_succeeded = True
+        for step in StepName:
+            if step is StepName.SAVED_SECRET and not open_steps.repositories(self._cluster.state()):
+                continue
+            if listing.is_open(self._cluster, step):
+                self._app.print(f"\n{step.value}", "bold")
+                self._app.print(PURPOSES[step])
+                has_succeeded &= self._offer(step)
+        return has_succeeded
+
+    def _offer(self, step: StepName) -> bool:
+        has_failed = False
+        while True:
+            question, default = ("Try again?", "later") if has_failed else ("Do this now?", "yes")
+            answer = click.prompt(f"{question} (yes, later, never)", default=default, value_proc=_choice, err=True)
+            if answer == "never":
+                self._cluster.send_order(ProtectionRequest(what="decline", step=step))
+                self._app.print(f"Declined. To undo that: hamailctl protect --reopen {step.value}")
+            if answer != "yes":
+                return not has_failed
+            try:
+                self._carry_out(step)
+            except SystemExit as end:  # The error has been printed.
+                has_failed = True
+                if end.code == ExitCode.NOT_DONE and self._app.has_declined:
+                    return True
+            else:
+                return True
+
+    def _carry_out(self, step: StepName) -> None:
+        self._app.has_declined = False
+        try:
+            self._actions[step]()
+            self._terminal.progress("Waiting for the reports of the nodes")
+            is_done = listing.wait_until_done(self._cluster, step)
+        except HamailError as error:
+            self._terminal.progress("")
+            self._app.abort_with_error(error)
+        except click.UsageError as error:
+            self._app.abort(ExitCode.USAGE, error.format_message())
+        self._terminal.progress("")
+        details = [view.detail for view in self._cluster.status().steps if view.name is step]
+        if not is_done:
+            self._app.abort(ExitCode.FAILED, f"{step.value} is still open", details)
+        self._app.print(f"Done: {''.join(details)}", "green")
+
+    def _run(self, name: str, *arguments: str) -> None:
+        """Run one of hamailctl's commands, with its own checks and questions."""
+        root = click.get_current_context().find_root()
+        assert isinstance(root.command, click.Group)
+        command = root.command.commands[name]
+        own_words = self._app.argv
+        self._app.argv = (name, *arguments)  # The advice after an error repeats this.
+        try:
+            with command.make_context(name, list(arguments), root) as context:
+                command.invoke(context)
+        finally:
+            self._app.argv = own_words
+
+    def _sync(self) -> None:
+        state = self._cluster.state()
+        pairs = open_steps.unsynced_pairs(state)
+        for other in (node for pair in pairs if self._me in pair for node in pair if node != self._me):
+            self._run("sync", "enable", state.spec.nodes[other].address)
+        for first, second in (pair for pair in pairs if self._me not in pair):
+            hint = f"On {first}, run: hamailctl sync enable {state.spec.nodes[second].address}"
+            raise SetupError(f"sync between {first} and {second} cannot be set up from here", hint)
+        self._run("sync")
+
+    def _notifications(self) -> None:
+        self._run("notify", "test" if self._cluster.status().notify else "add")
+
+    def _backups(self) -> None:
+        state = self._cluster.state()
+        existing = open_steps.repositories(state)
+        for name in sorted({name for group, name in existing if any(open_steps.backup_obstacles(state, group, name))}):
+            set_up_backups(self._app, SetupOptions(name=name), yes=False)
+        if open_steps.groups_without_backups(state):
+            self._app.print("The repository can be sftp:USER@HOST:/FOLDER, rest:https://USER@HOST/NAME,")
+            self._app.print("s3:https://HOST/BUCKET, or a folder on a network share.")
+            set_up_backups(self._app, SetupOptions(repository=_ask("Repository")), yes=False)
+        state = self._cluster.state()
+        for group, name in open_steps.repositories(state):
+            if open_steps.has_good_backup(state, self._cluster.status(), group, name):
+                continue
+            job = first_backup.job_of(self._cluster, group, name)
+            has_run_before = job.failure.error or (job.backup and job.backup.good_ms)
+            if has_run_before and state.group(group.name).owner == self._me:
+                self._run("backup", "run", "--group", group.name, "--repository", name)
+            else:
+                self._app.print("A first backup can take hours. It goes on if you leave with Ctrl-C.")
+            first_backup.wait_for_backup(self._cluster, self._terminal, group, name)
+
+    def _save_secret(self) -> None:
+        """The CA goes along, so that the place and its password are typed only once."""
+        has_ca = self._me in open_steps.nodes_with_ca(self._cluster.state())
+        if has_ca and listing.is_open(self._cluster, StepName.SAVED_CA):
+            self._app.print("The certificate authority (CA) and the runbook are saved with it.")
+            self._save(*SAVING_STEPS)
+        else:
+            self._save(StepName.SAVED_SECRET)
+
+    def _save(self, *steps: StepName) -> None:
+        self._app.print("Name a safe place outside the cluster: USER@HOST:FOLDER for SFTP, or a folder")
+        self._app.print("on a network share or a removable disk. The copies are not encrypted.")
+        run_procedure(self._app, partial(saving.SaveCopies, steps=steps, place=_ask("Place")), yes=False)
+
+    def _switchover(self) -> None:
+        for group, nodes in open_steps.untried_moves(self._cluster.state()).items():
+            state = self._cluster.state()
+            spares = [node for node in state.spec.groups[group].nodes if node != state.group(group).owner]
+            for node in [spare for spare in spares if spare in nodes] or spares[:1]:
+                self._run("switchover", group, "--to", node, "--reason", "first switchover")
+
+    def _fence_test(self) -> None:
+        for node in sorted(open_steps.untested_fences(self._cluster.state()), key=lambda name: name == self._me):
+            fence_test.wait_until_settled(self._cluster, self._terminal)
+            groups = [group for group in self._cluster.status().groups if node in group.nodes and not group.stopped]
+            if not groups:
+                raise SetupError(f"only a server that runs a group can be fenced, and those of {node} are stopped")
+            if all(group.owner != node for group in groups):
+                self._app.print(f"Only an active server can be fenced, so {groups[0].name} first moves to {node}.")
+                self._run("switchover", groups[0].name, "--to", node, "--reason", "test of the fence device")
+            fence_test.run_fence_test(self._cluster, self._terminal, node)

@@ -1,0 +1,271 @@
+"""Derives the list of `hamailctl protect` from the replicated state and the status. It stores nothing (ADR 71)."""
+
+import zlib
+from collections.abc import Callable, Iterator
+from itertools import permutations
+from typing import NamedTuple
+
+import msgspec
+
+from hamail.core.model import backup_reports
+from hamail.core.model.base import GroupName, NodeName, ResourceName
+from hamail.core.model.cluster_spec import Channel, GroupSpec, secret_files
+from hamail.core.model.group_parts import GroupParts, backup_secret_name
+from hamail.core.model.protection import (
+    CA_ITEM,
+    FIRST_EDITION,
+    MachineRecord,
+    SecretFacts,
+    StepName,
+    StepState,
+    StepView,
+    wiring_of,
+)
+from hamail.core.model.state import ClusterState
+from hamail.core.model.status import Status
+
+UNREPORTED = MachineRecord(since=0, secrets=SecretFacts())
+GAPS_SHOWN_MAX = 3
+
+
+class Finding(NamedTuple):
+    gaps: list[str]
+    done: str = ""  # What is shown if there is no gap.
+
+
+def list_steps(state: ClusterState, status: Status) -> tuple[StepView, ...]:
+    """Return the steps that apply to this cluster. There is no list before all nodes can report their facts."""
+    if state.edition < FIRST_EDITION or not state.config.revision:
+        return ()
+    findings = {name: find(state, status) for name, find in FINDERS.items()}
+    return tuple(_view(state, name, finding) for name, finding in findings.items() if finding)
+
+
+def _view(state: ClusterState, name: StepName, finding: Finding) -> StepView:
+    if not finding.gaps:
+        return StepView(name=name, state=StepState.DONE, detail=finding.done)
+    if name in state.protection.declined:
+        return StepView(name=name, state=StepState.DECLINED, detail=f"by {state.protection.declined[name]}")
+    gaps = list(dict.fromkeys(finding.gaps))
+    if len(gaps) > GAPS_SHOWN_MAX:
+        gaps[GAPS_SHOWN_MAX:] = [f"and {len(gaps) - GAPS_SHOWN_MAX} more"]
+    return StepView(name=name, state=StepState.OPEN, detail="; ".join(gaps))
+
+
+def reminder(status: Status) -> str:
+    """Return the line for `status` and the page, or "" if no step is open."""
+    count = sum(step.state is StepState.OPEN for step in status.steps)
+    return f"set-up steps still open: {count}; run hamailctl protect" if count and status.quorum else ""
+
+
+def _machine(state: ClusterState, node: NodeName) -> MachineRecord:
+    return state.node(node).machine or UNREPORTED
+
+
+def _movable_groups(state: ClusterState) -> list[GroupSpec]:
+    return [group for _, group in sorted(state.spec.groups.items()) if len(group.nodes) > 1]
+
+
+def _mail_groups(state: ClusterState) -> list[GroupSpec]:
+    return [group for group in _movable_groups(state) if GroupParts(group).mail_servers]
+
+
+def unsynced_pairs(state: ClusterState) -> list[list[NodeName]]:
+    """Return the pairs of servers that share a group, and lack each other's present keys or the timer."""
+    pairs = []
+    for group in _mail_groups(state):
+        for sender, receiver in permutations(group.nodes, 2):
+            own = _machine(state, sender).secrets
+            is_trusted = _machine(state, receiver).secrets.sync_trusts.get(sender) == own.sync_keys
+            pair = sorted((sender, receiver))
+            if not (is_trusted and own.syncs_automatically) and pair not in pairs:
+                pairs.append(pair)
+    return pairs
+
+
+def _sync(state: ClusterState, status: Status) -> Finding | None:
+    if not _mail_groups(state):
+        return None
+    gaps = [f"{' and '.join(pair)} do not sync automatically" for pair in unsynced_pairs(state)]
+    behind = [spare.node for group in status.groups for spare in group.candidates if spare.differences]
+    gaps = gaps or [f"{node} lacks changes of the active node" for node in behind]
+    return Finding(gaps, "settings and accounts are copied automatically")
+
+
+def channel_fingerprint(channel: Channel, secrets: SecretFacts) -> str:
+    """This changes with the channel's settings, with its secrets on a node, and with that node's machine."""
+    stamps = [secrets.notify.get(file, "") for file in secret_files(channel).values()]
+    return f"{zlib.crc32(msgspec.json.encode([channel, stamps, secrets.machine])):08x}"
+
+
+def _notifications(state: ClusterState, status: Status) -> Finding:
+    channels = state.spec.notify.channels if state.spec.notify else {}
+    if not channels:
+        return Finding(["nobody is notified of a failure"])
+    errors = {view.name: view.nodes for view in status.notify.channels} if status.notify else {}
+    gaps = []
+    for node in sorted(state.spec.nodes):
+        machine = _machine(state, node)
+        tested = [
+            name
+            for name, channel in channels.items()
+            if machine.delivered.get(name) == channel_fingerprint(channel, machine.secrets)
+        ]
+        if not tested:
+            gaps.append(f"{node} has not sent a test message")
+        elif status.is_alive(node) and all(errors.get(name, {}).get(node) for name in tested):
+            gaps.append(f"{node} cannot send at present")
+    return Finding(gaps, "every node has sent a message")
+
+
+def _stored_groups(state: ClusterState) -> list[GroupSpec]:
+    return [group for _, group in sorted(state.spec.groups.items()) if GroupParts(group).file_systems]
+
+
+def repositories(state: ClusterState) -> list[tuple[GroupSpec, ResourceName]]:
+    return [(group, backup.name) for group in _stored_groups(state) for backup in GroupParts(group).backups]
+
+
+def groups_without_backups(state: ClusterState) -> list[GroupName]:
+    if state.backup_ms and not backup_reports.is_doubtful(state.backup_ms):
+        return []
+    return [group.name for group in _stored_groups(state) if not GroupParts(group).backups]
+
+
+def backup_obstacles(state: ClusterState, group: GroupSpec, resource: ResourceName) -> Iterator[str]:
+    """Yield why the backups would end after a move."""
+    file = backup_secret_name(resource)
+    fingerprints = set()
+    for node in group.nodes:
+        secrets = _machine(state, node).secrets
+        if not secrets.has_restic:
+            yield f"{node} lacks restic"
+        if file in secrets.backups:
+            fingerprints.add(secrets.backups[file])
+        else:
+            yield f"{node} lacks the secret of {resource}"
+    if len(fingerprints) > 1:
+        yield f"the servers have different secrets for {resource}"
+
+
+def has_good_backup(state: ClusterState, status: Status, group: GroupSpec, resource: ResourceName) -> bool:
+    """A backup from before the secret was replaced may be in another repository."""
+    file = backup_secret_name(resource)
+    replaced_ms = min(_machine(state, node).replaced_ms.get(file, 0) for node in group.nodes)
+    jobs = [job for job in status.jobs if (job.group, job.resource) == (group.name, resource)]
+    return any(job.backup and job.backup.good_ms > replaced_ms for job in jobs)
+
+
+def _backups(state: ClusterState, status: Status) -> Finding | None:
+    if not _stored_groups(state):
+        return None
+    gaps = [f"{name} is not backed up" for name in groups_without_backups(state)]
+    for group, resource in repositories(state):
+        gaps += backup_obstacles(state, group, resource)
+        if not has_good_backup(state, status, group, resource):
+            gaps.append(f"{group.name}/{resource} has no good backup yet")
+    if not gaps and any(reading.measure == "backup_age" and reading.level for reading in status.readings):
+        gaps.append("the last backup is overdue")
+    return Finding(gaps, "there is a good backup" if repositories(state) else "your own tools report backups")
+
+
+def _saved_copies(state: ClusterState, present: list[tuple[str, str]], what: str) -> Finding:
+    """`present` has the name and the fingerprint of each item that a node holds."""
+    gaps = [] if present else [f"no node has reported {what}"]
+    places = set()
+    for item, fingerprint in present:
+        copy = state.protection.saved.get(item)
+        if copy is None:
+            gaps.append(f"{what} has no copy outside the cluster")
+        elif copy.fingerprint != fingerprint:
+            gaps.append(f"{what} has changed since it was saved")
+        else:
+            places.add(copy.place)
+    return Finding(gaps, ", ".join(sorted(places)))
+
+
+def _saved_secret(state: ClusterState, _status: Status) -> Finding | None:
+    if not repositories(state):
+        is_expected = groups_without_backups(state) and StepName.BACKUPS not in state.protection.declined
+        return Finding(["the backups have no secret yet"]) if is_expected else None
+    present = []
+    for group, resource in repositories(state):
+        file = backup_secret_name(resource)
+        held = [_machine(state, node).secrets.backups.get(file, "") for node in group.nodes]
+        present += [(file, fingerprint) for fingerprint in held if fingerprint or not any(held)]
+    return _saved_copies(state, present, "the backups' secret")
+
+
+def nodes_with_ca(state: ClusterState) -> list[NodeName]:
+    return [node for node in sorted(state.spec.nodes) if _machine(state, node).secrets.ca]
+
+
+def _saved_ca(state: ClusterState, _status: Status) -> Finding | None:
+    machines = [_machine(state, node) for node in sorted(state.spec.nodes)]
+    present = [(CA_ITEM, machine.secrets.ca) for machine in machines if machine.secrets.ca]
+    if not present and not any(machine is UNREPORTED or machine.secrets.needs_ca for machine in machines):
+        return None
+    return _saved_copies(state, present, "the CA")
+
+
+def untried_moves(state: ClusterState) -> dict[GroupName, list[NodeName]]:
+    """Return each group's servers that have neither given nor taken it in a successful switchover."""
+    tried = {(group, node) for node in state.spec.nodes for group in _machine(state, node).switched}
+    for move in state.moves:
+        for node in move.switched_nodes:
+            machine = state.node(node).machine
+            if machine is not None and move.id > machine.since:
+                tried.add((move.group, node))
+    untried = {}
+    for group in _movable_groups(state):
+        if nodes := [node for node in group.nodes if (group.name, node) not in tried]:
+            untried[group.name] = nodes
+    return untried
+
+
+def _switchover(state: ClusterState, _status: Status) -> Finding | None:
+    if not _movable_groups(state):
+        return None
+    gaps = [
+        f"{group} has had no switchover with {' and '.join(nodes)}" for group, nodes in untried_moves(state).items()
+    ]
+    return Finding(gaps, "mail has moved between the servers")
+
+
+def _nodes_with_fences(state: ClusterState) -> list[NodeName]:
+    servers = {node for group in _movable_groups(state) for node in group.nodes}
+    return [node for node in sorted(servers) if state.spec.fence_devices_for(node)]
+
+
+def _has_passed_fence_test(state: ClusterState, name: NodeName) -> bool:
+    node = state.node(name)
+    test = node.fence_test
+    if test is None or not _machine(state, name).since < test.fenced < node.joined_at:
+        return False
+    first_choice = state.spec.paired_devices(state.spec.fence_devices_for(name)[0], name)
+    if any(device.name in node.said and not node.said[device.name].on for device in first_choice):
+        return False
+    return test.wiring == {device.name: wiring_of(device, name) for device in first_choice}
+
+
+def untested_fences(state: ClusterState) -> list[NodeName]:
+    return [node for node in _nodes_with_fences(state) if not _has_passed_fence_test(state, node)]
+
+
+def _fence_test(state: ClusterState, _status: Status) -> Finding | None:
+    if not _nodes_with_fences(state):
+        return None
+    untested = untested_fences(state)
+    gaps = [f"fencing is untested for {' and '.join(untested)}"] if untested else []
+    return Finding(gaps, "each server was fenced, and has come back")
+
+
+FINDERS: dict[StepName, Callable[[ClusterState, Status], Finding | None]] = {
+    StepName.SYNC: _sync,
+    StepName.NOTIFICATIONS: _notifications,
+    StepName.BACKUPS: _backups,
+    StepName.SAVED_SECRET: _saved_secret,
+    StepName.SAVED_CA: _saved_ca,
+    StepName.SWITCHOVER: _switchover,
+    StepName.FENCE_TEST: _fence_test,
+}
