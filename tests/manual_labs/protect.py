@@ -11,7 +11,6 @@ from pathlib import Path
 from tests import ROOT
 from tests.lab import ordinary, profile, receivers
 from tests.lab.lab import Lab
-from tests.manual.reader import Reader
 from tests.profiles.administrator import make_pair, wait_for_status, witness
 
 PROFILE = replace(profile.load("maildir"), packages=("openssh-server", "restic"))
@@ -22,10 +21,6 @@ NEW_HOST_KEY = "rm /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/s
 
 def webhook_url(lab: Lab) -> str:
     return f"https://{lab.addresses.v4('client')}:{receivers.WEB_PORT}/{HOOK}"
-
-
-def answer_with_url(reader: Reader) -> None:
-    reader.step_answer(webhook_url(reader.lab))
 
 
 @contextmanager

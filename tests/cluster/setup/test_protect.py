@@ -153,7 +153,7 @@ def test_the_secrets_are_only_in_their_files(lab: Lab) -> None:
 
 
 def test_steps_open_again_when_their_facts_change(lab: Lab) -> None:
-    ctl(lab, "n1", "pki rotate-ca --yes")
+    ctl(lab, "n1", "pki rotate --ca --yes")
     expect_open(lab, "saved-ca")
     ctl(lab, "n1", "protect --confirm saved-ca")
     ctl(lab, "n1", f"backup setup sftp:vault@{lab.addresses.v4('n3')}:/home/vault/new --replace --yes {old_key(lab)}")

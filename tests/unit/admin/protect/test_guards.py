@@ -1,0 +1,73 @@
+"""What the walk and `notify add` refuse."""
+
+import dataclasses
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.admin.protect import fence_test, places
+from hamail.core.model.notifications import SendResult
+from hamail.system.errors import HamailError, SetupError
+from tests.unit.admin.protect.kit import PLAIN, Log
+from tests.unit.procedures.kit import Console
+from tests.unit.procedures.protect_scenes import ChannelIsReplaced, CopiesAreSaved
+from tests.unit.procedures.small_cluster import SmallCluster
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "keys", "-oX@host:a", "/root/keys", "/srv/mail/keys", "/dev/shm/keys"]
+    + [f"anna@{host}:keys" for host in ("10.0.0.13", "10.0.0.100", "127.0.0.1", "[::1]")],
+)
+def test_a_place_must_be_outside_the_cluster(text):
+    with pytest.raises(SetupError):
+        places.doubts_about(places.parse_place(text), Log().state.spec)
+
+
+@pytest.mark.parametrize("text", ["anna@host:keys", " sftp:anna@host:~/keys/ ", "sftp://anna@host:2222/keys"])
+def test_the_usual_forms_of_a_place(text):
+    assert str(places.parse_place(text)) == "anna@host:keys"
+
+
+def test_a_copy_that_reads_back_differently_is_not_recorded(tmp_path, monkeypatch):
+    scene = CopiesAreSaved(tmp_path, monkeypatch)
+    monkeypatch.setattr(places.LocalFolder, "read", lambda *_: b"")
+    with pytest.raises(HamailError):
+        scene.run()
+    assert scene.cluster.orders == []
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda scene: setattr(scene, "trial", SendResult(error="404")),
+        lambda scene: setattr(scene, "new", dataclasses.replace(scene.new, replace=False)),
+        lambda scene: setattr(scene, "new", dataclasses.replace(scene.new, settings={"format": "telegram"})),
+        lambda scene: scene.cluster.change(edition=2),
+        lambda scene: shutil.rmtree(scene.ca),
+    ],
+)
+def test_a_channel_that_cannot_work_changes_nothing(tmp_path, monkeypatch, spoil):
+    scene = ChannelIsReplaced(tmp_path, monkeypatch)
+    spoil(scene)
+    before = scene.snapshot()
+    with pytest.raises(HamailError):
+        scene.run()
+    assert scene.snapshot() == before
+
+
+@pytest.mark.parametrize("obstacle", ["", "no", "silence", "witness", "spare", "warning"])
+def test_power_is_cut_only_after_a_yes_and_with_a_sound_spare(monkeypatch, obstacle):
+    monkeypatch.setattr(fence_test, "SETTLE_S", 0)
+    monkeypatch.setattr(fence_test, "RETURN_S", 0)
+    cluster = SmallCluster(PLAIN, node="n2")
+    status = cluster.status()
+    group = replace(status.groups[0], nodes=("n1", "n2"), successors=() if obstacle == "spare" else ("n2",))
+    witness = replace(status.nodes[2], alive=obstacle != "witness")
+    cluster.status = lambda: replace(status, groups=(group,), nodes=(*status.nodes[:2], witness))
+    cluster.preflight = lambda *_: SimpleNamespace(refusals=(), warnings=["differs"] * (obstacle == "warning"))
+    with pytest.raises(HamailError):  # Even without an obstacle, because this cluster fences nothing.
+        fence_test.run_fence_test(cluster, Console(agrees={"no": False, "silence": None}.get(obstacle, True)), "n1")
+    assert cluster.sent() == ([] if obstacle else ["Fence"])
