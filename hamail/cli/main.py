@@ -144,7 +144,13 @@ def _accept_yes(command: click.Command, arguments: Sequence[str]) -> None:
     """Let a command without a question take --yes too, so that nobody has to know which commands ask."""
     if isinstance(command, click.Group) and arguments and arguments[0] in command.commands:
         _accept_yes(command.commands[arguments[0]], arguments[1:])
-    elif command.name not in ALWAYS_ASKING and not any("--yes" in option.opts for option in command.params):
+        return
+    is_complete = not isinstance(command, click.Group) or command.invoke_without_command
+    if (
+        is_complete
+        and command.name not in ALWAYS_ASKING
+        and not any("--yes" in option.opts for option in command.params)
+    ):
         command.params.append(click.Option(YES_FLAGS, is_flag=True, hidden=True, expose_value=False))
 
 

@@ -57,6 +57,7 @@ FIELDS_OF_EDITION_1: dict[type, dict[str, Any]] = {
     c.GroupFailed: {"served_ms": 0},
     c.GroupReleased: {"served_ms": 0},
     c.FenceDone: {"was_off": False},
+    c.RequestFence: {"switch_on": False},
 }
 
 # The commands that were added in edition 2 of the log format. hamail 0.2.0 cannot read them.
