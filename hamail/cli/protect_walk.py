@@ -1,5 +1,6 @@
 """The dialogue of `hamailctl protect`. It runs the commands that an administrator could type for each step."""
 
+import shlex
 from collections.abc import Callable
 from functools import partial
 
@@ -117,6 +118,7 @@ class Walk:
         command = root.command.commands[name]
         own_words = self._app.argv
         self._app.argv = (name, *arguments)  # The advice after an error repeats this.
+        self._app.print(f"Running: hamailctl {shlex.join(self._app.argv)}", "dim")
         try:
             with command.make_context(name, list(arguments), root) as context:
                 command.invoke(context)

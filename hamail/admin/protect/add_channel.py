@@ -48,7 +48,7 @@ class NewChannel:
 
 
 class AddChannel(Procedure[NotifyTest]):
-    """A secret's file is named after the revision that brings it in. So no node has to overwrite a working one."""
+    """Each secret gets a file with a new name, so that no node has to overwrite a working one."""
 
     name = "notify add"
 
@@ -82,7 +82,7 @@ class AddChannel(Procedure[NotifyTest]):
         if new.name in _channels(state) and not new.replace:
             raise SetupError(f"there is already a channel called {new.name}", "Choose another name, or add --replace")
         self._draft = self._configuration.draft()
-        self._files = {kind: f"{SECRET_PREFIX}{new.name}.{kind}-{self._draft.revision + 1}" for kind in new.secrets}
+        self._files = {kind: f"{SECRET_PREFIX}{new.name}.{kind}-{secrets.token_hex(4)}" for kind in new.secrets}
         file_keys = {f"{kind}_file": file for kind, file in self._files.items()}
         self._draft.set_channel(new.kind, new.name, {**new.settings, **file_keys})
         self._channel = self._parsed_channel()
@@ -167,7 +167,9 @@ class AddChannel(Procedure[NotifyTest]):
             return False
         for file in self._files.values():
             self._offers.withdraw(Path(file).name)
-            self.machine.path(file).unlink(missing_ok=True)
+            path = self.machine.path(file)
+            for written in path.parent.glob(f"*{path.name}*"):  # A write that has failed leaves its draft.
+                written.unlink()
         return True
 
     def result(self) -> NotifyTest:

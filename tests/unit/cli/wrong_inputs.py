@@ -357,7 +357,7 @@ COMMAND_LINE = (  # words, exit code, and the data that the answer must mention
     ('restart nothing --yes', 3, ("'nothing'",)),
     ('cancel', 2, ("'NUMBER'",)),
     ('cancel nothing', 2, ("'NUMBER'", "'nothing'")),
-    ('cancel 999999 --force', 2, ("'--yes'",)),
+    ('cancel 999999 --force', 2, ("'--force'",)),
     ('standby', 2, ("'NODE'",)),
     ('standby n9 --yes', 3, ("'n9'", "n1", "n2", "n3")),
     ('standby n3 --yes', 3, ("n3",)),
