@@ -121,7 +121,8 @@ COMMAND_SUGGESTIONS = {
     ),
 }
 YES_FLAGS = ("--yes", "-y")
-ALWAYS_ASKING = ("protect", "confirm")  # No option answers the questions of the walk, or of `fence confirm`.
+# No option answers the questions of the first two. With --yes, the others look like the fence of a node, and do none.
+WITHOUT_YES = ("protect", "fence confirm", "fence status", "fence test")
 TYPO_SIMILARITY = 0.75  # With less, unrelated words are suggested, such as `fence` for `silence`.
 # The number of allocations between two runs of the garbage collector. The number is high because imports create tens of
 # thousands of objects, which never become garbage.
@@ -140,17 +141,13 @@ class _CommandsWithSummaries(LazyCommands):
         return command
 
 
-def _accept_yes(command: click.Command, arguments: Sequence[str]) -> None:
+def _accept_yes(name: str, command: click.Command, arguments: Sequence[str]) -> None:
     """Let a command without a question take --yes too, so that nobody has to know which commands ask."""
     if isinstance(command, click.Group) and arguments and arguments[0] in command.commands:
-        _accept_yes(command.commands[arguments[0]], arguments[1:])
+        _accept_yes(f"{name} {arguments[0]}", command.commands[arguments[0]], arguments[1:])
         return
     is_complete = not isinstance(command, click.Group) or command.invoke_without_command
-    if (
-        is_complete
-        and command.name not in ALWAYS_ASKING
-        and not any("--yes" in option.opts for option in command.params)
-    ):
+    if is_complete and name not in WITHOUT_YES and not any("--yes" in option.opts for option in command.params):
         command.params.append(click.Option(YES_FLAGS, is_flag=True, hidden=True, expose_value=False))
 
 
@@ -192,7 +189,7 @@ class _RootGroup(click.Group):
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         name, command, rest = super().resolve_command(ctx, [ALIASES.get(args[0], args[0]), *args[1:]])
         if command is not None and not set(YES_FLAGS).isdisjoint(rest):
-            _accept_yes(command, rest)
+            _accept_yes(args[0], command, rest)
         return name, command, rest
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:

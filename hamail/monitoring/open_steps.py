@@ -21,7 +21,7 @@ from hamail.core.model.protection import (
     StepView,
     wiring_of,
 )
-from hamail.core.model.state import ClusterState
+from hamail.core.model.state import ClusterState, Severity
 from hamail.core.model.status import Status
 
 UNREPORTED = MachineRecord(since=0, secrets=SecretFacts())
@@ -53,9 +53,11 @@ def _view(state: ClusterState, name: StepName, finding: Finding) -> StepView:
 
 
 def reminder(status: Status) -> str:
-    """Return the line for `status` and the page, or "" if no step is open."""
+    """Return the line for `status` and the page, or "". In an emergency, it would only distract."""
+    if not status.quorum or any(alert.severity is Severity.CRITICAL for alert in status.alerts):
+        return ""
     count = sum(step.state is StepState.OPEN for step in status.steps)
-    return f"set-up steps still open: {count}; run hamailctl protect" if count and status.quorum else ""
+    return f"set-up steps still open: {count}; run hamailctl protect" if count else ""
 
 
 def _machine(state: ClusterState, node: NodeName) -> MachineRecord:

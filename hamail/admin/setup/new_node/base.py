@@ -305,7 +305,6 @@ class SetupProcedure(Procedure[Result]):
             units=units,
             starts_later=self.chosen.no_start,
             daemon_runs=bool(self.problems) and self.machine.is_unit_active("hamaild"),
-            has_backup_password=any(self.layout.etc.glob("secrets/backup*")),
         )
 
 

@@ -36,7 +36,6 @@ class SetupResult:
     units: tuple[str, ...] = ()  # The systemd units of this node.
     starts_later: bool = False  # True if the administrator will start the units.
     daemon_runs: bool = False
-    has_backup_password: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
