@@ -49,7 +49,7 @@ def pair(shared_lab: World) -> Iterator[World]:
 def first_advice(world: World, node: str) -> str:
     """Return the arguments of the first command that `status` advises."""
     screen = " ".join(world.ctl(node, "status", code=None).stdout.split())
-    found = re.search(r"hamailctl (?!protect)((?:[a-z]+ )+--[a-z]+|[a-z]+)", screen)
+    found = re.search(r"hamailctl ((?:[a-z]+ )+--[a-z]+|[a-z]+)", screen)
     return found[1] if found else ""
 
 

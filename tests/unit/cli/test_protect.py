@@ -59,7 +59,7 @@ def test_wrong_usage(run, line):
     assert run(*line.split())[0] == USAGE
 
 
-@pytest.mark.parametrize("line", ["system-mail enable", "sync disable", "backup run", "fence on", "clear", "page"])
+@pytest.mark.parametrize("line", ["system-mail enable", "sync disable", "backup run", "fence on", "page enable"])
 def test_a_command_without_a_question_takes_yes(run, line):
     assert run(*line.split(), "--yes", "--help")[0] == 0
 
