@@ -229,7 +229,8 @@ def _switchover(state: ClusterState, _status: Status) -> Finding | None:
     if not _movable_groups(state):
         return None
     gaps = [
-        f"{group} has had no switchover with {' and '.join(nodes)}" for group, nodes in untried_moves(state).items()
+        f"{group} has had no switchover to or from {' and '.join(nodes)}"
+        for group, nodes in untried_moves(state).items()
     ]
     return Finding(gaps, "mail has moved between the servers")
 

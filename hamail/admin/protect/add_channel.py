@@ -104,7 +104,8 @@ class AddChannel(Procedure[NotifyTest]):
         try:
             spec = parse_in_child(self._draft.source, "the new configuration")
         except ConfigError as error:
-            raise SetupError("the channel cannot be used", reasons=tuple(map(str, error.problems))) from None
+            causes = tuple(map(str, error.problems))
+            raise SetupError("the channel cannot be used", "See: hamailctl notify add --help", causes) from None
         assert spec.notify
         return spec.notify.channels[self._new.name]
 

@@ -27,6 +27,8 @@ def obstacles(status: Status) -> list[str]:
     for node in status.nodes:
         if not node.alive or node.joining:
             found.append(f"{node.name} is not online, or does not vote yet")
+        if node.fence_failure:
+            found.append(node.fence_failure)
         found += [f"{device} cannot fence {node.name}: {why}" for device, why in node.fence_devices.items() if why]
     for group in status.groups:
         if group.stopped:

@@ -1,13 +1,10 @@
 """Reads the list of open steps from the cluster, and waits for its changes."""
 
-from contextlib import suppress
-
 from hamail.api.client import ControlClient, ControlError
 from hamail.core.model.base import RELEASES
 from hamail.core.model.protection import (
     FIRST_EDITION,
     REFRESH_PATH,
-    RefreshRequest,
     RefreshResult,
     StepName,
     StepState,
@@ -30,10 +27,11 @@ def require_list(state: ClusterState) -> None:
 
 
 def refresh(cluster: ControlClient) -> str:
-    """Have this node report its secrets now, and return why it could not. Only root may ask for that."""
-    with suppress(ControlError):
-        return cluster.post(REFRESH_PATH, RefreshRequest(), RefreshResult).error
-    return ""
+    """Have this node report its secrets now, and return why it could not."""
+    try:
+        return cluster.get(REFRESH_PATH, RefreshResult).error
+    except ControlError as error:
+        return error.reason
 
 
 def is_open(cluster: ControlClient, name: StepName) -> bool:

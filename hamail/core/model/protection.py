@@ -103,10 +103,6 @@ class ProtectionNotes(Struct, frozen=True, kw_only=True):
     saved: dict[str, SavedCopy] = {}
 
 
-class RefreshRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    pass
-
-
 class RefreshResult(Struct, frozen=True):
     error: str = ""
 

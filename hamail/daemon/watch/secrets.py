@@ -17,7 +17,6 @@ from hamail.core.model.log_commands import ReportSecrets
 from hamail.core.model.protection import (
     FIRST_EDITION,
     REFRESH_PATH,
-    RefreshRequest,
     RefreshResult,
     SecretFacts,
     SecretsQuery,
@@ -60,10 +59,10 @@ class SecretsWatch(BackgroundLoop):
         self._deliveries: dict[ChannelName, Channel | None] = {}
 
     def route(self) -> http_server.RouteDef:
-        async def answer(_request: RefreshRequest) -> RefreshResult:
-            return RefreshResult(await self.refresh())
+        async def answer(_request: http_server.Request) -> http_server.Response:
+            return http_server.json_response(RefreshResult(await self.refresh()))
 
-        return http_server.post_json(REFRESH_PATH, RefreshRequest, answer)
+        return http_server.get(REFRESH_PATH, answer)
 
     def on_delivery(self, channel: Channel, is_accepted: bool) -> None:
         self._deliveries[channel.name] = channel if is_accepted else None
@@ -101,7 +100,7 @@ class SecretsWatch(BackgroundLoop):
         async with self._refreshing:
             if not self._can_report():
                 return NO_MAJORITY
-            self._due_s = time.monotonic() + ASK_EVERY_S
+            self._due_s = time.monotonic() + self._retry_s
             query = self._query()
             deliveries = dict(self._deliveries)
             secrets = await self._ask(query)
@@ -109,10 +108,10 @@ class SecretsWatch(BackgroundLoop):
             if not error and deliveries == self._deliveries:
                 self._deliveries.clear()
             if error or secrets is None or secrets.notify.keys() != set(query.notify_files):
-                self._due_s = time.monotonic() + self._retry_s
                 self._retry_s = min(2 * self._retry_s, ASK_EVERY_S)
-            else:
+            elif not self._deliveries:
                 self._retry_s = RETRY_S
+                self._due_s = time.monotonic() + ASK_EVERY_S
             return error
 
     def _channels(self) -> dict[ChannelName, Channel]:
