@@ -22,7 +22,7 @@ groupmod -g 778 redis
 chown -R redis: /var/lib/redis /etc/redis /var/log/redis
 """
 BREAK_APACHE = "echo Nonsense >/etc/apache2/conf-enabled/broken.conf"
-# A policy service that hamail knows nothing of. It counts the recipients in a file.
+# A policy service that hamail knows nothing of. It notes each request in a file.
 COUNTER = """
 mkdir /var/lib/counts
 cat >/usr/local/bin/policyd-counter <<'END'
@@ -31,7 +31,7 @@ counts = open("/var/lib/counts/all", "ab", buffering=0)
 class Policy(socketserver.StreamRequestHandler):
     def handle(self):
         for line in self.rfile:
-            if line.startswith(b"sender=friend"):
+            if line.startswith(b"instance="):
                 counts.write(line)
             if not line.strip():
                 self.wfile.write(b"action=dunno\\n\\n")
@@ -266,8 +266,9 @@ def test_an_existing_pair_adopts_the_services_that_doctor_names(tmp_path: Path) 
     with whole_server(tmp_path, ["valkey-server", "postgrey", "spamd"]) as site:
         belongings = Belongings(site.lab)
         pair_without_services(site, belongings)
+        requests = site.active.run("cat /var/lib/counts/all").stdout
         adopt_what_doctor_names(site, belongings)
         switch_over(site, belongings)
-        assert len(site.active.run("cat /var/lib/counts/all").stdout.splitlines()) == 2
+        assert requests and site.active.run("cat /var/lib/counts/all").stdout.startswith(requests)
         assert "PREPEND" in site.active.run(["bash", "-c", ASK_POSTGREY]).stdout
         assert site.active.run(f"{SA_LEARN} --dump magic | grep nspam", timeout_s=180).stdout.split()[2] == "1"
