@@ -74,7 +74,8 @@ def show_mail_changes(app: App, mail: MailPlan, *, diffs: bool = True) -> None:
     if mail.is_empty:
         app.print("Postfix and Dovecot: nothing needs to change.", "dim")
         return
-    app.print("\nA pair needs these changes to Postfix and Dovecot:", "bold")
+    if mail.reasons or mail.changes:
+        app.print("\nA pair needs these changes to Postfix and Dovecot:", "bold")
     for reason in mail.reasons:
         app.print(f"  {reason}")
     if diffs:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from hamail.services.base.setup_host import Machine
-from hamail.system import programs
+from hamail.system import programs, safe_walk
 from hamail.system.host import HUMAN_UIDS, is_below
 
 FIRST_PERSON = HUMAN_UIDS.start
@@ -66,8 +66,9 @@ def read_passwords(root: Path) -> dict[str, str]:
 
 
 def add_user(machine: Machine, name: str, account: Account, stored: Iterable[str]) -> None:
-    """Create a user with its ID. A service's home is left to its package."""
-    needs_home = account.uid >= FIRST_PERSON and not any(is_below(account.home, folder) for folder in stored)
+    """Create a user with its ID, and its home unless that is on the storage."""
+    is_stored = any(is_below(account.home, folder) for folder in stored)
+    needs_home = account.uid >= FIRST_PERSON and not is_stored
     options = [
         f"--uid={account.uid}",
         f"--gid={account.gid}",
@@ -79,6 +80,8 @@ def add_user(machine: Machine, name: str, account: Account, stored: Iterable[str
     ]
     if account.uid < FIRST_PERSON:
         options.append("--system")
+        if is_below(account.home, "/var/lib") and not is_stored:  # A package may make it only together with the user.
+            safe_walk.make_folder(machine.path(account.home), account.uid, account.gid)
     machine.run_checked("useradd", *options, "--", name)
 
 

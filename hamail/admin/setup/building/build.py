@@ -4,7 +4,7 @@ Every step can be repeated. The record exists from the first change until sync i
 """
 
 import stat
-from collections import Counter
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
@@ -146,7 +146,7 @@ class Build:
             f"System users, with the same IDs: {_listed([f'{name} ({uid})' for name, uid in wanted.uids.items()])}"
         ]
         if wanted.people:
-            lines.append(f"Passwords and login shells of those without a password here: {_listed(wanted.people)}")
+            lines.append(f"Users who can then log in here with their passwords: {_listed(wanted.people)}")
         changes = renumbering.plan(self._machine, wanted.uids, wanted.gids)
         if changes:
             moved = [f"{change.kind} {change.name} ({change.old} to {change.new})" for change in changes]
@@ -158,8 +158,11 @@ class Build:
 
     def _describe_settings(self) -> list[str]:
         blueprint = self._blueprint
-        places = Counter(Path(*Path(path).parts[: 3 if path.startswith("/etc/") else 4]) for path in blueprint.files)
-        named = [f"{place} ({count} files)" if count > 1 else str(place) for place, count in places.items()]
+        places = defaultdict[Path, list[str]](list)
+        for path in blueprint.files:
+            depth = 3 if path.startswith("/etc/") else 4
+            places[Path(*Path(path).parts[:depth])].append(path)
+        named = [f"{place} ({len(paths)} files)" if paths[1:] else paths[0] for place, paths in places.items()]
         when = "automatically" if blueprint.syncs_automatically else "when you ask"
         return [
             f"Settings and keys: {_listed(named)}",

@@ -10,6 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from hamail.admin.inspection.collect import ACCOUNTS as COMPARED_ACCOUNTS
 from hamail.admin.mail_store import packages
 from hamail.admin.setup import databases
 from hamail.admin.setup.building import accounts, software
@@ -30,7 +31,8 @@ from hamail.services.mail import folder_discovery, shared_files
 from hamail.system.errors import SetupError
 from hamail.system.host import User
 
-USUAL_OWNERS = ("postfix", "postdrop", "vmail")
+# Debian's settings use this certificate, and clients that have accepted it would refuse another. Sync leaves it out.
+SNAKE_OIL = ("/etc/ssl/certs/ssl-cert-snakeoil.pem", "/etc/ssl/private/ssl-cert-snakeoil.key")
 
 
 def syncs_automatically(machine: Machine) -> bool:
@@ -107,7 +109,7 @@ class Original:
         paths = self._synced_files | {step for path in search.found for step in search.trace(path)}
         paths |= {path + suffix for path in paths for suffix in packages.COMPILED_TABLES}
         paths |= {path.removesuffix(".sieve") + ".svbin" for path in paths if path.endswith(".sieve")}
-        paths.update(packages.MORE_SETTINGS)
+        paths.update(packages.MORE_SETTINGS, SNAKE_OIL)
         for path in map(Path, folder_discovery.personal_rule_files(self._machine, self._people, self._mounts)):
             paths.update(f"{home}/{path.name}" for home in search.trace(str(path.parent))[-1:])
         entries = {path: files.read(path) for path in paths if os.path.lexists(path)}
@@ -119,7 +121,7 @@ class Original:
 
     def _accounts(self) -> Accounts:
         published = load_mail_folders(ETC)
-        usual = (*USUAL_OWNERS, *ACCOUNTS)
+        usual = (*COMPARED_ACCOUNTS, *ACCOUNTS)
         local_users = accounts.read_users(self._machine.root)
         uids = _ids_of([*usual, *published.users, *(user.name for user in self._people)], pwd.getpwnam)
         owners = {*uids, *(entry.owner for entry in self._entries.values())} - {"root"}

@@ -306,7 +306,9 @@ class Join(SetupProcedure[SetupResult]):
             )
         record = replace(plan.record, aside=self.chosen.aside or bool(own_mail))
         self._migration_plan = replace(plan, record=record)
-        self.dialogue.show_mail_changes(mail, diffs=self.options.details)
+        # A built server has what the administrator has done by hand on the first one.
+        shown = replace(mail, by_hand=()) if self._has_begun_build else mail
+        self.dialogue.show_mail_changes(shown, diffs=self.options.details)
         self.dialogue.show_storage(self._migration_plan, briefly=not self.options.details)
         self.warn_if_settings_unchanged(mail)
         if record.running and (record.moved_folders or not self.chosen.no_start):
