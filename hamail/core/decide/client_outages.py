@@ -223,9 +223,10 @@ def _why_no_move(
         return off
     if state.edition < 2:
         return reason("clients.upgrading")
-    if order := resource_failover_rules.why_move_undoes_order(state, facts, group):
+    needed = resource_failover_rules.troubles_of_needed(state, facts, group)
+    if order := resource_failover_rules.why_move_undoes_order(needed):
         return order
-    if g.restart is not None or any(t.cause == "restarting" for t in troubles):
+    if g.restart is not None or any(t.cause == "restarting" for t in needed.values()):
         return reason("clients.restarting")
     if all(each.busy or (each.ports and any(t.cause in BUSY_CAUSES for t in troubles)) for each in outages):
         return reason("clients.busy")

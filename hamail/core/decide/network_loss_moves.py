@@ -131,7 +131,9 @@ def _gateway_verdict(state: ClusterState, facts: Facts, group: GroupName, owner:
         return NetworkVerdict(lost, reason("gateway.move_off"))
     if off := placement_vetoes.maintenance_reason(state, group):
         return NetworkVerdict(lost, off)
-    if order := resource_failover_rules.why_move_undoes_order(state, facts, group):
+    if order := resource_failover_rules.why_move_undoes_order(
+        resource_failover_rules.troubles_of_needed(state, facts, group)
+    ):
         return NetworkVerdict(lost, order)
     others = [x for x in placement.candidates(state, facts, group) if x.node != owner and x.node in spec.nodes]
     objections = {x.node: _why_not_target(state, facts, group, x) for x in others}

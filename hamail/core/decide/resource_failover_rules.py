@@ -1,5 +1,7 @@
 """Decides whether a failed resource moves its group. Both the active node and `hamailctl plan` use these rules."""
 
+from collections.abc import Mapping
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -13,10 +15,11 @@ from hamail.core.model.resource_kinds import (
     effective_kinds,
     essential_resources,
     resource_kind,
-    service_resources,
+    serving_resources,
 )
-from hamail.core.model.resource_reports import CAUSE_STOPPED, DiskTest, administrators_order
+from hamail.core.model.resource_reports import CAUSE_STOPPED, DiskTest, Trouble, administrators_order
 from hamail.core.model.state import ClusterState
+from hamail.core.resource_order import all_dependencies
 from hamail.core.state import failure_policy
 from hamail.core.state.changes import pending_resource_changes
 from hamail.core.state.changes.failure_records import retry_pause_ms
@@ -68,9 +71,20 @@ def why_group_stays(state: ClusterState, facts: Facts, failed: FailedResource) -
     return replace(kept[0], patient=any(stay.patient for stay in kept)) if len(kept) == len(others) else None
 
 
-def why_move_undoes_order(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+def troubles_of_needed(state: ClusterState, facts: Facts, group: GroupName) -> dict[ResourceName, Trouble]:
+    """Return the active node's troubles, except those of resources that nothing critical needs, such as a webmail."""
+    resources = state.spec.groups[group].resources
+    troubles = facts.node(state.group(group).owner or "").troubles.get(group, {})
+    optional = {resource.name for resource in resources if not resource.critical and resource.name in troubles}
+    for resource in resources:
+        if optional and resource.critical:
+            optional.difference_update(all_dependencies(resources, resource.name))
+    return {name: trouble for name, trouble in troubles.items() if name not in optional}
+
+
+def why_move_undoes_order(troubles: Mapping[ResourceName, Trouble]) -> Reason | None:
     """Return which pause or stop by an administrator a move of the group would undo, or None."""
-    order = administrators_order(facts.node(state.group(group).owner or "").troubles.get(group, {}))
+    order = administrators_order(troubles)
     if order is None:
         return None
     resource, trouble = order
@@ -147,7 +161,7 @@ def _is_group_unusable(state: ClusterState, failed: FailedResource) -> bool:
 
 def _still_serves_clients(state: ClusterState, failed: FailedResource) -> bool:
     """True if clients still reach a service other than the failed resource, so that a move would interrupt them."""
-    others = service_resources(_watched_resources(state, failed)) - {failed.resource}
+    others = serving_resources(_watched_resources(state, failed)) - {failed.resource}
     return not _is_group_unusable(state, failed) and not failed.working.isdisjoint(others)
 
 

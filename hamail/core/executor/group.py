@@ -23,7 +23,7 @@ from hamail.core.executor.scheduler import MS, Future, Procedure, Scheduler, Tas
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import NAME_PATTERN, Epoch, Milestone, ResourceName
 from hamail.core.model.cluster_spec import GROUPS_MAX, RESOURCES_MAX, GroupSpec, RequiredProof, ResourceSpec
-from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
+from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, serving_resources
 from hamail.registry import DRAIN_AGENT
 
 VALID_NAME = re.compile(NAME_PATTERN)
@@ -278,11 +278,10 @@ class RunningGroup:
                 self._stamps[stamp] = max(self._run.wall_ms, self._stamps.get(stamp, 0))
             resources.report_up(name, result.took_ms)
             return None
-        if result.ok:
-            return ResourceFailure(name, "it ended right after its start", fatal=False)
+        failure = ResourceFailure(name, "it ended right after its start", fatal=False) if result.ok else result.failure
         if resources.specs[name].critical:
-            return result.failure
-        resources.report_failed(replace(result.failure, fatal=False))
+            return failure
+        resources.report_failed(replace(failure, fatal=False))
         return None
 
     def _partial_start_failure(
@@ -299,7 +298,7 @@ class RunningGroup:
             )
         kinds = {self.resources.kinds[name] for name in up}
         reachable = ResourceKind.ADDRESS in kinds or ResourceKind.ADDRESS not in self.resources.kinds.values()
-        if ResourceKind.SERVICE not in kinds or not reachable:
+        if up.isdisjoint(serving_resources(self.spec.resources)) or not reachable:
             return next(iter(missing.values()))
         for failure in missing.values():
             self.resources.report_failed(replace(failure, fatal=True))

@@ -67,6 +67,13 @@ def service_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
     return {name for name, part in effective_kinds(resources).items() if part is ResourceKind.SERVICE}
 
 
+def serving_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
+    """Return the services that are of use by themselves. A filter, a directory or a webmail needs its mail server."""
+    services = service_resources(resources)
+    companions = {resource.name for resource in resources if resource.parameters.get("folders")}
+    return services - companions or services
+
+
 def holdable_resources(resources: tuple[ResourceSpec, ...]) -> list[ResourceName]:
     """Return the services and jobs that are down while their group is held.
 

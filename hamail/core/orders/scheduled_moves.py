@@ -90,7 +90,8 @@ def _why_failback_waits(
         return reason("failback.unknown_zone", zone=unknown[0]) if unknown else reason("failback.closed")
     if state.group(group).changes is not None:
         return reason("failback.changes")
-    if order := resource_failover_rules.why_move_undoes_order(state, facts, group):
+    troubles = facts.node(state.group(group).owner or "").troubles.get(group, {})
+    if order := resource_failover_rules.why_move_undoes_order(troubles):
         return order
     if _is_cluster_busy(state):
         return reason("failback.busy")

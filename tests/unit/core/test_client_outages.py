@@ -16,6 +16,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence
 from hamail.core.model.client_access import LASTING_MS, ClientAccess, ClientOutage
+from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.model.plan import NodeFacts
 from hamail.core.model.preflight import PreflightVerdict
@@ -114,6 +115,17 @@ def test_what_keeps_the_group_where_it_is(known, code):
     assert stays(active(), known) == code
     steps = [line.values["why"] for line in explain_group(active(), known, "mail") if line.code == "chain.step"]
     assert "clients.stays" in {step.code for step in steps}
+
+
+@pytest.mark.parametrize("cause", ["stopped", "restarting"])
+def test_a_webmail_does_not_keep_mail_on_a_broken_node(cause):
+    state = active()
+    group = state.spec.groups["mail"]
+    web = ResourceSpec(name="web", agent="hamail:systemd", critical=False)
+    spec = replace(state.spec, groups={"mail": replace(group, resources=(*group.resources, web))})
+    known = facts(MILTER)
+    known.node("n1").troubles["mail"]["web"] = Trouble(text="", cause=cause)
+    assert client_view(replace(state, spec=spec), known, "mail").target == "n2"
 
 
 def test_each_outage_is_judged_on_its_own_and_has_its_own_time():

@@ -199,3 +199,21 @@ def test_without_a_fence_services_wait_for_every_promotion(requires, waits):
     assert (len(s.all(fx.StartResource)), len(s.waiting)) == (2 if waits else 4, 1)
     s.finish()
     assert s.all(a.GroupUp)
+
+
+@pytest.mark.parametrize(
+    ("ending", "partly", "outcome"), [("web", False, a.GroupUp), ("smtp", True, a.GroupStartFailed)]
+)
+def test_a_webmail_decides_nothing_about_the_start_of_its_group(ending, partly, outcome):
+    class EndsAtOnce(Shell):
+        def _result(self, action):
+            if not isinstance(action, fx.StartResource):
+                return super()._result(action)
+            self.starts_work = action.resource != ending
+            return replace(super()._result(action), ok=True)
+
+    web = ResourceSpec(name="web", agent="hamail:systemd", critical=False, parameters={"folders": "/var/lib/web"})
+    group = replace(MAIL, resources=(*MAIL.resources, web))
+    s = EndsAtOnce()
+    s.ask(a.StartGroup, group=group, epoch=1, soft_ns=5 * S, hard_ns=6 * S, evidence=Evidence.RELEASED, partly=partly)
+    assert [type(notice) for notice in s.all(a.GroupUp | a.GroupStartFailed)] == [outcome]
