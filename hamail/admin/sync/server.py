@@ -29,10 +29,12 @@ from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.services.base.mail_agent_helpers import is_local_host
+from hamail.services.companions import sync_rules, table
+from hamail.services.companions.model import companions_in
 from hamail.services.mail import shared_files
 from hamail.system import locks
 from hamail.system.errors import HamailError, SetupError
-from hamail.system.host import is_below
+from hamail.system.host import Host, is_below
 from hamail.system.programs import read_head
 from hamail.system.trusted_files import trusted_path
 
@@ -357,6 +359,20 @@ class Server:
             if service.running:
                 program = "postfix" if service.program == "postfix" else "doveadm"
                 trial.run(program, "-c", service.config, "reload").check()
+        for unit in self._other_services_using(changed):
+            trial.run("systemctl", "try-reload-or-restart", unit).check((0, UNIT_NOT_INSTALLED))
+
+    def _other_services_using(self, changed: Entries) -> list[str]:
+        """These would keep an old certificate. Only known units count, so that hamaild cannot have others restarted."""
+        running = [group for group in self.state.spec.groups.values() if self._runs_here(group.name)]
+        units = []
+        for companion in companions_in(running):
+            if companion.kind not in table.KINDS or companion.unit in trial.filters_of(changed):
+                continue
+            places = sync_rules.settings_and_keys(Host(), companion.kind)
+            if changed.keys() & shared_files.files_of_service(places, self._mounts):
+                units.append(companion.service)
+        return units
 
 
 def _require_valid_rules() -> None:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from hamail.services.companions.discovery import Survey
 from hamail.services.companions.model import Companion, all_folders
+from hamail.services.companions.table import Kind
 from hamail.services.mail.shared_files import RULES
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.host import Host
@@ -14,10 +15,14 @@ END = b"# The lines of hamailctl storage adopt end here."
 _OWN_LINES = re.compile(rb"(?s)%s.*?%s[^\n]*\n?" % (re.escape(BEGIN), re.escape(END)))
 
 
+def settings_and_keys(host: Host, kind: Kind) -> list[str]:
+    return [*kind.settings, *Survey(host).key_files(kind)]
+
+
 def _rules(host: Host, companions: Sequence[Companion]) -> list[str]:
     paths = set[str]()
     for companion in companions:
-        paths.update(companion.kind.settings, Survey(host).key_files(companion.kind))
+        paths.update(settings_and_keys(host, companion.kind))
         paths.add(f"/etc/systemd/system/{companion.service}.d")
     return sorted([*(f"add {path}" for path in paths), *(f"skip {folder}" for folder in all_folders(companions))])
 

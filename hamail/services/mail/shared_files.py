@@ -53,7 +53,9 @@ _SIEVE_SCRIPTS = re.compile(
     r"\s*=\s*\"?(?:file:)?(/[^\s;%\"]+)(?=[\s;\"])"
 )
 _FILTER_FILES = re.compile(
-    r"(?im)^\s*(?:Key(?:File|Table)|\w+(?:Table|List|Hosts))\s+(?:\w+:)?(/\S+)|(/[^\s:\"']+\.(?:key|pem|crt|private|map))\b"
+    r"(?im)^\s*(?:Key(?:File|Table)|\w+(?:Table|List|Hosts))\s+(?:\w+:)?(/\S+)"
+    r"|\b(?:ssl_\w*(?:certificate|key|dhparam)|(?:SSL|TLS)\w+File|auth\w*user_?file)\s+[\"']?(/[^\s;\"']+)"
+    r"|(/[^\s:\"']+\.(?:key|pem|crt|cer|private|map))\b"
 )
 # Each local filter's customary port, and its files. The first file may set another port.
 FILTERS: dict[str, tuple[str, ...]] = {
@@ -273,9 +275,16 @@ def _paths_in_table(file: str, setting: str, value: str) -> list[str]:
 def _add_filter(search: Search, places: list[str]) -> None:
     files = [file for place in places for file in search.add(place, DEPTH_MAX)]
     for file in files:  # The list grows, because a table of keys names further files.
-        for table, key in _FILTER_FILES.findall(_text(file)):
-            named = search.add(_PLACEHOLDER.sub("*", table or key), named_by=file)
+        for groups in _FILTER_FILES.findall(_text(file)):
+            named = search.add(_PLACEHOLDER.sub("*", "".join(groups)), named_by=file)
             files += [new for new in named if new not in files]
+
+
+def files_of_service(places: Sequence[str], mounts: Sequence[str]) -> set[str]:
+    """Return another service's settings in these places, the keys that they name, and the links that lead to them."""
+    search = Search(mounts)
+    _add_filter(search, list(places))
+    return {step for path in search.found for step in search.trace(path)}
 
 
 def dovecot_files(

@@ -11,6 +11,8 @@ from hamail.admin.procedure import runner
 from hamail.admin.sync import files, peers, server
 from hamail.admin.sync.trial import Flaw
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.services.companions import table
+from hamail.services.mail import shared_files
 from hamail.system import locks
 from tests.unit.admin.sync.kit import NODES, Cluster
 
@@ -497,6 +499,22 @@ def test_a_filter_is_reloaded_for_its_own_files(cluster):
     cluster.write("n1", "a/dkim.key", "new")
     assert cluster.sync() == 0
     assert ("n3", "opendkim") in cluster.reloaded
+
+
+def test_the_web_server_loads_a_certificate_that_a_spare_has_renewed(cluster, monkeypatch):
+    settings = (f"{cluster.live}/nginx",)
+    monkeypatch.setattr(table, "KINDS", (table.ROUNDCUBE._replace(settings=settings),))
+    monkeypatch.setattr(shared_files, "SETTINGS_OF_COMPANIONS", settings)
+    web = ResourceSpec(name="web", agent="hamail:systemd", parameters={"unit": "nginx", "folders": "/var/lib/web"})
+    group = cluster.groups["a"]
+    cluster.groups["a"] = msgspec.structs.replace(group, resources=(*group.resources, web))
+    for node in NODES:
+        cluster.write(node, "sync.conf", f"add {settings[0]}")
+        cluster.write(node, "nginx/site", f"ssl_certificate {cluster.live}/chain;")
+    for file, reloaded in (("shared", []), ("chain", ["n1"])):
+        cluster.write("n3", file, "renewed")
+        assert cluster.sync("--from-here", "--only", f"{cluster.live}/{file}", "--force", on="n3") == 0
+        assert [node for node, unit in cluster.reloaded if unit == "nginx.service"] == reloaded
 
 
 def test_after_a_forced_copy_the_next_change_needs_no_force(cluster):
