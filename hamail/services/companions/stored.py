@@ -65,12 +65,12 @@ class StoredFolder(NamedTuple):
             RealDisk().sync_directory(place)
 
     def finish_copy(self) -> None:
-        status = self.data.stat()
-        record = Record(user="", group="", uids=[status.st_uid], gids=[status.st_gid])
+        uid, gid = _numbers_of_service(self.data)
+        record = Record(user="", group="", uids=[uid], gids=[gid])
         with suppress(KeyError):
-            record = record._replace(user=pwd.getpwuid(status.st_uid).pw_name)
+            record = record._replace(user=pwd.getpwuid(uid).pw_name)
         with suppress(KeyError):
-            record = record._replace(group=grp.getgrgid(status.st_gid).gr_name)
+            record = record._replace(group=grp.getgrgid(gid).gr_name)
         _write_record(self.place, record)
 
     def is_mounted(self) -> bool:
@@ -101,6 +101,19 @@ class StoredFolder(NamedTuple):
 def find(mount_points: Iterable[str | Path], folder: str) -> StoredFolder | None:
     candidates = (StoredFolder(Path(point).resolve(), folder) for point in mount_points)
     return next((candidate for candidate in candidates if candidate.is_complete), None)
+
+
+def _numbers_of_service(top: Path) -> tuple[int, int]:
+    """Return the first user and the first group other than root. The folder itself may belong to root."""
+    uid = gid = 0
+    for _, _, files, folder in os.fwalk(top):
+        for name in (".", *files):
+            status = os.lstat(name, dir_fd=folder)
+            uid = uid or status.st_uid
+            gid = gid or status.st_gid
+            if uid and gid:
+                return uid, gid
+    return uid, gid
 
 
 def _bind(source: Path, folder: Path) -> None:

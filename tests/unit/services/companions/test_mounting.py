@@ -5,6 +5,7 @@ import os
 import pwd
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -72,6 +73,14 @@ def test_the_owner_gets_this_nodes_number_even_after_an_interrupted_change(folde
     nobody = pwd.getpwnam("nobody").pw_uid
     owners = {file.name: file.stat().st_uid for file in folder.data.iterdir()}
     assert owners == {"file": nobody, "changed": nobody, "foreign": 7003, "link": 7001}
+
+
+def test_the_services_files_get_this_nodes_number_also_in_a_folder_of_root(folder, monkeypatch):
+    os.chown(folder.data / "file", pwd.getpwnam("nobody").pw_uid, 0)
+    folder.finish_copy()
+    monkeypatch.setattr(pwd, "getpwnam", lambda name: SimpleNamespace(pw_uid={"nobody": 7001, "root": 0}[name]))
+    folder.mount_in_place()
+    assert [path.stat().st_uid for path in (folder.data, folder.data / "file")] == [0, 7001]
 
 
 def run_agent(folder, monkeypatch, systemctl, action):
