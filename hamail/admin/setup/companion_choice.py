@@ -96,12 +96,27 @@ def require_movable(
         if kind is table.OPENLDAP and survey.has_system_users_in_ldap:
             problem = "the system's own accounts come from OpenLDAP, so the spare could not do without it"
             raise SetupError(problem, "Leave it out, and replicate the directory with syncrepl")
-        if redis.never_saves(machine, kind):
-            hint = f"First run: {kind.name}-cli config set appendonly yes; {kind.name}-cli config rewrite"
-            raise SetupError(f"{kind.title} never saves its data, and would lose it when it stops", hint)
+        if kind in redis.KINDS:
+            _require_movable_stores(machine, [companion for companion in companions if companion.kind is kind])
         if line := survey.line_with_own_address(kind, own_addresses):
             problem = f"{kind.title} would not work on the other server, because a setting names this one: {line}"
             raise SetupError(problem, "Use 127.0.0.1 there, or let the service listen on all addresses")
+
+
+def _require_movable_stores(machine: Machine, servers: Sequence[Companion]) -> None:
+    """`servers` are the chosen instances of Redis, or those of Valkey."""
+    kind = servers[0].kind
+    left_out = set(Survey(machine).units_in_use(kind)) - {server.unit for server in servers}
+    if left_out and kind.folders[0] in set(all_folders(servers)).difference(machine.mounts()):
+        raise SetupError(f"{min(left_out)} uses the same folders", f"Move all instances with --service {kind.name}")
+    folders = [redis.data_folder(machine, server) for server in servers]
+    for server, folder in zip(servers, folders, strict=True):
+        if redis.lacks_log(machine, server) and folders.count(folder) > 1:
+            problem = f"{server.unit} shares {folder} with another instance, so their logs would overwrite each other"
+            raise SetupError(problem, "Give each instance a folder of its own, with the setting dir")
+        if redis.never_saves(machine, server):
+            hint = f"First run: {kind.name}-cli config set appendonly yes; {kind.name}-cli config rewrite"
+            raise SetupError(f"{server.unit} never saves its data, and would lose it when it stops", hint)
 
 
 def _require_movable_folder(machine: Machine, folder: str, taken: Sequence[str]) -> None:
@@ -125,7 +140,7 @@ def describe(machine: Machine, companions: Sequence[Companion]) -> list[str]:
     for kind in dict.fromkeys(companion.kind for companion in companions):
         own = [companion for companion in companions if companion.kind == kind]
         line = f"{kind.title}: {', '.join(all_folders(own))}"
-        if redis.lacks_log(machine, kind):
+        if any(redis.lacks_log(machine, companion) for companion in own):
             line += "; it gets the setting appendonly yes"
         if kind is table.ROUNDCUBE:
             line += f"; all other sites of {' and '.join(companion.unit for companion in own)} move too, without files"

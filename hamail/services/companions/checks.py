@@ -111,9 +111,9 @@ class LeftBehind:
     def _moving_services(self) -> Problems:
         for companion in self._companions:
             kind = companion.kind
-            if mounted_at(companion.folders[0]) and redis.lacks_log(self._host, kind):
+            if mounted_at(companion.folders[0]) and redis.lacks_log(self._host, companion):
                 remedy = f"{kind.name}-cli config set appendonly yes; {kind.name}-cli config rewrite"
-                yield f"{kind.title} keeps its newest data only in memory, so a failover loses it", remedy
+                yield f"{companion.unit} keeps its newest data only in memory, so a failover loses it", remedy
         if not sync_rules.are_current(self._host, self._companions):
             yield "sync.conf does not match the services that move, so settings or keys may stay behind", ADOPT
 

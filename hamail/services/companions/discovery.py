@@ -79,7 +79,7 @@ class Survey:
 
     def of_kind(self, kind: Kind) -> list[Companion]:
         folders = self.folders_of(kind)
-        return [Companion(unit, folders) for unit in self._units_in_use(kind)] if folders else []
+        return [Companion(unit, folders) for unit in self.units_in_use(kind)] if folders else []
 
     def folders_of(self, kind: Kind) -> tuple[str, ...]:
         if not any(self._host.path(folder).is_dir() for folder in kind.folders):
@@ -93,11 +93,13 @@ class Survey:
                 folders = [*(other for other in folders if not is_below(other, folder)), folder]
         return tuple(folders)
 
-    def _units_in_use(self, kind: Kind) -> list[str]:
+    def units_in_use(self, kind: Kind) -> list[str]:
         """Return the units that run. If none does, return those that start at boot."""
         patterns = [f"{unit}.service" for unit in kind.units]
         listed = self._systemctl("list-unit-files", "--no-legend", "--full", *patterns)
-        units = sorted(re.findall(r"(?m)^(\S+)\.service +(?!alias|masked)\S", listed))
+        if instances := [pattern for pattern in patterns if "@" in pattern]:  # They have no files of their own.
+            listed += "\n" + self._systemctl("list-units", "--all", "--plain", "--no-legend", "--full", *instances)
+        units = sorted(set(re.findall(r"(?m)^ *(\S*[^\s@])\.service +(?!alias|masked)\S", listed)))
         running = [unit for unit in units if self._systemctl("is-active", f"{unit}.service") == "active"]
         return running or [unit for unit in units if self._systemctl("is-enabled", f"{unit}.service") == "enabled"]
 

@@ -6,17 +6,18 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from hamail.services.companions import discovery, table
-from hamail.services.companions.table import Kind
+from hamail.services.companions.model import Companion
 from hamail.system import safe_walk
-from hamail.system.host import Host
+from hamail.system.host import Host, is_below
 
 KINDS = (table.REDIS, table.VALKEY)
 SETTING = b"\n# hamail has added this, so that a failover loses only the last second.\nappendonly yes\n"
 INCLUDES_MAX = 4
 
 
-def _main_file(kind: Kind) -> Path:
-    return Path(f"/etc/{kind.name}/{kind.name}.conf")
+def _main_file(server: Companion) -> Path:
+    """On Debian, redis-server reads redis.conf, and redis-server@NAME reads redis-NAME.conf."""
+    return Path("/etc", server.kind.name, server.unit.replace("-server", "", 1).replace("@", "-") + ".conf")
 
 
 def _read(host: Host, file: str, depth: int = 0) -> dict[str, str]:
@@ -30,28 +31,34 @@ def _read(host: Host, file: str, depth: int = 0) -> dict[str, str]:
     return settings
 
 
-def lacks_log(host: Host, kind: Kind) -> bool:
-    return kind in KINDS and _read(host, str(_main_file(kind))).get("appendonly", "").lower() != "yes"
+def data_folder(host: Host, server: Companion) -> str:
+    return host.real_path(_read(host, str(_main_file(server))).get("dir", server.kind.folders[0]))
 
 
-def never_saves(host: Host, kind: Kind) -> bool:
-    return lacks_log(host, kind) and _read(host, str(_main_file(kind))).get("save") == ""
+def lacks_log(host: Host, server: Companion) -> bool:
+    return server.kind in KINDS and _read(host, str(_main_file(server))).get("appendonly", "").lower() != "yes"
 
 
-def switch_log_on(host: Host, kind: Kind, copies: Mapping[str, Path]) -> None:
+def never_saves(host: Host, server: Companion) -> bool:
+    return lacks_log(host, server) and _read(host, str(_main_file(server))).get("save") == ""
+
+
+def switch_log_on(host: Host, server: Companion, copies: Mapping[str, Path]) -> None:
     """Change the new `copies` of a stopped server's folders. The originals stay as they are. Raises OSError.
 
     With the log switched on, the server ignores its dump. But a dump is a valid beginning of a log.
     """
-    file = _main_file(kind)
+    file = _main_file(server)
     settings = _read(host, str(file))
-    folder = host.real_path(settings.get("dir", kind.folders[0]))
-    if folder not in copies or str(file.parent) not in copies:
+    folder = data_folder(host, server)
+    top = next((top for top in copies if is_below(folder, top)), None)
+    if top is None or str(file.parent) not in copies:
         return
+    copy = copies[top] / Path(folder).relative_to(top)
     dump = Path(settings.get("dbfilename", "dump.rdb")).name
     log = Path(settings.get("appendfilename", "appendonly.aof")).name
-    present = [path.name for path in copies[folder].iterdir()]
-    with safe_walk.open_folder(copies[folder]) as data:
+    present = [path.name for path in copy.iterdir()]
+    with safe_walk.open_folder(copy) as data:
         for outdated in {log, settings.get("appenddirname", "appendonlydir")} & set(present):
             safe_walk.remove(data, outdated)
         if safe_walk.stat_entry(data, dump):

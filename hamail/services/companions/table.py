@@ -36,7 +36,7 @@ def _key_value_store(name: str, title: str) -> Kind:
     return Kind(
         name=name,
         title=title,
-        units=(f"{name}-server",),
+        units=(f"{name}-server", f"{name}-server@*"),
         data="what the spam filter has learnt",
         folders=(f"/var/lib/{name}", f"/etc/{name}"),
         own_settings=(f"/etc/{name}/*.conf",),

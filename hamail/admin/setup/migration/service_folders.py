@@ -98,8 +98,8 @@ class ServiceMover:
         for companion in self._move.companions:
             if not self._is_down(companion):
                 raise SetupError(f"{companion.unit} was started while its data was copied", "Run the command again")
-            if redis.lacks_log(self._machine, companion.kind):
-                redis.switch_log_on(self._machine, companion.kind, {copy.folder: copy.data for copy in self._copies})
+            if redis.lacks_log(self._machine, companion):
+                redis.switch_log_on(self._machine, companion, {copy.folder: copy.data for copy in self._copies})
         for copy in self._copies:
             copy.finish_copy()
 

@@ -55,8 +55,9 @@ class WholeServer(Bench):
             kill_point()
             changes[verb](units)
             return Result(program, 0)
-        if verb == "list-unit-files":
-            found = (unit for unit in self.installed if any(fnmatchcase(unit, pattern) for pattern in units))
+        if verb in ("list-unit-files", "list-units"):
+            known = [unit for unit in self.installed if "@" not in unit or verb == "list-units"]
+            found = (unit for unit in known if any(fnmatchcase(unit, pattern) for pattern in units))
             return Result(program, 0, "".join(f"{unit} enabled enabled\n" for unit in found).encode())
         if verb == "is-active":
             return Result(program, 0, b"active\n") if units[0] in self.active else Result(program, 3, b"inactive\n")

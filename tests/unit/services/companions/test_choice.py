@@ -100,6 +100,14 @@ def test_a_service_that_a_move_would_break_is_refused(server, file, text):
         choose(server, "all")
 
 
+@pytest.mark.parametrize("option", ["redis", "redis-server=/var/lib/redis"])
+def test_instances_of_redis_that_share_a_folder_are_refused(server, option):
+    server.add_unit("redis-server@fuzzy")
+    server.write("etc/redis/redis-fuzzy.conf", "dir /var/lib/redis\ndbfilename fuzzy.rdb")
+    with pytest.raises(SetupError):
+        choose(server, option)
+
+
 def test_the_group_needs_no_fence_and_nothing_waits_for_the_webmail(server):
     group = group_with(server, "all")
     assert group.requires is RequiredProof.COPIES

@@ -24,12 +24,22 @@ def _private_machine(tmp_path, monkeypatch):
         monkeypatch.setattr(f"hamail.{name}", lambda *_: None)
 
 
-def moved(server):
-    chosen = companion_choice.select(server, "/srv/mail", ["openldap"])
+def moved(server, name="openldap"):
+    chosen = companion_choice.select(server, "/srv/mail", [name])
     mover = ServiceMover(server, "/srv/mail", plan_move(server, chosen, "/srv/mail", server.path("/srv/mail")))
     mover.stop()
     mover.finish()
     return mover
+
+
+def test_each_instance_of_redis_moves_and_gets_a_log_of_its_own(tmp_path):
+    server = WholeServer(tmp_path.resolve())
+    server.add_unit("redis-server@fuzzy")
+    server.write("etc/redis/redis-fuzzy.conf", "include /etc/redis/redis.conf\ndir /var/lib/redis/fuzzy")
+    server.write("var/lib/redis/fuzzy/dump.rdb", "hashes")
+    moved(server, "redis")
+    data = StoredFolder(server.path("/srv/mail"), "/var/lib/redis").data
+    assert [file.read_text() for file in sorted(data.rglob("*.aof"))] == ["learnt", "hashes"]
 
 
 def test_data_that_was_used_on_the_storage_survives_a_new_copy_and_a_rollback(tmp_path):
