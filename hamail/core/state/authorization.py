@@ -88,7 +88,9 @@ RULES: dict[type[c.AnyCommand], CommandRule] = {
     ),
     c.AdoptEdition: CommandRule(Permission.LEADER, "New rules for the log apply only once every node knows them."),
     c.DrillDone: CommandRule(Permission.SUBJECT, "The node that carried out a drill's fault reports the result."),
-    c.ReportSecrets: CommandRule(Permission.SUBJECT),
+    c.ReportSecrets: CommandRule(
+        Permission.SUBJECT, "A node reports fingerprints of its secrets; they decide nothing."
+    ),
     c.ReportAudit: CommandRule(Permission.SUBJECT),
     c.Leave: CommandRule(
         Permission.SUBJECT,
