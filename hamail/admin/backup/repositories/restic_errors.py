@@ -25,6 +25,8 @@ MAY_BE_DAMAGE = ("damaged", "other")  # restic has many words for damage, and no
 class RepositoryError(SetupError):
     """`kind` is one of password, missing, unreachable, locked, full, damaged, restic, secret and other."""
 
+    is_ssh_rejection = False  # True if an SFTP server has not accepted the key.
+
     def __init__(self, kind: str, reason: str, hint: str = "") -> None:
         super().__init__(reason, hint)
         self.kind = kind
@@ -97,7 +99,9 @@ def explain(address: str, outcome: Outcome) -> RepositoryError:
     cause = _PREAMBLE.sub("", without_password(cause))[:CAUSE_CHARACTERS_MAX]
     cause = cause or f"exit code {outcome.code}"
     known = ERROR_KINDS[kind]
-    return RepositoryError(kind, f"the repository {address} {known.description} ({cause})", known.hint)
+    error = RepositoryError(kind, f"the repository {address} {known.description} ({cause})", known.hint)
+    error.is_ssh_rejection = "Permission denied (" in outcome.errors
+    return error
 
 
 def _kind_and_cause(lines: list[str]) -> tuple[str, str]:

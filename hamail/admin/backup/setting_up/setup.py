@@ -315,7 +315,8 @@ class BackupSetup(Procedure[BackupSetupDocument]):
 
     def _correct_password(self, error: RepositoryError) -> None:
         """Ask for the password of a repository that exists already, or else explain the error."""
-        if not self._repository().has_other_password():
+        # OpenSSH 9.8 and later shut a client out after a few failed logins, so a rejected key is not tried again.
+        if error.is_ssh_rejection or not self._repository().has_other_password():
             if SSH_KEY not in self._secret:
                 raise error
             if self._authorize_key():
