@@ -229,6 +229,9 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
     others[companion_checks.FACTS] = seen(
         "other services", lambda: companion_checks.collect_facts(groups), ProgramFacts(problem="unknown")
     )
+    others[companion_checks.MEMBERS] = seen(
+        "groups of users", lambda: companion_checks.collect_members(groups), ProgramFacts(problem="unknown")
+    )
     others[dns_checks.FACTS] = seen("names", lambda: dns_checks.collect_facts(groups), ProgramFacts())
     no_digests: tuple[dict[str, str], int] = ({}, 0)
     digests, left_out = seen("configuration files", lambda: mail_facts.config_digests(groups), no_digests)

@@ -101,6 +101,9 @@ def require_movable(
         if line := survey.line_with_own_address(kind, own_addresses):
             problem = f"{kind.title} would not work on the other server, because a setting names this one: {line}"
             raise SetupError(problem, "Use 127.0.0.1 there, or let the service listen on all addresses")
+        if line := survey.line_with_bound_address(kind, floating):
+            problem = f"{kind.title} could not start in a move, because it starts before this address is there: {line}"
+            raise SetupError(problem, "Let the service listen on all addresses")
 
 
 def _require_movable_stores(machine: Machine, servers: Sequence[Companion]) -> None:

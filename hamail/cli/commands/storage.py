@@ -118,6 +118,7 @@ def _report_services(app: App, folders: tuple[str, ...]) -> None:
         return
     app.print(f"These folders move with the mail: {', '.join(folders)}", "bold green")
     app.print("Now run hamailctl sync here, and hamailctl storage adopt on the other mail server.")
+    app.print("Then run hamailctl doctor, and test the services with a switchover.")
 
 
 @storage.command(short_help="Use the new space of an enlarged disk.", epilog=format_examples("hamailctl storage grow"))

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -13,13 +14,14 @@ from hamail.core.model.group_parts import GroupParts, agent_type
 from hamail.core.model.machine_facts import LINES_MAX, TEXT_CHARS_MAX, ProgramFacts
 from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, warn
 from hamail.services.companions import local_servers, redis, sync_rules, table
-from hamail.services.companions.discovery import Survey
+from hamail.services.companions.discovery import Survey, memberships
 from hamail.services.companions.model import all_folders, companion_of, companions_in
 from hamail.system.host import Host, is_below
 from hamail.system.mounts import mounted_at
 from hamail.system.processes import printable
 
 FACTS = "other services"  # The key in MachineFacts.programs. Its settings map each problem to its remedy.
+MEMBERS = "groups of other services"  # Another such key. Its settings map each user to its further groups.
 ADOPT = "hamailctl storage adopt"
 DATABASE_UNITS = {"mariadb": "mariadb", "mysql": "mariadb", "postgresql": "postgresql"}
 # The other checks cover the first three. The data of the others is downloaded, or is only a cache.
@@ -40,6 +42,14 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     return ProgramFacts(settings={_shown(problem): _shown(remedy) for problem, remedy in problems})
 
 
+def collect_members(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
+    settings: dict[str, str] = {}
+    companions = companions_in(groups)
+    for user, group in memberships(Host(), companions)[:LINES_MAX] if companions else ():
+        settings[user] = _shown(f"{settings.get(user, '')} {group}".strip())
+    return ProgramFacts(settings=settings)
+
+
 def _shown(text: str) -> str:
     return printable(text)[:TEXT_CHARS_MAX]
 
@@ -52,6 +62,7 @@ class LeftBehind:
         self._moving = [*mounts, *all_folders(self._companions)]
         parts = [GroupParts(group) for group in groups]
         self._replicated = {agent_type(database) for part in parts for database in part.databases}
+        self._floating = [address for part in parts for address in part.floating_addresses]
         self._units = {companion_of(resource).unit for part in parts for resource in part.units}
 
     def problems(self) -> Problems:
@@ -114,6 +125,8 @@ class LeftBehind:
             if mounted_at(companion.folders[0]) and redis.lacks_log(self._host, companion):
                 remedy = f"{kind.name}-cli config set appendonly yes; {kind.name}-cli config rewrite"
                 yield f"{companion.unit} keeps its newest data only in memory, so a failover loses it", remedy
+            if line := self._survey.line_with_bound_address(kind, self._floating):
+                yield f"{kind.title} cannot start in a move, because of: {line}", "let it listen on all addresses"
         if not sync_rules.are_current(self._host, self._companions):
             yield "sync.conf does not match the services that move, so settings or keys may stay behind", ADOPT
 
@@ -134,3 +147,18 @@ def check_services(findings: Findings) -> CheckResults:
             yield warn(node, problem, f"on {node}: {remedy}")
         if not facts.settings and not facts.problem:
             yield ok(node, "no service was found whose data stays behind")
+        yield from _compare_members(findings, node)
+
+
+def _compare_members(findings: Findings, active: str) -> CheckResults:
+    """Sync copies a key with its group, but does not put the service's user into that group."""
+    wanted = findings.program_facts(active, MEMBERS) or ProgramFacts()
+    own_groups = [group for group in findings.spec.groups.values() if active in group.nodes and companions_in([group])]
+    for spare in sorted({node for group in own_groups for node in group.nodes}):
+        present = findings.program_facts(spare, MEMBERS)
+        if present is None or present.problem:
+            continue
+        for user, groups in wanted.settings.items():
+            for group in sorted(set(groups.split()) - set(present.settings.get(user, "").split())):
+                problem = f"{user} is in the group {group} only on {active}, so it may be denied a key or a socket here"
+                yield warn(spare, problem, f"on {spare}: {shlex.join(['usermod', '-aG', group, user])}")

@@ -22,6 +22,9 @@ LOCAL_HOST = r"(?:localhost|127\.\d+\.\d+\.\d+|\[::1\])"
 _SETTINGS_FILE = re.compile(r"[^.]+|.*\.(cf|conf|ext|inc|local|override|ldif|php)")
 _NO_SETTINGS = re.compile(r"defaults\.inc\.php|dynamicmaps\.cf|postfix-(files|script)|post-install|README")
 _COMMENT = re.compile(r"\s*(#|//|;|$)")
+_BINDS = re.compile(r"(?i)(?:^\s*(?:bind|bind_socket|listen|SLAPD_SERVICES)|--inet)[\s=]([^#]*)")
+_PATH = re.compile(r"(?<![:/])/[^/\s]\S*")
+_WORD = re.compile(r"[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:]+|[\w.-]+")
 _KEY_FILE = re.compile(r"(?i)^(?:olcTLS\w+File:|tls-\S+-file)\s+\"?(/[^\s\"]+)")
 _ROUNDCUBE_DATABASE = re.compile(r"\$dbtype='(mysql|pgsql)|^\s*\$config\['db_dsnw'\].*\b(mysql|pgsql)i?://")
 _REMOTE_DATABASE = re.compile(rf"(\$dbserver='|db_dsnw.*@)(?!{LOCAL_HOST}|unix|['$])")
@@ -38,6 +41,18 @@ def lines_of(host: Host, patterns: Iterable[str]) -> list[str]:
                     text = text.replace("\n ", "")
                 lines += [line for line in text.splitlines() if not _COMMENT.match(line)]
     return lines
+
+
+def memberships(host: Host, companions: Sequence[Companion]) -> list[tuple[str, str]]:
+    """Return (user, group) for the further groups through which these services read keys and share sockets."""
+    accounts = {companion.kind.user for companion in companions}
+    people = {user.name for user in host.accounts if user.is_person}
+    found = []
+    for line in lines_of(host, ["/etc/group"]):
+        group = line.partition(":")[0]
+        members = filter(None, line.rpartition(":")[2].split(","))
+        found += [(user, group) for user in members if accounts & {user, group} and user not in people]
+    return found
 
 
 def _settings_below(folder: Path) -> Iterator[Path]:
@@ -121,8 +136,17 @@ class Survey:
     def line_with_own_address(self, kind: Kind, addresses: Sequence[str]) -> str:
         """Return a setting by which the service is bound to one of these addresses, or is looked for there."""
         for found in _matches(kind.names_address, (*self.settings_of(kind), *self._client_settings)):
-            words = re.findall(r"[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:]+|[\w.-]+", found.string)
+            words = _WORD.findall(found.string)
             if any(_is_own(word, addresses) for word in words[1:]):
+                return found.string.strip()
+        return ""
+
+    def line_with_bound_address(self, kind: Kind, floating: Sequence[str]) -> str:
+        """Return a setting that keeps the service from starting after a move. The floating address comes up last."""
+        if not kind.names_address or read_head(self._host.path("/proc/sys/net/ipv4/ip_nonlocal_bind")).strip() == "1":
+            return ""
+        for found in _matches(_BINDS, self.settings_of(kind)):
+            if any(_is_one_address(word) or _is_own(word, floating) for word in _WORD.findall(_PATH.sub("", found[1]))):
                 return found.string.strip()
         return ""
 
@@ -137,6 +161,14 @@ class Survey:
         if not drivers or _matches(_REMOTE_DATABASE, lines):
             return ""
         return "postgresql" if "pgsql" in drivers[-1].groups() else "mariadb"
+
+
+def _is_one_address(word: str) -> bool:
+    try:
+        address = ipaddress.ip_address(word)
+    except ValueError:
+        return False
+    return not address.is_loopback and not address.is_unspecified
 
 
 def _is_own(word: str, addresses: Sequence[str]) -> bool:

@@ -14,6 +14,7 @@ class Kind(NamedTuple):
     name: str
     title: str
     units: tuple[str, ...]
+    user: str = ""  # The system user that it runs as, whose group has the same name.
     data: str = "its data"  # What would stay behind, in the administrator's words.
     # The usual folders of its data. Settings that the service rewrites itself count as data.
     folders: tuple[str, ...] = ()
@@ -37,6 +38,7 @@ def _key_value_store(name: str, title: str) -> Kind:
         name=name,
         title=title,
         units=(f"{name}-server", f"{name}-server@*"),
+        user=name,
         data="what the spam filter has learnt",
         folders=(f"/var/lib/{name}", f"/etc/{name}"),
         own_settings=(f"/etc/{name}/*.conf",),
@@ -51,6 +53,7 @@ OPENLDAP = Kind(
     name="openldap",
     title="OpenLDAP",
     units=("slapd",),
+    user="openldap",
     data="accounts and passwords",
     folders=("/var/lib/ldap", "/etc/ldap/slapd.d"),
     settings=("/etc/default/slapd", "/etc/ldap/*.conf", "/etc/ldap/schema/*.schema", "/etc/ldap/sasl2"),
@@ -67,6 +70,7 @@ RSPAMD = Kind(
     name="rspamd",
     title="rspamd",
     units=("rspamd",),
+    user="_rspamd",
     data="statistics, maps and keys",
     folders=("/var/lib/rspamd",),
     settings=("/etc/rspamd/*local*", "/etc/rspamd/*override*"),
@@ -81,6 +85,7 @@ SPAMASSASSIN = Kind(
     name="spamassassin",
     title="SpamAssassin",
     units=("spamd", "spamassassin"),
+    user="debian-spamd",
     data="what it has learnt",
     folders=("/var/lib/spamassassin", "/var/lib/spamass-milter/.spamassassin", "/home/spamd"),
     settings=("/etc/spamassassin", "/etc/default/spamd", "/etc/default/spamassassin"),
@@ -93,6 +98,7 @@ AMAVIS = Kind(
     name="amavis",
     title="amavis",
     units=("amavis",),
+    user="amavis",
     data="its quarantine, and what its SpamAssassin has learnt",
     folders=("/var/lib/amavis/.spamassassin", "/var/lib/amavis/virusmails"),
     settings=("/etc/amavis/conf.d", "/etc/spamassassin"),
@@ -105,6 +111,7 @@ POSTGREY = Kind(
     name="postgrey",
     title="postgrey",
     units=("postgrey",),
+    user="postgrey",
     data="the senders that it knows",
     folders=("/var/lib/postgrey",),
     settings=("/etc/default/postgrey", "/etc/postgrey/*.local"),
@@ -117,6 +124,7 @@ ROUNDCUBE = Kind(
     name="roundcube",
     title="Roundcube",
     units=("php*-fpm", "apache2", "nginx", "lighttpd"),
+    user="www-data",
     data="address books and preferences",
     folders=("/var/lib/dbconfig-common/sqlite3/roundcube", "/var/lib/roundcube/temp"),
     settings=(

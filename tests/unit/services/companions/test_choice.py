@@ -1,5 +1,7 @@
 """Which services are found, which are refused, and what configuration they get."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from hamail.admin.setup import companion_choice
@@ -8,7 +10,7 @@ from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.resource_order import all_dependencies, all_dependents
-from hamail.services.companions import sync_rules
+from hamail.services.companions import checks, sync_rules
 from hamail.services.companions.checks import LeftBehind
 from hamail.services.companions.discovery import Survey
 from hamail.services.companions.model import companions_in
@@ -91,6 +93,8 @@ def test_what_cannot_move_is_refused(server, option):
         ("etc/postfix/users.cf", "server_host = ldap://10.0.0.11:389"),
         ("etc/redis/redis.conf", "bind 127.0.0.1 fd00::11"),
         ("etc/redis/redis.conf", 'save ""'),
+        ("etc/default/slapd", 'SLAPD_SERVICES="ldapi:/// ldaps://10.0.0.100/"'),
+        ("etc/apache2/ports.conf", "Listen 10.0.0.100:443"),
         ("etc/nslcd.conf", "uri ldapi:///"),
     ],
 )
@@ -155,6 +159,27 @@ def test_doctor_names_what_stays_behind(server):
     assert left_behind(server, "all") == []
     server.write("etc/postfix/master.cf", " -o smtpd_data_restrictions=check_policy_service,inet:localhost:10040")
     assert left_behind(server, "all") == ["policyd=/var/lib/limits"]
+
+
+@pytest.mark.parametrize(("place", "problems"), [("[::]:80", 0), ("127.0.0.1:80", 0), ("[fd00::11]:80", 1)])
+def test_doctor_notices_that_a_moving_service_was_bound_to_one_address(server, place, problems):
+    group = group_with(server, "all")
+    sync_rules.write(server, companions_in([group]))
+    server.write("etc/apache2/ports.conf", f"Listen {place}")
+    assert len(list(LeftBehind(server, [group], [MOUNT]).problems())) == problems
+
+
+def test_doctor_names_the_groups_that_a_service_lacks_on_the_spare(server, monkeypatch):
+    monkeypatch.setattr(checks, "Host", lambda: server)
+    group = group_with(server, "all")
+    active, spare = group.nodes
+    facts = {}
+    for node, members in ((active, "postgres,openldap"), (spare, "")):
+        server.write("etc/group", f"redis:x:7:_rspamd\nssl-cert:x:8:{members}\n")
+        facts[node] = checks.collect_members((group,))
+    findings = SimpleNamespace(spec=SimpleNamespace(groups={"mail": group}), program_facts=lambda node, _: facts[node])
+    (result,) = checks._compare_members(findings, active)
+    assert (result.subject, result.remedy.split()[-2:]) == (spare, ["ssl-cert", "openldap"])
 
 
 def test_doctor_names_the_database_of_the_webmail_only_if_it_is_local(server):
