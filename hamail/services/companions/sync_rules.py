@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 
+from hamail.services.companions import key_access
 from hamail.services.companions.discovery import Survey
 from hamail.services.companions.model import Companion, all_folders
 from hamail.services.companions.table import Kind
@@ -12,6 +13,7 @@ from hamail.system.host import Host
 
 BEGIN = b"# hamailctl storage adopt rewrites the following lines, for the services that move with the mail."
 END = b"# The lines of hamailctl storage adopt end here."
+_UNUSUAL_USER = re.compile(r"SLAPD_(USER|GROUP)=(?!\W?openldap\b)")
 _OWN_LINES = re.compile(rb"(?s)%s.*?%s[^\n]*\n?" % (re.escape(BEGIN), re.escape(END)))
 
 
@@ -19,10 +21,19 @@ def settings_and_keys(host: Host, kind: Kind) -> list[str]:
     return [*kind.settings, *Survey(host).key_files(kind)]
 
 
+def _keys_with_remarks(host: Host, companion: Companion) -> list[str]:
+    kind = companion.kind
+    survey = Survey(host)
+    keys = survey.key_files(kind)
+    if not keys or any(map(_UNUSUAL_USER.match, survey.settings_of(kind))):
+        return keys
+    return [key + key_access.REMARK.format(unit=companion.service, user=kind.user) for key in keys]
+
+
 def _rules(host: Host, companions: Sequence[Companion]) -> list[str]:
     paths = set[str]()
     for companion in companions:
-        paths.update(settings_and_keys(host, companion.kind))
+        paths.update(companion.kind.settings, _keys_with_remarks(host, companion))
         paths.add(f"/etc/systemd/system/{companion.service}.d")
     return sorted([*(f"add {path}" for path in paths), *(f"skip {folder}" for folder in all_folders(companions))])
 

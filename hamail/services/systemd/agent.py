@@ -156,6 +156,7 @@ def validate(call: Call) -> None:
     if state.load != "loaded":
         raise Failure(Code.INSTALLED, f"systemd has no unit {state.name} on this node ({state.load})")
     folders.require_installed(call, state.name)
+    folders.require_readable_keys(call, state.name)
     if state.enabled == "enabled":
         call.warn(f"{state.name} is enabled: it would also start at boot. Run: systemctl disable {state.name}")
 

@@ -1,6 +1,7 @@
 """What hamail:systemd does for a unit whose `folders` move with it."""
 
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 from hamail.core.model.group_parts import split_folders
@@ -8,11 +9,13 @@ from hamail.ocf import systemd_units
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.systemd_units import UnitState
-from hamail.services.companions import bind_mounts
+from hamail.services.companions import bind_mounts, key_access
 from hamail.services.companions.table import kind_of
+from hamail.services.mail import shared_files
 from hamail.system.host import Host
 from hamail.system.patience import ExactLimit
 from hamail.system.processes import send_signal
+from hamail.system.programs import ProgramError, read_head
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.05
@@ -51,6 +54,12 @@ def require_installed(call: Call, unit: str) -> None:
     kind = kind_of(unit)
     if set(named(call)) & set(kind.folders) and not any(Path(folder).parent.is_dir() for folder in kind.folders):
         raise Failure(Code.INSTALLED, f"{kind.title} is not installed on this node")
+
+
+def require_readable_keys(call: Call, unit: str) -> None:
+    with suppress(ProgramError):  # A test without a result says nothing against this node.
+        if named(call) and (problem := key_access.problem(read_head(shared_files.RULES), unit)):
+            raise Failure(Code.INSTALLED, problem)
 
 
 def wait_until_listening(call: Call, state: UnitState) -> None:

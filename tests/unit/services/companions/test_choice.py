@@ -134,7 +134,7 @@ def test_the_rules_for_sync_leave_the_administrators_lines_alone(server):
     server.write("etc/ldap/slapd.d/cn=config.ldif", "olcTLSCertificateKeyFile: /etc/ssl/ldap.key\n")
     sync_rules.write(server, choose(server, "all"))
     wanted = {b"keep relayhost", b"add /etc/roundcube", b"add /etc/ssl/ldap.key", b"skip /var/lib/rspamd"}
-    assert wanted <= set(file.read_bytes().splitlines())
+    assert wanted <= {line.partition(b" #")[0] for line in file.read_bytes().splitlines()}
     sync_rules.write(server, ())
     assert file.read_bytes() == b"# caf\xe9\r\nkeep relayhost\n"
 
