@@ -116,7 +116,7 @@ def comes_back(reader: Reader) -> None:
     lab = reader.lab
     replicate(lab, "n2", "n2")
     deliver(lab, "n2", "with-itself")
-    done = lab.nodes["n2"].run("hamailctl doctor --only dovecot-replicator", check=False, timeout_s=labs.PATIENCE_S)
+    done = lab.nodes["n2"].run("hamailctl doctor --only dovecot", check=False, timeout_s=labs.PATIENCE_S)
     print(done.stdout, file=reader.transcript)
     assert done.returncode == 1 and "mail_replica" in done.stdout, done
     for user in PROFILE.users:

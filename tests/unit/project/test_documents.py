@@ -108,6 +108,12 @@ def test_commands_in_documents_exist(page):
             assert find_spec(module), f"{line}: no such module"
 
 
+def test_only_the_upgrade_page_has_notes_on_old_versions():
+    manual = [page for folder in ("docs", "docs/guides", "docs/reference") for page in (ROOT / folder).glob("*.md")]
+    with_versions = {page.name for page in manual if re.search(r"(?<![\w.])0\.[1-9]\.\d(?!\.?\d)", page.read_text())}
+    assert with_versions == {"upgrade.md", "reasons.md"}  # The latter quotes every message.
+
+
 def test_this_test_can_fail():
     assert wrong_hamailctl("hamailctl statsu") and wrong_hamailctl("hamailctl status --nonsense")
     assert not wrong_hamailctl("hamailctl switchover mail --to n2 --reason 'kernel update'")
