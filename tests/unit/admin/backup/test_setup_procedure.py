@@ -217,13 +217,23 @@ def test_a_new_host_key_needs_a_yes_and_the_ssh_key_stays_for_the_next_attempt(n
     answers = iter([True, False])
     new_pair.console.confirm = lambda _: next(answers)
     assert exit_code(lambda: set_up(new_pair, SFTP, yes=False)) == NOT_DONE and not new_pair.restic.calls
-    new_pair.restic.errors["cat"] = [fake_restic.DENIED] * 2
+    new_pair.restic.errors["cat"] = [fake_restic.DENIED]
     error = failure_of(lambda: set_up(new_pair, SFTP))
     new_pair.patch.setattr(access, "host_keys", lambda _: access.HostKeys("an impostor\n", "fingerprint"))
     set_up(new_pair, SFTP)
     secret = secret_on(new_pair, "n2")
     line = f'restrict,command="internal-sftp" {keys.public_key_of(secret["HAMAIL_SSH_KEY"])} hamail-backup'
     assert (error.code, error.reasons, secret["HAMAIL_SSH_HOSTS"]) == (REFUSED, (line,), "host key\n")
+
+
+@pytest.mark.parametrize(("rejections", "expected"), [(1, 0), (2, REFUSED)])
+def test_at_a_terminal_the_key_is_added_on_the_server_once(new_pair, rejections, expected):
+    added = []
+    new_pair.patch.setattr(access, "host_keys", lambda _: access.HostKeys("host key\n", ""))
+    new_pair.patch.setattr(access, "authorize_key", added.append)
+    new_pair.restic.errors["cat"] = [fake_restic.DENIED] * rejections
+    assert exit_code(lambda: set_up(new_pair, SFTP, yes=False, is_interactive=True)) == expected
+    assert len(added) == 1
 
 
 def test_an_unusable_ssh_key_is_refused(new_pair):
