@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from hamail.admin.setup.databases import database_from_resource
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts, has_own_agent
+from hamail.core.timing import STRETCH_ABOVE_MS
+from hamail.core.wording.render import format_exact_duration
 from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS, Machine
 from hamail.services.companions.model import companions_in
 from hamail.services.companions.table import KINDS
@@ -33,6 +35,8 @@ def init_command(spec: ClusterSpec, group_name: str, disk: Storage) -> str:
     group = spec.groups[group_name]
     words = ["hamailctl", "init", "--cluster", spec.name, *_node_options(spec, group), *_address_options(group)]
     words += ["--device", disk.device, "--mount", disk.mount]
+    if spec.detection_ms > STRETCH_ABOVE_MS:  # The watchdog's timeout follows it, and each node keeps that itself.
+        words += ["--detection", format_exact_duration(spec.detection_ms).replace(" ", "")]
     if GroupParts(group).mirrors:
         words += ["--drbd", "--shrink"]
     databases = [database.option for database in map(database_from_resource, group.resources) if database]
