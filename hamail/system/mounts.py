@@ -10,6 +10,7 @@ from pathlib import Path
 from hamail.system.processes import PROC, all_pids, read_proc_lines
 
 ESCAPE = re.compile(r"\\([0-7]{3})")
+NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs", "gfs2", "ocfs2", "virtiofs")
 
 
 @dataclass(frozen=True)

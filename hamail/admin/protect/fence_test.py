@@ -2,6 +2,7 @@
 
 import os
 
+from hamail.admin.doctor.checklist import CHECKS
 from hamail.admin.orders import wait_for_cluster
 from hamail.admin.procedure.model import Console
 from hamail.admin.procedure.runner import require_yes
@@ -12,13 +13,17 @@ from hamail.core.model.base import NodeName
 from hamail.core.model.fence_kinds import only_isolate
 from hamail.core.model.state import ClusterState, Phase, Severity
 from hamail.core.model.status import Status
+from hamail.core.timing import timings_of
 from hamail.core.wording import render_reason
 from hamail.monitoring.open_steps import untested_fences
+from hamail.services.base.checks import Findings, Verdict
 from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
 
 SETTLE_S = 120.0
 RETURN_S = 1200.0  # A server's firmware can take many minutes.
+# If one of these checks of doctor fails, a switchover may work, but a power cut or the boot after it destroys mail.
+POWER_CUT_CHECKS = ("dovecot-fsync", "storage-fstab", "storage-drbd")
 
 
 def obstacles(status: Status) -> list[str]:
@@ -68,9 +73,21 @@ def _require_spares(cluster: ControlClient, node: NodeName) -> None:
     _refuse(obstacles(cluster.status()))
 
 
+def _require_safe_power_cut(cluster: ControlClient) -> None:
+    spec = cluster.state().spec
+    status = cluster.status()
+    reports = cluster.reports().reports
+    findings = Findings(spec=spec, timings=timings_of(spec), me=status.node, at_ms=status.at_ms, reports=reports)
+    results = [result for check in CHECKS if check.name in POWER_CUT_CHECKS for result in check.judge(findings)]
+    faults = tuple(f"{result.subject}: {result.reason}" for result in results if result.verdict is Verdict.FAIL)
+    if faults:
+        raise SetupError("the fence test could lose mail", "See how to correct that: hamailctl doctor", faults)
+
+
 def run_fence_test(cluster: ControlClient, console: Console, node: NodeName) -> None:
     """Ask, fence a node that runs a group, and wait until it is back. Raises HamailError."""
     wait_until_settled(cluster, console)
+    _require_safe_power_cut(cluster)
     spec = cluster.state().spec
     is_here = node == cluster.status().node
     if is_here:

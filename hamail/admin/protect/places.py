@@ -8,10 +8,10 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from hamail.admin.backup.setting_up.handover import NETWORK_FILE_SYSTEMS
 from hamail.admin.ssh.sftp_login import SftpLogin, logged_in
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.group_parts import GroupParts
+from hamail.services.base.setup_host import Machine
 from hamail.system import mounts
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -79,7 +79,7 @@ def doubts_about(place: Place, spec: ClusterSpec) -> list[str]:
     system = mounts.mount_of("/")
     is_on_storage = any(is_below(folder, os.path.realpath(directory)) for directory in storage)
     if mount and system and mount.device != system.device and not is_on_storage:
-        if mount.fstype.startswith(NETWORK_FILE_SYSTEMS):
+        if mount.fstype.startswith(mounts.NETWORK_FILE_SYSTEMS):
             return []
         if mount.source.startswith("/dev/") and any(is_below(mount.point, top) for top in REMOVABLE_MOUNTS):
             return [f"{mount.source} is attached to this server. Unmount it afterwards, and take it away."]
@@ -87,7 +87,7 @@ def doubts_about(place: Place, spec: ClusterSpec) -> list[str]:
 
 
 def _require_other_machine(host: str, spec: ClusterSpec) -> None:
-    inside = set(spec.nodes)
+    inside = {*spec.nodes, *Machine().addresses()}
     for node in spec.nodes.values():
         inside.update((node.address, node.optional_second_address or "", *node.public_addresses))
     for group in spec.groups.values():

@@ -143,5 +143,5 @@ def _archive(folder: Path) -> bytes:
 
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
-        archive.add(folder, arcname=folder.name, filter=unless_offer)
+        archive.add(folder.resolve(), arcname=folder.name, filter=unless_offer)
     return packed.getvalue()

@@ -24,7 +24,6 @@ from hamail.system import mounts, programs
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import is_below
 
-NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs", "gfs2", "ocfs2", "virtiofs")
 SHARE_HINT = "Use a folder that all mail servers mount over the network, or an address such as sftp:USER@HOST:/FOLDER"
 
 
@@ -80,7 +79,7 @@ def is_surely_shared(address: str) -> bool:
     if not address.startswith("/"):
         return True
     mount = mounts.mount_of(address)
-    return mount is not None and mount.fstype.startswith(NETWORK_FILE_SYSTEMS)
+    return mount is not None and mount.fstype.startswith(mounts.NETWORK_FILE_SYSTEMS)
 
 
 @contextmanager

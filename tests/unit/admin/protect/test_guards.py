@@ -8,7 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.protect import fence_test, places
+from hamail.core.model.machine_facts import MachineFacts, ProgramFacts
+from hamail.core.model.node_report import NodeReport
 from hamail.core.model.notifications import SendResult
+from hamail.services.base.setup_host import Machine
 from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.protect.kit import PLAIN, Log
 from tests.unit.procedures.kit import Console
@@ -29,6 +32,21 @@ def test_a_place_must_be_outside_the_cluster(text):
 @pytest.mark.parametrize("text", ["anna@host:keys", " sftp:anna@host:~/keys/ ", "sftp://anna@host:2222/keys"])
 def test_the_usual_forms_of_a_place(text):
     assert str(places.parse_place(text)) == "anna@host:keys"
+
+
+def test_a_further_address_of_this_server_is_no_place(monkeypatch):
+    monkeypatch.setattr(Machine, "addresses", lambda _: ("10.0.0.11", "192.0.2.11"))
+    spec = Log().state.spec
+    assert not places.doubts_about(places.parse_place("anna@192.0.2.99:keys"), spec)
+    with pytest.raises(SetupError):
+        places.doubts_about(places.parse_place("anna@192.0.2.11:keys"), spec)
+
+
+def test_a_ca_behind_a_link_is_saved_with_its_key(tmp_path, monkeypatch):
+    scene = CopiesAreSaved(tmp_path, monkeypatch)
+    scene.ca.symlink_to(scene.ca.rename(tmp_path / "encrypted"))
+    scene.run()
+    scene.verify()
 
 
 def test_a_copy_that_reads_back_differently_is_not_recorded(tmp_path, monkeypatch):
@@ -58,7 +76,7 @@ def test_a_channel_that_cannot_work_changes_nothing(tmp_path, monkeypatch, spoil
     assert scene.snapshot() == before
 
 
-@pytest.mark.parametrize("obstacle", ["", "no", "silence", "witness", "spare", "warning"])
+@pytest.mark.parametrize("obstacle", ["", "no", "silence", "witness", "spare", "warning", "fsync"])
 def test_power_is_cut_only_after_a_yes_and_with_a_sound_spare(monkeypatch, obstacle):
     monkeypatch.setattr(fence_test, "SETTLE_S", 0)
     monkeypatch.setattr(fence_test, "RETURN_S", 0)
@@ -68,6 +86,9 @@ def test_power_is_cut_only_after_a_yes_and_with_a_sound_spare(monkeypatch, obsta
     witness = replace(status.nodes[2], alive=obstacle != "witness")
     cluster.status = lambda: replace(status, groups=(group,), nodes=(*status.nodes[:2], witness))
     cluster.preflight = lambda *_: SimpleNamespace(refusals=(), warnings=["differs"] * (obstacle == "warning"))
+    dovecot = ProgramFacts(settings={"mail_fsync": "never" if obstacle == "fsync" else "optimized"})
+    report = NodeReport(at_ms=0, machine=MachineFacts(dovecot=dovecot))
+    cluster.reports = lambda: SimpleNamespace(reports={"n1": report})
     with pytest.raises(HamailError):  # Even without an obstacle, because this cluster fences nothing.
         fence_test.run_fence_test(cluster, Console(agrees={"no": False, "silence": None}.get(obstacle, True)), "n1")
     assert cluster.sent() == ([] if obstacle else ["Fence"])
