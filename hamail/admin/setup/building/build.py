@@ -128,6 +128,11 @@ class Build:
             self._console.say(f"  {line}")
         for remark in blueprint.remarks:
             self._console.warn(remark)
+        if certificates := settings.unrenewed_certificates(blueprint.files):
+            self._console.warn(
+                f"certbot will not renew {_listed(certificates)} here, and a renewal over HTTP fails on a spare. "
+                "See Certificates in /usr/share/doc/hamail/docs/guides/sync.md"
+            )
         if self._spec.nodes[self._node].public_address:
             self._console.warn(f"smtp_helo_name is copied too. hamailctl doctor shows the right one for {self._node}")
 

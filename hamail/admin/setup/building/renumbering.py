@@ -17,6 +17,8 @@ from hamail.admin.setup.migration.owner_ids import RENUMBER_SCRIPT, IdChange, af
 from hamail.services.base.setup_host import Machine
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.mounts import NETWORK_FILE_SYSTEMS, parse_line
+from hamail.system.programs import read_head
 
 JOURNAL = "/var/lib/hamail-renumbering.json"
 
@@ -35,6 +37,8 @@ def plan(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> 
         *plan_id_changes("user", dict(uids), users),
     ]
     changes = [change for change in changes if change.old is not None]
+    if changes:
+        _require_own_homes(machine)
     busy = _uids_of_processes(machine)
     for change in changes:
         if change.old == 0:
@@ -46,6 +50,16 @@ def plan(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> 
                 f"End the sessions of {change.name}, log in as root or as another user, and repeat the command",
             )
     return changes
+
+
+def _require_own_homes(machine: Machine) -> None:
+    """On a share, the files with an old ID belong to the users of the first server, who would lose them."""
+    for mount in map(parse_line, read_head(machine.path("/proc/self/mountinfo")).splitlines()):
+        if mount and mount.point == "/home" and mount.fstype.startswith(NETWORK_FILE_SYSTEMS):
+            raise SetupError(
+                f"some IDs must change on this server, but it shares /home with other machines ({mount.source})",
+                "Unmount /home until this server has joined, so that the files there keep their owners",
+            )
 
 
 def _uids_of_processes(machine: Machine) -> set[int]:

@@ -2,7 +2,7 @@
 
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -46,8 +46,20 @@ def install(entries: Entries, addresses: Mapping[str, str]) -> None:
 
 def remove_surplus(blueprint: Blueprint) -> None:
     """Remove the packages' settings that the first server does not have, such as a web server's default site."""
+    # The links go first. What only they lead to, such as a module that Apache could enable, is then no longer listed.
+    _replace({path: Entry() for path in _surplus(blueprint) if Path(path).is_symlink()})
+    _replace(dict.fromkeys(_surplus(blueprint), Entry()))
+
+
+def _surplus(blueprint: Blueprint) -> set[str]:
     listed = server.files_named_by(blueprint.services, blueprint.mounts, [])
-    _replace(dict.fromkeys(listed - {*blueprint.files, str(shared_files.RULES)}, Entry()))
+    return listed - {*blueprint.files, str(shared_files.RULES)}
+
+
+def unrenewed_certificates(copied: Collection[str]) -> list[str]:
+    """Return the names of certbot's certificates that are copied without the settings for their renewal."""
+    names = {Path(path).parent.name for path in copied if path.startswith("/etc/letsencrypt/live/")} - {"live"}
+    return sorted(name for name in names if f"/etc/letsencrypt/renewal/{name}.conf" not in copied)
 
 
 def _replace(new: Entries) -> None:

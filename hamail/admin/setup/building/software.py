@@ -31,6 +31,12 @@ DEBCONF = {
     "opendmarc": "opendmarc/dbconfig-install boolean false",
     "postfixadmin": "postfixadmin/dbconfig-install boolean false",
 }
+# A package's script or the administrator makes these files, so dpkg does not list them. Nor do Postfix's settings.
+UNLISTED_SETTINGS = (
+    *("etc/default/postsrsd", "etc/postsrsd.conf", "etc/postsrsd.secret"),
+    *("etc/sasldb2", "etc/saslauthd.conf", "etc/default/saslauthd-*", "etc/pam.d/smtp"),
+    *("etc/clamav/*.conf", "etc/procmailrc"),
+)
 POLICY = "/usr/sbin/policy-rc.d"
 POLICY_SCRIPT = """#!/bin/sh
 # Written by `hamailctl join`, so that its packages start nothing. It has no effect on other installations.
@@ -101,6 +107,8 @@ def own_settings(machine: Machine, names: Sequence[str]) -> Iterator[str]:
     for unit in _units_of(machine, names):
         for file in machine.path(f"/etc/systemd/system/{unit}.d").glob("*.conf"):
             yield machine.name(file)
+    for pattern in UNLISTED_SETTINGS:
+        yield from map(machine.name, machine.root.glob(pattern))
 
 
 # On the joining server
@@ -194,4 +202,9 @@ def start_units(machine: Machine, units: Units, packages: Iterable[str]) -> list
     if not machine.is_unit_active("ssh.socket"):
         machine.run(["systemctl", "start", "ssh.service"])
     databases = [f"{name.partition('-')[0]}.service" for name in packages if _DATABASES.fullmatch(name)]
-    return [unit for unit in (*databases, *units.running) if machine.run(["systemctl", "restart", unit]).code]
+    return [unit for unit in (*databases, *units.running) if not _restart(machine, unit)]
+
+
+def _restart(machine: Machine, unit: str) -> bool:
+    """systemctl also succeeds if it skips a unit, as it skips ClamAV until the signatures have been downloaded."""
+    return not machine.run(["systemctl", "restart", unit]).code and machine.is_unit_active(unit)
