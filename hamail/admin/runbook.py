@@ -27,7 +27,7 @@ from hamail.core.model.state import ClusterState
 from hamail.core.resource_order import ready_to_start
 from hamail.core.wording.render import format_two_units
 from hamail.services.backup.settings import secret_file
-from hamail.services.companions.bind_mounts import source_of
+from hamail.services.companions.bind_mounts import CHANGED_BY_HAND, source_of
 from hamail.system import holds
 from hamail.system.text.markup import (
     Block,
@@ -474,10 +474,13 @@ def _folder_steps(group: GroupSpec, resource: ResourceSpec) -> Iterator[Procedur
     """The folder that is about to be hidden shows the numbers that the service's user has on this server."""
     points = [disk.directory for disk in GroupParts(group).file_systems] or ["DIRECTORY"]
     for folder in folders_of(resource):
-        source = shlex.quote(str(source_of(points[0], folder)))
+        data = source_of(points[0], folder)
+        source = shlex.quote(str(data))
         target = shlex.quote(folder)
+        mark = shlex.quote(str(data.with_name(CHANGED_BY_HAND)))
         command = (
-            f"chown -R --reference={target} {source}; mountpoint {target} || mount --mkdir --bind {source} {target}"
+            f"touch {mark}; chown -R --from=$(stat -c %u:%g {source}) --reference={target} {source}; "
+            f"mountpoint {target} || mount --mkdir --bind {source} {target}"
         )
         yield ProcedureStep(f"{resource.name}: its data", command, f"findmnt {target}")
 

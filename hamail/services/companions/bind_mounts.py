@@ -13,6 +13,7 @@ from hamail.system.mounts import Mount
 
 TOP = "service-data"
 DATA = "data"
+CHANGED_BY_HAND = "chowned"  # The runbook leaves this file beside DATA, whose owner then differs from its record.
 MS_BIND = 0x1000
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8

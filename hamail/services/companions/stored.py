@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.services.companions import bind_mounts
-from hamail.services.companions.bind_mounts import DATA
+from hamail.services.companions.bind_mounts import CHANGED_BY_HAND, DATA
 from hamail.system import mounts, safe_walk
 from hamail.system.disk import RealDisk, write_atomically
 
@@ -140,6 +140,11 @@ def _write_record(place: Path, record: Record) -> None:
 def _use_own_numbers(place: Path) -> None:
     """Give the files the numbers that their owner has on this node. Any node can finish that after a power cut."""
     record = _read_record(place)
+    if (place / CHANGED_BY_HAND).exists():
+        uid, gid = _numbers_of_service(place / DATA)
+        record = record._replace(uids=[*record.uids, uid], gids=[*record.gids, gid])
+        _write_record(place, record)
+        (place / CHANGED_BY_HAND).unlink()
     uid = record.uids[-1]
     gid = record.gids[-1]
     with suppress(KeyError):

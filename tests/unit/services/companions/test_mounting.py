@@ -9,6 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from hamail.admin import runbook
+from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.companions import bind_mounts, sync_rules, table
 from hamail.services.companions.model import Companion
 from hamail.services.companions.stored import RECORD, StoredFolder
@@ -83,6 +85,21 @@ def test_the_services_files_get_this_nodes_number_also_in_a_folder_of_root(folde
     monkeypatch.setattr(pwd, "getpwnam", lambda name: SimpleNamespace(pw_uid={"nobody": 7001, "root": 0}[name]))
     folder.mount_in_place()
     assert [path.stat().st_uid for path in (folder.data, folder.data / "file")] == [0, 7001]
+
+
+def test_the_owner_is_corrected_after_the_runbook_was_followed_on_another_node(folder):
+    nobody = pwd.getpwnam("nobody").pw_uid
+    os.chown(folder.data, nobody, 0)
+    folder.finish_copy()
+    os.chown(folder.folder, 7001, 0)
+    disk = ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"directory": str(folder.mount)})
+    unit = ResourceSpec(name="unit", agent="hamail:systemd", parameters={"folders": folder.folder})
+    (step,) = runbook._folder_steps(GroupSpec(name="mail", nodes=(), resources=(disk, unit)), unit)
+    subprocess.run(["sh", "-c", step.command], check=True)
+    assert (shown(folder), folder.data.stat().st_uid) == ("stored", 7001)
+    bind_mounts.unmount(folder.folder)
+    folder.mount_in_place()
+    assert [path.stat().st_uid for path in (folder.data, folder.data / "file")] == [nobody, 0]
 
 
 def run_agent(folder, monkeypatch, systemctl, action):
