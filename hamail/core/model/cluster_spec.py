@@ -80,7 +80,7 @@ WEBHOOK_FORMATS = ("json", "slack", "mattermost", "teams", "discord", "telegram"
 SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}  # The default port for each value of the setting `tls`.
 
 NO_CHANNEL_WARNING = "no notifications are set up: nobody is notified of a failure"
-ADD_CHANNEL_HINT = "hamailctl notify --help shows how to add a channel"
+ADD_CHANNEL_HINT = "to add a channel, run hamailctl notify add"
 
 ChannelName: TypeAlias = str
 
