@@ -136,7 +136,7 @@ class Walk:
         self._run("sync")
 
     def _notifications(self) -> None:
-        self._run("notify", "test" if self._cluster.status().notify else "add")
+        self._run("notify", "test" if open_steps.independent_channels(self._cluster.state()) else "add")
 
     def _backups(self) -> None:
         state = self._cluster.state()

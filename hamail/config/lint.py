@@ -24,7 +24,6 @@ from hamail.core.model.cluster_spec import (
     ClusterSpec,
     FenceDeviceSpec,
     GroupSpec,
-    MailChannel,
     RequiredProof,
     ResourceSpec,
 )
@@ -41,6 +40,7 @@ from hamail.core.model.fence_kinds import (
 )
 from hamail.core.model.group_parts import GroupParts, has_own_agent, is_drain, is_file_system
 from hamail.core.model.machine_facts import underlying_drbd_devices
+from hamail.core.model.own_relays import own_relays
 from hamail.ocf.agent import Agent
 from hamail.ocf.parameters import PREFIX, BadParameter, Value, parse
 
@@ -240,17 +240,12 @@ def _objective_warnings(spec: ClusterSpec) -> Iterator[str]:
 def _channel_warnings(spec: ClusterSpec) -> list[str]:
     if not spec.notify or not spec.notify.channels:
         return [f"{NO_CHANNEL_WARNING}; {ADD_CHANNEL_HINT}"]
-    own = {"localhost", "127.0.0.1", "::1", *(node.address for node in spec.nodes.values() if not node.witness)}
-    own |= {address for node in spec.nodes.values() if not node.witness for address in node.public_addresses}
-    for group in spec.groups.values():
-        own.update(GroupParts(group).written_addresses)
     found = []
     if all(channel.severity == "critical" for channel in spec.notify.channels.values()):
         found.append('every channel has severity = "critical": nobody is notified of a failover or a lost spare')
     return found + [
-        f"channel {name} uses the relay {channel.relay}, which is this cluster: it cannot report that mail is down"
-        for name, channel in spec.notify.channels.items()
-        if isinstance(channel, MailChannel) and channel.relay in own
+        f"channel {name} uses the relay {relay}, which is this cluster: it cannot report that mail is down"
+        for name, relay in own_relays(spec).items()
     ]
 
 

@@ -9,8 +9,9 @@ import msgspec
 
 from hamail.core.model import backup_reports
 from hamail.core.model.base import GroupName, NodeName, ResourceName
-from hamail.core.model.cluster_spec import Channel, GroupSpec, secret_files
+from hamail.core.model.cluster_spec import Channel, ChannelName, GroupSpec, secret_files
 from hamail.core.model.group_parts import GroupParts, backup_secret_name
+from hamail.core.model.own_relays import own_relays
 from hamail.core.model.protection import (
     CA_ITEM,
     FIRST_EDITION,
@@ -100,10 +101,18 @@ def channel_fingerprint(channel: Channel, secrets: SecretFacts) -> str:
     return f"{zlib.crc32(msgspec.json.encode([channel, stamps, secrets.machine])):08x}"
 
 
-def _notifications(state: ClusterState, status: Status) -> Finding:
+def independent_channels(state: ClusterState) -> dict[ChannelName, Channel]:
+    """Return the channels that still work while mail is down."""
     channels = state.spec.notify.channels if state.spec.notify else {}
+    dependent = own_relays(state.spec)
+    return {name: channel for name, channel in channels.items() if name not in dependent}
+
+
+def _notifications(state: ClusterState, status: Status) -> Finding:
+    channels = independent_channels(state)
     if not channels:
-        return Finding(["nobody is notified of a failure"])
+        gaps = [f"the channel {name} needs a relay outside this cluster" for name in own_relays(state.spec)]
+        return Finding(gaps or ["nobody is notified of a failure"])
     errors = {view.name: view.nodes for view in status.notify.channels} if status.notify else {}
     gaps = []
     for node in sorted(state.spec.nodes):

@@ -158,3 +158,12 @@ def test_only_a_test_switches_the_server_on_again():
         assert (why_needs_manual_power_on(log.state.spec, log.state.node("n1"), "n1", 0) is None) == switch_on
         log.boot("n1")
         log.switch("n1")
+
+
+@pytest.mark.parametrize(("relay", "expected"), [("10.0.0.100", "open"), ("smtp.example.net", "done")])
+def test_a_channel_counts_only_if_it_can_report_that_mail_is_down(relay, expected):
+    log = Log(f'{PLAIN}\n[notify.mail.admins]\nrelay = "{relay}"\nfrom = "ha@example.org"\nto = ["a@example.net"]\n')
+    channel = log.state.spec.notify.channels["admins"]
+    for node in log.state.spec.nodes:
+        log.report(node, {"admins": channel_fingerprint(channel, log.state.node(node).machine.secrets)})
+    assert log.step("notifications") == expected
