@@ -32,7 +32,7 @@ PARAMETERS = (
     Parameter(
         name="folders",
         short="Folders with the unit's data",
-        long="Each is mounted from the group's storage before the unit starts. `hamailctl storage adopt --service` "
+        long="Each is mounted from the group's storage before the unit starts. `hamailctl storage adopt` "
         "copies them there, and sets this parameter. Such a unit is killed if its stop takes half of the time limit.",
         check=folders.parameter_problem,
     ),
