@@ -35,7 +35,10 @@ def make_pair(
 ) -> None:
     """Run init on n1, and each join command as soon as init prints it. `join`: how it is run on the second server."""
     replicated = ["--database", profile.name] if profile.name in DATABASES else []
-    command = ["timeout", str(limit_s), *ordinary.init_command(lab, profile), *replicated, *options]
+    init_and_join(lab, ["timeout", str(limit_s), *ordinary.init_command(lab, profile), *replicated, *options], join)
+
+
+def init_and_join(lab: Lab, command: Sequence[str], join: str) -> None:
     init = lab.nodes["n1"].popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     said, joined = [], []
     for line in init.stdout:

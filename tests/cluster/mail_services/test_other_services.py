@@ -232,6 +232,20 @@ def test_the_whole_server_survives_a_failed_init_and_comes_back_on_new_machines(
         switch_over(site, belongings)
 
 
+@pytest.mark.xdist_group("other services on a mirror")
+def test_the_whole_server_fails_over_on_a_mirror_without_a_fence_device(tmp_path: Path) -> None:
+    with whole_server(tmp_path, storage="drbd-empty") as site:
+        belongings = Belongings(site.lab)
+        belongings.add(site.lab.nodes["n1"])
+        command = [*ordinary.init_command(site.lab, site.profile), *PATIENT, "--drbd", "--shrink", "--service", "all"]
+        fence = command.index("--fence")
+        del command[fence : fence + 2]
+        administrator.init_and_join(site.lab, command, join="{} --device /dev/lun --yes")
+        site.until_whole()
+        for step in (switch_over, cut_the_power, dissolve):
+            step(site, belongings)
+
+
 def pair_without_services(site: Site, belongings: Belongings) -> None:
     for name in MAIL_NODES:
         site.lab.nodes[name].run(VALKEY_AND_QUICK_GREYLISTING + COUNTER, timeout_s=180)
