@@ -11,11 +11,11 @@ import msgspec
 
 from hamail.admin.configuration import Configuration
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
-from hamail.admin.protect import listing
+from hamail.admin.protect import independence, listing
 from hamail.admin.setup.node_provisioning import CA_FOLDER
 from hamail.config.in_child import parse_in_child
 from hamail.config.problem import ConfigError
-from hamail.core.model.cluster_spec import SECRET_PREFIX, Channel, secret_files
+from hamail.core.model.cluster_spec import SECRET_PREFIX, Channel, MailChannel, secret_files
 from hamail.core.model.notifications import (
     SEND_LIMIT_S,
     TEST_PATH,
@@ -86,6 +86,8 @@ class AddChannel(Procedure[NotifyTest]):
         file_keys = {f"{kind}_file": file for kind, file in self._files.items()}
         self._draft.set_channel(new.kind, new.name, {**new.settings, **file_keys})
         self._channel = self._parsed_channel()
+        if isinstance(self._channel, MailChannel):
+            independence.require_independent(self.machine, state.spec, self._channel)
         self._configuration.check(self._draft)
         self._others = sorted(set(state.spec.nodes) - {self.cluster.status().node})
         return Plan(

@@ -4,14 +4,19 @@ from hamail.core.model.cluster_spec import ChannelName, ClusterSpec, MailChannel
 from hamail.core.model.group_parts import GroupParts
 
 
-def own_relays(spec: ClusterSpec) -> dict[ChannelName, str]:
-    """Return the relay of each channel that sends through this cluster. Host names are not looked up."""
+def own_addresses(spec: ClusterSpec) -> set[str]:
     own = {"localhost", "127.0.0.1", "::1"}
     for node in spec.nodes.values():
         if not node.witness:
             own.update((node.address, *node.public_addresses))
     for group in spec.groups.values():
         own.update(GroupParts(group).written_addresses)
+    return own
+
+
+def own_relays(spec: ClusterSpec) -> dict[ChannelName, str]:
+    """Return the relay of each channel that sends through this cluster. Host names are not looked up."""
+    own = own_addresses(spec)
     channels = spec.notify.channels if spec.notify else {}
     relays = {name: channel.relay for name, channel in channels.items() if isinstance(channel, MailChannel)}
     return {name: relay for name, relay in relays.items() if relay in own}

@@ -4,7 +4,7 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from hamail.core.model.machine_facts import LINES_MAX, TEXT_CHARS_MAX, ProgramFa
 from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, warn
 from hamail.services.companions import local_servers, redis, sync_rules, table
 from hamail.services.companions.discovery import Survey, memberships
-from hamail.services.companions.model import all_folders, companion_of, companions_in
+from hamail.services.companions.model import Companion, all_folders, companion_of, companions_in
 from hamail.system.host import Host, is_below
 from hamail.system.mounts import mounted_at
 from hamail.system.processes import printable
@@ -54,6 +54,10 @@ def _shown(text: str) -> str:
     return printable(text)[:TEXT_CHARS_MAX]
 
 
+def _database_of(unit: str) -> str:
+    return DATABASE_UNITS.get(unit.partition("@")[0], "")
+
+
 class LeftBehind:
     def __init__(self, host: Host, groups: Sequence[GroupSpec], mounts: Sequence[str]) -> None:
         self._host = host
@@ -66,15 +70,26 @@ class LeftBehind:
         self._units = {companion_of(resource).unit for part in parts for resource in part.units}
 
     def problems(self) -> Problems:
-        yield from self._known_services()
-        yield from self._other_servers()
+        settings = [*self._survey.mail_settings]
+        if database := self._survey.webmail_database():
+            settings.append(f"driver = {local_servers.DRIVERS[database]}")
+        yield from self._known_services(self._survey.companions())
+        yield from self._personal_learning()
+        yield from self._other_servers(local_servers.named_in(self._host, settings))
         yield from self._moving_services()
+
+    def account_problems(self) -> Problems:
+        """Yield only the directories and databases that Postfix or Dovecot ask."""
+        directories = [found for found in self._survey.companions() if found.kind is table.OPENLDAP]
+        servers = local_servers.named_in(self._host, self._survey.mail_settings)
+        yield from self._known_services(directories)
+        yield from self._other_servers({unit: pids for unit, pids in servers.items() if _database_of(unit)})
 
     def _stays(self, path: str) -> bool:
         return not any(is_below(path, folder) for folder in self._moving)
 
-    def _known_services(self) -> Problems:
-        for found in self._survey.companions():
+    def _known_services(self, services: Sequence[Companion]) -> Problems:
+        for found in services:
             kind = found.kind
             if folders := ", ".join(filter(self._stays, found.folders)):
                 yield (
@@ -83,18 +98,17 @@ class LeftBehind:
                 )
             elif found.unit not in self._units:
                 yield f"{found.unit} serves {kind.title}, but stays behind", f"{ADOPT} --service {kind.name}"
+
+    def _personal_learning(self) -> Problems:
         for file in sorted(self._host.root.glob("home/*/.spamassassin/bayes_toks"))[:1]:
             if self._stays(self._host.real_path(self._host.name(file))):
                 problem = f"SpamAssassin learns in each user's home, such as {self._host.name(file.parent)}"
                 yield f"{problem}, which stays behind", "set its bayes_path to a place in /var/lib/spamassassin"
 
-    def _other_servers(self) -> Problems:
-        """Find what listens where the mail settings point to, whatever it is."""
-        settings = [*self._survey.mail_settings]
-        if database := self._survey.webmail_database():
-            settings.append(f"driver = {local_servers.DRIVERS[database]}")
-        for unit, pids in local_servers.named_in(self._host, settings).items():
-            database = DATABASE_UNITS.get(unit.partition("@")[0], "")
+    def _other_servers(self, servers: Mapping[str, Sequence[int]]) -> Problems:
+        """Judge what listens where the mail settings point to, whatever it is."""
+        for unit, pids in servers.items():
+            database = _database_of(unit)
             if table.kind_of(unit) in table.KINDS or _NOTHING_TO_MOVE.fullmatch(unit) or database in self._replicated:
                 continue
             folders = sorted(filter(self._stays, self._data_folders(unit, pids)))

@@ -15,12 +15,13 @@ from hamail.ocf.disk_space import find_full_disk
 from hamail.ocf.trouble import Trouble, combine, decode, encode
 from hamail.ocf.unmounted_paths import is_below
 from hamail.services.base.mail_agent_helpers import ProgramRunner
-from hamail.services.companions import table
+from hamail.services.companions import discovery, table
 from hamail.services.mail import shared_files
 from hamail.services.postfix import dependency_probes, diagnose, flaws
 from hamail.services.postfix.dependency_probes import Dependency, Late
 from hamail.services.postfix.diagnose import POSTCONF_S, RunningPostfix
 from hamail.services.postfix.settings import PostfixInstance
+from hamail.system.host import Host
 from hamail.system.processes import running_programs_below
 from hamail.system.programs import read_head
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
@@ -121,7 +122,14 @@ def _may_provide(resource: str, helper: Dependency) -> bool:
     if kind.name not in shared_files.FILTERS or helper.is_in_dns:
         return False
     recognised = set(shared_files.filters_in(helper.setting))
-    return not recognised or kind.name in recognised
+    return kind.name in recognised if recognised else _is_named_by(resource, helper)
+
+
+def _is_named_by(unit: str, helper: Dependency) -> bool:
+    """True if the unit's settings mention the helper's port or socket, because a filter can have several."""
+    place = re.split("[:/]", helper.setting)[-1]
+    files = (*table.kind_of(unit).settings, f"/etc/systemd/system/{unit.removesuffix('.service')}.service*")
+    return any(re.search(rf"\b{re.escape(place)}\b", line) for line in discovery.lines_of(Host(), files))
 
 
 def _runs_on_spare(instance: PostfixInstance, helper: Dependency, group: Group) -> bool:

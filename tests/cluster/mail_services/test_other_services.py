@@ -112,7 +112,7 @@ def cut_the_power(site: Site, belongings: Belongings) -> None:
     lost, spare = site.active, site.spare
     belongings.add(lost)
     lost.cut()
-    until(lambda: site.group().get("owner") == spare.name, "the spare takes over")
+    until(lambda: site.group().get("owner") == spare.name, "the spare is the owner")
     if not lost.powered:
         site.lab.on(lost.name)
     site.until_whole()
@@ -139,7 +139,7 @@ def break_the_webmail(site: Site, belongings: Belongings) -> None:
 
     site.spare.run(BREAK_APACHE)
     site.ctl("switchover mail --yes --force", code=None)
-    until(lambda: site.group()["phase"] == "active", "mail runs on the other server")
+    until(lambda: site.group()["phase"] == "active", "the move has ended")
     assert site.group()["epoch"] > epoch
     site.deliver("moved-without-webmail")
     for name in MAIL_NODES:

@@ -133,7 +133,8 @@ def test_a_node_that_was_off_fetches_the_secret_when_it_returns(lab: Lab, messag
     until(lambda: not ask(lab, "n1", "status")["nodes"][2]["alive"], "the witness is missed")
     until(lambda: ask(lab, "n1", "status")["quorum"], "there is a coordinator")
     relay = f"--relay {lab.addresses.v4('client')} --username {receivers.USER}"
-    ctl(lab, "n1", f"notify add {relay} --from ha@example.test --to anna@example.test", FAILED, receivers.PASSWORD)
+    ctl(lab, "n1", f"notify add {relay} --from ha@example.test --to anna@example.test", REFUSED, receivers.PASSWORD)
+    ctl(lab, "n1", f"notify add {relay} --from ha@example.test --to anna@example.net", FAILED, receivers.PASSWORD)
     assert senders(lab, messages, "mail") == ["n1", "n2"]
     lab.on("n3")
     until(lambda: not lab.nodes["n1"].run("find /var/lib/hamail-issuer/offers -type f").stdout, "the offer is taken")

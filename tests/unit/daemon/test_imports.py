@@ -47,7 +47,7 @@ def test_a_process_loads_only_its_own_libraries(process: str) -> None:
 
 def test_the_executor_loads_only_the_reader_of_node_toml() -> None:
     found = {name.removeprefix("hamail.config.") for name in loaded("executor") if name.startswith("hamail.config.")}
-    assert found == {"node_settings", "problem", "toml_reader"}
+    assert found == {"node_settings", "problem", "toml_reader", "value_forms"}
 
 
 def daemon_sources() -> dict[str, str]:

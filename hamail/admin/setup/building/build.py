@@ -107,13 +107,19 @@ class Build:
 
     # The plan
 
-    def check_and_show(self) -> None:
+    def check_and_show(self, *, is_demanded: bool) -> None:
         self._blueprint = blueprint = self._ask(DESCRIBE)
         if blueprint.release != software.release() or not blueprint.packages:
             raise SetupError(
                 f"{blueprint.node} runs {blueprint.release} and this machine {software.release()}, "
                 "but join can copy packages and settings only within one release of Debian; nothing was changed",
                 "Install the same release, or prepare this server by hand: /usr/share/doc/hamail/docs/migration.md",
+            )
+        if blueprint.missing_accounts and not is_demanded:
+            raise SetupError(
+                "this server would have no accounts after a failover; nothing was changed",
+                f"Correct that on {blueprint.node} first. Or add --build, and correct it right after the join",
+                tuple(blueprint.missing_accounts),
             )
         wanted = blueprint.accounts
         from_directory = sorted(wanted.uids.keys() - wanted.users.keys())
@@ -126,7 +132,7 @@ class Build:
         self._console.say(f"\nThis server is built like {blueprint.node}:", "bold")
         for line in lines:
             self._console.say(f"  {line}")
-        for remark in blueprint.remarks:
+        for remark in (*blueprint.missing_accounts, *blueprint.remarks):
             self._console.warn(remark)
         if certificates := settings.unrenewed_certificates(blueprint.files):
             self._console.warn(
@@ -252,10 +258,11 @@ class Build:
         own = peers.own_introduction(self._machine, self._node)
         peers.trust(self._machine, first)
         server.adopt_versions(record.versions)
-        peers.set_triggers(self._machine, automatic=record.blueprint.syncs_automatically)
         with suppress(access.NotAdmitted):  # An interrupted run may have come further, which closes the token.
             self._ask(ENABLE_SYNC, str(own))
         require_sync_login(first.node, self.token.host)
+        # This is last, because `protect` counts sync as done once the timer is enabled.
+        peers.set_triggers(self._machine, automatic=record.blueprint.syncs_automatically)
 
 
 def _listed(names: list[str]) -> str:

@@ -33,6 +33,7 @@ class Blueprint(Outcome, Struct, frozen=True, kw_only=True):
     files: list[str] = []
     syncs_automatically: bool = True
     remarks: list[str] = []
+    missing_accounts: list[str] = []  # Each names a directory or database that stays behind, and its remedy.
 
 
 class Contents(Outcome, Struct, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 import grp
 import os
 import pwd
+import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -24,6 +25,10 @@ from hamail.admin.sync.server import Server, services_of
 from hamail.api.client import ControlClient
 from hamail.core.model.group_parts import GroupParts, agent_type
 from hamail.services.base.setup_host import Machine
+from hamail.services.companions import local_servers
+from hamail.services.companions.checks import LeftBehind
+from hamail.services.companions.discovery import Survey
+from hamail.services.companions.model import all_folders, companions_in
 from hamail.services.companions.table import ACCOUNTS
 from hamail.services.dovecot import facts as dovecot_facts
 from hamail.services.dovecot.mailbox_paths import UserListing
@@ -33,6 +38,8 @@ from hamail.system.host import User
 
 # Debian's settings use this certificate, and clients that have accepted it would refuse another. Sync leaves it out.
 SNAKE_OIL = ("/etc/ssl/certs/ssl-cert-snakeoil.pem", "/etc/ssl/private/ssl-cert-snakeoil.key")
+
+_FOUND_BY_PACKAGE = re.compile(r"(postfix|dovecot|hamail|mariadb|mysql|postgresql).*")
 
 
 def syncs_automatically(machine: Machine) -> bool:
@@ -58,12 +65,15 @@ class Original:
         units = [
             resource.parameters.get("unit", "") for resource in self._resources if agent_type(resource) == "systemd"
         ]
+        filters = local_servers.named_in(machine, Survey(machine, self._mounts).mail_settings)
+        units += [unit for unit in filters if not _FOUND_BY_PACKAGE.fullmatch(unit)]
         self._package_of = {unit: software.package_of(machine, unit) for unit in units}
         self._packages = sorted({*packages.server_packages(), *self._package_of.values()} - {""})
         # This also refuses a configuration that hamaild could have written, before any program reads it.
         self._synced_files = self._server.listed_files(self._group_names, [])
 
     def blueprint(self) -> Blueprint:
+        left_behind = LeftBehind(self._machine, list(self._server.state.spec.groups.values()), self._mounts)
         return Blueprint(
             node=self._server.name,
             release=software.release(),
@@ -75,6 +85,7 @@ class Original:
             files=sorted(path for path, entry in self._entries.items() if not stat.S_ISDIR(entry.mode)),
             syncs_automatically=syncs_automatically(self._machine),
             remarks=self._remarks(),
+            missing_accounts=[f"{problem} ({remedy})" for problem, remedy in left_behind.account_problems()],
         )
 
     def contents(self) -> Contents:
@@ -163,7 +174,8 @@ class Original:
                     f"{database.title} on {name} is not replicated, so it starts empty here. "
                     "If mail needs it, see: hamailctl database add --help"
                 )
-        skipped = shared_files.read_rules().skip
+        moving = all_folders(companions_in(self._groups))
+        skipped = [path for path in shared_files.read_rules().skip if path not in moving]
         if skipped:
             remarks.append(f"{shared_files.RULES} skips {', '.join(skipped)}: give this server its own")
         return remarks

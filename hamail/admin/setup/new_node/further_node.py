@@ -138,17 +138,20 @@ class Join(SetupProcedure[SetupResult]):
 
     @property
     def applies_mail_settings(self) -> bool:
-        return super().applies_mail_settings or bool(self.options.build) or self._has_begun_build
+        return super().applies_mail_settings or self._is_build_demanded
+
+    @property
+    def _is_build_demanded(self) -> bool:
+        return bool(self.options.build) or self._has_begun_build
 
     def _builds(self, token: Token) -> bool:
         """A server that has Postfix and Dovecot counts as prepared by hand."""
         if self._is_witness or self.options.build is False:
             return False
-        is_demanded = bool(self.options.build) or self._has_begun_build
-        if not is_demanded and not build.is_bare(self.machine, self._spec, self.node):
+        if not self._is_build_demanded and not build.is_bare(self.machine, self._spec, self.node):
             return False
         if not token.ssh_seed:
-            if is_demanded:
+            if self._is_build_demanded:
                 raise SetupError("this token cannot build a server; nothing was changed", BUILD_HINT)
             self.console.warn(f"This machine lacks Postfix or Dovecot, and this token cannot build it. {BUILD_HINT}")
             return False
@@ -162,7 +165,7 @@ class Join(SetupProcedure[SetupResult]):
         self._session.check_machine(self._spec, self.node)
         if mirrors_of(self._spec, self.node) and not self.machine.has_program("drbdadm"):
             self._disk_chooser().require_answer()
-        server.check_and_show()
+        server.check_and_show(is_demanded=self._is_build_demanded)
         self._is_building = True
         steps = [
             Step("Checking the package sources", server.check_sources, changes=False),

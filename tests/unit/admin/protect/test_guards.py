@@ -2,12 +2,14 @@
 
 import dataclasses
 import shutil
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.protect import fence_test, places
+from hamail.admin.protect import fence_test, independence, places
+from hamail.core.model.cluster_spec import MailChannel
 from hamail.core.model.machine_facts import MachineFacts, ProgramFacts
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.notifications import SendResult
@@ -92,3 +94,20 @@ def test_power_is_cut_only_after_a_yes_and_with_a_sound_spare(monkeypatch, obsta
     with pytest.raises(HamailError):  # Even without an obstacle, because this cluster fences nothing.
         fence_test.run_fence_test(cluster, Console(agrees={"no": False, "silence": None}.get(obstacle, True)), "n1")
     assert cluster.sent() == ([] if obstacle else ["Fence"])
+
+
+@pytest.mark.parametrize(
+    ("relay", "to", "is_accepted"),
+    [
+        ("10.0.0.100", ("anna@elsewhere.test",), False),
+        ("192.0.2.1", ("anna@example.test",), False),
+        ("192.0.2.1", ("anna@example.test", "anna@elsewhere.test"), True),
+    ],
+)
+def test_a_mail_channel_must_work_while_mail_is_down(monkeypatch, relay, to, is_accepted):
+    postfix = SimpleNamespace(lists_domain=lambda _, domain: domain == "example.test")
+    monkeypatch.setattr(independence, "local_postfixes", lambda _: [postfix])
+    monkeypatch.setattr(places, "addresses_of", lambda name: {name, relay})
+    channel = MailChannel(name="admins", relay="smtp.example.test", sender="hamail@example.test", to=to)
+    with nullcontext() if is_accepted else pytest.raises(SetupError):
+        independence.require_independent(Machine(), Log().state.spec, channel)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.setup.answers import parse_node
-from hamail.admin.setup.building import access, build, renumbering, software
+from hamail.admin.setup.building import access, build, gate, renumbering, software
 from hamail.admin.setup.building.messages import DESCRIBE, ENABLE_SYNC, TAKE, Request
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.further_node import Join, JoinOptions
@@ -97,6 +97,23 @@ def test_sync_is_set_up_only_after_the_join(scene):
     private = tokens.decode_token(ask(scene, scene.new_token(), TAKE).token)
     assert ask(scene, private, ENABLE_SYNC).error
     assert "hamail-sync:" not in scene.admitted_keys(scene.first)
+
+
+def test_sync_does_not_count_as_set_up_if_it_cannot_log_in(scene, monkeypatch):
+    monkeypatch.setattr(gate, "require_sync_login", fail)
+    scene.run()
+    assert "hamail-sync:" in scene.admitted_keys(scene.machine)
+    assert peers.TIMER not in scene.machine.at_boot
+
+
+def test_a_server_without_accounts_is_built_only_on_demand(scene):
+    scene.blueprint = replace(scene.blueprint, missing_accounts=["OpenLDAP"])
+    token = scene.new_token()
+    join_with(scene, token)
+    assert_refused(scene)
+    join_with(scene, token, build=True)
+    scene.run()
+    scene.verify()
 
 
 def test_disabling_sync_removes_the_keys_of_tokens(scene):

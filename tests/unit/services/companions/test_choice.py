@@ -189,6 +189,17 @@ def test_doctor_names_the_groups_that_a_service_lacks_on_the_spare(server, monke
     assert (result.subject, result.remedy.split()[-2:]) == (spare, ["ssl-cert", "openldap"])
 
 
+def test_only_what_mail_asks_counts_as_its_accounts(server):
+    def remedies():
+        return [remedy.split()[-1] for _, remedy in LeftBehind(server, [], ["/srv/mail"]).account_problems()]
+
+    listen(server, "mariadb", 3306, "/var/lib/mysql/ibdata1")
+    server.write("etc/roundcube/debian-db.php", "$dbserver='localhost';\n$dbtype='mysql';\n")
+    assert remedies() == ["openldap"]
+    server.write("etc/dovecot/dovecot-sql.conf.ext", "driver = mysql\n")
+    assert remedies() == ["openldap", "mariadb"]
+
+
 def test_doctor_names_the_database_of_the_webmail_only_if_it_is_local(server):
     listen(server, "mariadb", 3306, "/var/lib/mysql/ibdata1")
     server.write("etc/roundcube/debian-db.php", "$dbserver='localhost';\n$dbtype='mysql';\n")
@@ -199,7 +210,16 @@ def test_doctor_names_the_database_of_the_webmail_only_if_it_is_local(server):
 
 @pytest.mark.parametrize(
     ("unit", "port", "is_excused"),
-    [("rspamd", 11332, True), ("rspamd", 8891, False), ("apache2", 11332, False), ("unknown", 8891, True)],
+    [
+        ("rspamd", 11332, True),
+        ("rspamd", 8891, False),
+        ("apache2", 11332, False),
+        ("unknown", 8891, True),
+        ("rspamd", 10040, False),
+        ("rspamd", 12000, True),
+    ],
 )
-def test_a_spare_still_tests_the_filters_that_do_not_move(unit, port, is_excused):
+def test_a_spare_still_tests_the_filters_that_do_not_move(server, monkeypatch, unit, port, is_excused):
+    server.write("etc/rspamd/rspamd.conf.local", 'worker "rspamd_proxy" { bind_socket = "localhost:12000"; }')
+    monkeypatch.setattr(causes, "Host", lambda: server)
     assert causes._may_provide(unit, Dependency("milter", "", str, f"inet:127.0.0.1:{port}")) == is_excused
