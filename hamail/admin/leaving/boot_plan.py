@@ -85,7 +85,8 @@ def enable_and_start_units(machine: Machine, boot: BootPlan) -> None:
     if static:
         machine.run_checked("systemctl", "add-wants", "multi-user.target", *static)
     if boot.units:
-        machine.run_checked("systemctl", "enable", "--now", *boot.units)
+        machine.run_checked("systemctl", "enable", *boot.units)
+        machine.run_checked("systemctl", "start", *boot.units)  # `enable --now` would not start an init script.
     machine.run(["sync", "--file-system", UNITS])
 
 

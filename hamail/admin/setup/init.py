@@ -29,7 +29,7 @@ from hamail.config.machine_checks import local_node_name
 from hamail.config.problem import ConfigError
 from hamail.config.rules import copies
 from hamail.core.model.base import NodeName
-from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.cluster_spec import NO_CHANNEL_WARNING, ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.pki.authority import new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
@@ -97,7 +97,8 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     if answers.probe:
         secrets[probe_account.PASSWORD_FILE] = f"{answers.probe.password}\n"
     blank = mirrored is not None and bool(mirrored.disk.new_uuid)
-    remarks = [*warnings(spec), *check_storage(machine, answers.device, answers.mount, answers.fstype, blank)]
+    remarks = [text for text in warnings(spec) if not text.startswith(NO_CHANNEL_WARNING)]  # `protect` adds a channel.
+    remarks += check_storage(machine, answers.device, answers.mount, answers.fstype, blank)
     mail = MailPlanner(machine, answers.mount, answers.vips).plan()
     for job in cron.unguarded_jobs(machine, [answers.mount, *(folder.path for folder in mail.folders)]):
         remarks.append(f"{job}, and will run even while the mail is on the other server: {cron.REMEDY}")

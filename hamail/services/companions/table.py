@@ -102,6 +102,7 @@ AMAVIS = Kind(
     data="its quarantine, and what its SpamAssassin has learnt",
     folders=("/var/lib/amavis/.spamassassin", "/var/lib/amavis/virusmails"),
     settings=("/etc/amavis/conf.d", "/etc/spamassassin"),
+    sign_of_use=r"amavis|:1002[46]\b|(content|proxy)_filter\s*=\s*\S",
     names_folder=_BAYES_PATH,
     needed_by=("postfix",),
     after=("redis", "valkey", "openldap"),
