@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from tests.lab import cluster, lun
 from tests.lab.clients import Client, message, ok
 from tests.lab.instruments import netns
-from tests.lab.lab import Lab, LabError
+from tests.lab.lab import NEWCOMER, Lab, LabError
 from tests.lab.node import Node
 from tests.lab.profile import Profile, address
 from tests.lab.waiting import looks
@@ -31,6 +31,7 @@ def up(
     volatile: bool = True,
     storage: str = "lun",
     bare: bool = False,
+    newcomer: bool = False,
 ) -> None:
     """With `bare`, n2 and n3 have only hamail, an SSH server and a package source. Root cannot log in anywhere."""
     if bare:
@@ -42,7 +43,8 @@ def up(
         lun_bytes=lun_bytes,
         volatile=volatile,
         storage=storage,
-        bare=("n2", cluster.WITNESS) if bare else (),
+        newcomer=newcomer,
+        bare=("n2", cluster.WITNESS, NEWCOMER) if bare else (),
     )
     first = lab.nodes["n1"]
     if profile.mounted:

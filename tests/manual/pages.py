@@ -12,6 +12,7 @@ READING_ORDER = (
     "concepts security comparison nodes recovery"
 ).split()
 CUT = "..."
+CONTINUED = "(continued)"  # in place of a command: more of the one that still runs on this node
 PROMPT = re.compile(r"(n[1-4])# (.*)")
 COMMENT = re.compile(r"<!--\s*test:(.*?)-->", re.DOTALL)
 HERE_DOCUMENT = re.compile(r"<<-?\s*['\"]?(\w+)")
@@ -42,10 +43,11 @@ STEPS = {
     "answer": r"(.*)",
     "quiet": "",
     "background": TEXT,
+    "pause": TEXT,
     "interrupt": r"([\d.]+)",
     "skip": r"(\S+ \S+ .+)",
 }
-FOR_NEXT_BLOCK = {"exit", "answer", "quiet", "background", "interrupt", "skip"}
+FOR_NEXT_BLOCK = {"exit", "answer", "quiet", "background", "pause", "interrupt", "skip"}
 
 
 class PageError(Exception):

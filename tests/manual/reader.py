@@ -10,10 +10,10 @@ from tests.lab.lab import Lab, LabError
 from tests.lab.node import NodeError
 from tests.lab.waiting import looks
 from tests.manual import labs, output
-from tests.manual.pages import Command, Part, Step
+from tests.manual.pages import CONTINUED, Command, Part, Step
 from tests.manual.terminal import Stuck, Terminal
 
-COMMAND_S = 240
+COMMAND_S = 600  # A join may install the packages of a whole server.
 TOKEN_SHOWN = 16
 YES_OR_NO = re.compile(r"\[y/n\]:? ?(\w*)$", re.IGNORECASE)
 EDITOR = "/usr/local/bin/manual-editor"
@@ -83,12 +83,23 @@ class Reader:
 
     # Commands
 
-    def _type(self, command: Command) -> None:
-        node, text, options = self.lab.nodes[command.node], self.for_lab(command.text), command.options
+    def _terminal_for(self, command: Command) -> Terminal:
+        if command.text == CONTINUED:
+            running = [entry for entry in self._background if entry[0].node == command.node]
+            if not running:
+                raise Stuck(f"no command is running on {command.node}")
+            self._background.remove(running[-1])
+            return running[-1][1]
+        node, text = self.lab.nodes[command.node], self.for_lab(command.text)
         if " edit" in text:
             node.run(f"cat >{BLOCK}", input=self.block)
             node.run(f"cat >{EDITOR}; chmod +x {EDITOR}", input=f'#!/bin/sh\n{self._editor} "$1"\n')
-        terminal = Terminal(node, text, {"EDITOR": EDITOR})
+        return Terminal(node, text, {"EDITOR": EDITOR})
+
+    def _type(self, command: Command) -> None:
+        options = command.options
+        awaited = options.get("background") or options.get("pause", "")
+        terminal = self._terminal_for(command)
         self._background.append((command, terminal))
         unanswered = list(command.shown)
         started_s = time.monotonic()
@@ -97,15 +108,15 @@ class Reader:
             return self.for_lab(self._answer(self.for_page(question), unanswered, command.answers))
 
         try:
-            code = terminal.follow(answer, float(options.get("interrupt", COMMAND_S)), options.get("background", ""))
+            code = terminal.follow(answer, float(options.get("interrupt", COMMAND_S)), awaited)
         finally:
             lines = self._record(command, terminal, f"{time.monotonic() - started_s:.1f} s")
         if code is None and "interrupt" in options:
             terminal.type("\x03")
             terminal.follow(answer, COMMAND_S)
-        elif code is None and "background" not in options:
+        elif code is None and not terminal.has_printed(awaited):
             raise Stuck(f"`{command.text}` has not ended:\n" + "\n".join(lines))
-        if code is not None or "background" not in options:
+        if code is not None or not awaited:
             self._background.pop()
             terminal.close()
         if code is None or self._check_code(command, code, lines):
@@ -129,7 +140,8 @@ class Reader:
 
     def _record(self, command: Command, terminal: Terminal, note: str) -> list[str]:
         self._note_tokens(command.text, terminal.lines)
-        text = "\n".join(self.for_page(line) for line in terminal.lines).strip("\n")
+        lines = terminal.take_lines(before=command.options.get("pause", ""))
+        text = "\n".join(self.for_page(line) for line in lines).strip("\n")
         print(f"{command.node}# {command.text}    [{note}]\n{text}", file=self.transcript, flush=True)
         return text.splitlines()
 

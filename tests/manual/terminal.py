@@ -45,6 +45,10 @@ def screen(raw: str) -> list[str]:
     return ["".join(cells) for cells in rows]
 
 
+def _unwrapped(lines: list[str]) -> str:
+    return " ".join(" ".join(lines).split())
+
+
 class Terminal:
     def __init__(self, node: Node, command: str, variables: dict[str, str]) -> None:
         self._fd, inside = pty.openpty()
@@ -55,10 +59,22 @@ class Terminal:
         os.close(inside)
         self._raw = b""
         self._answered = 0
+        self._taken = 0
 
     @property
     def lines(self) -> list[str]:
         return screen(self._raw.decode(errors="replace"))
+
+    def has_printed(self, text: str) -> bool:
+        return bool(text) and text in _unwrapped(self.lines)
+
+    def take_lines(self, before: str = "") -> list[str]:
+        """The lines that no earlier call has returned, up to the one at which the text `before` begins."""
+        lines = self.lines[self._taken :]
+        starts = (at for at, line in enumerate(lines) if line and _unwrapped(lines[at:]).startswith(before))
+        end = next(starts, len(lines)) if before else len(lines)
+        self._taken += min(end, len(lines) - 1)  # The last line may still grow.
+        return lines[:end]
 
     def type(self, keys: str) -> None:
         os.write(self._fd, keys.encode())
@@ -72,7 +88,7 @@ class Terminal:
                     self._raw += os.read(self._fd, 65536)
                 except OSError:  # the other side is closed
                     return self._process.wait(seconds)
-                if until and until in " ".join(" ".join(self.lines).split()):
+                if self.has_printed(until):
                     return None
             elif self._process.poll() is not None:
                 return self._process.returncode

@@ -3,9 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
-
-from tests.lab import debian, ordinary, profile
+from tests.lab import ordinary, profile
 from tests.lab.clients import Client, Folder, message
 from tests.lab.instruments import netns
 from tests.lab.lab import Lab
@@ -75,17 +73,15 @@ def replicate(lab: Lab, node: str, partner: str) -> None:
 
 @contextmanager
 def up(lab: Lab) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(debian.VARIABLE, debian.BOOKWORM.suite)  # Debian 13 has no replicator.
-        labs.server(lab, PROFILE.name)
-        replicate(lab, "n2", "n1")
-        replicate(lab, "n1", "n2")
-        for user in PROFILE.users:
-            lab.nodes["n1"].run(f"doveadm sync -u {user} -d -l 60", timeout_s=labs.PATIENCE_S)
-        for node in ("n1", "n2"):
-            deliver(lab, node, f"through-{node}")
-            ordinary.until(lambda: accounts(lab, "n1") == accounts(lab, "n2"), "the replicator has copied the mail")
-        yield
+    labs.server(lab, PROFILE.name)
+    replicate(lab, "n2", "n1")
+    replicate(lab, "n1", "n2")
+    for user in PROFILE.users:
+        lab.nodes["n1"].run(f"doveadm sync -u {user} -d -l 60", timeout_s=labs.PATIENCE_S)
+    for node in ("n1", "n2"):
+        deliver(lab, node, f"through-{node}")
+        ordinary.until(lambda: accounts(lab, "n1") == accounts(lab, "n2"), "the replicator has copied the mail")
+    yield
 
 
 def fall_behind(reader: Reader) -> None:

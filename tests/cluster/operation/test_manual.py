@@ -11,6 +11,8 @@ from tests.manual.pages import Part, name_of
 from tests.manual.tour import SHARED, Tour, chosen
 
 PARTS = chosen()
+# The labs that choose their Debian releases. Debian 13 has no replicator.
+RELEASES = {"tutorial": (12, 13), "replicator": (12,)}
 
 
 @pytest.fixture(scope="module")
@@ -22,13 +24,17 @@ def tour() -> Iterator[Tour]:
         lab.down()
 
 
-def case(part: Part) -> object:
+def cases(part: Part) -> Iterator[object]:
     """Pages that share a cluster run in order. A part with a lab of its own can run beside them."""
     group = "manual" if part.lab in SHARED else f"manual {name_of(part.page)}"
-    return pytest.param(part, id=part.name, marks=pytest.mark.xdist_group(group))
+    if part.lab not in RELEASES:
+        yield pytest.param(part, id=part.name, marks=pytest.mark.xdist_group(group))
+    for release in RELEASES.get(part.lab, ()):
+        marks = [pytest.mark.xdist_group(f"{group} {release}"), pytest.mark.debian(release)]
+        yield pytest.param(part, id=f"{part.name}:debian{release}", marks=marks)
 
 
-@pytest.mark.parametrize("part", [case(part) for part in PARTS])
+@pytest.mark.parametrize("part", [case for part in PARTS for case in cases(part)])
 def test_the_page_works_as_written(tour: Tour, part: Part) -> None:
     try:
         problems = tour.follow(part)

@@ -59,6 +59,20 @@ def test_the_commands_of_the_readme_are_those_of_the_installation():
         assert any(set(command.split()) - {"TOKEN"} <= set(text.split()) for text in typed), command
 
 
+def test_the_tutorial_protects_a_server_with_ten_commands_and_no_hidden_help():
+    (part,) = pages.read(pages.DOCS / "tutorial.md")
+    steps = [item for item in part.items if isinstance(item, pages.Step) and item.name != "varies"]
+    assert [step.arguments[:2] for step in steps[:2]] == [("tutorial", "translate"), ("tutorial", "no_step_is_open")]
+    set_up = part.items[: part.items.index(steps[1])]
+    typed = [item.text for item in set_up if isinstance(item, pages.Command) and item.text != pages.CONTINUED]
+    assert len(typed) <= 10
+    assert {"make deb", "hamailctl init"} <= set(typed) and typed.count("apt install ./hamail_*.deb") == 3
+    # Apart from the loop that sends the package, no line may hide a second command, or edit or copy a file.
+    simple = re.compile(r"(make|apt|mkfs\.ext4|hamailctl (init|join|protect))[\w ./*-]*")
+    (loop,) = (text for text in typed if not simple.fullmatch(text))
+    assert re.fullmatch(r"for host in [\d. ]+; do scp dist/hamail_\*\.deb \S+; done", loop)
+
+
 @pytest.mark.parametrize("page", PAGES[1:], ids=pages.name_of)
 def test_commands_stand_in_console_blocks(page: Path):
     for _, language, body in re.findall(r"(?ms)^( *)```(\w*)\n(.*?)^ *```$", page.read_text()):
