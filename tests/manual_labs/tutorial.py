@@ -49,6 +49,7 @@ def furnish_workstation(lab: Lab) -> None:
     desk = lab.nodes["n4"]
     shutil.copytree(desk.root / PACKAGE_PLACE.lstrip("/"), desk.root / "root/dist")
     desk.run(f"ip address add {lab.addresses.vip.rpartition('.')[0]}.15/24 dev eth0")
+    desk.run(f"useradd -m vault; echo vault:{protect.PASSWORD} | chpasswd")
     key = desk.run("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub").stdout
     for name in NODES:
         lab.nodes[name].run("mkdir -p /root/.ssh; cat >>/root/.ssh/authorized_keys", input=key)
@@ -68,7 +69,7 @@ def up(lab: Lab) -> Iterator[None]:
     lab.nodes["n1"].run("wipefs -aq /dev/lun")
     belongings = Belongings(lab)
     belongings.add(lab.nodes["n1"])
-    with protect.surroundings(lab, vault="n4") as chat:
+    with protect.surroundings(lab) as chat:
         _users[lab.name] = Users(belongings, mails_of(ordinary.clients(lab, PROFILE, floating=False)[0]), chat)
         yield
 
