@@ -105,5 +105,4 @@ def users_find_everything(reader: Reader, active: str) -> None:
     users = _users[reader.lab.name]
     users.belongings.check(reader.lab.nodes[active])
     assert mails_of(ordinary.clients(reader.lab, PROFILE, floating=True)[0]) == users.mails
-    ordinary.until(lambda: users.chat.stat().st_size > users.chat_bytes_read, "the chat has a new message")
-    print(users.chat.read_bytes()[users.chat_bytes_read :].decode(), file=reader.transcript)
+    ordinary.until(lambda: b"MOVED" in users.chat.read_bytes()[users.chat_bytes_read :], "the chat has heard of it")
