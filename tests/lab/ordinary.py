@@ -80,6 +80,18 @@ def furnish(lab: Lab, node: Node, profile: Profile) -> None:
             cluster.write(etc / "fstab", f"/dev/lun {profile.mount} ext4 defaults,noatime 0 2\n")
 
 
+def reinstall(lab: Lab, node: Node, profile: Profile) -> None:
+    """Cut a node's power, and boot it with a new system disk."""
+    node.remove()
+    for folder in ("upper", "work"):
+        shutil.rmtree(node.folder / folder)
+    node.mount_root(volatile=True)
+    certificates = lab.folder / "pki"
+    cluster.configure(node.root, node.name, lab.addresses, lab.cluster_toml(), certificates, lab.pdu_password_file)
+    furnish(lab, node, profile)
+    node.on()
+
+
 def floating_addresses(lab: Lab, profile: Profile) -> list[str]:
     return [lab.addresses.vip if family == 4 else lab.addresses.vip6 for family in profile.families]
 

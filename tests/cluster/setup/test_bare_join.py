@@ -2,10 +2,14 @@
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.cluster.backups import serving
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.mail_services.whole_server import Belongings
+from tests.cluster.replication.test_drbd_init import DISK_BYTES
 from tests.lab import ordinary, profile
 from tests.lab.lab import Lab, Missing
 from tests.lab.ordinary import until
@@ -33,10 +37,10 @@ def machines() -> Iterator[Lab]:
     lab.down()
 
 
-def start(lab: Lab, name: str) -> Profile:
+def start(lab: Lab, name: str, **options: object) -> Profile:
     server = profile.load(name)
     try:
-        ordinary.up(lab, server, bare=True)
+        ordinary.up(lab, server, bare=True, **options)
     except Missing as error:
         missing(error)
     lab.run("n2", "! command -v postconf && ! command -v doveconf")
@@ -65,13 +69,42 @@ def assert_spare_serves(lab: Lab, server: Profile) -> None:
 
 
 @pytest.mark.debian(13)
-def test_a_whole_server_is_built(machines: Lab) -> None:
+def test_a_whole_server_is_built(machines: Lab, tmp_path: Path) -> None:
     lab = machines
     server = start(lab, "webmail")
-    administrator.make_pair(lab, server, options=OPTIONS)
+    belongings = Belongings(lab)
+    belongings.add(lab.nodes["n1"])
+    administrator.make_pair(lab, server, options=[*OPTIONS, "--service", "all"])
     lab.run("n1", "postconf message_size_limit=21000000")
     assert_change_arrives(lab, "n2", 21000000)
     assert_spare_serves(lab, server)
+    belongings.check(lab.nodes["n2"])
+    with serving(lab, tmp_path) as repository:
+        run(lab, "n2", f"hamailctl backup setup {repository.address()} --yes")
+    assert len({lab.run(node, "cat /etc/hamail/secrets/backup").stdout for node in ("n1", "n2")}) == 1
+
+
+def test_a_mirror_and_a_database_get_their_copies(machines: Lab) -> None:
+    lab = machines
+    server = start(lab, "postgresql", storage="drbd-empty", lun_bytes=DISK_BYTES)
+    administrator.make_pair(lab, server, options=[*OPTIONS, "--drbd"], join="{} --device /dev/lun --yes")
+    assert_spare_serves(lab, server)
+
+
+def test_a_replacement_gets_the_present_state(machines: Lab) -> None:
+    lab = machines
+    server = start(lab, "webmail")
+    administrator.make_pair(lab, server, options=[*OPTIONS, "--service", "all"])
+    administrator.wait_for_status(lab, "n1")
+    ordinary.reinstall(lab, lab.nodes["n2"], server)
+    belongings = Belongings(lab)
+    belongings.add(lab.nodes["n1"])
+    lab.run("n1", "postconf message_size_limit=21000000; a2dismod -q status")
+    run(lab, "n2", administrator.ask(lab, "n1", "token create --node n2")["command"] + " --yes")
+    assert_change_arrives(lab, "n2", 21000000)
+    lab.run("n2", "test ! -e /etc/apache2/mods-enabled/status.load")
+    assert_spare_serves(lab, server)
+    belongings.check(lab.nodes["n2"])
 
 
 def test_system_users_arrive_despite_taken_ids_and_a_kill(machines: Lab) -> None:

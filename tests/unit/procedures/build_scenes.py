@@ -84,6 +84,8 @@ class BareServer(SecondServer):
 
     def new_token(self, **changes):
         options = {"node": "n2", "witness": False} | changes
+        if "hamail-sync:" in self.admitted_keys(self.first):
+            options["kind"] = ""  # A repeated command is only refused, and its key would look like a leftover.
         with in_another_process():
             return decode_token(self.first_ca.create_token(self.first, self.first_ca.load_spec(), "n1", **options))
 
