@@ -59,8 +59,8 @@ def assert_spare_serves(lab: Lab, server: Profile) -> None:
     run(lab, "n1", "hamailctl switchover mail --yes")
     assert lab.active() == "n2" and client.folders(server.users[1]) == before
     run(lab, "n2", "hamailctl test mail")
-    lab.run("n2", "postconf message_size_limit=22000000")
-    assert_change_arrives(lab, "n1", 22000000)
+    lab.run("n2", "postconf message_size_limit=2200000")
+    assert_change_arrives(lab, "n1", 2200000)
     assert administrator.ask(lab, "n2", "sync --dry-run")["equal"]
     for node, other in (("n1", "n2"), ("n2", "n1")):
         admitted = lab.run(node, "cat /root/.ssh/authorized_keys").stdout
@@ -75,8 +75,8 @@ def test_a_whole_server_is_built(machines: Lab, tmp_path: Path) -> None:
     belongings = Belongings(lab)
     belongings.add(lab.nodes["n1"])
     administrator.make_pair(lab, server, options=[*OPTIONS, "--service", "all"])
-    lab.run("n1", "postconf message_size_limit=21000000")
-    assert_change_arrives(lab, "n2", 21000000)
+    lab.run("n1", "postconf message_size_limit=2100000")
+    assert_change_arrives(lab, "n2", 2100000)
     assert_spare_serves(lab, server)
     belongings.check(lab.nodes["n2"])
     with serving(lab, tmp_path) as repository:
@@ -99,9 +99,9 @@ def test_a_replacement_gets_the_present_state(machines: Lab) -> None:
     ordinary.reinstall(lab, lab.nodes["n2"], server)
     belongings = Belongings(lab)
     belongings.add(lab.nodes["n1"])
-    lab.run("n1", "postconf message_size_limit=21000000; a2dismod -q status")
+    lab.run("n1", "postconf message_size_limit=2100000; a2dismod -q status")
     run(lab, "n2", administrator.ask(lab, "n1", "token create --node n2")["command"] + " --yes")
-    assert_change_arrives(lab, "n2", 21000000)
+    assert_change_arrives(lab, "n2", 2100000)
     lab.run("n2", "test ! -e /etc/apache2/mods-enabled/status.load")
     assert_spare_serves(lab, server)
     belongings.check(lab.nodes["n2"])
@@ -126,8 +126,8 @@ def test_system_users_arrive_despite_taken_ids_and_a_kill(machines: Lab) -> None
     until((second.root / "usr/sbin/postconf").exists, "dpkg is at work")
     second.run("systemctl kill --signal KILL join")
     run(lab, "n2", "hamailctl join --yes")
-    lab.run("n1", "postconf message_size_limit=21000000")
-    assert_change_arrives(lab, "n2", 21000000)
+    lab.run("n1", "postconf message_size_limit=2100000")
+    assert_change_arrives(lab, "n2", 2100000)
     assert second.run("stat -c %U /home/debian /home/carol/.forward").stdout.split() == ["debian", "carol"]
     assert second.run("ps -o user:20= -C dbus-daemon").stdout.split() == ["messagebus"]
 
