@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.admin.procedure.model import Context, Plan, Step
 from hamail.admin.procedure.runner import require_yes
-from hamail.admin.setup import fence_test, node_provisioning
+from hamail.admin.setup import fence_test, node_provisioning, probe_account
 from hamail.admin.setup.building import build
 from hamail.admin.setup.building.build import Build
 from hamail.admin.setup.databases import NEED_A_SEED, ReplicatedDatabase
@@ -461,7 +461,8 @@ class Join(SetupProcedure[SetupResult]):
         if self._is_witness and not (self.chosen.test_to or self.chosen.json):
             self.console.say("A witness only votes. Mail is tested on the mail servers.")
         elif not self.chosen.no_start and not self.problems:
-            self._test = self.send_test_mail(self.chosen.test_to, 0 if self._is_witness else SERVED_TIMEOUT_S)
+            recipient = self.chosen.test_to or probe_account.parameter_in(self._spec, "probe_address")
+            self._test = self.send_test_mail(recipient, 0 if self._is_witness else SERVED_TIMEOUT_S)
         self._dns_records = sites.announce_dns_records(self.console, self.machine, self._spec, self.node)
         work_records.forget(self.work_name)  # A node without storage has no migration that would have done this.
 
