@@ -68,7 +68,7 @@ def service_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
 
 
 def serving_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
-    """Return the services that are of use by themselves. A filter, a directory or a webmail needs its mail server."""
+    """Return the services that clients can use alone. A filter, a directory or a webmail needs its mail server."""
     services = service_resources(resources)
     companions = {resource.name for resource in resources if resource.parameters.get("folders")}
     return services - companions or services

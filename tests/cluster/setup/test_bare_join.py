@@ -69,6 +69,7 @@ def assert_spare_serves(lab: Lab, server: Profile) -> None:
 
 
 @pytest.mark.debian(13)
+@pytest.mark.xdist_group("a bare server with Debian 13")
 def test_a_whole_server_is_built(machines: Lab, tmp_path: Path) -> None:
     lab = machines
     server = start(lab, "webmail")
