@@ -94,11 +94,11 @@ def fall_behind(reader: Reader) -> None:
     assert inbox_size(lab, "n2") == inbox_size(lab, "n1") + 1
 
 
-def init_refuses(reader: Reader) -> None:
+def init_warns(reader: Reader) -> None:
     first = reader.lab.nodes["n1"]
-    done = first.run(ordinary.init_command(reader.lab, PROFILE), check=False, timeout_s=labs.PATIENCE_S)
+    done = first.run([*ordinary.init_command(reader.lab, PROFILE), "--dry-run"], timeout_s=labs.PATIENCE_S)
     print(done.stderr, file=reader.transcript)
-    assert done.returncode == 3 and "mail_replica" in done.stderr, done
+    assert "mail_replica" in done.stdout + done.stderr, done
     first.run("test ! -e /etc/hamail/cluster.toml -a ! -L /var/vmail")
 
 
@@ -114,7 +114,7 @@ def comes_back(reader: Reader) -> None:
     deliver(lab, "n2", "with-itself")
     done = lab.nodes["n2"].run("hamailctl doctor --only dovecot", check=False, timeout_s=labs.PATIENCE_S)
     print(done.stdout, file=reader.transcript)
-    assert done.returncode == 1 and "mail_replica" in done.stdout, done
+    assert "mail_replica" in done.stdout, done
     for user in PROFILE.users:
         done = lab.nodes["n2"].run(f"doveadm sync -u {user} -d -f -l 2", check=False, timeout_s=labs.PATIENCE_S)
         print(done.stderr, file=reader.transcript)

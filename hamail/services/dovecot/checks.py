@@ -356,8 +356,8 @@ def check_replicator(f: Findings) -> CheckResults:
         if survey.replication is None:
             yield unknown(node, "its hamail does not report whether Dovecot replicates", f"on {node}: upgrade hamail")
         elif survey.replication:
-            remedy = f"on {node}: remove these settings; see {REPLICATOR_GUIDE}"
-            yield fail(node, replication_problem(survey.replication), remedy)
+            remedy = f"on {node}: remove these settings, unless they name a third server; see {REPLICATOR_GUIDE}"
+            yield warn(node, replication_problem(survey.replication), remedy)
         else:
             yield ok(node, "Dovecot's replicator is off")
 

@@ -38,16 +38,16 @@ def plan_changes(proposal: ConfigProposal, config: ConfigBlock, hostname: str) -
     fix_all(editor, (fault for value in values for fault in checks.fsync_faults(value)))
     fix_all(editor, checks.mbox_faults(facts.syncs_mbox(config)))
     fix_all(editor, checks.lock_faults({"": facts.lock_hostname(config)}))
+    if replication := facts.replication_settings(config):
+        proposal.remarks.append(
+            f"{checks.replication_problem(replication)}. Unless it copies to a third server, stop here and "
+            f"bring all mail to the first server, as described in {checks.REPLICATOR_GUIDE}"
+        )
     after = _inline_includes(proposal, CONFIG)
     _report_blockers(proposal, config if after == before else _parse_with_doveconf(proposal.host, after))
 
 
 def _report_blockers(proposal: ConfigProposal, result: ConfigBlock) -> None:
-    if replication := facts.replication_settings(result):
-        proposal.blockers.append(
-            f"{checks.replication_problem(replication)}. Bring all mail to the first server, "
-            f"and then remove these settings, as described in {checks.REPLICATOR_GUIDE}"
-        )
     for old in facts.absolute_socket_paths(result):
         if (new := proposal.path_after_queue_move(old)) != old:
             proposal.blockers.append(f"Dovecot's socket {old} has to become {new}. Spell its path out in the settings")

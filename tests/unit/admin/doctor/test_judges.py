@@ -23,6 +23,7 @@ from hamail.core.model.machine_facts import (
 from hamail.core.model.node_report import LinkFacts
 from hamail.core.model.resource_reports import CAUSE_STORAGE_HELD, Trouble
 from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, ServedCertificate, Verdict
+from hamail.services.companions import checks as companion_checks
 from hamail.system.mounts import parse_line
 from tests.unit.admin.doctor import backups, copies, losses
 from tests.unit.admin.doctor.support import (
@@ -186,6 +187,10 @@ OLD = certificate(HOST, days=-1)
 SOON = {use: CertificateFacts(path="/x", der=certificate(HOST, days=10)) for use in ("SMTP",)}
 ENDS = {"SMTP": CertificateFacts(path="/x", der=OLD)}
 DRIFT = {f"/etc/postfix/map{i}": "x" for i in range(9)}
+
+
+def other_services(**facts: Any) -> Findings:
+    return findings(n1={"programs": {companion_checks.FACTS: ProgramFacts(**facts)}})
 
 
 # check, facts, the worst verdict, words that are said with it
@@ -453,8 +458,11 @@ TABLE = [
     ("dovecot-locks", surveyed(lock_name="mail"), OK, ()),
     ("dovecot-locks", surveyed(), WARN, ("n2",)),
     ("dovecot-replicator", surveyed(replication=()), OK, ()),
-    ("dovecot-replicator", surveyed(replication=("mail_replica",)), FAIL, ("n2", "mail_replica")),
+    ("dovecot-replicator", surveyed(replication=("mail_replica",)), WARN, ("n2", "mail_replica")),
     ("dovecot-replicator", surveyed(), UNKNOWN, ("n2",)),
+    ("storage-services", other_services(), OK, ()),
+    ("storage-services", other_services(settings={"PROBLEM": "REMEDY"}), WARN, ("n1", "PROBLEM", "REMEDY")),
+    ("storage-services", other_services(problem="hung"), UNKNOWN, ("n1",)),
     ("postfix-filters", findings(), OK, ()),
     ("postfix-filters", findings(n2=with_settings("postfix", **pack_survey([NO_MILTER]))), FAIL, ("localhost:8891",)),
     ("dovecot-fsync", findings(n2=with_settings("dovecot", mail_fsync="always")), OK, ()),

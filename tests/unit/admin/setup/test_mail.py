@@ -149,9 +149,6 @@ def test_saslauthd_stays_reachable(server: Server) -> None:
         ({MASTER_CF: "192.168.5.1:2525 inet n - y - - smtpd"}, ("192.168.5.1:2525",)),
         ({MASTER_CF: "10.0.0.1:25 inet n - y - - smtpd -o mynetworks=0.0.0.0/0"}, ("25",)),
         ({DOVECOT_CONF: "service lmtp {\ninet_listener {\naddress = 192.168.5.1\nport = 24\n}\n}"}, ("192.168.5.1",)),
-        ({DOVECOT_CONF: "plugin {\nmail_replica = tcp:10.0.0.2\n}"}, ("mail_replica",)),
-        ({DOVECOT_CONF: "protocol lda {\nmail_plugins = notify,replication\n}"}, ("mail_plugins",)),
-        ({DOVECOT_CONF: "service replicator {\nprocess_min_avail = 1\n}"}, ("process_min_avail",)),
     ],
 )
 def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, str], data, expect_message) -> None:
@@ -159,6 +156,21 @@ def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, s
         server.add(name, f"{lines}\n")
     (blocker,) = server.mail().plan().blockers
     expect_message(blocker, *data)
+
+
+@pytest.mark.parametrize(
+    ("lines", "setting"),
+    [
+        ("plugin {\nmail_replica = tcp:10.0.0.2\n}", "mail_replica"),
+        ("protocol lda {\nmail_plugins = notify,replication\n}", "mail_plugins"),
+        ("service replicator {\nprocess_min_avail = 1\n}", "process_min_avail"),
+    ],
+)
+def test_the_replicator_is_named_but_does_not_block(server: Server, lines: str, setting: str) -> None:
+    server.add(DOVECOT_CONF, f"{lines}\n")
+    plan = server.mail().plan()
+    assert not plan.blockers
+    assert any(setting in remark for remark in plan.by_hand)
 
 
 @pytest.mark.release
