@@ -52,7 +52,7 @@ def test_the_commands_of_the_runbook_work():
     find, add, _announce = (step.command for step in runbook._start_steps(VIP))
     card = "ip link add ens18 up type veth; ip address add 10.0.0.12/24 dev ens18"
     show = "ip -brief -4 address show ens18"
-    script = "\n".join((card, find, add, show, runbook._stop_step(VIP).command, show))
+    script = "\n".join((card, find, add, show, runbook._stop_step(SPEC.groups["mail"], VIP).command, show))
     done = subprocess.run(["unshare", "--net", "sh", "-ec", script], capture_output=True, text=True, check=True)
     shown = [line.split()[2:] for line in done.stdout.splitlines()[1:]]
     assert shown == [["10.0.0.12/24", "10.0.0.100/24"], ["10.0.0.12/24"]]
