@@ -63,6 +63,15 @@ ExecStartPre=sh -c '! mountpoint /var/lib/redis || redis-cli set written yes'
 END
 systemctl daemon-reload
 """
+WEBMAIL_IN_MARIADB = r"""set -e
+systemctl start mariadb
+mariadb -e "CREATE DATABASE roundcube; GRANT ALL ON roundcube.* TO roundcube@localhost IDENTIFIED BY 'web'"
+mariadb roundcube </usr/share/roundcube/SQL/mysql.initial.sql
+echo '<?php' >/etc/roundcube/debian-db.php
+printf "\$%s='%s';\n" dbuser roundcube dbpass web basepath '' dbname roundcube dbserver localhost dbport '' \
+    dbtype mysql >>/etc/roundcube/debian-db.php
+rm -rf /var/lib/dbconfig-common/sqlite3
+"""
 SA_LEARN = "cd /; runuser -u debian-spamd -- sa-learn --local"
 
 
@@ -244,6 +253,22 @@ def test_the_whole_server_fails_over_on_a_mirror_without_a_fence_device(tmp_path
         site.until_whole()
         for step in (switch_over, cut_the_power, dissolve):
             step(site, belongings)
+
+
+@pytest.mark.xdist_group("the webmail has a database")
+def test_contacts_in_a_replicated_database_move_too(tmp_path: Path) -> None:
+    with whole_server(tmp_path, ["mariadb-server", "php-mysql"]) as site:
+        for name in MAIL_NODES:
+            site.lab.nodes[name].run(WEBMAIL_IN_MARIADB, timeout_s=180)
+        belongings = Belongings(site.lab)
+        belongings.add(site.lab.nodes["n1"])
+        options = [*PATIENT, "--service", "all", "--database", "mariadb"]
+        administrator.make_pair(site.lab, site.profile, options=options, join="{} --set-databases-aside --yes")
+        administrator.wait_for_status(site.lab, "n1")
+        assert left_behind(site) == []
+        switch_over(site, belongings)
+        administrator.wait_for_status(site.lab, "n2")
+        cut_the_power(site, belongings)
 
 
 def pair_without_services(site: Site, belongings: Belongings) -> None:
