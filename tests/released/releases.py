@@ -102,6 +102,8 @@ RELEASES = (
         held_back=(
             *("request run_fence.kinds", "command took_over", "command macs", "command fence_outcome"),
             "command watchdog_reset",
+            "command report_secrets",
+            "command change_protection",
             "command apply_config.spec.groups.requires 'copies'",
             # The drill needs edition 2, and an executor is asked for a network loss in its place.
             *(f"{place}.fault 'site-loss'" for place in ("command order_drill", "state.drill", "request practise")),
@@ -115,7 +117,12 @@ RELEASES = (
         commit="f6bed05b",
         edition=2,
         stored=Stored(last_entry=2082, maintenance_since=2079, events=65, revoked=("n4", "n5"), waiting=("chat",)),
-        held_back=("command fence_outcome", "command watchdog_reset"),
+        held_back=(
+            "command fence_outcome",
+            "command watchdog_reset",
+            "command report_secrets",
+            "command change_protection",
+        ),
     ),
 )
 WITH_BACKUPS = RELEASES[2:]  # These also have jobs and sync.
