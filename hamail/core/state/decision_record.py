@@ -53,6 +53,8 @@ def command_facts(edition: int, command: Command) -> dict[str, Text]:
     """Return the facts to store in the history: the command's own fields, and the facts that its proposer used."""
     # The fields that are not recorded as facts. They include `was_off` under hamail 0.1.0's log format, which lacks it.
     skipped = SKIPPED_FIELDS if edition else SKIPPED_FIELDS | {"was_off"}
+    if edition < 3:
+        skipped = skipped | {"switch_on"}
     from_fields = {
         _fact_label(name): fact
         for name in command.__struct_fields__

@@ -28,7 +28,6 @@ ALLOWED = {
     "config/cluster.py",
     "config/group_settings.py",
     "config/rules/cluster.py",
-    "config/value_forms.py",
     # The importer translates Pacemaker's names, and builds drafts instead of resources.
     "admin/pacemaker/",
     # These look up an agent's file, and check the name against the node's list of allowed agents.
