@@ -1,5 +1,6 @@
 """For all tests."""
 
+import ctypes
 import gc
 import os
 import signal
@@ -37,6 +38,14 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # The same examples in every run, however long they take. To try others: --hypothesis-profile=default
 settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("steady")
+
+LIBC = ctypes.CDLL(None)
+PR_SET_DUMPABLE = 4
+
+
+def pytest_runtest_teardown():
+    """A daemon's `main` forbids core dumps. Without root, that hides this process's open files from later tests."""
+    LIBC.prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)
 
 
 def pytest_collection_finish():
