@@ -20,7 +20,7 @@ from hamail.core.engine.engine import Engine
 from hamail.core.engine.voter_changes import removal_message
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
-from hamail.core.model.peer_messages import AnyMessage, DeadPathsReport, ReadingsReport, RevocationMessage
+from hamail.core.model.peer_messages import AnyMessage, DeadPathsReport, Heartbeat, ReadingsReport, RevocationMessage
 from hamail.daemon import address_book, state_files
 from hamail.daemon.api_backend import DaemonBackend
 from hamail.daemon.audit import AuditRecorder, restore_note_route
@@ -46,6 +46,7 @@ from hamail.daemon.watch.measurement_collector import DiskSpaceWatch, ReadingsCo
 from hamail.daemon.watch.network import NetworkPathWatch
 from hamail.daemon.watch.port_prober import PortProber
 from hamail.daemon.watch.secrets import SecretsWatch
+from hamail.daemon.watch.silences import SilenceRecorder
 from hamail.daemon.watch.work_reports import work_route
 from hamail.executor.allowlist import Policy
 from hamail.monitoring.audit_trail import FILE_NAME, TrailWriter
@@ -96,7 +97,8 @@ class Daemon:
         self._disk = tasks.Worker("journal")
         self._watchdog_fed_s = 0.0
         self._status_at_tick = 0
-        self.shell = EngineShell(self.engine, revoked_epochs, self._feed_watchdog, self._write_in_thread)
+        self.silences = SilenceRecorder(self.engine, node.state_dir)
+        self.shell = EngineShell(self.engine, revoked_epochs, self._after_wake, self._write_in_thread)
         self.transport = self._create_transport(node, spec)
         self.rpc = PeerRpc(self.engine, self.transport.send)
         self.book = address_book.AddressBook(book, node, self.engine, self.transport)
@@ -125,6 +127,7 @@ class Daemon:
         self.differences = DifferenceWatch(self.engine, self.rpc, node.executor_socket.parent)
         self.reports = ReportCollector(self.engine, self.rpc, executor, self.differences)
         self.reports.links = self.transport.links
+        self.reports.silences = self.silences.tracker.summary
         self.reports.exposed_key = CertificateFiles.in_directory(node.certificates).exposed_key
         self.shell.observe_notice = self.reports.on_notice
         agents, trials = (node.agent_dirs, ConfigDryRun(self.engine, executor)) if executor else ((), None)
@@ -216,6 +219,7 @@ class Daemon:
             with _logging_stop_errors():
                 close()
         watches = (
+            self.silences,  # This comes first, or the stopped engine would be recorded as a pause.
             self.prober,
             self.disk_space,
             self.paths,
@@ -235,6 +239,11 @@ class Daemon:
                 self.consensus.stop()
         self._disk.close()
         await self.transport.stop()
+
+    def _after_wake(self) -> None:
+        self.silences.tracker.after_wake(self.engine.pacer.due_ns)
+        self.silences.save_if_due()
+        self._feed_watchdog()
 
     def _feed_watchdog(self) -> None:
         now_s = asyncio.get_running_loop().time()
@@ -290,6 +299,8 @@ class Daemon:
     def _on_message(self, sender: NodeName, message: AnyMessage) -> None:
         if not self.rpc.receive(sender, message):
             self.shell.on_message(sender, message)
+        if isinstance(message, Heartbeat):
+            self.silences.tracker.after_heartbeat(sender, message)
 
     def _create_consensus(self, node: NodeConfig, spec: ClusterSpec) -> SyncObjConsensus:
         return SyncObjConsensus(

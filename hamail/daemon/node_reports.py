@@ -26,6 +26,7 @@ from hamail.core.model.executor_messages import (
 )
 from hamail.core.model.node_report import LinkFacts, NodeReport
 from hamail.core.model.peer_messages import Ping, Pong, ReportAnswer, ReportRequest
+from hamail.core.model.silences import Observation
 from hamail.daemon.executor_link import GATHER_ID, ExecutorFailed, ExecutorRpc
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.daemon.transport import dialer
@@ -68,6 +69,7 @@ class ReportCollector:
         self._test_from = 0
         self.links: Callable[[], dict[NodeName, LinkStatus]] = dict
         self.exposed_key: Callable[[], str] = str
+        self.silences: Callable[[], Observation] = Observation
         self.recheck_spares: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         self._facts: asyncio.Task[FactsGathered] | None = None
         self._report: asyncio.Task[NodeReport] | None = None
@@ -206,6 +208,7 @@ class ReportCollector:
             troubles=held.troubles,
             machine=gathered.facts,
             machine_problem=gathered.problem,
+            silences=self.silences(),
         )
 
     async def _inspect_and_test(self) -> FactsGathered:

@@ -12,6 +12,7 @@ from hamail.admin.doctor import (
     node_setup_checks,
     replication,
     served_certificates,
+    silence_checks,
     sites,
 )
 from hamail.admin.doctor.dns import host_records, mail_policies
@@ -91,8 +92,13 @@ _LISTED: tuple[DoctorCheck, ...] = (
     ),
     _define_check(
         "nodes-pauses", node_setup_checks.check_vm_pauses,
-        "whether `detection` is longer than a hypervisor's usual pauses",
+        "whether `detection` is longer than a hypervisor's usual pauses, until the real ones are known",
         "a snapshot, a backup or a live migration gets a healthy server fenced",
+    ),
+    _define_check(
+        "nodes-silences", silence_checks.check_silences,
+        "the longest silence and pause of the last five weeks, the `detection` that suits them, and its outage",
+        "a healthy server counts as lost, or every failover takes longer than it must",
     ),
     _define_check(
         "nodes-sleep", node_setup_checks.check_sleep_disabled,

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+from hamail.admin.doctor import detection_advice
 from hamail.admin.doctor.completeness import untested_groups
 from hamail.config.rules import copies
 from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING, NotifySpec, RequiredProof
@@ -86,7 +87,7 @@ def check_vm_pauses(f: Findings, node: str, machine: MachineFacts) -> CheckResul
     wanted_ms = guest_detection_ms(machine.hoster)
     watchdog_s = guest_watchdog_s(f.spec.detection_ms)
     limit = format_exact_duration(f.spec.detection_ms)
-    if f.spec.detection_ms < wanted_ms:
+    if f.spec.detection_ms < wanted_ms and not detection_advice.replaces_guess(f):
         text = (
             f"is a virtual machine ({machine.virtual}), and counts as lost after a pause of {limit}: "
             "a snapshot, a backup or a migration can take that long"

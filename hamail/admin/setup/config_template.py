@@ -30,6 +30,7 @@ DEFAULT_DETECTION = """\
 """
 GUEST_REMARK = """\
 # A snapshot or a migration pauses a virtual machine for seconds. With a lower value, a healthy one counts as lost.
+# This value is a guess. After two weeks, hamailctl doctor shows whether a lower one would have been safe.
 """
 DETECTION = """\
 {setting:<27} # a node silent for this long counts as lost. Derived timings: hamailctl timing

@@ -55,7 +55,7 @@ class DoctorDocument(Struct, frozen=True, kw_only=True):
     "--before-start", is_flag=True, help="Check only this machine and the configuration file, without hamaild."
 )
 @click.option("--all", "show_all", is_flag=True, help="Also show the checks that are ok.")
-@click.option("--quiet", "-q", is_flag=True, help="Leave the checks that are ok out of --json too.")
+@click.option("--quiet", "-q", is_flag=True, help="Print no advice, and leave the checks that are ok out of --json.")
 @click.option(
     "--nameserver", metavar="ADDRESS", default="", help="Name server to ask, such as 192.0.2.53 or 192.0.2.53#5353."
 )
@@ -82,6 +82,7 @@ def doctor(
     """Check nodes, fencing, storage, mail programs and DNS.
 
     It prints what is wrong (warn, fail) and what could not be checked (unknown), with the reason and what to do.
+    It also gives advice if a different `detection` would suit the silences and pauses of the last weeks.
     """
     if show_all and quiet:
         app.abort(ExitCode.USAGE, "--all and --quiet contradict each other; give only one")
@@ -102,7 +103,8 @@ def doctor(
     not_ok = tuple(line for line in lines if line.verdict is not Verdict.OK)
     in_json = not_ok if quiet else lines
     app.print_json(DoctorDocument(before_start=before_start, counts=counts, lines=in_json, incomplete=incomplete))
-    _print_areas(app, lines if show_all else not_ok)
+    notable = tuple(line for line in lines if line.verdict is not Verdict.OK or (line.is_advice and not quiet))
+    _print_areas(app, lines if show_all else notable)
     if counts["ok"] and not (show_all or quiet):
         app.print("To see the checks that are ok, add --all.", "dim")
     _print_conclusion(app, counts, incomplete)
@@ -128,6 +130,7 @@ def _collect_from_cluster(app: App) -> Findings:
         at_ms=status.at_ms,
         backup_reported=bool(state.backup_ms),
         status=status,
+        situation=client.situation(),
         reports=answer.reports,
         silent=answer.silent,
     )
@@ -212,10 +215,11 @@ def _results_table(lines: list[Line]) -> Table:
     for line in lines:
         text = Text()
         text.append(f"{line.subject}: ", style="bold" if line.verdict is Verdict.FAIL else "")
-        text.append(line.reason, style="dim" if line.verdict is Verdict.OK else "")
+        text.append(line.reason, style="dim" if line.verdict is Verdict.OK and not line.is_advice else "")
         if line.remedy:
             text.append(f"\n→ {line.remedy}", style="italic")
-        table.add_row(Text(f"{VERDICT_LABELS[line.verdict]:7}", style=VERDICT_STYLES[line.verdict]), text)
+        label = "advice" if line.is_advice else VERDICT_LABELS[line.verdict]
+        table.add_row(Text(f"{label:7}", style=VERDICT_STYLES[line.verdict]), text)
     return table
 
 

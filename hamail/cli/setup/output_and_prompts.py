@@ -58,6 +58,8 @@ def show_protection(app: App, answers: Answers, spec: ClusterSpec) -> None:
     when = f"once it is fenced, or after {wait} if the device fails" if answers.fences else f"after {wait}"
     app.print(f'\nFailover is automatic, and loses no acknowledged mail (requires = "{RequiredProof.COPIES}").', "bold")
     app.print(f"  If the active server dies, the other one starts mail {when}.")
+    if answers.virtual and not answers.detection_ms:
+        app.print("  That wait rests on a guess. After two weeks, hamailctl doctor shows if a shorter one is safe.")
     app.print("  To let a further service move with the mail, use hamailctl storage adopt --service.")
 
 

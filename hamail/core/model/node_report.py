@@ -14,6 +14,7 @@ from hamail.core.model.executor_messages import WatchdogStatus
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.resource_reports import SpareFlaw, Trouble
+from hamail.core.model.silences import Observation
 
 
 class LinkFacts(Struct, frozen=True, kw_only=True):
@@ -49,6 +50,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     machine: MachineFacts | None = None
     # Why the facts about the machine could not be collected; `machine` is then None.
     machine_problem: str = ""
+    silences: Observation | None = None  # The node's record of the last weeks; None up to hamail 0.3.0.
 
 
 # The key in `ProgramFacts.settings` under which a node reports the ports that clients use at a floating address.

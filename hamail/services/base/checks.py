@@ -14,6 +14,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec, Timings
 from hamail.core.model.group_parts import GroupParts, is_replicated_by_hamail, mail_program_of
 from hamail.core.model.machine_facts import CopyFacts, MachineFacts, ProgramFacts
 from hamail.core.model.node_report import NodeReport, public_addresses
+from hamail.core.model.plan import Situation
 from hamail.core.model.status import Status
 
 AREA_TITLES = {
@@ -56,6 +57,10 @@ class Line(Struct, frozen=True, kw_only=True):
     verdict: Verdict
     reason: str
     remedy: str = ""
+
+    @property
+    def is_advice(self) -> bool:
+        return self.verdict is Verdict.OK and bool(self.remedy)
 
 
 CheckResults: TypeAlias = Iterator[CheckResult]
@@ -104,6 +109,11 @@ def fix_all(editor: T, faults: Iterable[Fault[T]]) -> None:
 
 def ok(subject: str, reason: str) -> CheckResult:
     return CheckResult(subject, Verdict.OK, reason)
+
+
+def advise(subject: str, reason: str, remedy: str) -> CheckResult:
+    """Return a passed check with a suggestion, which doctor prints even without --all."""
+    return CheckResult(subject, Verdict.OK, reason, remedy)
 
 
 def warn(subject: str, reason: str, remedy: str) -> CheckResult:
@@ -178,6 +188,7 @@ class Findings(Struct, frozen=True, kw_only=True):
     before_start: bool = False
     backup_reported: bool = False  # True if `hamailctl backup done` has ever been run.
     status: Status | None = None
+    situation: Situation | None = None  # The input for predictions.
     reports: dict[NodeName, NodeReport] = {}
     silent: dict[NodeName, str] = {}  # For each node that sent no report, the reason.
     # The result of a test connection to each node before the cluster starts: "" (success), "refused" or another error.

@@ -14,12 +14,14 @@ from hamail.api.client import ControlClient, SurelyNotDone
 from hamail.api.server.query_handlers import REPORT_REQUESTS_MAX
 from hamail.cli.main import cli
 from hamail.core.model.machine_facts import MachineFacts
+from hamail.core.model.silences import GapKind
 from hamail.services.base.checks import AREA_TITLES
 from hamail.system.programs import TIMED_OUT
 from tests import ROOT
 from tests.screens import mentions
 from tests.steady import PATIENCE_S
 from tests.unit.admin.doctor.dns_zone import serving as serving_names
+from tests.unit.admin.doctor.silence_records import gap, recorded
 from tests.unit.admin.doctor.support import HOST, SPEC, VIP, machine, report, status, with_storage
 from tests.unit.api.fake import FakeBackend, serving
 
@@ -241,3 +243,12 @@ def test_too_many_askers_are_sent_away(backend: Backend, tmp_path: Path) -> None
         for thread in threads:
             thread.join(PATIENCE_S)
     assert sum(isinstance(r, SurelyNotDone) for r in results) == 1 and len(results) == REPORT_REQUESTS_MAX + 1
+
+
+def test_advice_is_printed_by_default_and_counts_as_ok(run, backend: Backend) -> None:
+    usual = run("--no-dns", "--quiet").output
+    backend.found = recorded(n3=[gap(GapKind.FENCED, "n1", 1000)]).reports
+    result = run("--no-dns")
+    assert result.exit_code == 0
+    assert "detection.md" in result.output
+    assert run("--no-dns", "--quiet").output == usual

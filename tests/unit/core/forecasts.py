@@ -13,8 +13,8 @@ HEALTHY_MS = 10_000
 CHECKED_MS = 5_000  # every fence device has been asked whether it would work
 
 
-def running(spec=None, quiet_ms=CHECKED_MS) -> CheckedWorld:
-    world = CheckedWorld(spec or cluster())
+def running(spec=None, quiet_ms=CHECKED_MS, **options) -> CheckedWorld:
+    world = CheckedWorld(spec or cluster(), **options)
     world.start_all()
     assert world.run_until(lambda: world.active_on("mail") == "n1", HEALTHY_MS)
     world.run_ms(quiet_ms)

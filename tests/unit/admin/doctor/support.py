@@ -33,6 +33,7 @@ from hamail.core.model.machine_facts import (
     UpgradeFacts,
 )
 from hamail.core.model.node_report import LinkFacts, NodeReport
+from hamail.core.model.silences import Observation
 from hamail.core.model.state import Maintenance
 from hamail.core.model.status import NodeView, Status
 from hamail.core.timing import derive
@@ -140,6 +141,7 @@ def report(node: str, facts: MachineFacts | None = None, **changed: Any) -> Node
     others = [name for name in SPEC.nodes if name != node]
     found = NodeReport(
         at_ms=AT_MS,
+        silences=Observation(),
         version="1.0",
         links={name: LinkFacts(silent_ms=20, rtt_us=300, offset_us=0) for name in others},
         watchdog=None if node == "n3" else WatchdogStatus(armed=True, timeout_s=5, identity="iTCO_wdt"),

@@ -1,0 +1,133 @@
+"""Works out from all nodes' records of silences and pauses which `detection` suits the cluster (ADR 72).
+
+Every gap speaks against a shorter time. Only a gap that could have got a mail server declared lost speaks for a longer
+one.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.core import timing
+from hamail.core.decide.phase_durations import usual_stop_time
+from hamail.core.model.base import DAY_MS, NodeName
+from hamail.core.model.cluster_spec import RequiredProof, Timings
+from hamail.core.model.silences import Gap, GapKind, Observation
+from hamail.core.quorum.failure_detector import heartbeat_interval_ms
+from hamail.services.base.checks import Findings
+
+DAYS_NEEDED = 14  # A weekly backup has then run twice.
+# An advised value is MARGIN times the longest gap, and a warning comes below MARGIN_MIN. The distance between them
+# keeps the advice from going back and forth.
+MARGIN = 2
+MARGIN_MIN = 1.5
+CHOICES_MS = (500, 1000, 1500, 2000, 3000, 4000, 5000, 7000, 10_000, 15_000, 20_000, timing.DETECTION_MS_MAX)
+# Some quiet weeks do not rule out a live migration or a change of routes, so no advice goes below these values.
+FLOOR_MS = 1000
+GUEST_FLOOR_MS = 2000
+SITES_FLOOR_MS = 3000
+
+
+class Assessment(Struct, frozen=True, kw_only=True):
+    unrecorded: tuple[NodeName, ...]  # The nodes that have sent no record.
+    observed_ms: int  # The shortest time for which one node has heard another.
+    longest: dict[GapKind, Gap]
+    danger: Gap | None  # The gap of a mail server for which the present setting has too little margin.
+    # The shortest value with a margin over `danger` or, without one, over all gaps. It is capped at the maximum.
+    safe_ms: int
+
+    @property
+    def is_conclusive(self) -> bool:
+        """True if the records are good enough to justify a short `detection`."""
+        return not self.unrecorded and self.observed_ms >= DAYS_NEEDED * DAY_MS and GapKind.FENCED not in self.longest
+
+
+def assess(f: Findings) -> Assessment:
+    nodes = f.spec.nodes
+    records = {node: report.silences for node, report in f.reports.items() if node in nodes and report.silences}
+    gaps = [gap for record in records.values() for gap in record.gaps if gap.node in nodes]
+    gaps.sort(key=lambda gap: gap.length_ms)
+    heard_ms = [record.heard_ms.get(peer, 0) for node, record in records.items() for peer in nodes if peer != node]
+    danger = max(_gaps_of_mail_servers(f, records), key=lambda gap: gap.late_ms, default=None)
+    if danger and MARGIN_MIN * (danger.late_ms + heartbeat_interval_ms(f.timings)) <= f.spec.detection_ms:
+        danger = None
+    if danger:
+        choices = [choice for choice in CHOICES_MS if _has_margin(f, choice, danger.length_ms)]
+    else:
+        longest_ms = max((gap.length_ms for gap in gaps if gap.kind is not GapKind.FENCED), default=0)
+        choices = [choice for choice in CHOICES_MS if _has_margin(f, choice, longest_ms) and _suits_set_up(f, choice)]
+    return Assessment(
+        unrecorded=tuple(sorted(nodes.keys() - records.keys())),
+        observed_ms=min(heard_ms, default=0),
+        longest={gap.kind: gap for gap in gaps},
+        danger=danger,
+        safe_ms=min(choices, default=timing.DETECTION_MS_MAX),
+    )
+
+
+def replaces_guess(f: Findings) -> bool:
+    """True if the records judge the present setting better than the general guess for virtual machines does."""
+    return f.spec.detection_ms >= _floor_ms(f) and assess(f).is_conclusive
+
+
+def watchdog_timeout_s(f: Findings, detection_ms: int) -> int:
+    """Return the timeout that goes with this `detection`. It never shrinks, as the cluster remembers the longest."""
+    has_watchdog = any(node.watchdog_device for node in f.spec.nodes.values())
+    may_stand_still = _has_guests(f) or detection_ms >= f.spec.watchdog_timeout_s * 1000
+    if has_watchdog and may_stand_still and detection_ms > f.spec.detection_ms:
+        return max(f.spec.watchdog_timeout_s, timing.guest_watchdog_s(detection_ms))
+    return f.spec.watchdog_timeout_s
+
+
+def _gaps_of_mail_servers(f: Findings, records: dict[NodeName, Observation]) -> Iterator[Gap]:
+    """Yield each mail server's own pauses, and the longest silence that a majority may have seen.
+
+    A node without a record is assumed to agree with the others.
+    """
+    for node in f.mail_nodes():
+        yield from (gap for gap in records.get(node, Observation()).gaps if gap.kind is GapKind.PAUSE)
+        seen = []
+        for record in records.values():
+            if silences := [gap for gap in record.gaps if gap.node == node and gap.kind is GapKind.SILENCE]:
+                seen.append(max(silences, key=lambda gap: gap.late_ms))
+        if seen:
+            seen.sort(key=lambda gap: gap.late_ms, reverse=True)
+            unknown = len(f.spec.nodes) - 1 - len(seen)
+            yield seen[max(0, f.spec.majority() - unknown - 1)]
+
+
+def _timings(f: Findings, detection_ms: int) -> Timings:
+    return timing.timings_of(replace(f.spec, detection_ms=detection_ms))
+
+
+def _has_margin(f: Findings, detection_ms: int, gap_ms: int) -> bool:
+    """The next such fault may begin just before a heartbeat is due, so one interval is added."""
+    return detection_ms >= MARGIN * gap_ms + heartbeat_interval_ms(_timings(f, detection_ms))
+
+
+def _suits_set_up(f: Findings, detection_ms: int) -> bool:
+    """With `requires = "lease"`, only a timely stop prevents two active nodes, so its time must not become scarce."""
+    if detection_ms >= f.spec.detection_ms:
+        return True
+    for name, group in f.spec.groups.items():
+        if group.requires is RequiredProof.LEASE:
+            stop_ms = usual_stop_time(f.situation.state, name).ms if f.situation else None
+            if stop_ms is None or MARGIN * stop_ms > _timings(f, detection_ms).stop_budget_ms:
+                return False
+    return detection_ms >= _floor_ms(f)
+
+
+def _floor_ms(f: Findings) -> int:
+    floors = [GUEST_FLOOR_MS if _has_guests(f) else FLOOR_MS]
+    floors += [timing.GUEST_DETECTION_MS_BY_PROVIDER.get(machine.hoster, 0) for machine in f.machines().values()]
+    if len({f.spec.nodes[node].site for node in f.mail_nodes()}) > 1:
+        floors.append(SITES_FLOOR_MS)
+    if len(f.machines()) < len(f.mail_nodes()):  # A server that was not inspected may need any of the floors.
+        floors.append(f.spec.detection_ms)
+    return max(floors)
+
+
+def _has_guests(f: Findings) -> bool:
+    is_declared = any(f.spec.nodes[node].virtual for node in f.mail_nodes())
+    return is_declared or any(machine.virtual not in ("", "none") for machine in f.machines().values())

@@ -1,0 +1,109 @@
+"""Report the longest silence and pause of the last weeks, the `detection` that suits them, and its outage."""
+
+from hamail.admin.doctor import detection_advice
+from hamail.admin.doctor.detection_advice import DAYS_NEEDED, Assessment
+from hamail.core.forecast import loss_outage
+from hamail.core.forecast.loss_outage import LossOutage
+from hamail.core.model.silences import DAYS_KEPT, Gap, GapKind
+from hamail.core.timing import DETECTION_MS_MAX, STRETCH_ABOVE_MS
+from hamail.core.wording.render import format_exact_duration, format_rough_duration, format_time
+from hamail.services.base.checks import CheckResult, CheckResults, Findings, advise, ok, unknown, warn
+
+SUBJECT = "detection"
+GUIDE = "/usr/share/doc/hamail/docs/guides/detection.md"
+GAIN_MS_MIN = 1000  # A shorter `detection` is advised only if it shortens the outage by this much.
+
+
+def check_silences(f: Findings) -> CheckResults:
+    if f.before_start:
+        return
+    found = detection_advice.assess(f)
+    if found.danger:
+        yield _warn_of_small_margin(f, found, found.danger)
+    elif found.unrecorded:
+        why = "; ".join(_why_unrecorded(f, node) for node in found.unrecorded)
+        yield unknown(SUBJECT, f"advice needs every node's record of silences, but {why}")
+    elif fenced := found.longest.get(GapKind.FENCED):
+        text = (
+            f"{fenced.node} was fenced at {format_time(fenced.at_ms)} after {_seconds(fenced.length_ms)} of silence, "
+            f"and may have been only paused, so no shorter time is advised. Otherwise, {_describe_record(found)}"
+        )
+        remedy = f"if a snapshot or a migration was the cause, raise `detection` ({GUIDE})"
+        yield advise(SUBJECT, text, remedy) if f.spec.detection_ms <= fenced.length_ms else ok(SUBJECT, text)
+    elif not found.is_conclusive:
+        yield ok(SUBJECT, f"{_describe_record(found)}. Advice on a shorter time needs {DAYS_NEEDED} days")
+    else:
+        yield _consider_shorter_time(f, found)
+
+
+def _why_unrecorded(f: Findings, node: str) -> str:
+    return f"{node} runs an older hamail" if node in f.reports else f"{node} has not answered"
+
+
+def _warn_of_small_margin(f: Findings, found: Assessment, gap: Gap) -> CheckResult:
+    what = "stood still for up to" if gap.kind is GapKind.PAUSE else "was silent for"
+    text = (
+        f"{gap.node} {what} {_seconds(gap.length_ms)} at {format_time(gap.at_ms)} and came back. "
+        f"A server counts as lost after {format_exact_duration(f.spec.detection_ms)}"
+    )
+    if found.safe_ms <= f.spec.detection_ms or gap.length_ms * detection_advice.MARGIN_MIN > DETECTION_MS_MAX:
+        return warn(SUBJECT, text, f"find the cause, because no setting leaves a margin for that ({GUIDE})")
+    outage = _describe_outage(_predict(f, found.safe_ms), _predict(f, f.spec.detection_ms))
+    remedy = f"if that can happen again, {_how_to_set(f, found.safe_ms)}. It is forgotten after {DAYS_KEPT} days"
+    return warn(SUBJECT, f"{text}. {_setting(found.safe_ms)} would have been safe{outage}", f"{remedy} ({GUIDE})")
+
+
+def _consider_shorter_time(f: Findings, found: Assessment) -> CheckResult:
+    record = _describe_record(found)
+    present = _predict(f, f.spec.detection_ms)
+    if found.safe_ms >= f.spec.detection_ms:
+        return ok(SUBJECT, f"{record}. Keep {_setting(f.spec.detection_ms)}{_describe_outage(present)}")
+    shorter = _predict(f, found.safe_ms)
+    text = f"{record}. {_setting(found.safe_ms)} would have been safe with a margin{_describe_outage(shorter, present)}"
+    if present is None or shorter is None or present.ms - shorter.ms < GAIN_MS_MIN:
+        return ok(SUBJECT, text)
+    remedy = f"for a quicker failover, {_how_to_set(f, found.safe_ms)}"
+    if f.spec.detection_ms > STRETCH_ABOVE_MS:
+        remedy += ". The time limits for starts and checks shrink with it, so leave it if the machines are slow"
+    return advise(SUBJECT, text, f"{remedy} ({GUIDE})")
+
+
+def _describe_record(found: Assessment) -> str:
+    parts = [
+        f"the longest {kind} was {bound}{_seconds(gap.length_ms)} ({gap.node}, {format_time(gap.at_ms)})"
+        for kind, bound in ((GapKind.SILENCE, ""), (GapKind.PAUSE, "at most "))
+        if (gap := found.longest.get(kind))
+    ]
+    observed = format_rough_duration(found.observed_ms)
+    return f"in {observed} of observation, {', and '.join(parts)}" if parts else "nothing has been observed yet"
+
+
+def _predict(f: Findings, detection_ms: int) -> LossOutage | None:
+    if f.situation is None:
+        return None
+    return loss_outage.predict(f.situation, detection_ms, detection_advice.watchdog_timeout_s(f, detection_ms))
+
+
+def _describe_outage(outage: LossOutage | None, present: LossOutage | None = None) -> str:
+    if outage is None:
+        return ". The outage is unknown, because mail would not fail over automatically now"
+    text = f". With it, a {'power cut' if outage.power_cut else 'crash'} stops mail for about {_seconds(outage.ms)}"
+    if present:
+        text += f" instead of {_seconds(present.ms)}"
+    return f"{text} (partly a guess, until a failover has been timed)" if outage.assumed else text
+
+
+def _how_to_set(f: Findings, detection_ms: int) -> str:
+    text = f"set {_setting(detection_ms)} with hamailctl config edit"
+    watchdog_s = detection_advice.watchdog_timeout_s(f, detection_ms)
+    if watchdog_s != f.spec.watchdog_timeout_s:
+        text += f', and watchdog_timeout = "{watchdog_s}s" there and in each node.toml'
+    return text
+
+
+def _setting(detection_ms: int) -> str:
+    return f'detection = "{format_exact_duration(detection_ms).replace(" ", "")}"'
+
+
+def _seconds(duration_ms: int) -> str:
+    return f"{duration_ms / 1000:.{1 if duration_ms >= 1000 else 2}f} s"

@@ -1,0 +1,87 @@
+"""Keeps the record of silences and pauses in a file, so that it survives restarts and reboots.
+
+The file is only a source of advice. If it is lost or damaged, the observation begins again. The record has no timer of
+its own, and each write has its own thread, so that a hanging disk delays neither the event loop nor the Raft log.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec import Struct
+
+from hamail.core.engine.engine import Engine
+from hamail.core.model.base import NodeName
+from hamail.core.model.silences import Observation
+from hamail.core.node.silence_tracker import SilenceTracker
+from hamail.system.disk import RealDisk, read_own_file, write_atomically
+from hamail.system.tasks import run_in_thread
+
+FILE_NAME = "silences"
+BYTES_MAX = 1 << 20
+SAVE_INTERVAL_NS = 3600 * 10**9
+STOP_WAIT_S = 0.2  # This is short, because a restart of hamaild must fit into the lease.
+STOP_POLL_S = 0.005
+
+log = structlog.get_logger("hamail")
+
+
+class SavedRecord(Struct, frozen=True, kw_only=True):
+    cluster: str
+    node: NodeName
+    days: tuple[Observation, ...]
+
+
+class SilenceRecorder:
+    def __init__(self, engine: Engine, state_dir: Path) -> None:
+        self._engine = engine
+        self._path = state_dir / FILE_NAME
+        days = self._load()
+        self.tracker = SilenceTracker(engine, days)
+        self._due_ns = engine.now_ns + (SAVE_INTERVAL_NS if days else 0)
+        self._saved_gaps = 0
+        self.is_writing: Callable[[], bool] = lambda: False
+
+    def save_if_due(self) -> None:
+        """Save once an hour, and after a notable gap that is the longest of its day."""
+        is_due = self._engine.now_ns >= self._due_ns or self.tracker.notable_gaps != self._saved_gaps
+        if is_due and self._engine.caught_up:
+            self._begin_write()
+
+    async def stop(self) -> None:
+        self._begin_write()
+        now_s = asyncio.get_running_loop().time
+        end_s = now_s() + STOP_WAIT_S
+        while self.is_writing() and now_s() < end_s:  # noqa: ASYNC110 - asyncio's threads may hang on the same disk.
+            await asyncio.sleep(STOP_POLL_S)
+
+    def _begin_write(self) -> None:
+        if self.is_writing():
+            return
+        self._due_ns = self._engine.now_ns + SAVE_INTERVAL_NS
+        self._saved_gaps = self.tracker.notable_gaps
+        record = SavedRecord(cluster=self._engine.spec.name, node=self._engine.me, days=self.tracker.days())
+        try:
+            self.is_writing = run_in_thread("record of silences", partial(self._write, record)).is_alive
+        except RuntimeError as error:  # The machine has no room for another thread.
+            log.warning("the record of silences cannot be saved", file=str(self._path), why=str(error))
+
+    def _write(self, record: SavedRecord) -> None:
+        try:
+            write_atomically(RealDisk(), self._path, msgspec.json.encode(record))
+        except OSError as error:
+            log.warning("the record of silences cannot be saved", file=str(self._path), why=error.strerror)
+
+    def _load(self) -> tuple[Observation, ...]:
+        try:
+            data = read_own_file(self._path, BYTES_MAX)
+            if data is None:
+                return ()
+            record = msgspec.json.decode(data, type=SavedRecord)
+        except (OSError, msgspec.MsgspecError, ValueError, RecursionError) as error:
+            log.warning("the record of silences is unreadable, and begins again", file=str(self._path), why=str(error))
+            return ()
+        return record.days if (record.cluster, record.node) == (self._engine.spec.name, self._engine.me) else ()
