@@ -1,5 +1,6 @@
 """The measuring instruments of a running lab, put in its places: evidence recorder, availability probe, mail load."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.lab import drbd
@@ -18,8 +19,8 @@ def netns(lab: Lab, host: str) -> str:
     return f"/run/netns/{lab.switch.namespace_of(host)}"
 
 
-def recorder(lab: Lab, path: Path) -> Recorder:
-    places = {node: netns(lab, node) for node in lab.plugs}
+def recorder(lab: Lab, path: Path, nodes: Sequence[str] = ()) -> Recorder:
+    places = {node: netns(lab, node) for node in nodes or lab.plugs}
     device = "/dev/lun" if lab.storage == "lun" else drbd.DEVICE
     return Recorder(path, places, (lab.addresses.vip, lab.addresses.vip6), netns(lab, "sw"), lun=device)
 

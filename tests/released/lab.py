@@ -1,4 +1,4 @@
-"""A lab that runs a released version, built from the git history, on the stored data of a cluster of that version."""
+"""Labs that run a released version, which is built from the git history."""
 
 import shutil
 import subprocess
@@ -68,18 +68,12 @@ class ReleasedImages(Images):
             self._build_package(target, Path(source), python)
 
 
-class ReleasedLab(Lab):
+class FreshReleasedLab(Lab):
+    """An ordinary lab, except that its nodes have the package of a release."""
+
     def __init__(self, release: Release, name: str, say: Callable[[str], None] = silent) -> None:
         super().__init__(name, say)
         self.release = release
-        self.spec = release.reported("situation")["state"]["spec"]
-
-    def up(self, **options: Any) -> None:
-        """The cluster comes up in maintenance, as it was saved, so no group starts."""
-        if self.release in WITH_BACKUPS:
-            options["packages"] = ("restic",)
-        super().up(**options, hamail=False, furnish=self._restore_data, volatile=True)
-        self._connect_second_addresses()
 
     def build(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         require_history(self.release)
@@ -89,6 +83,25 @@ class ReleasedLab(Lab):
         images = ReleasedImages(self.release, top_folder() / "images", self.say)
         (self._old_package,) = images.package().glob("*.deb")
         return images.layers(profile, packages)
+
+    def copy_packages(self, node: Node) -> None:
+        shutil.copyfile(self._new_package, node.root / NEW_PACKAGE.lstrip("/"))
+        shutil.copyfile(self._old_package, node.root / OLD_PACKAGE.lstrip("/"))
+
+
+class ReleasedLab(FreshReleasedLab):
+    """The release runs on the stored data of one of its clusters."""
+
+    def __init__(self, release: Release, name: str, say: Callable[[str], None] = silent) -> None:
+        super().__init__(release, name, say)
+        self.spec = release.reported("situation")["state"]["spec"]
+
+    def up(self, **options: Any) -> None:
+        """The cluster comes up in maintenance, as it was saved, so no group starts."""
+        if self.release in WITH_BACKUPS:
+            options["packages"] = ("restic",)
+        super().up(**options, hamail=False, furnish=self._restore_data, volatile=True)
+        self._connect_second_addresses()
 
     def _claim_number(self) -> int:
         """That of the stored addresses. Another lab may have the same: they only exist inside its namespaces."""
@@ -109,8 +122,7 @@ class ReleasedLab(Lab):
                 secret = node.root / channel["url_file"].lstrip("/")
                 cluster.write(secret, f"{NO_WEBHOOK}\n")
                 cluster.own(secret, 0o600, 0)
-        shutil.copyfile(self._new_package, node.root / NEW_PACKAGE.lstrip("/"))
-        shutil.copyfile(self._old_package, node.root / OLD_PACKAGE.lstrip("/"))
+        self.copy_packages(node)
         cluster.enable(node.root, node.name)
 
     def _connect_second_addresses(self) -> None:

@@ -13,7 +13,7 @@ import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -57,7 +57,7 @@ class Sites:
         return self.lab.nodes[until(lambda: witness(self.lab).status().groups[0].owner, "mail is active")]
 
     def facts(self) -> Any:
-        return next(job.far for job in witness(self.lab).status().jobs)
+        return next(job.far for job in witness(self.lab).status().jobs if not job.backup)
 
     def alerts(self) -> set[str]:
         return {alert.name for alert in witness(self.lab).status().alerts}
@@ -150,10 +150,12 @@ def furnish(lab: Lab, node: Node) -> None:
 
 
 @contextmanager
-def two_sites(suffix: str, detection: str, delay_ms: int) -> Iterator[Sites]:
-    lab = Lab(f"{NAME[:6]}{suffix}", **SAY)
+def two_sites(
+    suffix: str, detection: str, delay_ms: int, new_lab: Callable[..., Lab] = Lab, packages: Sequence[str] = ()
+) -> Iterator[Sites]:
+    lab = new_lab(f"{NAME[:6]}{suffix}", **SAY)
     try:
-        more = {"packages": ["openssh-server"], "newcomer": True, "volatile": True, "lun_bytes": 2 << 30}
+        more = {"packages": ["openssh-server", *packages], "newcomer": True, "volatile": True, "lun_bytes": 2 << 30}
         lab.up(detection, hamail=False, furnish=lambda node: furnish(lab, node), **more)
         made = Sites(lab)
         for name in cluster.MAIL_NODES:
