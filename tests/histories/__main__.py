@@ -40,9 +40,14 @@ def main(count: int, first: int, jobs: int, fault: str | None, seeds: tuple[int,
         suite = rooms.suite_of(batch[0])
         return room.inside(rooms.play_seeds, batch, str(FOLDER), fault or "", suite=suite, timeout_s=7200)
 
+    chosen = list(seeds or range(first, first + count))
+    print(f"Playing {len(chosen)} histories in {jobs} jobs.", flush=True)
+    outcomes = []
     with ThreadPoolExecutor(jobs) as pool:
-        played = pool.map(play, batches_of(list(seeds or range(first, first + count))))
-        outcomes = [outcome for batch in played for outcome in batch]
+        for batch in pool.map(play, batches_of(chosen)):
+            outcomes += batch
+            violated = sum(bool(outcome["rule"]) for outcome in outcomes)
+            print(f"{len(outcomes)} of {len(chosen)} histories are done, with {violated} violations.", flush=True)
     for world, histories in sorted(Counter(outcome["world"] for outcome in outcomes).items()):
         print(f"{histories} histories in {world}")
     steps = sum(len(outcome["steps"]) for outcome in outcomes)

@@ -47,15 +47,15 @@ def hunt_nothing(seeds: int, index: int) -> tuple[str, int | None, str]:
 def line(found: Search) -> str:
     verdict = f"found by seed {found.seed}" if found.seed is not None else "NOT FOUND"
     head = f"{found.name:38} {verdict:17} {found.tried:4} tried {found.cpu_s:7.1f} CPU s  {found.breaks}"
-    return f"{head}\n{'':38} -> {found.what[:130]}" if found.what else head
+    return f"{head}\n{'':50} -> {found.what[:130]}" if found.what else head
 
 
 def hunt_all(indices: list[int], jobs: int) -> int:
     with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=1) as pool:
         results = []
         for found in pool.imap(hunt, indices):
-            print(line(found), flush=True)
             results.append(found)
+            print(f"{len(results):3} of {len(indices)}  {line(found)}", flush=True)
     survived = [f.name for f in results if f.seed is None]
     spent = sorted(f.cpu_s for f in results if f.seed is not None)
     median = f"median {statistics.median(spent):.1f} CPU s, longest {spent[-1]:.1f} CPU s" if spent else ""
