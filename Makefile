@@ -84,8 +84,9 @@ backups-under-load: packages venv ## restores and reads backups that were made w
 demo: packages venv ## a mail service survives the loss of its active server (STORAGE=drbd: without a shared disk; SITES=2: of a data centre)
 	@$(BIN)/python -m tests.lab.demo $(ON_STORAGE) $(IN_SITES)
 
-bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers PEERS=keepalived-tuned SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
-	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE)) $(if $(PEERS),--peers $(PEERS))
+bench: venv ## outages and costs beside the last release and the peers (PARTS=goals, setups or idle,peers RELEASE=none PEERS=keepalived-tuned SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=120)
+	@tools/setup.sh packages lab $(if $(findstring setups,$(PARTS))$(findstring rented,$(PARTS))$(findstring sites,$(PARTS)),drbd)
+	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE)) $(if $(PEERS),--peers $(PEERS)) $(if $(RELEASE),--release $(RELEASE))
 
 simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2 COPIES=1 REQUIRES=copies NODES=1 GATEWAY=1 SECOND=1 CLIENTS=1)
 	@$(BIN)/python -m simulator $(if $(COPIES),--copies) $(if $(REQUIRES),--requires $(REQUIRES)) $(if $(NODES),--nodes) $(if $(GATEWAY),--gateway) $(if $(SECOND),--second-addresses) $(if $(CLIENTS),--clients) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)

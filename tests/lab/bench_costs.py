@@ -5,7 +5,8 @@ import math
 import time
 import timeit
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -18,12 +19,16 @@ from hamail.core.model.cluster_spec import GROUPS_MAX
 from hamail.core.model.plan import Situation
 from hamail.core.model.state import Trigger
 from tests.lab import cluster, footprint, instruments, moves, probe
+from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError
 from tests.many_groups import multiplied
+from tests.soak import checker
+from tests.soak.history import History
 
 PATIENCE_S = 120.0
 STEADY_NS = 1_000_000_000  # so long without a failed connection counts as back
 SETTLE_S = 5.0
+WARM_UP_S = 20.0  # The first checks after a boot are not part of the idle cost.
 REST_S = 2.0  # The nodes share two cores, so the end of one node's boot would slow the next move.
 MEMORY_SAMPLES = 7  # a monitor may be running during one of them
 COMMAND_RUNS = 11
@@ -49,7 +54,7 @@ nodes = ["{first}", "{second}"]
 agent = "lab:trivial"
 """
 
-Figures = Iterator[tuple[str, float]]  # name with unit, value
+Figures = Iterator[tuple[str, float]]  # The name with its unit, and a value. A name comes once for each run.
 
 
 @dataclass(frozen=True)
@@ -61,9 +66,28 @@ class Meter:
     runs: int
     idle_s: float
 
+    def on(self, lab: Lab) -> "Meter":
+        return replace(self, lab=lab)
+
+    @contextmanager
+    def watched(self, moves_needed: int) -> Iterator[None]:
+        """Record what the nodes hold meanwhile, and judge it with `require_safe`."""
+        with instruments.recorder(self.lab, self.build / "evidence.jsonl") as recorder:
+            yield
+            require_safe(recorder.stop(), moves_needed)
+
+    @contextmanager
+    def without_moves(self) -> Iterator[None]:
+        """Raises LabError if hamail's history gets a move meanwhile. Unlike the recorder, this costs nothing."""
+        before = moves.latest(self.lab)
+        yield
+        if made := moves.since(self.lab, before):
+            raise LabError(f"needless moves: {', '.join(move.trigger for move in made)}")
+
     def idle(self, active: str, units: Sequence[str] = footprint.UNITS) -> Figures:
         nodes = {"active": self.lab.nodes[active], "spare": self.lab.nodes[instruments.other(active)]}
-        time.sleep(SETTLE_S)
+        self.lab.say(f"the nodes idle for {WARM_UP_S + self.idle_s:.0f} s")
+        time.sleep(WARM_UP_S)
         before = {role: footprint.usage(node, units) for role, node in nodes.items()}
         memory = []
         for _ in range(MEMORY_SAMPLES):
@@ -80,12 +104,13 @@ class Meter:
         script = f"TIMEFORMAT='%R %U %S'; for _ in $(seq {COMMAND_RUNS}); do time {command} &>/dev/null || exit; done"
         lines = self.lab.run(node, ["bash", "-c", script], timeout_s=PATIENCE_S).stderr.splitlines()
         times = [[1000 * float(word) for word in line.split()] for line in lines]
-        yield "status command, ms", median(real for real, _, _ in times)
-        yield "status command, CPU ms", median(user + system for _, user, system in times)
+        for real, user, system in times:
+            yield "status command, ms", real
+            yield "status command, CPU ms", user + system
 
-    def outage(self, fault: Callable[[], object]) -> tuple[float, float, float]:
+    def outage(self, fault: Callable[[], object], probe_ms: float = probe.INTERVAL_MS) -> tuple[float, float, float]:
         """Milliseconds without SMTP, without IMAP, and from the return of both until `fault` returned."""
-        with instruments.probe(self.lab, self.build / "probe-costs.txt", probe.INTERVAL_MS) as watch:
+        with instruments.probe(self.lab, self.build / "probe-costs.txt", probe_ms) as watch:
             if not watch.wait_until_up(instruments.SERVICES, PATIENCE_S):
                 raise LabError("the services do not answer before the fault")
             start = time.monotonic_ns()
@@ -96,17 +121,26 @@ class Meter:
         smtp, imap = (probe.outage(attempts, service, start) for service in instruments.SERVICES)
         return smtp.ms, imap.ms, (returned - max(smtp.end, imap.end)) / 1e6
 
-    def moves(self, settled: Callable[[], str], switch: Callable[[str], object]) -> Figures:
-        """Power cuts and switchovers. `settled` returns the active node once the other one could take over."""
-        for what, fault in (("power cut", self.lab.cut), ("switchover", switch)):
-            outages = []
-            for _ in range(self.runs):
-                self.lab.restore()
-                active = settled()
-                time.sleep(REST_S)
-                outages.append(self.outage(partial(fault, active)))
-            yield f"{what}, SMTP outage, ms", median(smtp for smtp, _, _ in outages)
-            yield f"{what}, IMAP outage, ms", median(imap for _, imap, _ in outages)
+    def outages(self, what: str, settled: Callable[[], str], fault: Callable[[str], object]) -> Figures:
+        """Repeat a fault of the active node. `settled` returns that node once the other one could take over."""
+        for _ in range(self.runs):
+            self.lab.restore()
+            active = settled()
+            time.sleep(REST_S)
+            smtp_ms, imap_ms, _ = self.outage(partial(fault, active))
+            yield f"{what}, SMTP outage, ms", smtp_ms
+            yield f"{what}, IMAP outage, ms", imap_ms
+
+
+def require_safe(evidence: Evidence, moves_needed: int) -> None:
+    """Raises LabError if two nodes were active, if the disk moved too often, or if the record cannot show that."""
+    if double_ms := evidence.double_active_ms():
+        raise LabError(f"two nodes were active for {double_ms:.0f} ms: {by_component(evidence)}")
+    mounts = checker.takes(History(evidence=evidence))
+    if not mounts or not evidence.conclusive():
+        raise LabError("the recorder has not seen everything")
+    if len(mounts) - 1 > moves_needed:
+        raise LabError(f"there were {len(mounts) - 1} moves, but only {moves_needed} were needed")
 
 
 def steady(watch: probe.Probe, since: int) -> bool:
@@ -124,28 +158,35 @@ def until(condition: Callable[[], object], what: str) -> None:
         time.sleep(0.3)
 
 
+def switch(lab: Lab, active: str) -> None:
+    moves.switchover(lab, active, instruments.other(active))
+
+
 def idle(meter: Meter) -> Figures:
-    yield from meter.idle(meter.lab.wait_healthy(PATIENCE_S))
+    with meter.without_moves():
+        yield from meter.idle(meter.lab.wait_healthy(PATIENCE_S))
 
 
-def outages(meter: Meter) -> Figures:
-    lab = meter.lab
-    yield from meter.moves(
-        partial(lab.wait_healthy, PATIENCE_S), lambda active: moves.switchover(lab, active, instruments.other(active))
-    )
+def cuts(meter: Meter) -> Figures:
+    with meter.watched(meter.runs):
+        yield from meter.outages("power cut", partial(meter.lab.wait_healthy, PATIENCE_S), meter.lab.cut)
+
+
+def switchovers(meter: Meter) -> Figures:
+    with meter.watched(meter.runs):
+        yield from meter.outages("switchover", partial(meter.lab.wait_healthy, PATIENCE_S), partial(switch, meter.lab))
 
 
 def commands(meter: Meter) -> Figures:
     lab = meter.lab
     yield from meter.status(lab.wait_healthy(PATIENCE_S), STATUS)
-    before, lags = moves.latest(lab), []
-    for _ in range(meter.runs):
-        active = lab.wait_healthy(PATIENCE_S)
-        lags.append(meter.outage(partial(moves.switchover, lab, active, instruments.other(active)))[2])
-    yield "switchover command ends after service is back, ms", median(lags)
-    points = [dict(move.points) for move in moves.since(lab, before)]
-    yield "start of the group, ms", median(p[Milestone.DONE] - p[Milestone.GRANTED] for p in points)
-    yield "start of Postfix and Dovecot, ms", median(p[Milestone.SERVICES] - p[Milestone.STORAGE] for p in points)
+    with meter.watched(meter.runs):
+        for _ in range(meter.runs):
+            active = lab.wait_healthy(PATIENCE_S)
+            yield "switchover command ends after service is back, ms", meter.outage(partial(switch, lab, active))[2]
+            points = dict(moves.history(lab)[-1].points)
+            yield "start of the group, ms", points[Milestone.DONE] - points[Milestone.GRANTED]
+            yield "start of Postfix and Dovecot, ms", points[Milestone.SERVICES] - points[Milestone.STORAGE]
 
 
 def restarts(meter: Meter) -> Figures:
@@ -160,20 +201,18 @@ def restarts(meter: Meter) -> Figures:
 
     if not logged():
         raise LabError("no event is found in hamaild's journal, so a repeated one would not be found either")
-    before = moves.latest(lab)
 
     def restart(unit: str) -> None:
         lab.run(active, ["systemctl", "restart", unit])
         time.sleep(SETTLE_S)  # a lease that is not renewed any more ends only now
 
-    yield "restart of hamaild, longest gap, ms", max(meter.outage(partial(restart, "hamaild"))[:2])
-    lab.restore()  # it may have been fenced
-    lab.wait_healthy(PATIENCE_S)
-    yield "restart of hamaild, moves", len(moves.since(lab, before))
+    with meter.watched(0), meter.without_moves():
+        yield "restart of hamaild, longest gap, ms", max(meter.outage(partial(restart, "hamaild"))[:2])
     this_run = "_SYSTEMD_INVOCATION_ID=$(systemctl show -P InvocationID hamaild)"
     yield "restart of hamaild, old events logged", logged(this_run)
     active, before = lab.active(), moves.latest(lab)
-    yield "restart of the executor, longest gap, ms", max(meter.outage(partial(restart, "hamail-executor"))[:2])
+    with meter.watched(1):
+        yield "restart of the executor, longest gap, ms", max(meter.outage(partial(restart, "hamail-executor"))[:2])
     lab.restore()
     lab.wait_healthy(PATIENCE_S)
     lost = [move for move in moves.since(lab, before) if move.trigger == Trigger.LEASE_LOST]
@@ -226,14 +265,16 @@ def _with_all_groups(meter: Meter) -> Figures:
         cut_ms = time.time() * 1000
         lab.cut(active)
 
-    yield "power cut, SMTP outage, ms", meter.outage(cut)[0]
+    with meter.watched(1):
+        yield "power cut, SMTP outage, ms", meter.outage(cut)[0]
     until(partial(all_on, spare), f"all groups run on {spare}")
     yield "power cut, all groups back, ms", max(g["since_ms"] for g in lab.status(spare)["groups"]) - cut_ms
 
 
 PARTS = {
     "idle": idle,
-    "outages": outages,
+    "cuts": cuts,
+    "switchovers": switchovers,
     "commands": commands,
     "restarts": restarts,
     "plan": plans,

@@ -210,15 +210,31 @@ PEERS = {
 
 
 def measure(peer: Peer, meter: Meter) -> Figures:
-    """Boots the lab anew, without hamail."""
     lab = meter.lab
-    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES, volatile=False)
-    peer.set_up(lab)
-    active = _settled(peer, lab)
+    active = _boot(peer, lab)
     yield from meter.idle(active, peer.units)
     if peer.status:
         yield from meter.status(active, peer.status)
-    yield from meter.moves(partial(_settled, peer, lab), lambda active: lab.run(active, peer.leave))
+    yield from _outages(peer, meter, "power cut", lab.cut)
+    yield from _outages(peer, meter, "switchover", lambda active: lab.run(active, peer.leave))
+
+
+def cuts(peer: Peer, meter: Meter) -> Figures:
+    _boot(peer, meter.lab)
+    yield from _outages(peer, meter, "power cut", meter.lab.cut)
+
+
+def _boot(peer: Peer, lab: Lab) -> str:
+    """Boot a new lab without hamail, and return its active node."""
+    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES, volatile=False)
+    peer.set_up(lab)
+    return _settled(peer, lab)
+
+
+def _outages(peer: Peer, meter: Meter, what: str, fault: Callable[[str], object]) -> Figures:
+    """The recorder runs only so that the machine has the same load as with hamail."""
+    with instruments.recorder(meter.lab, meter.build / "evidence.jsonl"):
+        yield from meter.outages(what, partial(_settled, peer, meter.lab), fault)
 
 
 def _disable_all(node: Node) -> None:

@@ -1,193 +1,192 @@
 """The bench's results, and the verdict on them.
 
-Outages depend on the hardware, so they are judged by their ratio to another outage of the same run.
+A figure's name ends with its unit, and lower is better. Figures depend on the hardware, so they are compared with
+others of the same run. A problem or a regression fails the bench. A goal is only shown.
 """
 
 import math
-import statistics
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median
 from typing import Any
 
 from rich import box
 from rich.table import Table
 
-from tests.lab import instruments
-from tests.lab.oracle import Verdict
-from tests.lab.report import seconds
-
 DETECTION = {"default": "1s", "fast": "300ms"}
-CPU, PSS = "idle active node, CPU s/min", "idle active node, PSS MB"
-WAKEUPS_MAX = 30  # a second
-ALWAYS = {
-    PSS: 55,
-    "idle spare node, PSS MB": 55,
-    "status command, ms": 150,
-    "switchover command ends after service is back, ms": 250,
-    "restart of hamaild, longest gap, ms": 100,  # A shorter gap is only the probe's own jitter.
-    "restart of hamaild, moves": 0,
-    "restart of hamaild, old events logged": 0,
-    "restart of the executor, shown as a lost lease": 0,
-    "plan, time per group with 64 groups / with 8": 1.5,
-    "64 groups: status command, ms": 1000,
-    "64 groups: power cut, SMTP outage, ms": 3000,
-}
-TARGETS: dict[str, dict[str, float]] = {
-    "default": {
-        **ALWAYS,
-        CPU: 1.0,
-        "idle spare node, CPU s/min": 0.6,
-        "idle active node, wake-ups/s": WAKEUPS_MAX,
-        "idle spare node, wake-ups/s": WAKEUPS_MAX,
-        "64 groups: idle active node, CPU s/min": 5.0,
-    },
-    "fast": {**ALWAYS, CPU: 3.0},
-}
 RIVAL = "keepalived-tuned"
-# The highest ratio of an outage of hamail, with this setting, to the same outage of RIVAL.
-RATIOS = {
-    ("fast", "power cut, SMTP outage, ms"): 0.7,
-    ("fast", "power cut, IMAP outage, ms"): 1.0,
-    ("default", "switchover, SMTP outage, ms"): 0.7,
-    ("default", "switchover, IMAP outage, ms"): 1.5,
-}
-# The highest ratio of a scenario's SMTP outage to that of another scenario, both under the mail load.
+CPU = "idle active node, CPU s/min"
+PSS = "idle active node, PSS MB"
+HELD = "busy switchover, new senders are held, ms"
+BEGIN = "switchover, from the command until the move begins, ms"
+
+# docs/dev/testing.md gives the reasons for these limits of noise.
+TIME_FACTOR = 1.2
+TIME_JITTER_MS = 50
+SLOWER_PAIRS_SHARE = 0.9
+RUNS_MIN = 4
+COST_FACTORS = {"CPU s/min": 1.3, "wake-ups/s": 1.3, "PSS MB": 1.05}
+RANDOM_COUNTS = ("cut off", "refused")
+EXACT_COUNTS = ("old events logged", "shown as a lost lease")
+
+
+@dataclass
+class Results:
+    """All that was measured of one setting of one version, or of one other cluster manager."""
+
+    name: str
+    samples: dict[str, list[float]] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+
+    @property
+    def figures(self) -> dict[str, float]:
+        return {figure: median(values) for figure, values in self.samples.items()}
+
+    def add(self, figure: str, value: float) -> None:
+        if math.isfinite(value):
+            self.samples.setdefault(figure, []).append(round(value, 2))
+        else:
+            self.problems.append(f"{figure} could not be measured")
+
+    def document(self) -> dict[str, Any]:
+        return {"figures": self.figures, "samples": self.samples, "problems": self.problems}
+
+
+Measured = Mapping[str, Results]
+
+
+def released_name(setting: str, version: str) -> str:
+    return f"{setting} {version}"
+
+
+@dataclass(frozen=True)
+class Goal:
+    """The highest value of a figure or, with `base`, its highest ratio to a figure of those results."""
+
+    setting: str
+    figure: str
+    limit: float
+    base: str = ""
+    base_figure: str = ""  # By default, this is the same figure.
+
+    def value(self, measured: Measured) -> float | None:
+        """Return None unless all that the goal needs was measured."""
+        figures = {name: results.figures for name, results in measured.items()}
+        own = figures.get(self.setting, {}).get(self.figure)
+        base = figures.get(self.base, {}).get(self.base_figure or self.figure) if self.base else 1
+        return own / base if own is not None and base else None
+
+
+def with_mail(scenario: str, service: str = "smtp") -> str:
+    return f"with mail: {scenario}, {service.upper()} outage, ms"
+
+
+OLD_DEFAULT = released_name("default", "0.3.0")
+# The highest ratio of a scenario's SMTP outage to that of another scenario.
 SCENARIO_RATIOS = {
     "silent_partition": ("power_cut", 1.6),
     "service_kill": ("switchover", 1.0),
     **dict.fromkeys(("reboot", "reboot_fence_broken", "poweroff", "poweroff_fence_broken"), ("switchover", 2.5)),
     **dict.fromkeys(("reboot_spare", "reboot_witness"), ("switchover", 0.5)),
 }
+GOALS = (
+    Goal("default", HELD, 2000),
+    Goal("default", "all busy switchovers, SMTP senders, cut off", 0),
+    Goal("default", BEGIN, 1 / 3, OLD_DEFAULT),
+    Goal("fast", "power cut, SMTP outage, ms", 0.7, RIVAL),
+    Goal("fast", "power cut, IMAP outage, ms", 1.2, RIVAL),
+    Goal("default", CPU, 0.5, OLD_DEFAULT),
+    Goal("default", "idle spare node, CPU s/min", 0.5, OLD_DEFAULT),
+    Goal("default", PSS, 55),
+    Goal("default", "idle spare node, PSS MB", 55),
+    Goal("default", "switchover, SMTP outage, ms", 0.7, RIVAL),
+    Goal("default", "switchover, IMAP outage, ms", 1.5, RIVAL),
+    Goal("default", "status command, ms", 150),
+    Goal("default", "switchover command ends after service is back, ms", 250),
+    Goal("default", "restart of hamaild, longest gap, ms", 100),  # A shorter gap is only the probe's own jitter.
+    Goal("default", "plan, time per group with 64 groups / with 8", 1.5),
+    Goal("default", "64 groups: status command, ms", 1000),
+    Goal("default", "64 groups: power cut, SMTP outage, ms", 3000),
+    Goal("default", "64 groups: idle active node, CPU s/min", 5),
+    *(
+        Goal("default", with_mail(scenario), limit, "default", with_mail(base))
+        for scenario, (base, limit) in SCENARIO_RATIOS.items()
+    ),
+)
 
 
-@dataclass(frozen=True)
-class Run:
-    """One fault. Milliseconds; an outage without an end is LOST_MS."""
-
-    setting: str
-    scenario: str
-    number: int
-    active: str
-    smtp_ms: float
-    imap_ms: float
-    start_ns: int
-    end_ns: int
-    moves: int = 0
-    problem: str = ""
-    double_active_ms: float = 0.0
-    conclusive: bool = True
+def goals_met(measured: Measured) -> dict[Goal, bool]:
+    """Judge each goal that was measured."""
+    return {goal: value <= goal.limit for goal in GOALS if (value := goal.value(measured)) is not None}
 
 
-@dataclass
-class Results:
-    """All of one setting, or of one other cluster manager."""
-
-    setting: str
-    runs: list[Run] = field(default_factory=list)
-    spurious_moves: int | None = None
-    load_note: str = ""
-    figures: dict[str, float] = field(default_factory=dict)
-    mail: Verdict | None = None
-    recorder_percent: float = 0.0
-    problems: list[str] = field(default_factory=list)
-
-    def of(self, scenario: str) -> list[Run]:
-        return [run for run in self.runs if run.scenario == scenario]
-
-    def document(self) -> dict[str, Any]:
-        """The shape of build/bench.json for this setting: one number a run."""
-        keys = ("smtp_ms", "imap_ms", "double_active_ms")
-        measured = {run.scenario: self.of(run.scenario) for run in self.runs}
-        scenarios = {n: {k: [round(getattr(run, k), 1) for run in runs] for k in keys} for n, runs in measured.items()}
-        idle = {"cpu_s_per_min": self.figures.get(CPU), "pss_mb": self.figures.get(PSS)}
-        load = {"spurious_moves": self.spurious_moves}
-        return {"scenarios": scenarios, "load": load, "idle": idle, "figures": self.figures}
+def has_regressed(figure: str, now: Sequence[float], released: Sequence[float]) -> bool | None:
+    """Return whether a figure is worse than noise explains, or None if it cannot be judged."""
+    unit = figure.rpartition(", ")[2]
+    new = median(now)
+    old = median(released)
+    if unit in COST_FACTORS:
+        return new > COST_FACTORS[unit] * old
+    if unit in EXACT_COUNTS:
+        return new > old
+    if unit in RANDOM_COUNTS:
+        return new - old > 2 * math.sqrt(new + old)
+    if not unit.endswith("ms") or min(len(now), len(released)) < RUNS_MIN:
+        return None
+    slower = [own > other for own in now for other in released]
+    return new > max(TIME_FACTOR * old, old + TIME_JITTER_MS) and sum(slower) >= SLOWER_PAIRS_SHARE * len(slower)
 
 
-@dataclass(frozen=True)
-class Check:
-    what: str
-    measured: str
-    target: str
-    passed: bool
+def regressions(results: Results, released: Results | None) -> dict[str, bool | None]:
+    """Judge each figure that both versions have."""
+    old = released.samples if released else {}
+    return {name: has_regressed(name, values, old[name]) for name, values in results.samples.items() if name in old}
 
 
-def checks(results: Results, scenarios: list[str], load: bool) -> list[Check]:
-    """Every line of the table for one setting. A part that could not be measured is among the problems."""
-    found = _checks_with_mail(results, scenarios, load) if scenarios or load else []
-    for name, value in results.figures.items():
-        target = TARGETS.get(results.setting, {}).get(name, math.inf)
-        found.append(Check(name, number(value), f"≤ {target:g}" if target < math.inf else "", value <= target))
-    if results.problems:
-        found.append(Check("problems", str(len(results.problems)), "0", False))
-    return found
-
-
-def _checks_with_mail(results: Results, scenarios: list[str], load: bool) -> list[Check]:
+def failures(measured: Measured, version: str) -> list[str]:
+    """Return every reason for which the bench fails. `version` is the release that it compares with."""
     found = []
-    double = max((run.double_active_ms for run in results.runs), default=0.0)
-    blind = sum(not run.conclusive for run in results.runs)
-    remark = f", {blind} runs inconclusive" if blind else ""
-    found.append(
-        Check("two nodes active at once, worst run", f"{double:.0f} ms{remark}", "never", double == 0 and not blind)
-    )
-    if results.mail:
-        lost = len(results.mail.lost) + len(results.mail.corrupt) + len(results.mail.phantom)
-        found.append(
-            Check("acknowledged messages lost", f"{lost} of {results.mail.acknowledged}", "0", results.mail.passed)
-        )
-    else:
-        found.append(Check("acknowledged messages lost", "not measured", "0", False))
-    for scenario in scenarios:
-        for service in instruments.SERVICES:
-            values = [getattr(run, f"{service}_ms") for run in results.of(scenario)]
-            median = statistics.median(values) if values else math.inf
-            spread = (
-                f"{seconds(median)}  ({seconds(min(values))} to {seconds(max(values))})" if values else "not measured"
-            )
-            found.append(Check(f"with mail load: {scenario}, {service.upper()} outage", spread, "", bool(values)))
-    if load:
-        moved = "not measured" if results.spurious_moves is None else str(results.spurious_moves)
-        found.append(Check("spurious moves on a busy machine", moved, "0", results.spurious_moves == 0))
+    for name, results in measured.items():
+        found += [f"{name}: {problem}" for problem in results.problems]
+        judged = regressions(results, measured.get(released_name(name, version)))
+        found += [f"{name}: worse than {version}: {figure}" for figure, is_worse in judged.items() if is_worse]
     return found
 
 
-def table(title: str, found: list[Check]) -> Table:
-    result = Table(title=title, box=box.SIMPLE, title_justify="left")
-    for column in ("what", "measured: median (range)", "target", ""):
-        result.add_column(column, justify="left")
-    for check in found:
-        verdict = "[bold red]FAIL[/]" if not check.passed else "[green]pass[/]" if check.target else ""
-        result.add_row(check.what, check.measured, check.target, verdict)
-    return result
-
-
-def ratios(measured: Mapping[str, Results]) -> list[Check]:
-    """Judge every ratio of which both sides were measured."""
+def tables(measured: Measured, version: str) -> list[Table]:
+    """Return a table for each setting beside the release, one for each other subject, and one of the goals."""
     found = []
+    words = {True: "[bold red]REGRESSION[/]", False: "no regression", None: "not judged"}
+    for name, results in measured.items():
+        released = measured.get(released_name(name, version))
+        if released:
+            table = _table(f"{name} (detection = {DETECTION[name]})", "median (range)", version, "")
+            judged = regressions(results, released)
+            for figure, values in results.samples.items():
+                table.add_row(figure, _spread(values), _spread(released.samples.get(figure)), words[judged.get(figure)])
+            found.append(table)
+        elif not name.endswith(version):
+            table = _table(name, "median (range)")
+            for figure, values in results.samples.items():
+                table.add_row(figure, _spread(values))
+            found.append(table)
+    goals = _table("goals", "as a ratio to", "measured", "at most", "")
+    for goal, is_met in goals_met(measured).items():
+        numbers = (number(goal.value(measured)), number(goal.limit))
+        verdict = "[green]met[/]" if is_met else "[yellow]not met[/]"
+        goals.add_row(f"{goal.setting}: {goal.figure}", goal.base_figure or goal.base, *numbers, verdict)
+    return [table for table in (*found, goals) if table.rows]
 
-    def judge(what: str, own: float | None, other: float | None, limit: float) -> None:
-        if own and other:
-            shown = f"{own / other:.2f}  ({seconds(own)} / {seconds(other)})"
-            found.append(Check(what, shown, f"≤ {limit:g}", own <= limit * other))
 
-    for (setting, name), limit in RATIOS.items():
-        own, other = (measured[side].figures.get(name) if side in measured else None for side in (setting, RIVAL))
-        judge(f"{name.removesuffix(', ms')}: {setting} / {RIVAL}", own, other, limit)
-    for results in measured.values():
-        for scenario, (base, limit) in SCENARIO_RATIOS.items():
-            own, other = (statistics.median([r.smtp_ms for r in results.of(s)] or [0]) for s in (scenario, base))
-            judge(f"{results.setting}: SMTP outage, {scenario} / {base}", own, other, limit)
-    return found
+def _table(title: str, *columns: str) -> Table:
+    return Table("what", *columns, title=title, box=box.SIMPLE, title_justify="left")
 
 
-def comparison(measured: Mapping[str, Results]) -> Table:
-    """One column for each setting of hamail and for each peer."""
-    titles = (f"hamail {DETECTION[name]}" if name in DETECTION else name for name in measured)
-    result = Table("what", *titles, title="the same nodes, disk and services", box=box.SIMPLE, title_justify="left")
-    for name in dict.fromkeys(name for r in measured.values() if r.setting not in DETECTION for name in r.figures):
-        result.add_row(name, *(number(r.figures[name]) if name in r.figures else "-" for r in measured.values()))
-    return result
+def _spread(values: Sequence[float] | None) -> str:
+    if not values:
+        return "-"
+    middle = number(median(values))
+    return f"{middle} ({number(min(values))} to {number(max(values))})" if len(values) > 1 else middle
 
 
 def number(value: float) -> str:

@@ -8,8 +8,8 @@ from functools import partial
 from statistics import median
 
 from tests.lab import bench_costs, cluster, imap_crowd, instruments, moves
-from tests.lab.bench_costs import PATIENCE_S, Figures, Meter, until
-from tests.lab.lab import Lab, LabError
+from tests.lab.bench_costs import PATIENCE_S, Figures, Meter, switch, until
+from tests.lab.lab import LabError
 
 USERS = 1000
 MAILS_EACH = 1000
@@ -41,10 +41,6 @@ service imap {
 """
 
 
-def _switch(lab: Lab, active: str) -> None:
-    moves.switchover(lab, active, instruments.other(active))
-
-
 def mails(meter: Meter) -> Figures:
     """Outages and idle costs with a million mails on the disk and 20,000 in the queue."""
     lab = meter.lab
@@ -57,7 +53,8 @@ def mails(meter: Meter) -> Figures:
     lab.run(active, ["python3", "-c", FILL_MAILBOXES], timeout_s=FILL_S)
     lab.run(active, "sync -f /srv/mail", timeout_s=FILL_S)
     yield from bench_costs.idle(meter)
-    yield from bench_costs.outages(meter)
+    yield from bench_costs.cuts(meter)
+    yield from bench_costs.switchovers(meter)
     active = lab.wait_healthy(PATIENCE_S)
     try:  # A mail that Postfix moves during the count is missed or counted twice.
         until(lambda: int(lab.run(active, COUNT_QUEUE).stdout) == QUEUED, f"the queue has its {QUEUED} mails")
@@ -71,12 +68,12 @@ def clients(meter: Meter) -> Figures:
     lab.up(lun_bytes=LUN_BYTES, volatile=False)
     for node in cluster.MAIL_NODES:
         lab.nodes[node].run("cat >>/etc/dovecot/dovecot.conf", input=MANY_SESSIONS)
-    _switch(lab, lab.wait_healthy(PATIENCE_S))
+    switch(lab, lab.wait_healthy(PATIENCE_S))
     path = meter.build / "imap-crowd.txt"
     with imap_crowd.Crowd(instruments.netns(lab, "client"), lab.addresses.vip, USERS, path) as crowd:
         until(lambda: crowd.all_back_ns(0), "all clients have logged in")
         yield from bench_costs.idle(meter)
-        for what, fault in (("power cut", lab.cut), ("switchover", partial(_switch, lab))):
+        for what, fault in (("power cut", lab.cut), ("switchover", partial(switch, lab))):
             runs = []
             for _ in range(meter.runs):
                 lab.restore()

@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from tests.lab import features
 from tests.lab.lab import Lab, top_folder
 from tests.soak import summary
 from tests.soak.faults import KINDS, PLANTS
-from tests.soak.load import DRAIN_LIMIT_S
+from tests.soak.load import DRAIN_LIMIT_S, RATE
 
 BUILD = Path(__file__).resolve().parents[2] / "build"
 END_LIMIT_S = DRAIN_LIMIT_S + 600  # reading back, checking, and the last step
@@ -81,7 +82,7 @@ def main() -> int:
     options = parser.parse_args()
     emulated = options.storage == "drbd"
     options.labs = options.labs or max(1, (os.cpu_count() or 1) // (2 if emulated else 1))
-    options.rate = options.rate or (1 if emulated else 15)
+    options.rate = options.rate or (1 if emulated else RATE)
     if lacks := features.missing(top_folder()):
         print(features.sentence(lacks))
         return 1
@@ -92,7 +93,7 @@ def main() -> int:
     arguments += [f"--detection={options.detection}", f"--storage={options.storage}"]
     arguments += [f"--{name}={value}" for name in ("kinds", "plant") if (value := getattr(options, name))]
     print(f"seed {options.seed}: {options.failovers} failovers in {options.labs} labs", flush=True)
-    Lab(options.name).build()  # once, before the labs look for the layers side by side
+    Lab(options.name, partial(print, flush=True)).build()  # once, before the labs look for the layers side by side
     runners = [
         Runner(f"{options.name}{number}", seed_of(options.seed, number), folder / str(number), arguments)
         for number in range(options.labs)

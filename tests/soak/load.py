@@ -18,6 +18,7 @@ import re
 import signal
 import time
 import uuid
+from enum import StrEnum
 from pathlib import Path
 
 from tests.lab import kernel
@@ -25,6 +26,7 @@ from tests.lab.background import Background
 from tests.lab.mail import DOMAIN, MESSAGE_ID, PASSWORD
 
 SENDER = "load@client.test"
+RATE = 15  # mails a second
 SLOTS = 8  # a slot is in use for SLOT_S and is read just before it is used again
 SLOT_S = 12.0
 BOXES_PER_SLOT = 3
@@ -43,16 +45,31 @@ DRAIN_PAUSE_S = 1.0
 UID_LINE = re.compile(rb"UID (\d+)")
 
 
+class Ending(StrEnum):
+    """How a connection has ended that its sender still wanted to use."""
+
+    HELD = "held"  # No session came about in time.
+    CLOSED = "closed between two mails"
+    DISMISSED = "answered with 421"
+    REFUSED = "refused"  # The port was closed, or the answer was another error.
+    CUT_OFF = "cut off"  # It broke after the server had accepted MAIL FROM, or a command of a mail got no answer.
+
+
 class Refused(Exception):
     """The server answered, and not as hoped: the message was surely not taken."""
+
+    @property
+    def ending(self) -> Ending:
+        return Ending.DISMISSED if str(self).startswith("421") else Ending.REFUSED
 
 
 class Lost(Exception):
     """The connection broke; `unknown`: after the whole message had been sent."""
 
-    def __init__(self, why: str, unknown: bool = False) -> None:
+    def __init__(self, why: str, unknown: bool = False, ending: Ending = Ending.CUT_OFF) -> None:
         super().__init__(why)
         self.unknown = unknown
+        self.ending = ending
 
 
 def box(slot: int, number: int) -> str:
@@ -82,22 +99,25 @@ class Link:
                 self.writer.write(b"LHLO client.test\r\n" if port == LMTP_PORT else b"EHLO client.test\r\n")
                 await self._reply(b"250")
         except (OSError, TimeoutError, EOFError, ValueError) as error:
-            raise Lost(f"{type(error).__name__} {error}") from error
+            endings = {TimeoutError: Ending.HELD, EOFError: Ending.CLOSED, ConnectionResetError: Ending.CLOSED}
+            raise Lost(f"{type(error).__name__} {error}", ending=endings.get(type(error), Ending.REFUSED)) from error
         return self
 
     async def send(self, recipient: str, message: bytes) -> None:
         """Returns when it is acknowledged. Raises Refused, or Lost."""
-        sent_all = False
+        has_begun = sent_all = False
         try:
             async with asyncio.timeout(REPLY_LIMIT_S):
                 self.writer.write(f"MAIL FROM:<{SENDER}>\r\nRCPT TO:<{recipient}>\r\nDATA\r\n".encode())
                 for expected in (b"250", b"250", b"354"):
                     await self._reply(expected)
+                    has_begun = True
                 sent_all = True  # from here on the server may have it all, whatever we hear
                 self.writer.write(message + b".\r\n")  # bodies are hexadecimal: no line begins with a dot
                 await self._reply(b"250")
         except (OSError, TimeoutError, EOFError, ValueError) as error:
-            raise Lost(f"{type(error).__name__} {error}", sent_all) from error
+            ending = Ending.CUT_OFF if has_begun or isinstance(error, TimeoutError) else Ending.CLOSED
+            raise Lost(f"{type(error).__name__} {error}", sent_all, ending) from error
 
     async def _reply(self, expected: bytes) -> None:
         while True:
@@ -201,6 +221,7 @@ class Clients:
                     link.close(politely=True)
                     link = None
             except (Refused, Lost) as error:
+                self.note("ended", via=via, how=error.ending, why=str(error))
                 link = link and link.close(politely=False)
                 if mail:
                     unknown = isinstance(error, Lost) and error.unknown

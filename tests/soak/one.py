@@ -31,7 +31,7 @@ from tests.lab.mail import queued
 from tests.lab.node import NodeError
 from tests.soak import history, results
 from tests.soak.faults import KINDS, PLANTS
-from tests.soak.load import Load
+from tests.soak.load import RATE, Load
 from tests.soak.nemesis import FAILURES, Nemesis
 from tests.soak.outfit import furnish
 from tests.soak.schedule import FENCE_KIND, Step, steps
@@ -131,8 +131,8 @@ class Soak:
         counts = load.counts()
         self.say(
             f"{step.number:4} {step.name}: {active} -> {owner}, {took_s:.1f} s, healthy after "
-            f"{time.monotonic() - started_s - took_s:.1f} s; {self.failovers} failovers, {counts['ok']} mails "
-            f"acknowledged, {counts['missing']} not yet read back"
+            f"{time.monotonic() - started_s - took_s:.1f} s; {self.failovers} of {self.options.failovers} failovers, "
+            f"{counts['ok']} mails acknowledged, {counts['missing']} not yet read back"
         )
 
     def restore(self, step: Step) -> None:
@@ -223,6 +223,7 @@ class Soak:
 
     def read_back(self, load: Load) -> None:
         """Everything acknowledged is looked for, the queue included."""
+        self.say("reading all mail back")
         load.begin_stop()
         end_s = time.monotonic() + DRAIN_S
         while load.running and time.monotonic() < end_s:
@@ -252,7 +253,7 @@ class Soak:
             log = (folder / "node.log").read_text(errors="replace")
             expired = [int(t) for t in WATCHDOG.findall(log)]
             sources.append([{"t": t, "src": "watchdog", "node": name, "kind": "watchdog"} for t in expired])
-        useful = [(r for r in source if r["kind"] not in ("counts", "unread")) for source in sources]
+        useful = [(r for r in source if r["kind"] not in ("counts", "unread", "ended")) for source in sources]
         addresses = {name: self.lab.addresses.v4(name) for name in NODES}
         header = {
             "seed": self.options.seed,
@@ -290,7 +291,7 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=100_000)
     parser.add_argument("--minutes", type=float, default=1000)
     parser.add_argument("--detection", default="1s")
-    parser.add_argument("--rate", type=float, default=15)
+    parser.add_argument("--rate", type=float, default=RATE)
     parser.add_argument("--storage", default="lun")
     parser.add_argument("--kinds", default="")
     parser.add_argument("--plant", choices=list(PLANTS), default="")
@@ -309,6 +310,7 @@ def main() -> int:
         soak.problems.append(traceback.format_exc())
         print(soak.problems[-1], flush=True)
     try:
+        soak.say("checking the history")
         soak.journals()
         soak.collect()
         facts = {"lab": options.lab, "seed": options.seed, "commit": soak.commit, "problems": soak.problems}

@@ -1,14 +1,12 @@
-"""The picture, the tables and the figures of the bench, from hand-made results."""
+"""The picture and the tables of the demo, from hand-made results."""
 
 import io
 import math
 import xml.etree.ElementTree as ET
 
-import pytest
 from rich.console import Console
 
-from tests.lab import bench, moves, report
-from tests.lab.bench_results import CPU, PSS, Results, Run
+from tests.lab import moves, report
 from tests.lab.evidence import Evidence
 from tests.lab.intervals import Hold
 from tests.lab.oracle import Outcome, Sent, judge
@@ -84,88 +82,6 @@ def test_tables_show_losses_and_phases():
     shown = text_of(report.phase_table("t", [("detected", 0.0), ("fenced", 150.0), ("done", 1200.0)]))
     assert "150" in shown or "0.15 s" in shown
     assert report.seconds(math.inf) == "never back"
-
-
-def run(scenario, smtp, imap, double=0.0, number=0, conclusive=True):
-    return Run("default", scenario, number, "n1", smtp, imap, 0, S, 1, "", double, conclusive)
-
-
-def good():
-    results = Results("default", spurious_moves=0, figures={CPU: 0.9, PSS: 55.0})
-    for number in range(3):
-        results.runs += [run("power_cut", 1000.0 + number, 900.0), run("switchover", 700, 300)]
-        results.runs += [run("service_kill", 500, 10), run("silent_partition", 1500, 1400)]
-        results.runs += [run(name, 300, 300) for name in bench.SCENARIOS if "boot" in name or "poweroff" in name]
-    results.mail = judge([Sent("a", "x", Outcome.OK)], [bench.mail.Found("a", "x")])
-    return results
-
-
-def judged(results):
-    return bench.checks(results, list(bench.SCENARIOS), True) + bench.ratios({"default": results})
-
-
-def verdicts(results):
-    return {c.what: c.passed for c in judged(results)}
-
-
-def test_figures_have_the_agreed_shape():
-    document = good().document()
-    assert document["scenarios"]["power_cut"] == {
-        "smtp_ms": [1000.0, 1001.0, 1002.0],
-        "imap_ms": [900.0] * 3,
-        "double_active_ms": [0.0] * 3,
-    }
-    assert set(document["scenarios"]) == set(bench.SCENARIOS)
-    assert document["load"] == {"spurious_moves": 0}
-    assert document["idle"] == {"cpu_s_per_min": 0.9, "pss_mb": 55.0}
-
-
-def figure(name, value):
-    return lambda results: results.figures.update({name: value}), name
-
-
-def test_only_the_chosen_parts_are_judged():
-    found = bench.checks(Results("default", figures={CPU: 0.9}), [], False)
-    assert [(check.what, check.passed) for check in found] == [(CPU, True)]
-
-
-def test_other_cluster_managers_stand_beside_hamail():
-    peers = [Results("A", figures={PSS: 7}), Results("B", figures={"power cut, SMTP outage, ms": 9000})]
-    words = " ".join(text_of(bench.comparison({r.setting: r for r in (good(), *peers)})).split())
-    assert "PSS MB 55 7 - power cut, SMTP outage, ms - - 9000" in words
-
-
-def test_a_good_bench_passes():
-    assert all(verdicts(good()).values())
-
-
-@pytest.mark.parametrize(
-    ("spoil", "line"),
-    [
-        (lambda r: r.runs.append(run("power_cut", 1000, 900, double=1.0)), "two nodes active at once, worst run"),
-        (lambda r: r.runs.append(run("power_cut", 1000, 900, conclusive=False)), "two nodes active at once, worst run"),
-        (
-            lambda r: r.runs.extend(run("service_kill", 5000, 900) for _ in range(4)),
-            "default: SMTP outage, service_kill / switchover",
-        ),
-        (lambda r: setattr(r, "spurious_moves", 1), "spurious moves on a busy machine"),
-        (lambda r: setattr(r, "spurious_moves", None), "spurious moves on a busy machine"),
-        figure(CPU, 1.1),
-        figure(CPU, math.nan),
-        figure("idle spare node, CPU s/min", 0.7),
-        figure("status command, ms", 160),
-        figure("restart of hamaild, moves", 1),
-        figure("restart of hamaild, longest gap, ms", 400),
-        (lambda r: setattr(r, "mail", None), "acknowledged messages lost"),
-        (lambda r: setattr(r, "mail", judge([Sent("a", "x", Outcome.OK)], [])), "acknowledged messages lost"),
-        (lambda r: r.problems.append("power_cut 1: not back"), "problems"),
-    ],
-)
-def test_each_fault_fails_its_line(spoil, line):
-    results = good()
-    spoil(results)
-    assert verdicts(results)[line] is False
-    assert "FAIL" in text_of(bench.table("default", judged(results)))
 
 
 def test_history_is_read_in_both_forms():
