@@ -6,6 +6,7 @@ Without a floating address, senders choose between two MX hosts. The next active
 """
 
 import time
+from contextlib import suppress
 from itertools import islice
 
 from hamail.ocf.agent import Action, Agent, Call
@@ -56,13 +57,21 @@ def _hold_after_mail_under_way(call: Call, activity: postfix.Activity, floating:
         with_handshakes = boottime_s() - began_s < HANDSHAKE_S
         return not activity.is_receiving(with_handshakes=with_handshakes) and not activity.is_delivering()
 
+    def release_senders_and_look() -> bool:
+        # A sender that keeps its connection for later mail would never be done. It connects again, and is then held.
+        for sender in activity.senders_between_mails():
+            with suppress(OSError):  # Some kernels cannot close a connection, which is then waited for.
+                if not sockets.has_received_more(sender):
+                    sockets.reset(sender)
+        return is_quiet()
+
     if is_quiet():
         firewall.hold(call, activity.listeners, floating, LINGER_S)
         if is_quiet():  # No sender has come in just before the rules.
             return
     firewall.hold(call, activity.listeners, (), int(limit_s) + LINGER_S)
     waited_s = boottime_s() - began_s
-    wait_until(is_quiet, ExactLimit(limit_s - waited_s), POLL_S)
+    wait_until(release_senders_and_look, ExactLimit(limit_s - waited_s), POLL_S)
     firewall.hold(call, activity.listeners, floating, LINGER_S)
     if activity.is_receiving(with_handshakes=False):
         call.warn(f"mail was still under way after {limit_s:.0f} s: its senders will try again")

@@ -14,6 +14,9 @@ from hamail.services.postfix.agent import PostfixSettings, decode_settings, find
 from hamail.system.processes import Process
 
 QUIET_MS = 2000  # A connection is idle after this much silence, unless Postfix owes an answer or has a mail open.
+# A sender that has another mail ready begins it within this time and these round trips, even if a packet is lost.
+NEXT_MAIL_MS = 250
+NEXT_MAIL_ROUND_TRIPS = 3
 
 
 def instances_of(call: Call) -> list[PostfixSettings]:
@@ -55,6 +58,18 @@ def _accepts(listener: TcpSocket, connection: TcpSocket) -> bool:
     return listener.address.is_unspecified or listener.address == connection.address
 
 
+def _has_paused_after_mail(connection: TcpSocket) -> bool:
+    """True if this sender has sent mail, has received all its answers, and has not gone on.
+
+    The dialogue may be encrypted, so mail is recognised by its size: until the first mail, Postfix sends more than the
+    client does. If in doubt, such as after one small mail with TLS, the result is False.
+    """
+    has_sent_mail = connection.received_bytes > connection.sent_bytes
+    is_answered = connection.sent_ms_ago < connection.received_ms_ago and not connection.unacknowledged
+    pause_ms = NEXT_MAIL_MS + NEXT_MAIL_ROUND_TRIPS * connection.round_trip_us / 1000
+    return has_sent_mail and is_answered and connection.sent_ms_ago > pause_ms
+
+
 def _is_moving(queue: Path) -> bool:
     """True if this queue has mail, and a mail has just entered or left it."""
     try:
@@ -83,6 +98,12 @@ class Activity:
         if not senders:
             return False
         return any(map(self._is_talking, senders)) or self._has_a_mail_open()
+
+    def senders_between_mails(self) -> list[TcpSocket]:
+        """Return the connections that their senders only keep open for later mail."""
+        senders = filter(self._is_sender, sockets.find(sockets.ESTABLISHED))
+        paused = list(filter(_has_paused_after_mail, senders))
+        return [] if paused and self._has_a_mail_open() else paused
 
     def is_delivering(self) -> bool:
         """A delivery that the stop cuts off would be repeated on the next node."""

@@ -25,7 +25,9 @@ _BUFFER_BYTES = 1 << 16
 _ATTRIBUTE = struct.Struct("=HH")
 _HEADER = struct.Struct("=IHHII")
 _SOCKET = struct.Struct("=BB2x48s16xI")  # From inet_diag_msg: the family, the state, the identity and the inode.
-_TIMES = struct.Struct("=44xI4xI72xQ")  # From tcp_info: last_data_sent, last_data_recv and bytes_received.
+# From tcp_info: unacked, last_data_sent, last_data_recv, rtt, bytes_acked and bytes_received.
+_TRAFFIC = struct.Struct("=24xI16xI4xI12xI48xQQ")
+_TRAFFIC_FIELDS = ("unacknowledged", "sent_ms_ago", "received_ms_ago", "round_trip_us", "sent_bytes", "received_bytes")
 
 
 class TcpSocket(NamedTuple):
@@ -38,6 +40,9 @@ class TcpSocket(NamedTuple):
     sent_ms_ago: int = 0
     received_ms_ago: int = 0
     received_bytes: int = 0
+    sent_bytes: int = 0
+    unacknowledged: int = 0  # The number of sent packets that the other end has not confirmed.
+    round_trip_us: int = 0
 
 
 def find(*states: int) -> list[TcpSocket]:
@@ -56,6 +61,12 @@ def reset(connection: TcpSocket) -> None:
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ESTALE):  # These mean that it has already ended.
             raise
+
+
+def has_received_more(connection: TcpSocket) -> bool:
+    """True if data has arrived since this connection was listed. Raises OSError, also if it has ended."""
+    answers = _ask(_LIST, _ACK_FLAGS, connection.family, 0, connection.identity)
+    return any(_parse(body).received_bytes != connection.received_bytes for body in answers)
 
 
 def _aligned(length: int) -> int:
@@ -104,9 +115,7 @@ def _parse(body: bytes) -> TcpSocket:
     while offset < len(body):
         length, kind = _ATTRIBUTE.unpack_from(body, offset)
         if kind == _TCP_INFO:
-            sent_ms_ago, received_ms_ago, received_bytes = _TIMES.unpack_from(body, offset + _ATTRIBUTE.size)
-            return found._replace(
-                sent_ms_ago=sent_ms_ago, received_ms_ago=received_ms_ago, received_bytes=received_bytes
-            )
+            traffic = _TRAFFIC.unpack_from(body, offset + _ATTRIBUTE.size)
+            return found._replace(**dict(zip(_TRAFFIC_FIELDS, traffic, strict=True)))
         offset += _aligned(length)
     return found

@@ -15,6 +15,17 @@ from tests.lab.senders import send, senders, undelivered
 DETECTION = PATIENT_DETECTION
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "3"))
 DRAIN = '\n[groups.mail.resources.drain]\nagent = "hamail:drain"\nafter = ["vip"]\n'
+# A real Postfix sends a mail every 0.6 s, and keeps one connection for all of them.
+START_RELAY = """set -e
+echo 'compatibility_level = 3.6' > /etc/postfix/main.cf
+postconf -e myhostname=relay.test mydestination= alias_maps= inet_interfaces=loopback-only 'relayhost=[{address}]'
+postconf -e smtp_connection_cache_destinations=static:all smtp_connection_reuse_time_limit=1h
+postconf -e maillog_file=/var/log/relay.log
+postconf -F '*/*/chroot=n'
+systemd-run --unit relay --service-type forking postfix start
+mail='seq 200 | /usr/sbin/sendmail -f a@client.test relayed@example.test'
+systemd-run --unit relayed-mail sh -c "while sleep 0.6; do $mail; done"
+"""
 
 
 def test_a_sender_that_postscreen_keeps_waiting_is_served(world: World) -> None:
@@ -50,6 +61,28 @@ def test_an_idle_smtp_connection_is_not_waited_for(world: World) -> None:
     with closing(open_smtp(world)) as smtp:
         smtp.helo()
         switch(world)
+    world.apply(source, interrupt=True)
+
+
+def test_a_relay_that_keeps_its_connection_is_not_waited_for_and_defers_nothing(world: World) -> None:
+    source = world.source()
+    world.apply(source.replace(DRAIN, DRAIN + 'parameters = { wait_s = 600 }\nstop_timeout = "11m"\n'), interrupt=True)
+    relay = world.nodes[WITNESS]
+    relay.run(START_RELAY.format(address=world.lab.addresses.vip))
+
+    def logged(pattern: str) -> int:
+        return relay.run("cat /var/log/relay.log").stdout.count(pattern)
+
+    try:
+        for _ in range(ROUNDS):
+            seen = logged("conn_use=")
+            world.until(lambda seen=seen: logged("conn_use=") > seen + 2, 30, "the relay reuses its connection")
+            switch(world)
+    finally:
+        relay.run("systemctl stop relayed-mail")
+    world.until(lambda: not relay.run("postqueue -j").stdout, 60, "the relay has sent all its mail")
+    relay.run("systemctl stop relay")
+    assert logged("status=") == logged("status=sent")
     world.apply(source, interrupt=True)
 
 

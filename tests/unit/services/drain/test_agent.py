@@ -56,7 +56,8 @@ class Node:
         patch.setattr(agent, "boottime_s", clock.monotonic)
         patch.setattr(saved_state, "RUN", folder / "run")
         patch.setattr(sockets, "find", self._find)
-        patch.setattr(sockets, "reset", lambda connection: self.resets.append((self.now_s, self.rules, connection)))
+        patch.setattr(sockets, "reset", self._reset)
+        patch.setattr(sockets, "has_received_more", lambda _: False)
         patch.setattr(tools, "require_program", self._require)
         patch.setattr(tools, "run", self._run)
         patch.setattr(postfix, "open_files", lambda processes: set().union(*map(self.files.get, processes)))
@@ -74,6 +75,10 @@ class Node:
     def connect(self, connection, for_s=1000.0):
         self.sockets.append(connection)
         self.ends_s[connection] = self.now_s + for_s
+
+    def _reset(self, connection):
+        self.resets.append((self.now_s, self.rules, connection))
+        self.ends_s[connection] = self.now_s
 
     def _sleep(self, seconds):
         self.now_s += seconds
@@ -294,3 +299,44 @@ def test_the_next_node_holds_senders_except_those_of_a_running_server(node):
         "iif != lo meta nfproto ipv6 tcp dport 25",
     ]
     assert node.expiry_s == 35
+
+
+PAUSED = {"sent_ms_ago": 300, "received_ms_ago": 320, "sent_bytes": 300, "received_bytes": 900}
+
+
+def test_a_sender_that_pauses_between_two_mails_is_released_once_new_connections_are_held(node):
+    sender = tcp(FLOATING, 25, **PAUSED)
+    node.connect(sender)
+    assert node.move() == 0
+    assert node.resets == [(0, SENDERS, sender)]
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [
+        pytest.param({"received_bytes": 60}, id="it has not sent its first mail"),
+        pytest.param({"sent_ms_ago": 100}, id="its next mail may follow at once"),
+        pytest.param({"round_trip_us": 100_000}, id="it is far away"),
+        pytest.param({"unacknowledged": 1}, id="the answer has not arrived"),
+        pytest.param({"received_ms_ago": 280}, id="Postfix owes an answer"),
+        pytest.param({"received_ms_ago": 300}, id="Postfix may owe an answer"),
+    ],
+)
+def test_a_sender_that_may_be_in_a_mail_is_not_released(node, difference):
+    node.connect(tcp(FLOATING, 25, **PAUSED | difference), for_s=3)
+    assert node.move() == 3
+    assert not node.resets
+
+
+def test_no_sender_is_released_while_a_mail_is_open(node):
+    node.connect(tcp(FLOATING, 25, **PAUSED), for_s=3)
+    node.files[SMTPD] = {f"{node.queue}/incoming/ABC"}
+    assert node.move() == 3
+    assert not node.resets
+
+
+def test_a_sender_that_goes_on_during_the_search_for_open_mail_is_not_released(node, monkeypatch):
+    node.connect(tcp(FLOATING, 25, **PAUSED), for_s=3)
+    monkeypatch.setattr(sockets, "has_received_more", lambda _: True)
+    assert node.move() == 3
+    assert not node.resets

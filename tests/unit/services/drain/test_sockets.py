@@ -40,6 +40,9 @@ def test_a_connection_shows_that_the_server_owes_an_answer(connection):
     assert accepted.recv(99) == b"QUIT\r\n"
     found = found_at(listener, sockets.ESTABLISHED)
     assert found.received_bytes == 6
+    assert found.sent_bytes == 5
+    assert found.unacknowledged == 0
+    assert found.round_trip_us > 0
     assert found.received_ms_ago < found.sent_ms_ago
 
 
@@ -58,3 +61,12 @@ def test_a_reset_reaches_the_client_and_can_be_repeated(connection):
     with pytest.raises(ConnectionResetError):
         client.recv(1)
     sockets.reset(found)
+
+
+def test_data_that_arrives_after_a_connection_was_listed_is_noticed(connection):
+    listener, client, accepted = connection
+    found = found_at(listener, sockets.ESTABLISHED)
+    assert not sockets.has_received_more(found)
+    client.sendall(b"RSET\r\n")
+    accepted.recv(99)
+    assert sockets.has_received_more(found)
