@@ -141,17 +141,16 @@ def systemctl(arguments: list[str], seconds: float) -> Result:
     return commands.run(["systemctl", "--no-pager", "--no-ask-password", *arguments], seconds)
 
 
-def start(unit: str, seconds: float, *also: str) -> None:
-    """Start the units and wait for their jobs. Raises Failure with the last lines of the unit's journal."""
+def start(unit: str, seconds: float) -> None:
+    """Start the unit and wait for its job. Raises Failure with the last lines of the unit's journal."""
     began_s = time.time()
-    for name in (unit, *also):
-        unit_inhibit.allow_start(name)
-    done = systemctl(["start", unit, *also], seconds)
+    unit_inhibit.allow_start(unit)
+    done = systemctl(["start", unit], seconds)
     if done.code and query_state(unit).result == "start-limit-hit":
         # systemd has refused the start because the unit was started too often. Reset systemd's counter and try again,
         # because hamail has its own limit on restarts.
         reset_failed(unit)
-        done = systemctl(["start", unit, *also], seconds)
+        done = systemctl(["start", unit], seconds)
     if done.code:
         reason = last_journal_error(unit, f"@{began_s:.3f}") or done.stderr
         raise Failure(Code.GENERIC, f"{unit} did not start: {reason}")

@@ -182,7 +182,6 @@ class PostfixSettings:
     listeners: Sequence[Listener] = (Listener("127.0.0.1:25"),)
     chroot: bool = True
     authorities: Sequence[str] = ()  # The folders of CA certificates that must be copied into the chroot.
-    has_siblings: bool = False  # True if postmulti manages other instances as well.
 
 
 class DovecotUnreachable(NoAnswer):
@@ -196,7 +195,9 @@ class SystemFault(NoAnswer):
 def decode_settings(text: str | None) -> PostfixSettings | None:
     """Return the settings that were saved as JSON, or None if the text is missing or damaged."""
     try:
-        settings = PostfixSettings(**json.loads(text or ""))
+        saved = dict(json.loads(text or ""))
+        saved.pop("has_siblings", None)  # hamail 0.3.0 has saved this too.
+        settings = PostfixSettings(**saved)
         return replace(settings, listeners=tuple(Listener(*fields) for fields in settings.listeners))
     except (ValueError, TypeError):
         return None
@@ -206,7 +207,7 @@ def read_settings(call: Call) -> PostfixSettings:
     """Read the settings with postconf. Raises Failure if the configuration cannot be read."""
     folder = call.text("config_dir")
     main = ProgramRunner(call.remaining_s())
-    wanted = (*FOLDER_SETTINGS, *CA_PATH_SETTINGS, *LISTENER_KEYS, "mail_owner", "multi_instance_directories")
+    wanted = (*FOLDER_SETTINGS, *CA_PATH_SETTINGS, *LISTENER_KEYS, "mail_owner")
     values = read_main(main, folder, *wanted, "compatibility_level")
     if main.last.code or any(not values.get(name, "").startswith("/") for name in FOLDER_SETTINGS):
         reason = f"Postfix's configuration in {folder} cannot be read: {main.last.last_line}"
@@ -221,7 +222,6 @@ def read_settings(call: Call) -> PostfixSettings:
         folder=resolve_queue_path(values["queue_directory"]),
         config=os.path.normpath(folder),
         authorities=[values[name] for name in CA_PATH_SETTINGS if values.get(name)],
-        has_siblings=bool(values.get("multi_instance_directories")),
     )
     master = ProgramRunner(call.remaining_s())
     services = read_master_cf(master, folder, values.get("compatibility_level", ""))
@@ -398,7 +398,7 @@ def launch(call: Call, settings: PostfixSettings) -> None:
             if done.code and not find_masters(settings):
                 raise Failure(Code.GENERIC, f"postfix start failed: {done.last_line}")
         else:
-            start_unit = partial(units_and_chroot.start, settings.unit, call.text("config_dir"), settings.has_siblings)
+            start_unit = partial(units_and_chroot.start, settings.unit, call.text("config_dir"))
             slow_start.start_patiently(call, settings.unit, start_unit)
     finally:
         delete_note(mark)

@@ -64,20 +64,20 @@ def drop_in_name(unit: str) -> str:
     return unit_inhibit.service_of(unit) if unit == UNIT or unit.startswith("postfix@") else ""
 
 
-def start(unit: str, folder: str, has_siblings: bool, seconds: float) -> None:
+def start(unit: str, folder: str, seconds: float) -> None:
     """Start the instance's systemd unit.
 
     On Debian 12, also start the wrapper postfix.service, because administrators and certificate hooks reload that unit.
+    Nothing waits for the wrapper, and it must not start other instances.
     """
     if unit.startswith(TRANSIENT_UNIT_PREFIX):
         _start_transient(unit, folder, seconds)
-    elif unit != INSTANCE_UNIT:
-        systemd_units.start(unit, seconds)
-    elif has_siblings:
-        systemd_units.start(unit, seconds)
-        systemd_units.systemctl(["start", systemd_units.IGNORE_DEPENDENCIES, UNIT], systemd_units.SHOW_TIMEOUT_S)
-    else:
-        systemd_units.start(unit, seconds, UNIT)
+        return
+    systemd_units.start(unit, seconds)
+    if unit == INSTANCE_UNIT:
+        systemd_units.systemctl(
+            ["start", "--no-block", systemd_units.IGNORE_DEPENDENCIES, UNIT], systemd_units.SHOW_TIMEOUT_S
+        )
 
 
 def _start_transient(unit: str, folder: str, seconds: float) -> None:
