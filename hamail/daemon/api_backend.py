@@ -131,8 +131,8 @@ class DaemonBackend:
     def preflight(self, ask: PreflightRequest, report: NodeReport | None = None) -> Preflight:
         return preflight.check_command(self.state(), self._engine.facts(), self.timings(), ask, report)
 
-    async def node_report(self, node: NodeName) -> NodeReport:
-        return await self._reports.node_report(node)
+    async def node_report(self, node: NodeName, incoming: GroupName) -> NodeReport:
+        return await self._reports.node_report(node, incoming)
 
     async def refresh_troubles(self, node: NodeName, age_s: float = 0.0) -> None:
         await self._reports.refresh_troubles(node, age_s)

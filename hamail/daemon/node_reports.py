@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from hamail import __version__
 from hamail.core.engine.engine import Engine
-from hamail.core.model.base import DeviceName, NodeName
+from hamail.core.model.base import DeviceName, GroupName, NodeName
+from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.executor_messages import (
     AnyNotice,
     CheckSpare,
@@ -24,6 +25,8 @@ from hamail.core.model.executor_messages import (
     GatherFacts,
     SpareChecked,
 )
+from hamail.core.model.group_parts import GroupParts, has_own_agent
+from hamail.core.model.machine_facts import MachineFacts, StorageFacts, underlying_drbd_devices
 from hamail.core.model.node_report import LinkFacts, NodeReport
 from hamail.core.model.peer_messages import Ping, Pong, ReportAnswer, ReportRequest
 from hamail.core.model.silences import Observation
@@ -44,12 +47,29 @@ FENCE_TIMEOUT_S = 8.0
 MONITOR_TIMEOUT_S = 8.0
 SPARE_TIMEOUT_S = patience.EXECUTOR_ANSWER_S  # How long to wait for the test of whether this node could take over.
 SPARE_POLL_S = 0.5
+# Before a move, the machine is inspected after all if the spare's test has not passed within this time.
+PROMPT_TEST_S = 2.0
 # How long to wait for a node to check its storage and addresses. This is longer than the executor's own timeout for
 # that check. It is short, because hanging storage must not delay the switchover that cures it.
 TROUBLES_TIMEOUT_S = 4.0
 HEARTBEAT_POLL_S = 0.01
 # The most requests for this node's diagnostic report that one peer may have in progress at a time.
 PEER_REQUESTS_MAX = 16
+
+
+def _storage_after_passed_test(group: GroupSpec) -> dict[str, StorageFacts] | None:
+    """Return what an inspection would say of the group's devices on a spare that has just passed its test.
+
+    Return None if the test may not have read one of them. A DRBD device is not looked for by the inspection either.
+    """
+    found = {}
+    for disk in GroupParts(group).file_systems:
+        is_read_by_test = has_own_agent(disk.resource) and not disk.resource.after
+        if not is_read_by_test and not underlying_drbd_devices(group, disk.resource.name):
+            return None
+        facts = StorageFacts(directory=disk.directory, device=disk.device, present=True)
+        found[f"{group.name}/{disk.resource.name}"] = facts
+    return found
 
 
 class ReportCollector:
@@ -65,6 +85,7 @@ class ReportCollector:
         self._fences_checked = asyncio.Event()
         self._fence_check_ms: dict[DeviceName, int] = {}
         self._spare_tested = asyncio.Event()
+        self._passed: set[GroupName] = set()  # The groups in which the last requested test has found no fault.
         # The executor request id just before the newest self-test was requested. Results up to this id are outdated.
         self._test_from = 0
         self.links: Callable[[], dict[NodeName, LinkStatus]] = dict
@@ -73,6 +94,7 @@ class ReportCollector:
         self.recheck_spares: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         self._facts: asyncio.Task[FactsGathered] | None = None
         self._report: asyncio.Task[NodeReport] | None = None
+        self._report_is_for: GroupName = ""  # The group that this report is limited to, if any.
         self._refreshed_s: dict[NodeName, float] = {}
         self._tasks = Supervisor()
         rpc.serve(ReportRequest, self._handle_peer_request, PEER_REQUESTS_MAX, per_peer=True)
@@ -89,6 +111,7 @@ class ReportCollector:
             self._differences.on_spare_tested()
         match notice:
             case SpareChecked(id=number, unfinished="") if number > self._test_from > 0:
+                self._passed = {group for group, faults in notice.faults.items() if not faults}
                 self._spare_tested.set()
             case FenceChecked():
                 self._fence_check_ms[notice.device] = notice.took_ms if notice.ok else 0
@@ -112,10 +135,13 @@ class ReportCollector:
                 reports[node] = found
         return reports, silent
 
-    async def node_report(self, node: NodeName) -> NodeReport:
-        """Return one node's report. If the node does not reply, return a report that contains only the error."""
+    async def node_report(self, node: NodeName, incoming: GroupName = "") -> NodeReport:
+        """Return one node's report. If the node does not reply, return a report that contains only the error.
+
+        With `incoming`, the facts about the machine may be limited to the storage of that group.
+        """
         try:
-            return await self._fetch_report(node)
+            return await self._fetch_report(node, incoming)
         except PeerUnavailable as error:
             return NodeReport(at_ms=0, machine_problem=error.reason)
 
@@ -144,23 +170,26 @@ class ReportCollector:
                         await asyncio.sleep(HEARTBEAT_POLL_S)
         self._refreshed_s[node] = now_s()
 
-    async def own_report(self) -> NodeReport:
-        """Build and return this node's report. Concurrent callers share one report."""
+    async def own_report(self, incoming: GroupName = "") -> NodeReport:
+        """Build and return this node's report. Concurrent callers share one report if it has all they need."""
+        while self._report is not None and not self._report.done() and self._report_is_for not in ("", incoming):
+            await asyncio.wait([self._report])
         if self._report is None or self._report.done():
-            self._report = self._tasks.report_on_failure("report", self._build_report())
+            self._report = self._tasks.report_on_failure("report", self._build_report(incoming))
+            self._report_is_for = incoming
         return await asyncio.shield(self._report)
 
-    async def _fetch_report(self, node: NodeName) -> NodeReport:
+    async def _fetch_report(self, node: NodeName, incoming: GroupName = "") -> NodeReport:
         if node == self._engine.me:
-            return await self.own_report()
-        request = ReportRequest(nonce=0)
+            return await self.own_report(incoming)
+        request = ReportRequest(nonce=0, incoming=incoming)
         answer = await self._rpc.ask(node, request, ReportAnswer, COLLECT_TIMEOUT_S, while_online=True, repeatable=True)
         return answer.report
 
     async def _handle_peer_request(self, request: ReportRequest) -> ReportAnswer:
-        return ReportAnswer(
-            nonce=0, report=await (self._check_storage_and_addresses() if request.troubles_only else self.own_report())
-        )
+        if request.troubles_only:
+            return ReportAnswer(nonce=0, report=await self._check_storage_and_addresses())
+        return ReportAnswer(nonce=0, report=await self.own_report(request.incoming))
 
     async def _check_storage_and_addresses(self) -> NodeReport:
         """Have the executor check storage and addresses now. Return a report with only the problems found."""
@@ -180,13 +209,13 @@ class ReportCollector:
         finally:
             self._differences.refreshed.set()
 
-    async def _build_report(self) -> NodeReport:
+    async def _build_report(self, incoming: GroupName) -> NodeReport:
         clock = asyncio.get_running_loop().time
         end_s = clock() + patience.CHECK_S
         peers = tuple(self._engine.members.peers)
         measuring = asyncio.gather(*(self._measure_link(peer) for peer in peers))
         gathered, links, held, _ = await asyncio.gather(
-            self._inspect_and_test(), measuring, self._check_storage_and_addresses(), self._check_fences()
+            self._inspect_and_test(incoming), measuring, self._check_storage_and_addresses(), self._check_fences()
         )
         links = await asyncio.gather(*map(self._confirm_slow_link, peers, links))
         if gathered.facts and self._unchecked:  # Without facts, the executor hangs, and no result would come.
@@ -211,10 +240,15 @@ class ReportCollector:
             silences=self.silences(),
         )
 
-    async def _inspect_and_test(self) -> FactsGathered:
+    async def _inspect_and_test(self, incoming: GroupName) -> FactsGathered:
         """If the inspection fails, the executor or the machine hangs, so the spare's test is not waited for."""
         testing = self._tasks.report_on_failure("spare's test", self.test_spare(patience.stretched_s(SPARE_TIMEOUT_S)))
+        group = self._engine.state.spec.groups.get(incoming) if incoming else None
         try:
+            if group is not None and (storage := _storage_after_passed_test(group)) is not None:
+                await asyncio.wait([testing], timeout=patience.stretched_s(PROMPT_TEST_S))
+                if testing.done() and testing.result() and incoming in self._passed:
+                    return FactsGathered(facts=MachineFacts(storage=storage))
             gathered = await self.gather_facts()
             await asyncio.wait([testing], timeout=None if gathered.facts else SPARE_POLL_S)
             return gathered

@@ -51,8 +51,8 @@ class Backend(Protocol):
         report.
         """
 
-    async def node_report(self, node: NodeName) -> NodeReport:
-        """Ask a node for its report on its machine and network links.
+    async def node_report(self, node: NodeName, incoming: GroupName) -> NodeReport:
+        """Ask a node for what the checks need to know before the group `incoming` moves there.
 
         If the node does not reply, return a report that contains only the error.
         """

@@ -65,18 +65,18 @@ class PreviewHandlers:
         if target is not None or order in ORDERS_THAT_STOP:
             source = recheck_active_node(self._backend, order, ask.group, ask.node)
             limit_s = FAILOVER_REPORT_S if order == "failover" else None
-            _, report = await asyncio.gather(source, self._fetch_report(target, limit_s))
+            _, report = await asyncio.gather(source, self._fetch_report(target, ask.group, limit_s))
             # Run the preflight checks again, because the target node's self-test report may now be available and the
             # cluster may have changed during the wait.
             found = self._backend.preflight(ask, report)
         return json_response(PreflightAnswer(preflight=found))
 
-    async def _fetch_report(self, node: NodeName | None, limit_s: float | None) -> NodeReport | None:
+    async def _fetch_report(self, node: NodeName | None, group: str, limit_s: float | None) -> NodeReport | None:
         if node is None:
             return None
         try:
             async with asyncio.timeout(limit_s):
-                return await self._backend.node_report(node)
+                return await self._backend.node_report(node, group)
         except TimeoutError:
             return None
 

@@ -132,6 +132,8 @@ class ReportRequest(Message, frozen=True, kw_only=True, tag="report_request"):
     nonce: int
     # If True, the node checks only its storage and addresses again, which is quicker than a full report.
     troubles_only: bool = False
+    # The group that is about to move to the node. The report then needs only what the checks before a move use.
+    incoming: GroupName = ""
 
 
 class ReportAnswer(Message, frozen=True, kw_only=True, tag="report_answer"):

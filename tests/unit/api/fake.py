@@ -262,7 +262,7 @@ class FakeBackend:
             warnings=tuple(x.reason for x in checks if x.verdict is PreflightVerdict.WARNING),
         )  # fmt: skip
 
-    async def node_report(self, node):
+    async def node_report(self, node, incoming):
         return NodeReport(at_ms=0, machine_problem="nobody asks here")
 
     async def refresh_troubles(self, node, age_s=0.0):

@@ -10,7 +10,8 @@ import pytest
 
 from hamail.api.client import ControlClient
 from hamail.core.model import executor_messages as a
-from hamail.core.model.machine_facts import MachineFacts
+from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.machine_facts import MachineFacts, StorageFacts
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.peer_messages import AnyMessage, Ping, Pong, ReportAnswer, ReportRequest
 from hamail.core.model.resource_reports import SpareFault
@@ -254,3 +255,37 @@ async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_co
     await world.until(lambda: bool(world.daemons["n3"].engine.facts().node("n2").spare.get("mail")))
     candidates = {c.node: c for c in (await asyncio.to_thread(client.status)).groups[0].candidates}
     assert candidates["n2"].doubt == "smtp: bad value: ipv8" and not candidates["n2"].can_take_over
+
+
+@pytest.mark.release
+async def test_before_a_move_only_a_passed_test_replaces_the_inspection(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(reports_module, "PROMPT_TEST_S", 60)
+    await world.until_whole()
+    await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
+    teach(world, "n2", tells("n2"))
+    reports = world.daemons["n3"].reports
+    limited, whole = await asyncio.gather(reports.node_report("n2", "mail"), reports.node_report("n2"))
+    assert limited.spare == {"mail": ""}
+    assert not limited.machine.hostname
+    assert whole.machine.hostname == "host-n2"
+    for late in (True, False):
+        world.executors["n2"].unfit = lambda _, late=late: (SpareFault(resource="smtp", detail="broken", late=late),)
+        assert (await reports.node_report("n2", "mail")).machine.hostname == "host-n2"
+
+
+@pytest.mark.parametrize(
+    ("agent", "beneath", "is_known"),
+    [
+        ("hamail:filesystem", "", True),
+        ("hamail:filesystem", "hamail:drbd", True),
+        ("hamail:filesystem", "heartbeat:LVM-activate", False),
+        ("heartbeat:Filesystem", "", False),
+    ],
+)
+def test_a_passed_test_vouches_only_for_the_devices_that_it_reads(agent, beneath, is_known) -> None:
+    lower = [ResourceSpec(name="lower", agent=beneath)] if beneath else []
+    parameters = {"device": "/dev/mail", "directory": "/srv/mail", "fstype": "ext4"}
+    disk = ResourceSpec(name="disk", agent=agent, parameters=parameters, after=tuple(one.name for one in lower))
+    found = reports_module._storage_after_passed_test(GroupSpec(name="mail", nodes=("n1",), resources=(*lower, disk)))
+    present = StorageFacts(directory="/srv/mail", device="/dev/mail", present=True)
+    assert found == ({"mail/disk": present} if is_known else None)
