@@ -42,6 +42,7 @@ bytecode() {
     for candidate in "$PYTHON" "/usr/bin/python$TARGET_PYTHON" "python$TARGET_PYTHON"; do
         if found=$("$candidate" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) && [ "$found" = "$TARGET_PYTHON" ]; then
             "$candidate" -m compileall -q -j 0 --invalidation-mode checked-hash -s "$1" -p "$home/lib/python$TARGET_PYTHON/site-packages" "$1"
+            "$candidate" -I tools/slim_bytecode.py "$1" "$home/lib/python$TARGET_PYTHON/site-packages"
             return
         fi
     done
