@@ -35,6 +35,9 @@ from hamail.system.trusted_files import Untrusted, trusted_executable
 OWN_PROVIDER = "hamail"
 EXIT_CANNOT_RUN = 126
 AGENTS_MAX = 64
+# Not every cluster uses these agents, so each is imported at its first action. That is usually `meta-data`, which the
+# executor calls as soon as it has the configuration.
+OPTIONAL_AGENTS = ("backup", "dns", "drill", "far", "job", "systemd")
 # The server must be idle this long to reload changed agents, so that it never reloads in the shorter pauses between the
 # actions of a group's start or stop.
 QUIET_MS = 1000
@@ -158,9 +161,12 @@ def _ignore_signals() -> None:
 
 
 class LoadedAgent:
-    """The `main` function of an imported agent, and the fingerprint of the file that it came from."""
+    """The `main` function of an imported agent, and the fingerprint of the file that it came from.
 
-    def __init__(self, main: AgentMain, fingerprint: _FingerPrint) -> None:
+    `main` is None until an optional agent is first used.
+    """
+
+    def __init__(self, main: AgentMain | None, fingerprint: _FingerPrint) -> None:
         self.main = main
         self.fingerprint = fingerprint
 
@@ -174,13 +180,19 @@ def load_agents(agent_dirs: tuple[Path, ...]) -> dict[str, LoadedAgent]:
         for path in names:
             if path.name.startswith((".", "_")) or not path.is_file():
                 continue
-            try:
-                loaded[str(path)] = _import_agent(path)
-            except Untrusted as error:
-                print(f"agent {path} is not used: {error}", file=sys.stderr, flush=True)  # noqa: T201
-            except Exception as error:  # noqa: BLE001 - one broken agent must not disable the others
-                print(f"agent {path} cannot be imported: {error!r}", file=sys.stderr, flush=True)  # noqa: T201
+            if agent := _load_agent(path, postpone=path.name in OPTIONAL_AGENTS):
+                loaded[str(path)] = agent
     return loaded
+
+
+def _load_agent(path: Path, *, postpone: bool) -> LoadedAgent | None:
+    try:
+        return LoadedAgent(None, _fingerprint(trusted_executable(path))) if postpone else _import_agent(path)
+    except Untrusted as error:
+        print(f"agent {path} is not used: {error}", file=sys.stderr, flush=True)  # noqa: T201
+    except Exception as error:  # noqa: BLE001 - one broken agent must not disable the others
+        print(f"agent {path} cannot be imported: {error!r}", file=sys.stderr, flush=True)  # noqa: T201
+    return None
 
 
 def _import_agent(path: Path) -> LoadedAgent:
@@ -201,7 +213,7 @@ def _import_agent(path: Path) -> LoadedAgent:
         sys.modules[name] = module  # Register the module, because dataclasses and typing look modules up by name.
         with (
             memory_footprint.hidden_modules(*memory_footprint.ARCHIVES),
-            memory_footprint.lazy_imports("ssl", *memory_footprint.RARELY_USED),
+            memory_footprint.lazy_imports("ssl", "random", *memory_footprint.RARELY_USED),
         ):
             loader.exec_module(module)
     finally:
@@ -286,6 +298,8 @@ class _AgentServer:
         agent = self._agents.get(request.path)
         try:
             replaced = agent is not None and agent.fingerprint != _fingerprint(Path(request.path).stat())
+            if agent is not None and agent.main is None and not replaced:
+                agent = self._import_optional_agent(request.path)
             pid = os.fork()
         except OSError as error:
             return str(error)
@@ -300,6 +314,17 @@ class _AgentServer:
         self._poll.register(pidfd, select.POLLIN)
         self._reply(agent_server_protocol.Spawned(id=request.id, pid=pid, server_pid=os.getpid()), pidfd)
         return ""
+
+    def _import_optional_agent(self, path: str) -> LoadedAgent | None:
+        """Return None if the agent must be executed. During an upgrade, an import could mix old and new code."""
+        if package_manager.is_package_manager_running():
+            return None
+        del self._agents[path]
+        agent = _load_agent(Path(path), postpone=False)
+        if agent is not None:
+            self._agents[path] = agent
+        memory_footprint.compact()
+        return agent
 
     def _reap(self, pidfd: int) -> None:
         pid, request_id = self._children.pop(pidfd)
@@ -330,7 +355,7 @@ class _AgentServer:
         code = EXIT_CANNOT_RUN
         try:
             _set_up_child(request, descriptors)
-            if agent is not None:
+            if agent is not None and agent.main is not None:
                 code = _call_agent(agent.main, request)
             else:
                 os.execve(request.path, [request.path, *request.arguments], request.environment)  # noqa: S606

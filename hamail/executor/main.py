@@ -15,7 +15,7 @@ from hamail.system import memory_footprint
 # Hide optional modules, so that importing asyncio and hashlib does not load OpenSSL, which costs memory.
 with (
     memory_footprint.hidden_modules("ssl", "_hashlib", *memory_footprint.ARCHIVES),
-    memory_footprint.lazy_imports(*memory_footprint.RARELY_USED),
+    memory_footprint.lazy_imports("shutil", *memory_footprint.RARELY_USED),
 ):
     import asyncio
     import logging

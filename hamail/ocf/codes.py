@@ -37,6 +37,8 @@ class Outage(StrEnum):
 
 # With this action, hamail's agent readies the storage for a service that another agent is about to start.
 PREPARE_STORAGE = "prepare-storage"
+# With this action, an agent finds out whether its service was stopped on purpose. See hamail.ocf.stop_evidence.
+CHECK_STOP = "check-stop"
 # These actions may run for as long as they report progress.
 LONG_ACTIONS = frozenset({"start", "promote", "seed", PREPARE_STORAGE})
 OWN_ACTION = "hamail-action"  # The processing instruction in the meta-data that lists an action for hamail only.

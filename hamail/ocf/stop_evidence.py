@@ -11,9 +11,8 @@ from typing import Any, NamedTuple
 
 from hamail.ocf import commands, systemd_units
 from hamail.ocf.agent import Action, Call
-from hamail.ocf.codes import Code, Failure
+from hamail.ocf.codes import CHECK_STOP, Code, Failure
 
-CHECK_STOP = "check-stop"
 JOURNAL_S = 3.0
 JOURNAL_LINES = 20
 # A unit that stops this close to hamail's own stop of a unit that it needs was taken down with that unit.

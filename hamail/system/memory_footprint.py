@@ -15,7 +15,7 @@ from hamail.system import programs
 
 # The compression modules that shutil would import, and that the daemons block to save memory.
 ARCHIVES = ("bz2", "lzma")
-RARELY_USED = ("difflib", "gzip", "pprint", "tempfile")
+RARELY_USED = ("calendar", "difflib", "gzip", "pprint", "tempfile")
 # The command that starts another Python. Both -I and -P keep the working directory out of sys.path.
 PYTHON = (sys.executable, "-I" if sys.flags.isolated else "-P")
 CHILD_TIMEOUT_S = 30.0

@@ -51,9 +51,8 @@ from hamail.executor.runner.job_runner import GRACE_MS, Job, JobRunner, kill_pro
 from hamail.executor.runner.metadata import Metadata
 from hamail.executor.runner.process_sets import ProcessSet, ProcessSets, cgroup_dirs, kill_cgroup
 from hamail.ocf import unit_inhibit, unresponsive
-from hamail.ocf.codes import LONG_ACTIONS, Outage
+from hamail.ocf.codes import CHECK_STOP, LONG_ACTIONS, Outage
 from hamail.ocf.parameters import FALSE_WORDS
-from hamail.ocf.stop_evidence import CHECK_STOP
 from hamail.services.filesystem.claim_file import Claim
 from hamail.services.job import units as job_units
 from hamail.system import disturbances

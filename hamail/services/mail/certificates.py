@@ -7,12 +7,15 @@ from base64 import b64decode
 from binascii import Error as Base64Error
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hamail.core.model.machine_facts import CERTIFICATE_BYTES_MAX, CertificateFacts
 from hamail.ocf import saved_state
-from hamail.ocf.measurements import Values
 from hamail.system.key_pairs import key_note, load_error
 from hamail.system.programs import FILE_BYTES_MAX
+
+if TYPE_CHECKING:  # hamaild uses this module, but needs none of the agents' framework.
+    from hamail.ocf.measurements import Values
 
 VERSION_TAG = 0xA0
 UTC_TIME_TAG = 0x17
@@ -97,7 +100,7 @@ def expiry_time(der: bytes) -> int | None:
         return None
 
 
-def earliest_expiry_reading(found: Sequence[tuple[bytes, str]], *, active: bool) -> Values:
+def earliest_expiry_reading(found: Sequence[tuple[bytes, str]], *, active: bool) -> "Values":
     """Return a measurement of the time left on whichever certificate in `found` expires first.
 
     In a tie, the earlier entry wins. An unreadable certificate is reported only on the active node, because the file

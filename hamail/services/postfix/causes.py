@@ -15,7 +15,7 @@ from hamail.ocf.disk_space import find_full_disk
 from hamail.ocf.trouble import Trouble, combine, decode, encode
 from hamail.ocf.unmounted_paths import is_below
 from hamail.services.base.mail_agent_helpers import ProgramRunner
-from hamail.services.companions import discovery, table
+from hamail.services.companions import table
 from hamail.services.mail import shared_files
 from hamail.services.postfix import dependency_probes, diagnose, flaws
 from hamail.services.postfix.dependency_probes import Dependency, Late
@@ -127,6 +127,8 @@ def _may_provide(resource: str, helper: Dependency) -> bool:
 
 def _is_named_by(unit: str, helper: Dependency) -> bool:
     """True if the unit's settings mention the helper's port or socket, because a filter can have several."""
+    from hamail.services.companions import discovery  # It is rarely needed, and would cost the agent server memory.
+
     place = re.split("[:/]", helper.setting)[-1]
     files = (*table.kind_of(unit).settings, f"/etc/systemd/system/{unit.removesuffix('.service')}.service*")
     return any(re.search(rf"\b{re.escape(place)}\b", line) for line in discovery.lines_of(Host(), files))

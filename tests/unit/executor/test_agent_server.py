@@ -359,6 +359,39 @@ async def test_replaced_agents_are_imported_again_by_the_same_process(activated:
         _remove_cgroups(sets)
 
 
+@pytest.mark.parametrize("circumstance", ["usual", "upgrading", "replaced"])
+async def test_an_optional_agent_is_imported_at_its_first_action_unless_versions_could_mix(
+    monkeypatch: pytest.MonkeyPatch, circumstance: str
+) -> None:
+    monkeypatch.setattr(agent_server.package_manager, "is_package_manager_running", lambda: circumstance == "upgrading")
+    with root_folder() as folder:
+        loads = folder / "loads"
+        script = f"#!{sys.executable}\nwith open('{loads}', 'a') as f: print(__name__, file=f)\ndef main(*_): pass\n"
+        optional = write_agent(folder, "hamail", "backup", script)
+        other = write_agent(folder, "x", "echo", ECHO)
+        processes = JobRunner.fork((folder,))
+        processes.attach()
+        sets = detect_process_sets(folder)
+
+        async def monitor(path: Path) -> None:
+            job = Job(path=path, arguments=("monitor",), environment={}, processes=sets.get("x"), timeout_ms=60_000)
+            assert (await processes.run(job)).exit_code == 0
+
+        try:
+            await monitor(other)
+            assert not loads.exists()
+            if circumstance == "replaced":
+                write_agent(folder, "hamail", "backup", f"{script}# newer\n")
+            await monitor(optional)
+            if circumstance == "usual":
+                await monitor(optional)
+        finally:
+            processes.close()
+            _remove_cgroups(sets)
+        assert loads.read_text().split()[0] == ("hamail_agent_backup" if circumstance == "usual" else "__main__")
+        assert circumstance != "usual" or len(loads.read_text().split()) == 1
+
+
 @pytest.mark.parametrize("upgrading", [True, False])
 def test_agents_are_not_reloaded_in_the_middle_of_an_upgrade(monkeypatch: pytest.MonkeyPatch, upgrading: bool) -> None:
     reloads = []
