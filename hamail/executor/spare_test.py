@@ -1,7 +1,8 @@
 """Tests whether groups could be started on this node, by asking their agents and checking the free disk space.
 
 Only one test runs at a time. It has a low priority and its own process sets, so that it does not interfere with a start
-or a stop. It is cancelled at once when a group is about to start or stop here.
+or a stop. It is cancelled at once when a group is about to start or stop here. A test that a command waits
+for has the usual priority, and asks all agents of a group at once.
 """
 
 import asyncio
@@ -194,21 +195,29 @@ class SpareChecks:
     async def _test_group(self, group: GroupSpec, *, here: bool) -> tuple[SpareFault | SpareFlaw, ...]:
         """Test each resource of a group. `here` means that the group runs on this node, so its storage is mounted."""
         lacking_storage = frozenset[ResourceName]() if here else dependent_on_storage(group.resources)
-        found = []
         proposed = self._request is not None and self._request.proposed
-        for spec in group.resources:
+
+        async def test(spec: ResourceSpec) -> SpareFault | SpareFlaw | None:
             if resource_kind(spec) is ResourceKind.JOB and not proposed and not is_dns_name(spec):
-                continue  # A fault would hold up a move, although the group can run without its jobs.
+                return None  # A fault would hold up a move, although the group can run without its jobs.
             may_need_storage = resource_kind(spec) is ResourceKind.STORAGE or not has_own_agent(spec)
             fault = await self._test_resource(group, spec, blind=may_need_storage and spec.name in lacking_storage)
             if fault is None:
                 fault = await self._test_counterpart(group, spec, lacks_storage=spec.name in lacking_storage)
-            if fault is None:
-                continue
-            if is_dns_name(spec):
-                fault = _weigh_fault_of_name(spec, fault, proposed=proposed)
-            found.append(fault)
-        return tuple(sorted(found, key=lambda fault: fault.resource == MAIL_FOLDERS_LABEL))
+            if fault is not None and is_dns_name(spec):
+                return _weigh_fault_of_name(spec, fault, proposed=proposed)
+            return fault
+
+        if self._is_wanted:
+            found = await asyncio.gather(*map(test, group.resources))
+        else:
+            found = [await test(spec) for spec in group.resources]
+        return tuple(sorted(filter(None, found), key=lambda fault: fault.resource == MAIL_FOLDERS_LABEL))
+
+    @property
+    def _is_wanted(self) -> bool:
+        """True if something waits for the running test, as a switchover does."""
+        return self._request is not None and self._request.wanted
 
     async def _test_counterpart(
         self, group: GroupSpec, spec: ResourceSpec, *, lacks_storage: bool
@@ -289,7 +298,7 @@ class SpareChecks:
             processes=processes,
             timeout_ms=timeout_ms,
             grace_ms=GRACE_MS,
-            niceness=0 if urgent else NICENESS,
+            niceness=0 if urgent or self._is_wanted else NICENESS,
             overtime=not urgent,
         )
         try:

@@ -38,6 +38,8 @@ def main(argv, environ):
     ends = dict(word.split("=") for word in environ.get("OCF_RESKEY_mode", "").split())
     if ends.get(action) == "slow":
         time.sleep(100)
+    while "after" in ends and not os.path.exists(ends["after"]):
+        time.sleep(0.01)
     if action in ends:
         print(f"ocf-exit-reason:{action} says {ends[action]}", file=sys.stderr)
     if ends.get(action) == "190":
@@ -82,6 +84,15 @@ async def test_agents_are_asked_and_their_own_words_are_told(folder):
         assert told == {"mail": [], "web": [SpareFault(resource="smtp", detail="validate-all says 2", lasting=True)]}
         assert seen(w, "smtp")[0] == f"validate-all {min(19, os.nice(0) + 10)} spare mail"
         assert w.executor.welcome().groups == {}
+
+
+async def test_a_command_s_test_asks_all_agents_at_once_and_with_the_usual_priority(folder):
+    async with world(folder) as w:
+        first = w.resource("smtp", "hamail:answers", mode=f"validate-all=2 after={w.folder}/imap.state.log")
+        second = w.resource("imap", "hamail:answers", mode="validate-all=5")
+        told = await checked(w, w.group(first, second), wanted=True)
+        assert [(fault.resource, fault.late) for fault in told["mail"]] == [("smtp", False), ("imap", False)]
+        assert seen(w, "smtp") == [f"validate-all {os.nice(0)} spare mail"]
 
 
 async def test_a_service_that_would_start_but_shut_users_out_is_a_flaw_and_no_fault(folder):
