@@ -3,7 +3,7 @@
 Notes also let an agent look things up ahead of time, so that a start during a failover is faster. For this purpose,
 hamail calls validate-all with hamail_evidence set to "prepare". hamail makes that call after a node has stopped its
 leftover resources, and again for addresses while a group waits for a fence. During the call, the agent may only read,
-and lock an empty mount point. The test of whether this node could take over refreshes the results every minute. If no
+and lock an empty mount point. The test of whether this node could take over keeps the results up to date. If no
 result is stored, as under other cluster managers, the start does its own lookups.
 
 A result is valid either for a few seconds (`save_prepared_lookup`, `take_prepared_lookup`), or for as long as the files

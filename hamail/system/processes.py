@@ -194,7 +194,8 @@ def in_unit(pid: int, unit: str) -> bool:
         lines = read_proc_lines(f"{PROC}/{pid}/cgroup")
     except OSError:
         return False
-    return any(fnmatchcase(part, unit) for line in lines for part in line.split(":", 2)[2].split("/"))
+    parts = {part for line in lines for part in line.split(":", 2)[2].split("/")}
+    return unit in parts or any(fnmatchcase(part, unit) for part in parts)  # Compiling the pattern is slow.
 
 
 def _read_link(pid: int | str, name: str) -> str:

@@ -44,14 +44,25 @@ class ProgramRunner:
 
     It is passed to the functions that read Postfix's and Dovecot's settings. It raises Failure if a program is missing
     or times out. Exit codes are not checked, so the caller must check them in `results`.
+
+    With `known`, it keeps the output of each successful command there, and does not run such a command again.
     """
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, known: dict[str, str] | None = None) -> None:
         self._seconds = seconds
+        self._known = known
         self.results: list[Result] = []
 
     def __call__(self, program: str, *arguments: str) -> str:
-        self.results.append(run([require_program(program), *arguments], self._seconds))
+        argv = [require_program(program), *arguments]
+        known = {} if self._known is None else self._known
+        command = " ".join(argv)
+        if command in known:
+            self.results.append(Result(argv[0], 0, known[command].encode()))
+        else:
+            self.results.append(run(argv, self._seconds))
+        if not self.last.code:
+            known[command] = self.last.stdout
         return self.last.stdout
 
     @property

@@ -28,13 +28,14 @@ from hamail.ocf.codes import PREPARE_STORAGE, Code, Failure
 from hamail.ocf.commands import require_program, run
 from hamail.ocf.parameters import Kind, Parameter, Value, absolute_path
 from hamail.ocf.saved_state import read_note, write_note
-from hamail.services.base import mail_agent_helpers
+from hamail.services.base import mail_agent_helpers, spare_memory
 from hamail.services.base.mail_agent_helpers import CONNECTION_FAILURES, KILL_WAIT_S
 from hamail.services.dovecot import diagnose
 from hamail.services.dovecot import settings as dovecot_settings
 from hamail.services.dovecot.diagnose import fail_on_crash_loop
 from hamail.services.dovecot.greetings import check_greeting, listeners_to_check
 from hamail.services.dovecot.instance import (
+    FOLDER_KEYS,
     MASTER_PROGRAMS,
     SERVER,
     STOCK_IMAP,
@@ -46,8 +47,10 @@ from hamail.services.dovecot.instance import (
     drop_in_name,
     find_master,
     find_processes,
+    mark_of_settings,
     read_config,
     read_settings,
+    settings_in,
     settings_or_fallback,
 )
 from hamail.services.dovecot.monitor import (
@@ -345,7 +348,10 @@ def monitor(call: Call) -> Code | None:
 
 def read_and_cache_settings(call: Call) -> DovecotSettings:
     mark = saved_state.fingerprint(Path(call.text("config_file")).parent)
-    settings = read_settings(call)
+    return cache_settings(call, read_settings(call), mark)
+
+
+def cache_settings(call: Call, settings: DovecotSettings, mark: str) -> DovecotSettings:
     saved_state.cache_result(SERVER.settings_cache_name(call), json.dumps(asdict(settings)), mark)
     return settings
 
@@ -355,10 +361,21 @@ def validate(call: Call) -> None:
     if call.preparing:
         read_and_cache_settings(call)
         return
-    values = read_config(call, "libexec_dir", "shutdown_clients", *FLAW_KEYS)
+    with spare_memory.remembering(call, SERVER.note_name(call), partial(mark_of_settings, call)) as known:
+        check_settings(call, known)
+
+
+def check_settings(call: Call, known: dict[str, str]) -> None:
+    settings = cached_settings(call) if known else None
+    mark = ""
+    if settings is None:
+        known.clear()
+        mark = saved_state.fingerprint(Path(call.text("config_file")).parent)
+    values = read_config(call, *FOLDER_KEYS, "shutdown_clients", *FLAW_KEYS, known=known)
     config = call.text("config_file")
     libexec = values.get("libexec_dir") or STOCK_LIBEXEC
-    problem = diagnose.start_problem(config, libexec, call.remaining_s(), unmounted_paths.unmounted_mount_points(call))
+    unmounted = unmounted_paths.unmounted_mount_points(call)
+    problem = diagnose.start_problem(config, libexec, call.remaining_s(), unmounted, values.list_value("protocols"))
     if problem:
         raise Failure(Code.ARGUMENTS, f"Dovecot could not start here: {problem}", "configuration")
     if values.get("shutdown_clients") != "yes":
@@ -373,7 +390,7 @@ def validate(call: Call) -> None:
         raise Failure(Code.ARGUMENTS, f"base_dir {base} is on {point}: it must stay on this node (/run/dovecot)")
     if call.spare:
         systemd_units.refuse_masked_unit(call.text("unit"), (UNIT,) if config == CONFIG else ())
-        settings = read_and_cache_settings(call)
+        settings = settings or cache_settings(call, settings_in(call, values), mark)
         if find_master(settings) is None:
             for host, port in dovecot_settings.bound_addresses(values):
                 endpoint = join_endpoint(dovecot_settings.WILDCARDS.get(host, host), port)
@@ -381,7 +398,7 @@ def validate(call: Call) -> None:
             for listener in listeners_to_check(call, settings):
                 mail_agent_helpers.require_free_port(listener.endpoint, "Dovecot")
         take_readings(call, ())
-        if flaws := find_flaws(call, values, unmounted_paths.unmounted_mount_points(call)):
+        if flaws := find_flaws(call, values, unmounted):
             raise flaws[0]
         search_stray_mail(call)
 

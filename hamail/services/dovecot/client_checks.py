@@ -1,6 +1,6 @@
 """Decides which checks of Dovecot's service to clients are due, and runs them.
 
-Every deep monitor imports this module again, so it imports the larger checks only when they are due.
+The agent server keeps this module loaded. To save memory, the rare checks are imported only when they are due.
 """
 
 import json
@@ -23,6 +23,8 @@ from hamail.services.dovecot.error_log import LoggedError, read_errors
 from hamail.services.dovecot.login import Account, ServerFault, logged_in
 from hamail.services.dovecot.settings import Listener
 from hamail.services.dovecot.troubles import troubles_of, troubles_within
+from hamail.services.dovecot.user_check import check_users
+from hamail.services.dovecot.user_probe import UserProbe, Working
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, expect_220
 from hamail.system.patience import stretched_s
 from hamail.system.processes import boottime_s
@@ -179,9 +181,6 @@ class ClientChecks(NamedTuple):
         return check_tls(loaded.listeners, self.socket)
 
     def _users(self, loaded: LoadedSettings, errors: list[LoggedError], users_with_errors: list[str]) -> bool:
-        from hamail.services.dovecot.user_check import check_users
-        from hamail.services.dovecot.user_probe import UserProbe, Working
-
         imap = f"{self.libexec}/imap" if "imap" in loaded.protocols else ""
         probe = UserProbe(self.running, self.socket, imap, loaded.memory)
         probe.users_with_errors = users_with_errors

@@ -135,7 +135,9 @@ MISSING_FILE_ERROR = re.compile(r"(?:open file |open\()(/.*?)(?:\) failed)?: No 
 ACCOUNT = re.compile(r"[A-Za-z_][\w.-]*")  # Matches an account name, but not variables or numeric ids.
 
 
-def start_problem(file: str, libexec: str, seconds: float, unmounted: Sequence[str] = ()) -> str:
+def start_problem(
+    file: str, libexec: str, seconds: float, unmounted: Sequence[str] = (), protocols: Sequence[str] = ()
+) -> str:
     """Return why Dovecot would not start on this node, or "" if it would."""
     ask = ProgramRunner(seconds)
     config = read_settings(ask, file, "-n", "-x")
@@ -151,7 +153,7 @@ def start_problem(file: str, libexec: str, seconds: float, unmounted: Sequence[s
     if ask.last.code:
         return ask.last.stderr.rpartition("\n")[2] or "doveconf failed without a message"
     return (
-        _missing_program(read_settings(ask, file, "protocols").list_value("protocols"), libexec)
+        _missing_program(protocols, libexec)
         or _missing_account(config)
         or _missing_file(config, unmounted)
         or _missing_driver(config, libexec, ask)

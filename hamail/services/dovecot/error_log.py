@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from hamail.services.dovecot.diagnose import PROBE_TIMEOUT_S
 
+_LINE = re.compile(r"(?m)^(\w+)\t([\d.]+)\t([\w-]+)([^\t]*)\t(.*)")
+
 
 class LoggedError(NamedTuple):
     level: str
@@ -32,5 +34,5 @@ def read_errors(base: str) -> list[LoggedError]:
             log = link.makefile(errors="replace").read()
     except OSError:
         return []
-    lines = re.findall(r"(?m)^(\w+)\t([\d.]+)\t([\w-]+)([^\t]*)\t(.*)", log)
+    lines = _LINE.findall(log)
     return [LoggedError(level.lower(), float(at), *rest) for level, at, *rest in lines]

@@ -18,6 +18,7 @@ STOCK_LIBEXEC = "/usr/lib/dovecot"
 STOCK_STATE = "/var/lib/dovecot"
 STOCK_IMAP = "127.0.0.1:143"
 UNIT = "dovecot.service"
+FOLDER_KEYS = ("libexec_dir", "state_dir", "mail_path", "mail_location")
 MASTER_PROGRAMS = frozenset({"/usr/sbin/dovecot", "/usr/local/sbin/dovecot"})
 
 SERVER = MailServerProfile(
@@ -42,7 +43,10 @@ class DovecotSettings:
 
 
 def read_settings(call: Call) -> DovecotSettings:
-    config = read_config(call, "libexec_dir", "state_dir", "mail_path", "mail_location", *LISTENER_KEYS)
+    return settings_in(call, read_config(call, *FOLDER_KEYS, *LISTENER_KEYS))
+
+
+def settings_in(call: Call, config: ConfigBlock) -> DovecotSettings:
     if not (config.get("base_dir") and config.get("libexec_dir")):
         raise Failure(Code.ARGUMENTS, f"Dovecot's configuration {call.text('config_file')} does not define base_dir")
     return DovecotSettings(
@@ -55,13 +59,20 @@ def read_settings(call: Call) -> DovecotSettings:
     )
 
 
-def read_config(call: Call, *names: str) -> ConfigBlock:
-    ask = ProgramRunner(call.remaining_s())
+def read_config(call: Call, *names: str, known: dict[str, str] | None = None) -> ConfigBlock:
+    ask = ProgramRunner(call.remaining_s(), known)
     config = dovecot_settings.read_settings(ask, call.text("config_file"), *names)
     if ask.last.code:
         reason = f"Dovecot's configuration {call.text('config_file')} is invalid: {ask.last.last_line}"
         raise Failure(Code.ARGUMENTS, reason, "configuration")
     return config
+
+
+def mark_of_settings(call: Call) -> str:
+    """Return a text that changes with the settings, whichever files they come from, or "" if they are invalid."""
+    ask = ProgramRunner(call.remaining_s())
+    printed = ask("doveconf", "-c", call.text("config_file"), "-n")
+    return "" if ask.last.code else printed
 
 
 def decode_settings(text: str | None) -> DovecotSettings | None:

@@ -19,6 +19,7 @@ from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, DEEP_CHE
 from hamail.services.base.mail_log import quote
 from hamail.services.base.path_report import PathReport
 from hamail.services.dovecot import diagnose
+from hamail.services.dovecot.client_checks import ClientChecks, advance_round_trip
 from hamail.services.dovecot.diagnose import RunningDovecot, fail_on_crash_loop, find_hidden_trouble, find_trouble
 from hamail.services.dovecot.error_log import read_errors
 from hamail.services.dovecot.greetings import best_listener, check_greeting, listeners_to_check
@@ -150,8 +151,6 @@ def find_client_troubles(
     call: Call, settings: DovecotSettings, running: RunningDovecot, error: NoAnswer | None = None, greeted: bool = True
 ) -> list[Trouble]:
     """Check that clients are served. `error` is from a greeting or login that has just failed."""
-    from hamail.services.dovecot.client_checks import ClientChecks
-
     name = SERVER.note_name(call)
     account = call.text("probe_user")
     checks = ClientChecks(running, settings.base, settings.libexec, settings.unit, name, account, error, greeted)
@@ -159,8 +158,6 @@ def find_client_troubles(
 
 
 def check_round_trip(call: Call, settings: DovecotSettings) -> None:
-    from hamail.services.dovecot.client_checks import advance_round_trip
-
     if not call.text("probe_user"):
         raise Trouble("configuration", "probe_address is set, but no test mail is sent, because probe_user is not")
 
@@ -193,11 +190,10 @@ def search_stray_mail(call: Call) -> None:
     points = unmounted_paths.mount_points(call)
     if len(points) != 1:
         return
-    from hamail.services.dovecot import facts
+    from hamail.services.dovecot import stray_mail
 
-    search = partial(
-        facts.missing_links_problem if call.spare else facts.stray_mail_problem, call.text("config_file"), points[0]
-    )
+    find_problem = stray_mail.missing_links_problem if call.spare else stray_mail.stray_mail_problem
+    search = partial(find_problem, call.text("config_file"), points[0])
     # A failed search is not a fault of Dovecot. `hamailctl doctor` runs the same search and shows the error.
     with suppress(ProbeFailed, ProbeHung):
         if problem := run_with_deadline(search, min(STRAY_SEARCH_S, call.remaining_s(reserve_s=3.0))):

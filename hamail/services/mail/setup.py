@@ -22,6 +22,7 @@ from hamail.services.base.config_proposal import ConfigProposal, read_latin1
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot import facts as dovecot_facts
 from hamail.services.dovecot import setup as dovecot_setup
+from hamail.services.dovecot import stray_mail
 from hamail.services.dovecot.mailbox_paths import UserListing
 from hamail.services.dovecot.settings import ConfigBlock
 from hamail.services.mail import folder_discovery
@@ -254,7 +255,7 @@ class MailPlanner:
                 "Check that no user has mail elsewhere"
             )
         if found.local_state:
-            proposal.remarks.append(dovecot_facts.local_state_problem(found.local_state, self._mount))
+            proposal.remarks.append(stray_mail.local_state_problem(found.local_state, self._mount))
         if rules := folder_discovery.personal_rule_files(host, found.people, [host.real_path(self._mount)]):
             proposal.remarks.append(
                 f"homes stay on each server: copy {', '.join(rules[:3])}{' and the like' if rules[3:] else ''} "

@@ -31,7 +31,7 @@ from hamail.ocf.commands import require_program, run
 from hamail.ocf.parameters import Kind, Parameter, absolute_path
 from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.ocf.trouble import Trouble
-from hamail.services.base import mail_agent_helpers, path_report
+from hamail.services.base import mail_agent_helpers, path_report, spare_memory
 from hamail.services.base.mail_agent_helpers import (
     CONNECTION_FAILURES,
     DEEP_CHECK_LEVEL,
@@ -694,13 +694,23 @@ def read_and_cache_settings(call: Call) -> PostfixSettings:
 
 
 def validate(call: Call) -> None:
-    settings = read_and_cache_settings(call) if call.preparing or call.spare else read_settings(call)
     if call.preparing:
+        read_and_cache_settings(call)
         return
+    mark = partial(saved_state.fingerprint, *diagnose.config_sources(call.text("config_dir")))
+    with spare_memory.remembering(call, SERVER.note_name(call), mark) as known:
+        settings = cached_settings(call) if known else None
+        if settings is None:
+            settings = read_and_cache_settings(call) if call.spare else read_settings(call)
+        check_settings(call, settings, known)
+
+
+def check_settings(call: Call, settings: PostfixSettings, known: dict[str, str]) -> None:
     if not Path(settings.daemons, "master").exists():
         raise Failure(Code.INSTALLED, f"{settings.daemons}/master is missing: reinstall Postfix")
+    unmounted = unmounted_paths.unmounted_mount_points(call)
     start_error = diagnose.start_problem(
-        call.text("config_dir"), settings.daemons, call.remaining_s(), unmounted_paths.unmounted_mount_points(call)
+        call.text("config_dir"), settings.daemons, call.remaining_s(), unmounted, known
     )
     if start_error:
         raise Failure(Code.ARGUMENTS, f"Postfix could not start here: {start_error}", "configuration")
@@ -727,7 +737,6 @@ def validate(call: Call) -> None:
                 mail_agent_helpers.require_free_port(listener.endpoint, "Postfix", everywhere=listener.everywhere)
         take_readings(call, settings)
         if (instance := diagnose.configured_instance(call.text("config_dir"))).services:
-            unmounted = unmounted_paths.unmounted_mount_points(call)
             causes.check_spare(instance, causes.Group(unmounted, call.meta("hamail_resources").split()))
         return
     if call.level >= DEEP_CHECK_LEVEL and Path(settings.queue, "pid").is_dir():

@@ -234,8 +234,11 @@ TABLE_FILE = re.compile(
 )
 
 
-def start_problem(folder: str, daemons: str, seconds: float, unmounted: Sequence[str] = ()) -> str:
-    """Return why Postfix would not start on this node, or "" if it would. `daemons` is its daemon_directory."""
+def start_problem(folder: str, daemons: str, seconds: float, unmounted: Sequence[str], known: dict[str, str]) -> str:
+    """Return why Postfix would not start on this node, or "" if it would. `daemons` is its daemon_directory.
+
+    See `ProgramRunner` for `known`.
+    """
     done = run([require_program("postmap"), "-c", folder, *ANY_QUERY], seconds)
     complaint = done.last_line if done.code else ""
     if "no local interface found" in complaint:
@@ -244,7 +247,7 @@ def start_problem(folder: str, daemons: str, seconds: float, unmounted: Sequence
         complaint = _config_error_ignoring_interfaces(folder, seconds)
     if complaint:
         return complaint
-    ask = ProgramRunner(seconds)
+    ask = ProgramRunner(seconds, known)
     services = read_master_cf(ask, folder, expand=False)
     fatal = [line for line in ask.last.stderr.splitlines() if "fatal:" in line]
     return fatal[-1] if fatal else _listener_problem(services, daemons) or _missing_table(folder, seconds, unmounted)

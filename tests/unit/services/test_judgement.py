@@ -178,7 +178,7 @@ def test_mail_outside_the_storage_raises_an_alert(dovecot: ModuleType, monkeypat
     codes = []
     for found in ("outside", "outside", "", "not searched again so soon"):
         monkeypatch.setattr(
-            "hamail.services.dovecot.facts.stray_mail_problem", lambda _config, _mount, found=found: found
+            "hamail.services.dovecot.stray_mail.stray_mail_problem", lambda _config, _mount, found=found: found
         )
         codes.append(call(dovecot, "monitor", {"OCF_CHECK_LEVEL": "10"} | meta(mounts="/srv/mail")).code)
     assert codes == [Code.DEGRADED, Code.DEGRADED, 0, 0]

@@ -4,9 +4,11 @@ import json
 import os
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from hamail.services.base import mail_agent_helpers, spare_memory
 from tests.unit.services.mail.mail_room import inside, mail_room
 from tests.unit.services.support import call, load, meta, open_folder, sh
 
@@ -76,5 +78,49 @@ def test_what_would_start_passes_and_what_would_not_is_named() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+def story_of_repeated_tests(room: str) -> None:
+    sh("umount", f"{room}/mail")
+    spare_memory.SURROUNDINGS = ()  # Other tests may install packages meanwhile.
+    with open_folder() as elsewhere, patch.object(mail_agent_helpers, "run", wraps=mail_agent_helpers.run) as run:
+        included = Path(elsewhere, "included.conf")
+        table = Path(elsewhere, "table")
+        included.touch()
+        table.touch()
+        config = Path(room, "dovecot.conf")
+        config.write_text(f"{config.read_text()}!include {included}\n")
+        sh("postconf", f"relocated_maps = texthash:{table}")
+        os.utime("/etc/postfix/main.cf", (1, 1))
+
+        def fault_of(name: str) -> str:
+            run.reset_mock()
+            told = meta(evidence="spare")
+            return call(
+                load(name), "validate-all", told, mount=f"{room}/mail", unit="none", config_file=str(config)
+            ).reason
+
+        for name in ("postfix", "dovecot"):
+            assert not fault_of(name)
+            with patch.object(spare_memory, "REREAD_S", 0):
+                assert not fault_of(name)
+            in_full = run.call_count
+            assert not fault_of(name)
+            assert run.call_count < in_full
+        included.write_text("shutdown_clients = no\n")
+        assert "shutdown_clients" in fault_of("dovecot")
+        table.unlink()
+        assert str(table) in fault_of("postfix")
+        table.touch()
+        assert not fault_of("postfix")
+        sh("postconf", "-M", "submission/inet = submission inet n - n - - smptd")
+        assert "smptd" in fault_of("postfix")
+
+
+@pytest.mark.release
+def test_a_repeated_test_runs_fewer_programs_and_still_finds_each_new_fault() -> None:
+    with open_folder() as folder, mail_room(folder) as environ:
+        done = inside(environ, sys.executable, __file__, folder, "repeated")
+    assert done.returncode == 0, done.stderr
+
+
 if __name__ == "__main__":
-    story(sys.argv[1])
+    (story_of_repeated_tests if sys.argv[2:] else story)(sys.argv[1])

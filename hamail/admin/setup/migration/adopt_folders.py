@@ -18,7 +18,7 @@ from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
 from hamail.admin.setup.migration.progress_record import MigrationRecord
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
-from hamail.services.dovecot.facts import lost_links
+from hamail.services.dovecot.stray_mail import lost_links
 from hamail.services.filesystem import setup
 from hamail.services.mail.setup import FolderMove, MailPlan, MailPlanner
 from hamail.system import safe_walk

@@ -9,8 +9,8 @@ from hamail.admin.doctor import node_differences
 from hamail.admin.doctor.checklist import run_checks
 from hamail.core.model.machine_facts import Account, DovecotSurvey, unpack_survey
 from hamail.services.base.checks import Verdict
-from hamail.services.dovecot.facts import stray_mail_problem
 from hamail.services.dovecot.mailbox_paths import UserListing
+from hamail.services.dovecot.stray_mail import stray_mail_problem
 from hamail.services.mail import facts as mail_facts
 from tests.unit.admin.doctor.support import SPEC, VIP, findings, machine
 from tests.unit.services.mail.mail_server_support import DOVECOT_CONF, MAIN_CF, MASTER_CF, Server

@@ -16,7 +16,7 @@ from hamail.core.decide import placement
 from hamail.core.model.resource_reports import CAUSE_MAIL_OUTSIDE, MAIL_FOLDERS_LABEL, SpareFault, Trouble
 from hamail.core.orders import preflight
 from hamail.pki.enrolment.messages import MailFolders, MailLink
-from hamail.services.dovecot.facts import missing_links_problem, stray_mail_problem
+from hamail.services.dovecot.stray_mail import missing_links_problem, stray_mail_problem
 from hamail.services.filesystem.setup import Storage
 from hamail.system.errors import SetupError
 from simulator import scenario

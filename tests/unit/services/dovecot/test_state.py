@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamail.services.dovecot import facts, settings
+from hamail.services.dovecot import facts, settings, stray_mail
 from hamail.services.dovecot.mailbox_paths import UserListing
 from hamail.services.mail.folder_discovery import find_mail_folders
 from hamail.system.host import Host
@@ -48,6 +48,6 @@ def test_state_is_linked_or_reported(tmp_path: Path, config: str, linked: str, l
 def test_status_and_doctor_name_state_that_would_be_lost(tmp_path: Path, folder: str) -> None:
     Server(tmp_path).add(f"{folder}/shared", "shared/shared-boxes/user/anna/ben\n1\n")
     host = Host(tmp_path, lambda *_words, **_options: SHARED.format(folder))
-    assert folder in facts.stray_mail_problem("/etc/dovecot/dovecot.conf", "/srv/mail", host)
+    assert folder in stray_mail.stray_mail_problem("/etc/dovecot/dovecot.conf", "/srv/mail", host)
     survey = facts.survey_instance(host, "/etc/dovecot/dovecot.conf", facts.read_config(host), [], ["/srv/mail"])
     assert folder in repr((survey.outside, survey.obstacles))

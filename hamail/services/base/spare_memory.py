@@ -1,0 +1,55 @@
+"""Lets the regular test of a spare reuse the settings that its last run has read, while nothing has changed.
+
+Only settings are kept, never a verdict. Each test still checks the files, accounts, ports and filters that they name.
+"""
+
+import json
+import socket
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from hamail.ocf.agent import Call
+from hamail.ocf.saved_state import delete_note, read_note, write_note
+from hamail.system.package_manager import DPKG_STATUS
+from hamail.system.processes import boottime_s
+
+REREAD_S = 600.0
+# These change with the packages, the accounts and the units.
+SURROUNDINGS = (DPKG_STATUS, *map(Path, ("/etc", "/usr/sbin", "/etc/systemd/system", "/run/systemd/system")))
+
+
+@contextmanager
+def remembering(call: Call, name: str, mark_of_settings: Callable[[], str]) -> Iterator[dict[str, str]]:
+    """Yield what the last test has put into this dictionary, or an empty one if all settings must be read again.
+
+    They are read again after a change, after a test that has not passed, after REREAD_S, and whenever a command asks
+    for the test. `mark_of_settings` returns a text that changes with them, or "" if it cannot tell.
+    """
+    if not call.spare:
+        yield {}
+        return
+    note = f"{name}.tested"
+    saved = read_note(note)
+    delete_note(note)
+    mark = "" if call.meta("hamail_wanted") else mark_of_settings()
+    occasion = zlib.crc32(ascii([mark, dict(call.values), _mark_of_surroundings()]).encode())
+    read_s = boottime_s()
+    known: dict[str, str] = {}
+    with suppress(ValueError, TypeError):
+        last_occasion, last_read_s, last_known = json.loads(saved)
+        if last_occasion == occasion and 0 <= read_s - last_read_s < REREAD_S:
+            read_s = last_read_s
+            known = last_known
+    yield known
+    if mark:
+        write_note(note, json.dumps([occasion, read_s, known]))
+
+
+def _mark_of_surroundings() -> list[str]:
+    marks = [socket.gethostname()]
+    for path in SURROUNDINGS:
+        with suppress(OSError):
+            marks.append(f"{path} {path.stat().st_ctime_ns}")
+    return marks
