@@ -10,6 +10,7 @@ from pathlib import Path
 
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import find_overload
+from hamail.services.drain import sockets
 from hamail.services.postfix import diagnose
 from hamail.services.postfix.causes import Cause
 from hamail.services.postfix.flaws import Entrance
@@ -39,6 +40,10 @@ def ports_with_waiting_clients(listeners: Iterable[Listener]) -> set[int]:
 
 def _sockets_with_waiting_clients() -> Iterator[tuple[IPv4Address | IPv6Address, int]]:
     """For a listening socket, the kernel counts the connections that its program has not accepted yet."""
+    # Reading the tables takes milliseconds, even if they are short. This question is cheap, but a kernel may lack it.
+    with suppress(OSError):
+        if not any(listener.unacknowledged for listener in sockets.find(sockets.LISTENING)):
+            return
     for table in SOCKET_TABLES:
         with suppress(FileNotFoundError), table.open() as lines:
             rows = map(str.split, islice(lines, 1, None))
