@@ -36,10 +36,14 @@ class TimedLab(Lab):
         return source.replace("[cluster]\n", f"[cluster]\n{settings}")
 
     def _furnish(self, node: Node, hamail: bool, furnish: Callable[[Node], None] | None) -> None:
-        super()._furnish(node, hamail, furnish)
-        if timeout := self.times.get("watchdog_timeout"):
-            file = node.root / "etc/hamail/node.toml"
-            file.write_text(f'watchdog_timeout = "{timeout}"\n{file.read_text()}')
+        def with_watchdog(node: Node) -> None:
+            if furnish:
+                furnish(node)
+            if timeout := self.times.get("watchdog_timeout"):
+                file = node.root / "etc/hamail/node.toml"
+                file.write_text(f'watchdog_timeout = "{timeout}"\n{file.read_text()}')
+
+        super()._furnish(node, hamail, with_watchdog)
 
 
 def shared_disk(times: dict[str, str], meter: Meter) -> Figures:
