@@ -103,7 +103,7 @@ def test_the_release_sets_everything_up(installation: Installation) -> None:
     command(sites.active, f"backup run --keep {OLD_BACKUP}")
     command(sites.active, f"sync enable {sites.lab.addresses.v4('n2')}")
     command(sites.active, f"copies add {sites.far_address} --yes")
-    until(lambda: subject in sites.on_far_disk({}), "the mail is on n4")
+    until(lambda: subject in sites.on_far_disk({}), "n4 has its first copy")
     delete_as_client(sites, sites.main_address, FEW_USERS[0], subject)
     installation.deleted[subject] = sites.acknowledged.pop(subject)
     installation.assert_all_three_work()
