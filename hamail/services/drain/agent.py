@@ -59,9 +59,9 @@ def _hold_after_mail_under_way(call: Call, activity: postfix.Activity, floating:
 
     def release_senders_and_look() -> bool:
         # A sender that keeps its connection for later mail would never be done. It connects again, and is then held.
-        for sender in activity.senders_between_mails():
+        for sender in activity.senders_between_mails(boottime_s()):
             with suppress(OSError):  # Some kernels cannot close a connection, which is then waited for.
-                if not sockets.has_received_more(sender):
+                if not sockets.has_progressed(sender):
                     sockets.reset(sender)
         return is_quiet()
 

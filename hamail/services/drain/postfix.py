@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
 from hamail.ocf.agent import Call
@@ -11,11 +12,12 @@ from hamail.ocf.saved_state import read_note
 from hamail.services.drain import sockets
 from hamail.services.drain.sockets import TcpSocket
 from hamail.services.postfix.agent import PostfixSettings, decode_settings, find_masters, find_processes
+from hamail.services.postfix.diagnose import configured_instance
 from hamail.system.processes import Process
 
 QUIET_MS = 2000  # A connection is idle after this much silence, unless Postfix owes an answer or has a mail open.
 # A sender that has another mail ready begins it within this time and these round trips, even if a packet is lost.
-NEXT_MAIL_MS = 250
+NEXT_MAIL_S = 0.25
 NEXT_MAIL_ROUND_TRIPS = 3
 
 
@@ -58,16 +60,25 @@ def _accepts(listener: TcpSocket, connection: TcpSocket) -> bool:
     return listener.address.is_unspecified or listener.address == connection.address
 
 
-def _has_paused_after_mail(connection: TcpSocket) -> bool:
-    """True if this sender has sent mail, has received all its answers, and has not gone on.
+def _may_be_between_mails(connection: TcpSocket) -> bool:
+    """True if this sender has sent mail, and Postfix has had the last word.
 
     The dialogue may be encrypted, so mail is recognised by its size: until the first mail, Postfix sends more than the
     client does. If in doubt, such as after one small mail with TLS, the result is False.
     """
     has_sent_mail = connection.received_bytes > connection.sent_bytes
-    is_answered = connection.sent_ms_ago < connection.received_ms_ago and not connection.unacknowledged
-    pause_ms = NEXT_MAIL_MS + NEXT_MAIL_ROUND_TRIPS * connection.round_trip_us / 1000
-    return has_sent_mail and is_answered and connection.sent_ms_ago > pause_ms
+    return has_sent_mail and connection.sent_ms_ago < connection.received_ms_ago and not connection.unacknowledged
+
+
+def _next_mail_s(connection: TcpSocket) -> float:
+    return NEXT_MAIL_S + NEXT_MAIL_ROUND_TRIPS * connection.round_trip_us / 1_000_000
+
+
+def _may_have_proxy_filter(settings: PostfixSettings) -> bool:
+    instance = configured_instance(settings.config)
+    if not instance.services:
+        return True  # The configuration cannot be read.
+    return any(instance.value("smtpd_proxy_filter", service) for service in instance.services_running("smtpd"))
 
 
 def _is_moving(queue: Path) -> bool:
@@ -89,6 +100,7 @@ class Activity:
         self.listeners = _find_listeners(instances)
         delays_s = [listener.delay_s for settings in instances for listener in settings.listeners]
         self.greeting_delay_s = max(delays_s, default=0)  # postscreen lets a new client wait this long.
+        self._paused_at_s: dict[sockets.Progress, float] = {}  # When a sender that gets no further counts as pausing.
 
     def is_receiving(self, *, with_handshakes: bool) -> bool:
         states = [sockets.ESTABLISHED, sockets.FIN_WAIT_1]
@@ -97,13 +109,23 @@ class Activity:
         senders = [connection for connection in sockets.find(*states) if self._is_sender(connection)]
         if not senders:
             return False
-        return any(map(self._is_talking, senders)) or self._has_a_mail_open()
+        return any(map(self._is_talking, senders)) or self._may_have_a_mail_open()
 
-    def senders_between_mails(self) -> list[TcpSocket]:
-        """Return the connections that their senders only keep open for later mail."""
-        senders = filter(self._is_sender, sockets.find(sockets.ESTABLISHED))
-        paused = list(filter(_has_paused_after_mail, senders))
-        return [] if paused and self._has_a_mail_open() else paused
+    def senders_between_mails(self, now_s: float) -> list[TcpSocket]:
+        """Return the connections that their senders only keep open for later mail. Call this repeatedly.
+
+        With pipelining, Postfix can have the last word and still owe the answer to a mail. So a pause counts only from
+        a moment at which no mail was open.
+        """
+        connections = filter(self._is_sender, sockets.find(sockets.ESTABLISHED))
+        senders = list(filter(_may_be_between_mails, connections))
+        if all(now_s < self._paused_at_s.get(sender.progress, now_s) for sender in senders):
+            return []
+        if self._may_have_a_mail_open():
+            return []
+        for sender in senders:
+            self._paused_at_s.setdefault(sender.progress, now_s + _next_mail_s(sender))
+        return [sender for sender in senders if now_s >= self._paused_at_s[sender.progress]]
 
     def is_delivering(self) -> bool:
         """A delivery that the stop cuts off would be repeated on the next node."""
@@ -122,7 +144,14 @@ class Activity:
             quiet_ms += 1000 * self.greeting_delay_s
         return postfix_owes_an_answer or connection.sent_ms_ago < quiet_ms
 
-    def _has_a_mail_open(self) -> bool:
+    @cached_property
+    def _hides_open_mail(self) -> bool:
+        """A mail that a before-queue filter is reading has no queue file yet."""
+        return any(map(_may_have_proxy_filter, self._instances))
+
+    def _may_have_a_mail_open(self) -> bool:
+        if self._hides_open_mail:
+            return True
         for settings in self._instances:
             files = open_files(find_processes(settings))
             if any(file.startswith(f"{settings.folder}/incoming/") for file in files):

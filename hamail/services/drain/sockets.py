@@ -29,6 +29,8 @@ _SOCKET = struct.Struct("=BB2x48s16xI")  # From inet_diag_msg: the family, the s
 _TRAFFIC = struct.Struct("=24xI16xI4xI12xI48xQQ")
 _TRAFFIC_FIELDS = ("unacknowledged", "sent_ms_ago", "received_ms_ago", "round_trip_us", "sent_bytes", "received_bytes")
 
+Progress = tuple[bytes, int, int, int]
+
 
 class TcpSocket(NamedTuple):
     address: IPv4Address | IPv6Address  # The address and the port are those of this node's end.
@@ -41,8 +43,14 @@ class TcpSocket(NamedTuple):
     received_ms_ago: int = 0
     received_bytes: int = 0
     sent_bytes: int = 0
-    unacknowledged: int = 0  # The number of sent packets that the other end has not confirmed.
+    # The number of sent packets that are not confirmed. For a listener, it is the number of clients that wait.
+    unacknowledged: int = 0
     round_trip_us: int = 0
+
+    @property
+    def progress(self) -> Progress:
+        """This differs between connections, and changes whenever either end sends data."""
+        return self.identity, self.received_bytes, self.sent_bytes, self.unacknowledged
 
 
 def find(*states: int) -> list[TcpSocket]:
@@ -63,10 +71,10 @@ def reset(connection: TcpSocket) -> None:
             raise
 
 
-def has_received_more(connection: TcpSocket) -> bool:
-    """True if data has arrived since this connection was listed. Raises OSError, also if it has ended."""
+def has_progressed(connection: TcpSocket) -> bool:
+    """True if data has flowed since this connection was listed. Raises OSError, also if it has ended."""
     answers = _ask(_LIST, _ACK_FLAGS, connection.family, 0, connection.identity)
-    return any(_parse(body).received_bytes != connection.received_bytes for body in answers)
+    return any(_parse(body).progress != connection.progress for body in answers)
 
 
 def _aligned(length: int) -> int:

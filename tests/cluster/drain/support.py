@@ -24,6 +24,6 @@ def connect(world: World, port: int) -> socket.socket:
         return socket.create_connection((world.lab.addresses.vip, port), 20)
 
 
-def open_smtp(world: World) -> smtplib.SMTP:
+def open_smtp(world: World, port: int = 25) -> smtplib.SMTP:
     with in_netns(netns(world.lab, "client")):
-        return smtplib.SMTP(world.lab.addresses.vip, 25, "client.test", 20)
+        return smtplib.SMTP(world.lab.addresses.vip, port, "client.test", 20)

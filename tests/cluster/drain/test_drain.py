@@ -15,6 +15,7 @@ from tests.lab.senders import send, senders, undelivered
 DETECTION = PATIENT_DETECTION
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "3"))
 DRAIN = '\n[groups.mail.resources.drain]\nagent = "hamail:drain"\nafter = ["vip"]\n'
+PATIENT_DRAIN = DRAIN + 'parameters = { wait_s = 600 }\nstop_timeout = "11m"\n'
 # A real Postfix sends a mail every 0.6 s, and keeps one connection for all of them.
 START_RELAY = """set -e
 echo 'compatibility_level = 3.6' > /etc/postfix/main.cf
@@ -57,7 +58,7 @@ def test_no_sender_notices_switchovers(world: World) -> None:
 
 def test_an_idle_smtp_connection_is_not_waited_for(world: World) -> None:
     source = world.source()
-    world.apply(source.replace(DRAIN, DRAIN + 'parameters = { wait_s = 600 }\nstop_timeout = "11m"\n'), interrupt=True)
+    world.apply(source.replace(DRAIN, PATIENT_DRAIN), interrupt=True)
     with closing(open_smtp(world)) as smtp:
         smtp.helo()
         switch(world)
@@ -66,7 +67,7 @@ def test_an_idle_smtp_connection_is_not_waited_for(world: World) -> None:
 
 def test_a_relay_that_keeps_its_connection_is_not_waited_for_and_defers_nothing(world: World) -> None:
     source = world.source()
-    world.apply(source.replace(DRAIN, DRAIN + 'parameters = { wait_s = 600 }\nstop_timeout = "11m"\n'), interrupt=True)
+    world.apply(source.replace(DRAIN, PATIENT_DRAIN), interrupt=True)
     relay = world.nodes[WITNESS]
     relay.run(START_RELAY.format(address=world.lab.addresses.vip))
 
@@ -83,6 +84,27 @@ def test_a_relay_that_keeps_its_connection_is_not_waited_for_and_defers_nothing(
     world.until(lambda: not relay.run("postqueue -j").stdout, 60, "the relay has sent all its mail")
     relay.run("systemctl stop relay")
     assert logged("status=") == logged("status=sent")
+    world.apply(source, interrupt=True)
+
+
+def test_a_mail_that_a_before_queue_filter_is_reading_is_answered(world: World) -> None:
+    source = world.source()
+    world.apply(source.replace(DRAIN, PATIENT_DRAIN), interrupt=True)
+    node = world.nodes[world.active]
+    node.run("systemd-run --unit slow-filter smtp-sink -u nobody -W .:10 127.0.0.1:10025 10")
+    node.run("postconf -Me '2525/inet=2525 inet n - n - - smtpd -o smtpd_proxy_filter=127.0.0.1:10025'")
+    world.ctl(WITNESS, "restart mail postfix --yes")
+    text = b"Subject: filtered\r\n\r\n" + b"text\r\n" * 1000
+    envelope = b"MAIL FROM:<a@client.test>\r\nRCPT TO:<once@example.test>\r\n"
+    try:
+        with ThreadPoolExecutor() as pool, closing(open_smtp(world, 2525)) as smtp:
+            smtp.ehlo()
+            smtp.send(envelope + b"BDAT %d LAST\r\n" % len(text) + text)
+            moved = pool.submit(switch, world)
+            assert [smtp.getreply()[0] for _ in range(3)] == [250] * 3
+        moved.result()
+    finally:
+        node.run("postconf -MX 2525/inet; systemctl stop slow-filter")
     world.apply(source, interrupt=True)
 
 

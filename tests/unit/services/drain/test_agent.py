@@ -16,20 +16,25 @@ from hamail.ocf import saved_state
 from hamail.ocf.codes import Code, Failure
 from hamail.services.drain import agent, postfix, sockets, tools
 from hamail.services.drain.sockets import TcpSocket
+from hamail.services.postfix.settings import MasterService, PostfixInstance
 from hamail.system import waiting
 
 FLOATING = "192.0.2.100"
 OWN = "192.0.2.1"
 MASTER = "master"
 SMTPD = "smtpd"
-IDLE = {"sent_ms_ago": 2500, "received_ms_ago": 2600, "received_bytes": 9}
-TALKING = {"sent_ms_ago": 100, "received_ms_ago": 200, "received_bytes": 9}
+IDLE = {"sent_ms_ago": 2500, "received_ms_ago": 2600, "received_bytes": 9, "sent_bytes": 200}
+TALKING = {"sent_ms_ago": 100, "received_ms_ago": 200, "received_bytes": 9, "sent_bytes": 200}
 SENDERS = ["ip daddr != 127.0.0.0/8 tcp dport 25"]
 EVERYONE = [*SENDERS, f"ip daddr {FLOATING}"]
 
 
 def tcp(address, port, state=sockets.ESTABLISHED, inode=0, **times):
     return TcpSocket(ip_address(address), port, state, inode, family=0, identity=b"", **times)
+
+
+def smtpd(**options):
+    return MasterService("smtp", "inet", False, "smtpd", options)
 
 
 class Node:
@@ -57,10 +62,12 @@ class Node:
         patch.setattr(saved_state, "RUN", folder / "run")
         patch.setattr(sockets, "find", self._find)
         patch.setattr(sockets, "reset", self._reset)
-        patch.setattr(sockets, "has_received_more", lambda _: False)
+        patch.setattr(sockets, "has_progressed", lambda _: False)
         patch.setattr(tools, "require_program", self._require)
         patch.setattr(tools, "run", self._run)
         patch.setattr(postfix, "open_files", lambda processes: set().union(*map(self.files.get, processes)))
+        self.instance = PostfixInstance("/etc/postfix", {}, (smtpd(),))
+        patch.setattr(postfix, "configured_instance", lambda _: self.instance)
         patch.setattr(postfix, "find_processes", lambda _: [MASTER, SMTPD])
         for module in (agent, postfix):
             patch.setattr(module, "find_masters", lambda _: self.masters)
@@ -307,16 +314,15 @@ PAUSED = {"sent_ms_ago": 300, "received_ms_ago": 320, "sent_bytes": 300, "receiv
 def test_a_sender_that_pauses_between_two_mails_is_released_once_new_connections_are_held(node):
     sender = tcp(FLOATING, 25, **PAUSED)
     node.connect(sender)
-    assert node.move() == 0
-    assert node.resets == [(0, SENDERS, sender)]
+    assert node.move() == 0.3
+    assert node.resets == [(node.now_s, SENDERS, sender)]
 
 
 @pytest.mark.parametrize(
     "difference",
     [
         pytest.param({"received_bytes": 60}, id="it has not sent its first mail"),
-        pytest.param({"sent_ms_ago": 100}, id="its next mail may follow at once"),
-        pytest.param({"round_trip_us": 100_000}, id="it is far away"),
+        pytest.param({"round_trip_us": 1_000_000}, id="it is far away"),
         pytest.param({"unacknowledged": 1}, id="the answer has not arrived"),
         pytest.param({"received_ms_ago": 280}, id="Postfix owes an answer"),
         pytest.param({"received_ms_ago": 300}, id="Postfix may owe an answer"),
@@ -337,6 +343,29 @@ def test_no_sender_is_released_while_a_mail_is_open(node):
 
 def test_a_sender_that_goes_on_during_the_search_for_open_mail_is_not_released(node, monkeypatch):
     node.connect(tcp(FLOATING, 25, **PAUSED), for_s=3)
-    monkeypatch.setattr(sockets, "has_received_more", lambda _: True)
+    monkeypatch.setattr(sockets, "has_progressed", lambda _: True)
+    assert node.move() == 3
+    assert not node.resets
+
+
+def test_a_pause_counts_only_from_the_moment_at_which_no_mail_is_open(node, monkeypatch):
+    node.connect(tcp(FLOATING, 25, **PAUSED))
+    node.files[SMTPD] = {f"{node.queue}/incoming/ABC"}
+    monkeypatch.setattr(postfix, "find_processes", lambda _: [SMTPD] if node.now_s < 1 else [])
+    assert node.move() == 1.3
+
+
+@pytest.mark.parametrize("traffic", [PAUSED, IDLE])
+@pytest.mark.parametrize(
+    ("settings", "services"),
+    [
+        ({"smtpd_proxy_filter": "[::1]:10024"}, (smtpd(),)),
+        ({}, (smtpd(), smtpd(smtpd_proxy_filter="unix:f"))),
+        ({}, ()),
+    ],
+)
+def test_every_sender_is_waited_for_if_a_filter_may_have_its_mail(node, traffic, settings, services):
+    node.instance = PostfixInstance("/etc/postfix", settings, services)
+    node.connect(tcp(FLOATING, 25, **traffic), for_s=3)
     assert node.move() == 3
     assert not node.resets

@@ -66,7 +66,7 @@ def test_a_reset_reaches_the_client_and_can_be_repeated(connection):
 def test_data_that_arrives_after_a_connection_was_listed_is_noticed(connection):
     listener, client, accepted = connection
     found = found_at(listener, sockets.ESTABLISHED)
-    assert not sockets.has_received_more(found)
+    assert not sockets.has_progressed(found)
     client.sendall(b"RSET\r\n")
     accepted.recv(99)
-    assert sockets.has_received_more(found)
+    assert sockets.has_progressed(found)
