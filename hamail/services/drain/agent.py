@@ -28,6 +28,9 @@ LINGER_S = 10  # The rules outlast the wait by this long, which is ample for the
 HEAD_START_S = 1.0
 EXPECT_S = 30  # Postfix gives up a connection after this long, so a longer hold would help no sender.
 RESERVE_S = 3  # The wait ends this long before the stop's time limit.
+# Other clients get this long to finish what they have just begun, such as a delivery by LMTP or an upload by IMAP.
+LAST_REQUEST_MS = 200
+NEXT_REQUEST_MS = 30  # A nearby client that is not done goes on within this time.
 POLL_S = 0.02
 
 
@@ -39,11 +42,30 @@ def _drain(call: Call, wait_s: float) -> None:
             time.sleep(min(HEAD_START_S, call.remaining_s(RESERVE_S)))
         limit_s = min(wait_s + activity.greeting_delay_s, call.remaining_s(RESERVE_S))
         _hold_after_mail_under_way(call, activity, floating, limit_s)
+        wait_until(lambda: _disconnect_resting_clients(floating), ExactLimit(LAST_REQUEST_MS / 1000), POLL_S)
     else:
         firewall.hold(call, activity.listeners, floating, LINGER_S)
-    for connection in sockets.find(sockets.ESTABLISHED):
-        if str(connection.address) in floating:
-            sockets.reset(connection)
+    for client in _clients_of(floating):
+        sockets.reset(client)
+
+
+def _clients_of(floating: list[str]) -> list[sockets.TcpSocket]:
+    return [connection for connection in sockets.find(sockets.ESTABLISHED) if str(connection.address) in floating]
+
+
+def _disconnect_resting_clients(floating: list[str]) -> bool:
+    """Return True if no client is left."""
+    clients = _clients_of(floating)
+    resting = list(filter(_is_resting, clients))
+    for client in resting:
+        sockets.reset(client)
+    return len(resting) == len(clients)
+
+
+def _is_resting(client: sockets.TcpSocket) -> bool:
+    if not client.received_bytes or client.received_ms_ago > LAST_REQUEST_MS:
+        return True
+    return client.is_answered and client.sent_ms_ago > NEXT_REQUEST_MS
 
 
 def _hold_after_mail_under_way(call: Call, activity: postfix.Activity, floating: list[str], limit_s: float) -> None:

@@ -67,7 +67,7 @@ def _may_be_between_mails(connection: TcpSocket) -> bool:
     client does. If in doubt, such as after one small mail with TLS, the result is False.
     """
     has_sent_mail = connection.received_bytes > connection.sent_bytes
-    return has_sent_mail and connection.sent_ms_ago < connection.received_ms_ago and not connection.unacknowledged
+    return has_sent_mail and connection.is_answered
 
 
 def _next_mail_s(connection: TcpSocket) -> float:

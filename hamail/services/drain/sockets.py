@@ -25,9 +25,17 @@ _BUFFER_BYTES = 1 << 16
 _ATTRIBUTE = struct.Struct("=HH")
 _HEADER = struct.Struct("=IHHII")
 _SOCKET = struct.Struct("=BB2x48s16xI")  # From inet_diag_msg: the family, the state, the identity and the inode.
-# From tcp_info: unacked, last_data_sent, last_data_recv, rtt, bytes_acked and bytes_received.
-_TRAFFIC = struct.Struct("=24xI16xI4xI12xI48xQQ")
-_TRAFFIC_FIELDS = ("unacknowledged", "sent_ms_ago", "received_ms_ago", "round_trip_us", "sent_bytes", "received_bytes")
+# From tcp_info: unacked, last_data_sent, last_data_recv, last_ack_recv, rtt, bytes_acked and bytes_received.
+_TRAFFIC = struct.Struct("=24xI16xI4xII8xI48xQQ")
+_TRAFFIC_FIELDS = (
+    "unacknowledged",
+    "sent_ms_ago",
+    "received_ms_ago",
+    "acknowledged_ms_ago",
+    "round_trip_us",
+    "sent_bytes",
+    "received_bytes",
+)
 
 Progress = tuple[bytes, int, int, int]
 
@@ -45,7 +53,18 @@ class TcpSocket(NamedTuple):
     sent_bytes: int = 0
     # The number of sent packets that are not confirmed. For a listener, it is the number of clients that wait.
     unacknowledged: int = 0
+    acknowledged_ms_ago: int = 0
     round_trip_us: int = 0
+
+    @property
+    def is_answered(self) -> bool:
+        """True if this node has had the last word, and the client has received it.
+
+        The kernel's clock is coarse. If both have sent in the same tick, a later acknowledgement shows who was last.
+        """
+        if self.unacknowledged or self.received_ms_ago < self.sent_ms_ago:
+            return False
+        return min(self.sent_ms_ago, self.acknowledged_ms_ago) < self.received_ms_ago
 
     @property
     def progress(self) -> Progress:

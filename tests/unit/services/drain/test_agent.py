@@ -311,8 +311,9 @@ def test_the_next_node_holds_senders_except_those_of_a_running_server(node):
 PAUSED = {"sent_ms_ago": 300, "received_ms_ago": 320, "sent_bytes": 300, "received_bytes": 900}
 
 
-def test_a_sender_that_pauses_between_two_mails_is_released_once_new_connections_are_held(node):
-    sender = tcp(FLOATING, 25, **PAUSED)
+@pytest.mark.parametrize("times", [{}, {"received_ms_ago": 300, "acknowledged_ms_ago": 260}])
+def test_a_sender_that_pauses_between_two_mails_is_released_once_new_connections_are_held(node, times):
+    sender = tcp(FLOATING, 25, **PAUSED | times)
     node.connect(sender)
     assert node.move() == 0.3
     assert node.resets == [(node.now_s, SENDERS, sender)]
@@ -325,7 +326,7 @@ def test_a_sender_that_pauses_between_two_mails_is_released_once_new_connections
         pytest.param({"round_trip_us": 1_000_000}, id="it is far away"),
         pytest.param({"unacknowledged": 1}, id="the answer has not arrived"),
         pytest.param({"received_ms_ago": 280}, id="Postfix owes an answer"),
-        pytest.param({"received_ms_ago": 300}, id="Postfix may owe an answer"),
+        pytest.param({"received_ms_ago": 300, "acknowledged_ms_ago": 300}, id="Postfix may owe an answer"),
     ],
 )
 def test_a_sender_that_may_be_in_a_mail_is_not_released(node, difference):
@@ -369,3 +370,14 @@ def test_every_sender_is_waited_for_if_a_filter_may_have_its_mail(node, traffic,
     node.connect(tcp(FLOATING, 25, **traffic), for_s=3)
     assert node.move() == 3
     assert not node.resets
+
+
+@pytest.mark.parametrize(("leaving", "waited_s"), [("planned", 0.2), ("failure", 0)])
+@pytest.mark.parametrize(("sent_ms_ago", "received_ms_ago"), [(90, 80), (10, 20)])
+def test_another_client_gets_a_moment_to_finish_its_request(node, leaving, waited_s, sent_ms_ago, received_ms_ago):
+    idle = tcp(FLOATING, 143, **IDLE)
+    lmtp = tcp(FLOATING, 24, sent_ms_ago=sent_ms_ago, received_ms_ago=received_ms_ago, received_bytes=9)
+    node.connect(idle)
+    node.connect(lmtp)
+    assert node.move(leaving) == waited_s
+    assert node.resets == [(0, EVERYONE, idle), (node.now_s, EVERYONE, lmtp)]

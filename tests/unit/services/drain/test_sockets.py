@@ -43,6 +43,7 @@ def test_a_connection_shows_that_the_server_owes_an_answer(connection):
     assert found.sent_bytes == 5
     assert found.unacknowledged == 0
     assert found.round_trip_us > 0
+    assert not found.is_answered
     assert found.received_ms_ago < found.sent_ms_ago
 
 
