@@ -358,7 +358,7 @@ class FakeBackend:
                     nodes={**self.st.nodes, command.node: node},
                     events=self.event("standby", text, node=command.node, **who), **done,
                 )  # fmt: skip
-                if command.standby and self.st.group("mail").owner == command.node:
+                if command.standby and self.st.group("mail").owner == command.node and not self.st.maintenance.on:
                     move = c.RequestMove(
                         at_ms=0, group="mail", target="n2" if command.node == "n1" else "n1", expected_epoch=0,
                         actor=command.actor, reason=command.reason, request=command.request,

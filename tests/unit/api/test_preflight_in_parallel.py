@@ -36,7 +36,7 @@ async def test_only_a_switchover_waits_for_a_slow_target(order, is_awaited, monk
     monkeypatch.setattr(previews, "FAILOVER_REPORT_S", 0.01)
     state, reports = active(), []
 
-    async def slow_report(_node):
+    async def slow_report(_node, _incoming):
         await asyncio.sleep(0.1)
         return NodeReport(at_ms=1)
 
