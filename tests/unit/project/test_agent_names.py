@@ -45,6 +45,8 @@ ALLOWED = {
     "executor/resources/monitoring.py::is_being_started",
     # An agent gets only the names of its group's other agents, and no resources.
     "services/dns/far_copy.py::state_of",
+    # The agent server knows only the files of agents, and chooses which ones it imports ahead.
+    "executor/agent_server.py::load_agents",
     # This is about a fence agent.
     "executor/allowlist.py::refuse_fence",
     # This checks the form of the name.
