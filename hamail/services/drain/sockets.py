@@ -91,7 +91,7 @@ def reset(connection: TcpSocket) -> None:
 
 
 def has_progressed(connection: TcpSocket) -> bool:
-    """True if data has flowed since this connection was listed. Raises OSError, also if it has ended."""
+    """True if data has flowed since this connection was listed. Raises OSError if it has ended."""
     answers = _ask(_LIST, _ACK_FLAGS, connection.family, 0, connection.identity)
     return any(_parse(body).progress != connection.progress for body in answers)
 
