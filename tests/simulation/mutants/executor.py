@@ -83,8 +83,8 @@ def start_is_believed(m):
 def failed_stop_is_stopped(m):
     right = GroupResources.stop_ordered
 
-    async def stop_ordered(self, *given):
-        await right(self, *given)
+    async def stop_ordered(self, *given, **named):
+        await right(self, *given, **named)
         return {}
 
     async def verify(_self):
