@@ -2,8 +2,9 @@
 
 import pytest
 
-from hamail.daemon.consensus.codec import PreVote, PreVoteAnswer
+from hamail.daemon.consensus.codec import NO_OP, AppendEntries, PreVote, PreVoteAnswer
 from hamail.daemon.consensus.journal import initialise
+from hamail.daemon.consensus.journal_format import Entry
 from simulator.node.memory_disk import MemoryDisk
 from tests.consensus.cluster import MS, STATE_DIR, Cluster
 from tests.consensus.puppet import OurPuppet
@@ -92,3 +93,19 @@ def test_only_the_adopted_node_gets_a_vote():
         node.tick()
     granted = [to for to, sent in node.out if isinstance(sent.body, PreVoteAnswer) and sent.body.granted]
     assert granted == ["n2"]
+
+
+def test_a_leader_that_repeats_old_entries_is_not_taken_for_one_with_a_short_log():
+    node = OurPuppet(3, disk=empty_disk("n1"))
+
+    def end_after(message):
+        node.node.deliver("n2", node.payload(message, message.term))
+        node.tick()
+        return node.node.recovery.log_ends["n2"]
+
+    newest = AppendEntries(term=3, commit=0, previous_index=8, previous_term=2, entries=[Entry(NO_OP, 9, 3)])
+    oldest = AppendEntries(term=3, commit=0, previous_index=1, previous_term=0, entries=[Entry(NO_OP, 2, 1)])
+    assert end_after(newest) == (3, 9)
+    assert end_after(oldest) == (3, 9)
+    # Between two terms, the log may have been cut back.
+    assert end_after(AppendEntries(term=5, commit=0, previous_index=2, previous_term=1, entries=[])) == (1, 2)

@@ -83,7 +83,7 @@ class DataLossGuard:
         self._terms: dict[NodeName, int] = {}
         self._step_down_asked_ns = 0
         self._advanced_ns = 0
-        self.log_ends: dict[NodeName, LogEnd] = {}  # From each peer's last PreVote or AppendEntries.
+        self.log_ends: dict[NodeName, LogEnd] = {}  # As each peer has shown it in a PreVote or in AppendEntries.
         self._adopted: frozenset[NodeName] = frozenset()  # The peers whose log this node is adopting.
         self._adopt_until_ns = 0
         self.has_copies = False
@@ -117,8 +117,17 @@ class DataLossGuard:
         if isinstance(envelope.body, PreVote):
             self.log_ends[peer] = LogEnd(envelope.body.last_term, envelope.body.last_index)
         elif isinstance(envelope.body, AppendEntries):
-            self.log_ends[peer] = LogEnd(envelope.body.previous_term, envelope.body.previous_index)
+            self.log_ends[peer] = self._end_of_leaders_log(peer, envelope.body)
         return not self._adopted or peer in self._adopted
+
+    def _end_of_leaders_log(self, leader: NodeName, message: AppendEntries) -> LogEnd:
+        """A leader goes back to older entries for a node that lacks them, but its log never shrinks during its term."""
+        ends = [LogEnd(message.previous_term, message.previous_index)]
+        ends += [LogEnd(entry.term, entry.index) for entry in message.entries[-1:]]
+        known = self.log_ends.get(leader)
+        if known is not None and known.last_term == message.term:
+            ends.append(known)
+        return max(ends)
 
     def adopt_log(self, peers: Iterable[NodeName], until_ns: int) -> None:
         """Take part in Raft with these peers only, although this node has lost data. The caller has checked ADR 14.
