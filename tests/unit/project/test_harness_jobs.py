@@ -33,6 +33,18 @@ harness.prepare(folder, LEVELS["test-all"], "one", keep=False)
 statuses = run.Run(Path.cwd(), folder, "one", sys.argv[1:], dict(os.environ)).of(LEVELS["test-all"])
 sys.exit(harness.report("test-all", folder, statuses, 0))
 """
+# This ends by itself, so the verdict needs no time limit. Its sleeps are short, because Python handles a signal that
+# comes just before a sleep only after that sleep.
+OUTLIVES_ITS_PARENT = """
+import os, pathlib, time
+def test_a():
+    parent = os.getppid()
+    pathlib.Path("pid").write_text(str(os.getpid()))
+    while os.getppid() == parent:
+        time.sleep(0.1)
+    time.sleep(1)
+def test_next(step): pass
+"""
 TWO_GROUPS = """
 import pytest
 def test_b(step): pass
@@ -92,13 +104,13 @@ def test_a_file_that_cannot_be_imported_fails_the_run(project, folder):
 @pytest.mark.release
 def test_pytest_does_not_outlive_a_harness_that_is_killed(project):
     os.mkfifo(project / "pid")
-    text = "import os, pathlib, time\ndef test_a():\n    pathlib.Path('pid').write_text(str(os.getpid()))\n"
-    (project / "tests/unit/test_a.py").write_text(f"{text}    time.sleep(120)")
+    (project / "tests/unit/test_a.py").write_text(OUTLIVES_ITS_PARENT)
     with start(project, "tests/unit") as parent:
         pid = int((project / "pid").read_text())
         with open(os.pidfd_open(pid), "rb") as ended:
             parent.kill()
-            assert select.select([ended], [], [], 60)[0]
+            select.select([ended], [], [])
+    assert (project / "ran").read_text() == ""
 
 
 def test_every_file_is_in_one_share_and_the_shares_are_even():
