@@ -47,6 +47,7 @@ FENCE_TIMEOUT_S = 8.0
 MONITOR_TIMEOUT_S = 8.0
 SPARE_TIMEOUT_S = patience.EXECUTOR_ANSWER_S  # How long to wait for the test of whether this node could take over.
 SPARE_POLL_S = 0.5
+SPARE_REPEAT_S = 10.0  # For how long an interrupted test is repeated.
 # Before a move, the machine is inspected after all if the spare's test has not passed within this time.
 PROMPT_TEST_S = 2.0
 # How long to wait for a node to check its storage and addresses. This is longer than the executor's own timeout for
@@ -85,9 +86,7 @@ class ReportCollector:
         self._fences_checked = asyncio.Event()
         self._fence_check_ms: dict[DeviceName, int] = {}
         self._spare_tested = asyncio.Event()
-        self._passed: set[GroupName] = set()  # The groups in which the last requested test has found no fault.
-        # The executor request id just before the newest self-test was requested. Results up to this id are outdated.
-        self._test_from = 0
+        self._passed: set[GroupName] = set()  # The groups in which the last test has found no fault.
         self.links: Callable[[], dict[NodeName, LinkStatus]] = dict
         self.exposed_key: Callable[[], str] = str
         self.silences: Callable[[], Observation] = Observation
@@ -110,7 +109,7 @@ class ReportCollector:
         if isinstance(notice, SpareChecked) and notice.faults:
             self._differences.on_spare_tested()
         match notice:
-            case SpareChecked(id=number, unfinished="") if number > self._test_from > 0:
+            case SpareChecked(id=number, unfinished="") if number > 0:
                 self._passed = {group for group, faults in notice.faults.items() if not faults}
                 self._spare_tested.set()
             case FenceChecked():
@@ -299,19 +298,24 @@ class ReportCollector:
     async def test_spare(self, limit_s: float = SPARE_TIMEOUT_S) -> bool:
         """Test now whether this node could take over, and return whether the test has ended in time.
 
-        If the test times out or is interrupted, the previous result stays in the report.
+        An interrupted test is repeated, for example after a check of a new configuration. If no test finishes, the
+        previous result stays in the report.
         """
         local = self._engine.local
-        number = None if self._executor is None else local.preparation.spare.request_test()
-        if number is None:
+        spare = local.preparation.spare
+        marker = None if self._executor is None else spare.request_test()
+        if marker is None:
             return False
-        self._test_from = number
-        self._spare_tested.clear()
+        now_s = asyncio.get_running_loop().time
+        repeat_until_s = now_s() + patience.stretched_s(SPARE_REPEAT_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
-                while local.connected and local.preparation.spare.is_testing and not self._spare_tested.is_set():
+                while local.connected and spare.finished_id < marker:
+                    if not spare.is_testing and (now_s() > repeat_until_s or spare.request_test() is None):
+                        break
+                    self._spare_tested.clear()
                     await wait_for_event(self._spare_tested, SPARE_POLL_S)
-        return self._spare_tested.is_set()
+        return spare.finished_id > marker
 
     async def _measure_link(self, peer: NodeName) -> LinkFacts:
         """Measure the latency, the clock offset and the largest packet size on the link to a peer."""

@@ -163,7 +163,28 @@ async def test_a_lost_request_is_sent_again(world: World, monkeypatch) -> None:
 
 
 @pytest.mark.release
-async def test_a_test_that_was_interrupted_does_not_count(world: World) -> None:
+async def test_an_interrupted_test_is_repeated_and_finds_a_new_fault(world: World) -> None:
+    await world.until_whole()
+    await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
+    teach(world, "n2", tells("n2"))
+    executor = world.executors["n2"]
+    executor.unfit = lambda _group: (SpareFault(detail="broken"),)
+    usual_answer = executor.answer
+
+    def interrupt_once(request):
+        if not isinstance(request, a.CheckSpare):
+            return usual_answer(request)
+        executor.answer = usual_answer
+        return [a.SpareChecked(id=request.id, faults={}, unfinished="another check was requested")]
+
+    executor.answer = interrupt_once
+    report = await world.daemons["n3"].reports.node_report("n2", incoming="mail")
+    assert report.spare == {"mail": "broken"}
+
+
+@pytest.mark.release
+async def test_a_test_that_is_always_interrupted_does_not_count(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(reports_module, "SPARE_REPEAT_S", 1)
     await world.until_whole()
     reports, executor = world.daemons["n2"].reports, world.executors["n2"]
     await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
