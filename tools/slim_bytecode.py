@@ -2,7 +2,8 @@
 
     slim_bytecode.py FOLDER INSTALLED
 
-FOLDER has the package hamail, and INSTALLED is its path on the servers. Unlike Python's -OO, this keeps assertions.
+FOLDER has the package hamail or its libraries, and INSTALLED is its path on the servers.
+Unlike Python's -OO, this keeps assertions.
 """
 
 import ast
@@ -12,6 +13,8 @@ from importlib.util import MAGIC_NUMBER, cache_from_source, source_hash
 from pathlib import Path
 
 PACKAGES = ("api", "config", "core", "daemon", "executor", "monitoring", "services", "system")
+LIBRARIES = ("h11", "msgspec", "psutil", "pyroute2/netlink", "pysyncobj", "structlog")
+WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 CHECKED_HASH = (0b11).to_bytes(4, "little")  # Python then ignores the bytecode if its source has changed (PEP 552).
 PLACEHOLDER = "See the source."  # A dataclass without a docstring would compose one.
 
@@ -23,14 +26,15 @@ def slim(tree: ast.Module) -> None:
             node.annotation = None
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             node.returns = None
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) and ast.get_docstring(node):
+        if isinstance(node, WITH_DOCSTRING) and ast.get_docstring(node):
             node.body[0] = ast.copy_location(ast.Expr(ast.Constant(PLACEHOLDER)), node.body[0])
             ast.fix_missing_locations(node.body[0])
 
 
 def compile_packages(folder: Path, installed: Path) -> None:
-    for package in PACKAGES:
-        for path in sorted(Path(folder, "hamail", package).rglob("*.py")):
+    own = [f"hamail/{package}" for package in PACKAGES]
+    for package in (*own, *LIBRARIES):
+        for path in sorted(Path(folder, package).rglob("*.py")):
             source = path.read_bytes()
             if b"import click" in source:
                 continue  # click prints docstrings as help.

@@ -59,7 +59,7 @@ dependencies() { # dependencies FOLDER: what the lock names, for the target
     bytecode "$1"
 }
 
-key=$(cat requirements/run.txt tools/stage.sh | sha256sum | cut -c 1-16)
+key=$(cat requirements/run.txt tools/stage.sh tools/slim_bytecode.py | sha256sum | cut -c 1-16)
 site=$CACHE/site-$TARGET_PYTHON-$TARGET_ARCH-$key
 (
     flock 9

@@ -40,6 +40,6 @@ def test_fields_assertions_and_lines_stay_and_an_edited_source_wins(tmp_path: Pa
 
 
 def test_no_slimmed_code_reads_what_is_left_out() -> None:
-    reader = re.compile(r"\.__doc__|__annotations__|get_type_hints|singledispatch|import inspect\b|json\.schema")
+    reader = re.compile(r"__doc__|__annotations__|get_type_hints|singledispatch|import inspect\b|json\.schema")
     files = [path for package in slim_bytecode.PACKAGES for path in (ROOT / "hamail" / package).rglob("*.py")]
     assert [path for path in files if reader.search(path.read_text())] == []
