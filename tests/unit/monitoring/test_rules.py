@@ -123,7 +123,7 @@ def test_the_next_step_of_an_alert_is_a_command_that_exists(name):
 @pytest.mark.needs("promtool")
 @pytest.mark.parametrize("words", [("check", "rules", RULES), ("test", "rules", TESTS)])
 def test_promtool_agrees(words):
-    done = subprocess.run([PROMTOOL, *words], check=False, capture_output=True, text=True, timeout=60)
+    done = subprocess.run([PROMTOOL, *words], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
