@@ -184,7 +184,9 @@ def story(room: Path, chosen: dict[str, Case]) -> None:
             with case.during(room) if case.during is not three_mails else nullcontext():
                 ask(name, "spare", "validate-all", meta(evidence="spare") | group)
     configure(CASES["milter"])
-    ask("milter of the group", "spare", "validate-all", meta(evidence="spare", resources="hamail:postfix rspamd"))
+    ask("milter of the group", "spare", "validate-all", meta(evidence="spare", resources="hamail:postfix opendkim"))
+    # This milter has OpenDKIM's port, so an rspamd that moves with the group does not excuse it.
+    ask("milter", "spare", "validate-all", meta(evidence="spare", resources="hamail:postfix rspamd"))
     with (
         serving(str(room / "auth"), b"VERSION\t1\t2\nMECH\tPLAIN\tplaintext\nSPID\t1\nCUID\t1\nDONE\n", logins),
         serving(FAR_SERVER, b"220 far\r\n", far_server),
