@@ -47,6 +47,8 @@ def assess(f: Findings) -> Assessment:
     nodes = f.spec.nodes
     records = {node: report.silences for node, report in f.reports.items() if node in nodes and report.silences}
     gaps = [gap for record in records.values() for gap in record.gaps if gap.node in nodes]
+    # A slow restart of the witness stops no mail.
+    gaps = [gap for gap in gaps if gap.kind is not GapKind.RESTART or gap.node in f.mail_nodes()]
     gaps.sort(key=lambda gap: gap.length_ms)
     heard_ms = [record.heard_ms.get(peer, 0) for node, record in records.items() for peer in nodes if peer != node]
     danger = max(_gaps_of_mail_servers(f, records), key=lambda gap: gap.late_ms, default=None)
@@ -55,8 +57,9 @@ def assess(f: Findings) -> Assessment:
     if danger:
         choices = [choice for choice in CHOICES_MS if _has_margin(f, choice, danger.length_ms)]
     else:
-        longest_ms = max((gap.length_ms for gap in gaps if gap.kind is not GapKind.FENCED), default=0)
+        longest_ms = max((gap.length_ms for gap in gaps if gap.kind in (GapKind.SILENCE, GapKind.PAUSE)), default=0)
         choices = [choice for choice in CHOICES_MS if _has_margin(f, choice, longest_ms) and _suits_set_up(f, choice)]
+        choices = [choice for choice in choices if _suits_restarts(f, choice, gaps)]
     return Assessment(
         unrecorded=tuple(sorted(nodes.keys() - records.keys())),
         observed_ms=min(heard_ms, default=0),
@@ -78,6 +81,10 @@ def watchdog_timeout_s(f: Findings, detection_ms: int) -> int:
     if has_watchdog and may_stand_still and detection_ms > f.spec.detection_ms:
         return max(f.spec.watchdog_timeout_s, timing.guest_watchdog_s(detection_ms))
     return f.spec.watchdog_timeout_s
+
+
+def restart_grace_ms(f: Findings, detection_ms: int) -> int:
+    return _timings(f, detection_ms).restart_grace_ms
 
 
 def _gaps_of_mail_servers(f: Findings, records: dict[NodeName, Observation]) -> Iterator[Gap]:
@@ -116,6 +123,14 @@ def _suits_set_up(f: Findings, detection_ms: int) -> bool:
             if stop_ms is None or MARGIN * stop_ms > _timings(f, detection_ms).stop_budget_ms:
                 return False
     return detection_ms >= _floor_ms(f)
+
+
+def _suits_restarts(f: Findings, detection_ms: int, gaps: list[Gap]) -> bool:
+    """A shorter `detection` leaves less time for a restart of hamaild, which every upgrade needs."""
+    if detection_ms >= f.spec.detection_ms:
+        return True
+    restarts = (gap for gap in gaps if gap.kind is GapKind.RESTART)
+    return all(MARGIN * gap.length_ms <= restart_grace_ms(f, detection_ms) for gap in restarts)
 
 
 def _floor_ms(f: Findings) -> int:

@@ -63,8 +63,12 @@ def _consider_shorter_time(f: Findings, found: Assessment) -> CheckResult:
     if present is None or shorter is None or present.ms - shorter.ms < GAIN_MS_MIN:
         return ok(SUBJECT, text)
     remedy = f"for a quicker failover, {_how_to_set(f, found.safe_ms)}"
+    grace_ms = detection_advice.restart_grace_ms(f, found.safe_ms)
+    remedy += f". A restart of hamaild may then take at most {_seconds(grace_ms)}"
+    if GapKind.RESTART not in found.longest:
+        remedy += ", and none has been observed yet"
     if f.spec.detection_ms > STRETCH_ABOVE_MS:
-        remedy += ". The time limits for starts and checks shrink with it, so leave it if the machines are slow"
+        remedy += ". The time limits for starts and checks shrink too, so keep the setting if the machines are slow"
     return advise(SUBJECT, text, f"{remedy} ({GUIDE})")
 
 

@@ -17,6 +17,7 @@ class GapKind(StrEnum):
     PAUSE = "pause"  # This node's own hamaild stood still.
     # A silent node was fenced and was not known to be off, so nobody knows whether it would have come back.
     FENCED = "fenced"
+    RESTART = "restart"  # Another node's hamaild restarted, and was back within the time allowed for that.
 
 
 class Gap(Struct, frozen=True, kw_only=True):

@@ -68,11 +68,16 @@ class SilenceTracker:
             return
         before, arrived_ms, interval_ms = last
         silent_ms = max(0, now_ms - arrived_ms)
-        # A silence that no setting could tolerate is a failure.
-        if silent_ms > DETECTION_MS_MAX or _has_restarted(before, beat):
-            return
         interval_ms = max(interval_ms, self._interval_ms)
-        self._record(GapKind.SILENCE, sender, max(0, silent_ms - interval_ms), interval_ms)
+        late_ms = max(0, silent_ms - interval_ms)
+        if _has_restarted(before, beat):
+            if silent_ms <= self._ctx.timings.restart_grace_ms:
+                self._record(GapKind.RESTART, sender, late_ms, interval_ms)
+            return
+        # A silence that no setting could tolerate is a failure.
+        if silent_ms > DETECTION_MS_MAX:
+            return
+        self._record(GapKind.SILENCE, sender, late_ms, interval_ms)
         self._heard_ms[sender] = self._heard_ms.get(sender, 0) + silent_ms
         if self._heard_ms[sender] >= DAY_MS:
             self._earlier.append(self.days()[-1])

@@ -92,7 +92,7 @@ def follow_advice_and_cut_power(world: World) -> None:
     assert real_wait_ms == pytest.approx(predicted_wait_ms, abs=old.detection_ms / 4)
 
 
-def test_pauses_and_cut_links_are_recorded_but_restarts_are_not(world: World) -> None:
+def test_pauses_cut_links_and_restarts_are_told_apart(world: World) -> None:
     active = world.active
     spare = other(active)
     world.nodes[spare].run("systemctl stop hamaild; sleep 3; systemctl start hamaild")
@@ -102,6 +102,7 @@ def test_pauses_and_cut_links_are_recorded_but_restarts_are_not(world: World) ->
     world.lab.heal()
     world.until(lambda: longest_ms(world, WITNESS, GapKind.SILENCE, active) >= 3500, PATIENCE_S, "the silence is saved")
     assert longest_ms(world, WITNESS, GapKind.SILENCE, spare) < 3000
+    assert longest_ms(world, WITNESS, GapKind.RESTART, spare) >= 3000
     assert not finding(world)["remedy"], "one link causes no failover, and the observation is short"
 
     world.lab.freeze(spare, pause_watchdog=True)

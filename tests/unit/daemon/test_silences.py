@@ -21,7 +21,7 @@ from simulator.spec import cluster
 from tests.lab.waiting import looks
 from tests.steady import PATIENCE_S
 
-SILENCE, PAUSE, FENCED = GapKind
+SILENCE, PAUSE, FENCED, RESTART = GapKind
 STATE = replace(empty_state(), spec=cluster())
 DRILL = DrillOrder(
     id=1, fault=Fault.SITE_LOSS, group="mail", epoch=1, node="n1", target="n1", duration_ms=9000, at_ms=0, actor="root"
@@ -70,9 +70,16 @@ def test_a_silence_counts_even_beyond_detection_unless_no_setting_tolerates_it(n
 
 def test_a_restart_is_no_silence(node: Observer) -> None:
     node.sequence = 0
-    node.hear(3000)
+    node.hear(2000)
+    assert node.late() == {RESTART: 2000}
     node.hear(250, restarting_ms=4000)
     node.hear(3000)
+    assert node.late() == {RESTART: 3000}
+
+
+def test_an_absence_beyond_the_time_for_a_restart_is_not_recorded(node: Observer) -> None:
+    node.sequence = 0
+    node.hear(node.engine.timings.restart_grace_ms + 500)
     assert not node.late()
 
 

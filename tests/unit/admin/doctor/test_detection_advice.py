@@ -16,7 +16,7 @@ from tests.unit.admin.doctor.silence_records import gap, recorded
 from tests.unit.admin.doctor.support import SPEC, findings, opinions
 from tests.unit.core.forecasts import running, situation
 
-SILENCE, PAUSE, FENCED = GapKind
+SILENCE, PAUSE, FENCED, RESTART = GapKind
 GUESTS = findings(n1={"virtual": "kvm"}, spec=replace(SPEC, watchdog_timeout_s=10))
 AZURE = findings(n1={"virtual": "microsoft", "hoster": "azure"})
 SITES = findings(spec=replace(SPEC, nodes={name: replace(node, site=name) for name, node in SPEC.nodes.items()}))
@@ -36,6 +36,9 @@ CASES = {
     "untimed stop": (recorded(base=LEASE), "ok", ""),
     "small gain": (recorded(1500), "ok", ""),
     "only the witness saw it": (recorded(n3=[gap(SILENCE, "n1", 1200)]), "ok", "3s"),
+    "quick restart": (recorded(n3=[gap(RESTART, "n1", 1200)]), "ok", "1s"),
+    "slow restart": (recorded(n3=[gap(RESTART, "n1", 9000)]), "ok", ""),
+    "slow restart of the witness": (recorded(n1=[gap(RESTART, "n3", 9000)]), "ok", "1s"),
     "removed node": (recorded(n3=[gap(SILENCE, "n9", 9000)]), "ok", "1s"),
     "too early": (recorded(days=13), "ok", ""),
     "new node": (with_report(recorded(), "n3", silences=Observation()), "ok", ""),
