@@ -47,7 +47,7 @@ FENCE_TIMEOUT_S = 8.0
 MONITOR_TIMEOUT_S = 8.0
 SPARE_TIMEOUT_S = patience.EXECUTOR_ANSWER_S  # How long to wait for the test of whether this node could take over.
 SPARE_POLL_S = 0.5
-SPARE_REPEAT_S = 10.0  # For how long an interrupted test is repeated.
+SPARE_REPEAT_S = 10.0  # For how long a test is repeated after its first inconclusive result.
 # Before a move, the machine is inspected after all if the spare's test has not passed within this time.
 PROMPT_TEST_S = 2.0
 # How long to wait for a node to check its storage and addresses. This is longer than the executor's own timeout for
@@ -109,6 +109,7 @@ class ReportCollector:
         if isinstance(notice, SpareChecked) and notice.faults:
             self._differences.on_spare_tested()
         match notice:
+            # Only the engine's tests have positive ids. The others check a proposed configuration or running groups.
             case SpareChecked(id=number, unfinished="") if number > 0:
                 self._passed = {group for group, faults in notice.faults.items() if not faults}
                 self._spare_tested.set()
@@ -213,7 +214,7 @@ class ReportCollector:
         end_s = clock() + patience.CHECK_S
         peers = tuple(self._engine.members.peers)
         measuring = asyncio.gather(*(self._measure_link(peer) for peer in peers))
-        gathered, links, held, _ = await asyncio.gather(
+        (gathered, is_tested), links, held, _ = await asyncio.gather(
             self._inspect_and_test(incoming), measuring, self._check_storage_and_addresses(), self._check_fences()
         )
         links = await asyncio.gather(*map(self._confirm_slow_link, peers, links))
@@ -229,6 +230,7 @@ class ReportCollector:
             fence_ready=dict(self._engine.local.fences.ready),
             fence_check_ms={name: took_ms for name, took_ms in self._fence_check_ms.items() if took_ms},
             spare=dict(self._engine.local.preparation.spare.results),
+            spare_is_old=not is_tested,
             unlinked=dict(self._engine.local.preparation.spare.unlinked),
             flaws=dict(self._engine.local.preparation.spare.flaws),
             differences=differences,
@@ -239,18 +241,21 @@ class ReportCollector:
             silences=self.silences(),
         )
 
-    async def _inspect_and_test(self, incoming: GroupName) -> FactsGathered:
-        """If the inspection fails, the executor or the machine hangs, so the spare's test is not waited for."""
+    async def _inspect_and_test(self, incoming: GroupName) -> tuple[FactsGathered, bool]:
+        """Return the facts about this machine, and whether the spare's test has a fresh result.
+
+        If the inspection fails, the executor or the machine hangs, so the test is not waited for.
+        """
         testing = self._tasks.report_on_failure("spare's test", self.test_spare(patience.stretched_s(SPARE_TIMEOUT_S)))
         group = self._engine.state.spec.groups.get(incoming) if incoming else None
         try:
             if group is not None and (storage := _storage_after_passed_test(group)) is not None:
                 await asyncio.wait([testing], timeout=patience.stretched_s(PROMPT_TEST_S))
                 if testing.done() and testing.result() and incoming in self._passed:
-                    return FactsGathered(facts=MachineFacts(storage=storage))
+                    return FactsGathered(facts=MachineFacts(storage=storage)), True
             gathered = await self.gather_facts()
             await asyncio.wait([testing], timeout=None if gathered.facts else SPARE_POLL_S)
-            return gathered
+            return gathered, testing.done() and testing.result()
         finally:
             testing.cancel()
 
@@ -298,8 +303,8 @@ class ReportCollector:
     async def test_spare(self, limit_s: float = SPARE_TIMEOUT_S) -> bool:
         """Test now whether this node could take over, and return whether the test has ended in time.
 
-        An interrupted test is repeated, for example after a check of a new configuration. If no test finishes, the
-        previous result stays in the report.
+        The test is repeated if it was interrupted, for example by a check of a new configuration, or if one of its
+        checks has timed out for the first time.
         """
         local = self._engine.local
         spare = local.preparation.spare
@@ -307,12 +312,14 @@ class ReportCollector:
         if marker is None:
             return False
         now_s = asyncio.get_running_loop().time
-        repeat_until_s = now_s() + patience.stretched_s(SPARE_REPEAT_S)
+        repeat_until_s = math.inf
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 while local.connected and spare.finished_id < marker:
-                    if not spare.is_testing and (now_s() > repeat_until_s or spare.request_test() is None):
-                        break
+                    if not spare.is_testing:
+                        repeat_until_s = min(repeat_until_s, now_s() + patience.stretched_s(SPARE_REPEAT_S))
+                        if now_s() > repeat_until_s or spare.request_test() is None:
+                            break
                     self._spare_tested.clear()
                     await wait_for_event(self._spare_tested, SPARE_POLL_S)
         return spare.finished_id > marker

@@ -39,6 +39,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     fence_check_ms: dict[DeviceName, int] = {}  # How long the last test took, for each device that passed it.
     # The result of a fresh test of whether each group could start on this node: the error, or "" if the test passed.
     spare: dict[GroupName, str] = {}
+    spare_is_old: bool = False  # True if no fresh test has given a result, so `spare` is from an earlier one.
     # For each group, the mail that users would not see if this node took over, because a link to the group's storage is
     # missing.
     unlinked: dict[GroupName, str] = {}

@@ -108,7 +108,7 @@ class SpareTester:
         self.differences: dict[GroupName, str] = {}
         # The groups that cannot start here because of a persistent fault.
         self.unable: tuple[GroupName, ...] = ()
-        self.finished_id = 0  # The request id of the test that these results come from.
+        self.finished_id = 0  # The request id of the last test with a conclusive result.
         self._due_ns = 0
         self._test_requested = False
         # The id of the test request that the executor has not yet answered, and when it was sent.
@@ -189,12 +189,14 @@ class SpareTester:
         if n.unfinished:
             self._due_ns = now_ns + self._stretched_ns(QUICK_RETEST_MS)
             return
-        self.finished_id = n.id
         late = frozenset((group, f.resource) for group, faults in n.faults.items() for f in faults if f.late)
         # The resources whose test timed out for the first time. They are not reported as faults yet, because a busy
-        # machine can explain one time-out.
-        first = late - self._late
+        # machine can explain one time-out. But a time-out neither clears a known fault nor counts as a pass.
+        faulty = {(group, resource) for group, resources in self.faults.items() for resource in resources}
+        first = late - self._late - faulty
         self._late = late
+        if not first:
+            self.finished_id = n.id
         known = self.ctx.state.spec.groups
         found = {
             group: [f for f in faults if (group, f.resource) not in first]

@@ -109,6 +109,8 @@ def _check_start_test(facts: Facts, group: GroupName, target: NodeName, report: 
     if error is None:
         return make_check(name, PreflightVerdict.UNKNOWN, reason("check.untested", target=target, group=group))
     if not error and not folders:
+        if report is not None and (report.spare_is_old or group not in report.spare):
+            return make_check(name, PreflightVerdict.UNKNOWN, reason("check.not_retested", target=target))
         return make_check(name, PreflightVerdict.GOOD, reason("check.test_passed", target=target, group=group))
     step = reason("advice.correct_target", target=target)
     if not error:

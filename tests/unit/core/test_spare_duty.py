@@ -99,6 +99,12 @@ def test_one_late_answer_says_nothing_but_a_second_does(bench):
     assert told(bench) == {"mail": "smtp: timed out"}
 
 
+def test_a_late_answer_does_not_clear_a_known_fault(bench):
+    answer(bench, asked(bench)[0], fault())
+    answer(bench, asked(bench, spare_readiness.RETEST_MS)[0], fault("timed out", late=True))
+    assert told(bench) == {"mail": "smtp: timed out"}
+
+
 def test_an_unfinished_check_changes_nothing_and_is_made_again(bench):
     answer(bench, asked(bench)[0], fault())
     again = asked(bench, spare_readiness.RETEST_MS)[0]

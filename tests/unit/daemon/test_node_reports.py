@@ -182,6 +182,32 @@ async def test_an_interrupted_test_is_repeated_and_finds_a_new_fault(world: Worl
     assert report.spare == {"mail": "broken"}
 
 
+async def verdict_of_the_spares_test(world: World) -> str:
+    client = ControlClient(world.root / "n3" / "control.sock")
+    preflight = await asyncio.to_thread(client.preflight, "switchover", "mail", "n2")
+    return next(check.verdict for check in preflight.checks if check.name == "tested")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("time_outs", "verdict"), [(1, "good"), (99, "warning")])
+async def test_a_time_out_before_a_switchover_is_settled_by_a_second_test(world: World, time_outs, verdict) -> None:
+    await world.until_whole()
+    await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
+    teach(world, "n2", tells("n2"))
+    results = iter([(SpareFault(detail="the storage hangs", late=True),)] * time_outs)
+    world.executors["n2"].unfit = lambda _group: next(results, ())
+    assert await verdict_of_the_spares_test(world) == verdict
+
+
+@pytest.mark.release
+async def test_an_old_pass_is_not_shown_as_a_fresh_one(world: World, monkeypatch) -> None:
+    await world.until_whole()
+    await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
+    teach(world, "n2", tells("n2"))
+    monkeypatch.setattr(world.daemons["n2"].engine.local.preparation.spare, "request_test", lambda: None)
+    assert await verdict_of_the_spares_test(world) == "unknown"
+
+
 @pytest.mark.release
 async def test_a_test_that_is_always_interrupted_does_not_count(world: World, monkeypatch) -> None:
     monkeypatch.setattr(reports_module, "SPARE_REPEAT_S", 1)

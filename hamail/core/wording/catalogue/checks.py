@@ -50,6 +50,7 @@ WORDING = {
     "check.already_owner": "{target} already runs {group}",
     "check.target_ready": "{target} is online, has joined and is ready",
     "check.untested": "{target} has not been tested yet: whether {group} could start there is not known",
+    "check.not_retested": "{target} passed an earlier test, but could not be tested now",
     "check.test_passed": "{target} was tested: {group} could start there",
     "check.target_flawed": "{target} would not serve all users: {detail}",
     "check.target_differs": "{target} differs from {owner}: {names}",
