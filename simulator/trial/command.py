@@ -21,7 +21,7 @@ from simulator.checkers.findings import Crash, Violation
 from simulator.logs.raft import silence_logging
 from simulator.trial.options import CROSSED_FAULTS, NODE_FAULTS, PROBES, Options
 from simulator.trial.pace import PACES
-from simulator.trial.plan import Plan, load
+from simulator.trial.plan import Regression, load
 from simulator.trial.run import Run
 from simulator.trial.shrink import replay, shrink
 from simulator.trial.tally import Tally, progress, table
@@ -114,11 +114,13 @@ def simulate(choice: Options, first: int, goal: Goal, jobs: int) -> tuple[Tally,
     return total, failed
 
 
-def shrink_and_save(plan: Plan, name: str) -> None:
-    """Shrink a failing plan, print what happens in it, and save it."""
-    shrunk, found = shrink(plan, log=lambda text: say(f"  {text}"))
+def shrink_and_save(failure: Regression, seed: int) -> None:
+    """Shrink a failing plan, and print what happens in it. That can take hours, so the whole plan is saved first."""
+    path = BUILD / "regressions" / f"seed-{seed}.json"
+    failure.save(path)
+    say(f"\nsimulate: seed {seed} is being reduced. Until that has ended, {path} has all its faults")
+    shrunk, found = shrink(failure.plan, log=lambda text: say(f"  {text}"))
     say(replay(shrunk, found)[0])
-    path = BUILD / "regressions" / f"{name}.json"
     found.save(path)
     say(f"simulate: kept as {path}; move it to tests/simulation/regressions when it is fixed")
 
@@ -229,6 +231,5 @@ def main(arguments: list[str]) -> int:
         say(f"simulate: interrupted; continue with --from {given.first + total.seeds}")
         return 1 if failed else INTERRUPTED
     for result in failed[: 0 if given.no_shrink else SHRUNK_MAX]:
-        say(f"\nsimulate: seed {result.seed} is cut down")
-        shrink_and_save(choice.plan(result.seed), f"seed-{result.seed}")
+        shrink_and_save(Regression(found=result.violation.splitlines()[0], plan=choice.plan(result.seed)), result.seed)
     return 1 if failed else 0

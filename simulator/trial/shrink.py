@@ -12,6 +12,7 @@ from simulator.trial.plan import Plan, Regression
 from simulator.trial.run import Run
 
 TRIES_MAX = 400
+TRIES_PER_LINE = 10
 SIMPLER_MS = (0, 100, 1000)
 
 Log = Callable[[str], None]
@@ -48,6 +49,8 @@ class Shrinker:
         if self._tries >= TRIES_MAX:
             return False
         self._tries += 1
+        if self._tries % TRIES_PER_LINE == 0:
+            self._log(f"try {self._tries} of at most {TRIES_MAX}, with {len(self.plan.faults)} faults left")
         verdict = self._judge(plan)
         if not verdict or failure_kind(verdict) != self._failure_kind:
             return False
