@@ -317,6 +317,9 @@ class Store:
         self._events.promoting.emit(self, node, terms.forced)
         replica.role, replica.alone, replica.follows, replica.run = Role.PRIMARY, self._not_awaited(terms), "", ""
         replica.aborted = replica.reached = replica.restored = False
+        # A real database is rewound only by its agent, so an order from before this promotion discards nothing more.
+        for copy in self.replicas.values():
+            copy.superseded = False
 
     def end(self, node: NodeName, *, orderly: bool) -> None:
         """Stop the node's copy. A disk that is demoted cleanly keeps running as a secondary."""

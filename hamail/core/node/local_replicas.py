@@ -14,6 +14,7 @@ from hamail.core.node.boot_cleanup import BootCleanup
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.node.replica_sync_tracking import PrimaryCopyTracker
 from hamail.core.node.restored_node import RestoredCopyGuard
+from hamail.core.quorum import failure_detector
 from hamail.core.quorum.lease import MS
 from hamail.core.state import placement_vetoes, replica_eligibility
 from hamail.core.state.proof_of_stop import HELD_PHASES, RUNNING_PHASES
@@ -217,6 +218,10 @@ class CopyManager:
             return None if own.role is Role.STOPPED else CopyJob.STOP
         if own.data is Data.DIVERGED or self.restoration.must_stay_down(t.group, t.resource):
             return None
+        if not copy.current and not self._has_latest_log():
+            # Starting or reconnecting an outdated replica drops the writes that the primary lacks. This node may have
+            # missed a forced promotion, after which those writes must be kept.
+            return None
         if own.role is Role.STOPPED:
             # Start a stopped replica, unless it is a former primary. The group's next owner decides how a former
             # primary starts.
@@ -231,6 +236,13 @@ class CopyManager:
             if recorded and primary and ((primary, self._terms(t).delay_ms) != t.follows or again)
             else None
         )
+
+    def _has_latest_log(self) -> bool:
+        """True if this node forms a majority with the nodes that it hears and that are not ahead of it in the log."""
+        ctx = self.ctx
+        beats = {node: peer.heartbeat for node, peer in ctx.members.peers.items()}
+        ahead = {node for node, beat in beats.items() if beat is not None and beat.applied > ctx.state.applied}
+        return failure_detector.hears_majority(ctx.members, ctx.missed_nodes() | ahead)
 
     def _primary_to_follow(self, t: LocalCopy) -> NodeName:
         """Return the node that this replica should replicate from, or "" if there is none yet.
