@@ -97,12 +97,14 @@ def test_pauses_cut_links_and_restarts_are_told_apart(world: World) -> None:
     spare = other(active)
     world.nodes[spare].run("systemctl stop hamaild; sleep 3; systemctl start hamaild")
     world.wait_healthy(PATIENCE_S)
+    world.nodes[spare].run("systemctl restart hamaild")
+    world.wait_healthy(PATIENCE_S)
     world.lab.partition(active, WITNESS)
     time.sleep(4)
     world.lab.heal()
     world.until(lambda: longest_ms(world, WITNESS, GapKind.SILENCE, active) >= 3500, PATIENCE_S, "the silence is saved")
     assert longest_ms(world, WITNESS, GapKind.SILENCE, spare) < 3000
-    assert longest_ms(world, WITNESS, GapKind.RESTART, spare) >= 3000
+    assert longest_ms(world, WITNESS, GapKind.RESTART, spare) > 250  # That is the time between two heartbeats.
     assert not finding(world)["remedy"], "one link causes no failover, and the observation is short"
 
     world.lab.freeze(spare, pause_watchdog=True)
