@@ -133,6 +133,7 @@ def check_history(lab: Lab, owners: list[str]) -> None:
     """Mail has moved to these servers and nowhere else, no service has failed, and nft has taken the drain's rules."""
     state = witness(lab).state()
     moves = [(move.target, move.result) for move in state.moves]
-    assert moves == [(owner, "done") for owner in owners], f"unexpected moves: {moves}"
+    history = "\n".join(f"{event.at_ms} {event.sentence}" for event in state.events)
+    assert moves == [(owner, "done") for owner in owners], f"unexpected moves: {moves}\n{history}"
     failures = [event.sentence for event in state.events if event.kind == "restart" or "nft:" in event.sentence]
     assert not failures, "\n".join(failures)
