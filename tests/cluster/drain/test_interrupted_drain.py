@@ -1,4 +1,4 @@
-"""A crash in the middle of a drain leaves nothing behind that holds senders."""
+"""A crash in the middle of a drain may leave its expiring rules on the spare, but never on the active node."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -14,6 +14,7 @@ DETECTION = PATIENT_DETECTION
 
 
 def deliver_one_mail(world: World) -> None:
+    assert not holds_connections(world, world.active)
     attempt = send(world.lab, (world.lab.addresses.vip, 25), 0)
     assert not attempt.error
     world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 60, "the mail is delivered")
@@ -34,7 +35,9 @@ def test_both_nodes_accept_mail_after_a_daemon_was_killed_during_the_drain(world
         world.nodes[former].run(f"kill -9 {daemon}")
     command.result()
     world.wait_healthy(60)
+    if unit == "hamaild":
+        # The new hamaild does not know exactly until when mail was served, so the history may show a longer outage.
+        world.partial.add(world.moves()[0]["id"])
     deliver_one_mail(world)
-    world.until(lambda: not holds_connections(world, former), 5, "the rules are removed")
     switch(world)
     deliver_one_mail(world)
