@@ -83,7 +83,12 @@ def test_hung_node_is_reset_by_its_watchdog(world: World) -> None:
     # systemd would end the hung ones itself; here it hangs as well.
     node.run(f"kill -STOP {' '.join(map(str, pids))}")
     node.freeze()
-    reset_s = world.until(lambda: node.generation > generation, WATCHDOG_S + SLACK_S, "reset by the watchdog")
+
+    def has_lost_power() -> bool:
+        """On a busy host, the lab needs seconds to switch the node on again. That is not the watchdog's time."""
+        return not node.powered or node.generation > generation
+
+    reset_s = world.until(has_lost_power, WATCHDOG_S + SLACK_S, "reset by the watchdog")
     print(f"reset {reset_s:.1f} s after the hang")
     assert "watchdog expired" in node.log.read_text()
     world.until(lambda: world.active and world.epoch() > epoch, 30, "the group is started under a new epoch")
