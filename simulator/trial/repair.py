@@ -1,10 +1,11 @@
 """Simulated administrators repair what is broken, and do what the cluster asks for."""
 
+from hamail.core.decide import placement
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.state import Phase
-from hamail.core.state import proof_of_stop
+from hamail.core.state import placement_vetoes, proof_of_stop
 from simulator.checked_world import CheckedWorld
 from simulator.faults.clocks import RATE_PPM_MAX
 from simulator.faults.disks import repair_or_replace_disk, reset_disk_speed
@@ -117,6 +118,7 @@ class Administrators:
             self._unblock(name)
             if self._world.stores_of(name):
                 repair_copies(self._world, name, self.permanently_lost)
+                self._make_room_for(name)
         self._had_leader = self._world.log.leader is not None
 
     def _trust_devices(self) -> None:
@@ -175,6 +177,26 @@ class Administrators:
         ):
             # A service keeps failing, and the group may have used up its failovers.
             self._send(c.ClearFailures(at_ms=at_ms, group=name))
+
+    def _make_room_for(self, name: GroupName) -> None:
+        """Move a group that keeps this one from its current copy by `never_with`. hamail pushes no group aside."""
+        world = self._world
+        daemon = world.machines[world.log.leader].daemon if world.log.leader is not None else None
+        if daemon is None or not world.faults_ended or world.state.group(name).phase is not Phase.IDLE:
+            return
+        state = daemon.engine.state
+        facts = daemon.engine.facts()
+        for other in sorted(placement_vetoes.incompatible_groups(state.spec, name)):
+            occupant = state.group(other)
+            if occupant.owner is None or placement.copy_veto(state, facts, name, occupant.owner):
+                continue
+            ratings = placement.candidates(state, facts, other)
+            targets = [rating.node for rating in ratings if rating.eligible and rating.node != occupant.owner]
+            if targets:
+                move = c.RequestMove(
+                    at_ms=world.wall_ms, group=other, target=targets[0], expected_epoch=occupant.epoch, actor="anna"
+                )
+                self._send(move)
 
     def _send(self, command: c.AnyCommand) -> None:
         leader = self._world.log.leader
