@@ -15,6 +15,7 @@ from hamail.daemon.transport.sockets import close_with_reset
 
 # The size of each read. It equals the largest TLS record, so that a read leaves no data behind in OpenSSL's buffer.
 RECORD_BYTES = 16_384
+RECORDS_PER_TURN = 32
 QUEUE_FRAMES_MAX = 1024
 QUEUE_BYTES_MAX = 8 << 20
 
@@ -112,17 +113,29 @@ class TlsConnection:
         if not self._handshake_done:
             self._continue_handshake()
             return
+        # On a slow machine, several records arrive in each turn of the event loop. If only one were read, the rest
+        # would pile up until the answers to lease renewals came too late. The limits keep a flood from delaying timers.
+        total_bytes = 0
+        for _ in range(RECORDS_PER_TURN):
+            size = self._read_record()
+            total_bytes += size
+            if not size or self.closed or total_bytes >= RECORD_BYTES:
+                return
+
+    def _read_record(self) -> int:
+        """Pass the next TLS record to `on_data`. Return its size, or 0 if there is none."""
         try:
             data = self.tls.recv(RECORD_BYTES)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            return
+            return 0
         except OSError as error:
             self.close(describe_error(error))
-            return
+            return 0
         if not data:
             self.close("closed by the other side")
         elif self.on_data is not None:
             self.on_data(self, data)
+        return len(data)
 
     def _on_writable(self) -> None:
         if self._handshake_done:

@@ -19,7 +19,7 @@ from hamail.executor.runner.agents import (
     action_environment,
     parse_result,
 )
-from hamail.executor.runner.job_runner import GRACE_MS, Job
+from hamail.executor.runner.job_runner import GRACE_MS, Job, monitor_niceness
 from hamail.executor.runner.metadata import Metadata
 from hamail.ocf.codes import PREPARE_STORAGE
 from hamail.system.patience import stretched_limit_ms
@@ -91,6 +91,7 @@ class DoubleCheckedResource(Resource):
             processes=self._action if is_monitor else self._service,
             timeout_ms=timeout_ms,
             keep_children=not is_monitor,  # The search for lock files may go on in the background.
+            niceness=monitor_niceness() if is_monitor else 0,
             overtime=True,
             progress=None if is_monitor else lambda text: self._report(StartProgress(text)),
         )

@@ -47,7 +47,7 @@ from hamail.executor.runner.agents import (
     action_environment,
     parse_result,
 )
-from hamail.executor.runner.job_runner import GRACE_MS, Job, JobRunner, kill_process_set, list_pids
+from hamail.executor.runner.job_runner import GRACE_MS, Job, JobRunner, kill_process_set, list_pids, monitor_niceness
 from hamail.executor.runner.metadata import Metadata
 from hamail.executor.runner.process_sets import ProcessSet, ProcessSets, cgroup_dirs, kill_cgroup
 from hamail.ocf import unit_inhibit, unresponsive
@@ -625,6 +625,7 @@ class Resource:
             timeout_ms=timeout_ms,
             keep_children=keep_children,
             grace_ms=grace_ms,
+            niceness=monitor_niceness() if interval_ms else 0,
             overtime=action in _PATIENT_ACTIONS and self.state is not ResourceState.STOPPING,
             progress=(lambda text: self._report(events.StartProgress(text))) if action in LONG_ACTIONS else None,
         )

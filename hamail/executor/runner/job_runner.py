@@ -113,6 +113,7 @@ INPUT_BYTES_MAX = 32 << 10
 ENVIRONMENT_BYTES_MAX = 64 << 10
 GRACE_MS = 500  # The time between SIGTERM and SIGKILL for an action that has timed out.
 KILL_WAIT_MS = 1_000  # A process that still exists this long after SIGKILL counts as stuck in the kernel.
+MONITOR_NICE_VALUE = -5  # The executor and its agents have -15, hamaild has -10, and the mail services have 0.
 SERVER_STARTS_MAX = 5
 CONNECT_TIMEOUT_S = 1.0
 _READ_BYTES = 64 << 10
@@ -138,7 +139,7 @@ class Job:
     keep_children: bool = False
     stdout_bytes_max: int = OUTPUT_BYTES_MAX
     grace_ms: int = GRACE_MS
-    niceness: int = 0  # The program's nice value, which is higher for background jobs.
+    niceness: int = 0  # This is added to the agent server's nice value.
     # True if the time in which the program waits for a processor does not count against its time limit.
     overtime: bool = False
     # An optional callback for the program's progress reports. If it is set, each report restarts the job's time limit.
@@ -490,6 +491,15 @@ def _connect(address: Path) -> socket.socket:
         server.close()
         raise
     return server
+
+
+def monitor_niceness() -> int:
+    """Return the `Job.niceness` of a recurring monitor.
+
+    Several monitors run at once. With the priority of a start or a stop, they could take so much of a small machine's
+    processor time that the lease is not renewed.
+    """
+    return max(0, MONITOR_NICE_VALUE - os.getpriority(os.PRIO_PROCESS, 0))
 
 
 def list_pids(processes: ProcessSet) -> list[int] | None:

@@ -12,7 +12,7 @@ from hamail.core.model.peer_messages import RaftMessage
 from hamail.daemon.transport import dialer
 from hamail.daemon.transport.certificates import CertificateError, CertificateFiles
 from hamail.daemon.transport.dialer import WELCOME
-from hamail.daemon.transport.tls_connection import QUEUE_BYTES_MAX
+from hamail.daemon.transport.tls_connection import QUEUE_BYTES_MAX, RECORDS_PER_TURN
 from tests.screens import mentions
 from tests.steady import reserve_port
 from tests.unit.daemon.transport.kit import HOSTS, Client, Node, context, message, until
@@ -58,6 +58,31 @@ async def test_a_machine_on_which_nobody_listens_any_more_is_told_of(pki):
             await until(lambda: one.up("n2") and two.up("n1"))
             refused.clear()  # n3 never listens, and n2 did not at first
         assert await until(lambda: "n2" in refused) < 0.5
+
+
+async def received_in_each_turn(pki, messages):
+    """Send the messages one by one while the receiver stands still. Return how many it then gets in each turn."""
+    async with contextlib.AsyncExitStack() as stack:
+        one, two = await pair(stack, pki)
+        for each in messages:
+            assert one.transport.send("n2", each)
+        counts = []
+        while sum(counts) < len(messages):
+            await asyncio.sleep(0)
+            assert two.up("n1")
+            counts.append(len(two.received) - sum(counts))
+        assert [each for _, each in two.received] == messages
+        return counts
+
+
+async def test_a_node_that_has_fallen_behind_catches_up_but_leaves_turns_to_its_timers(pki):
+    counts = await received_in_each_turn(pki, [message(number) for number in range(3 * RECORDS_PER_TURN)])
+    assert max(counts) == RECORDS_PER_TURN
+
+
+async def test_large_messages_end_a_turn_sooner(pki):
+    counts = await received_in_each_turn(pki, [RaftMessage(payload=bytes(9000))] * 6)
+    assert max(counts) <= 2
 
 
 async def test_nothing_is_sent_without_a_link(pki):
