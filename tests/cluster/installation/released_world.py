@@ -61,6 +61,13 @@ class ReleasedWorld(World):
         assert self.ask("scheduled")["scheduled"] == []
         self.old_ctl("n1", "maintenance off --yes")
 
+    def keep_smtp_servers_running(self) -> None:
+        """Start them during maintenance, because 0.1.0 restarts Postfix if a check sees a child before its exec."""
+        self.old_ctl(WITNESS, "maintenance on --yes")
+        super().keep_smtp_servers_running()
+        self.old_ctl(WITNESS, "maintenance off --yes")
+        self.wait_healthy(HEALTHY_S)
+
     def remembered(self, node: str) -> dict[str, Any]:
         """What the cluster has stored, as the old hamailctl shows it."""
         shown = {key: json.loads(self.old_ctl(node, f"{words} --json"))[key] for key, words in LISTS.items()}
