@@ -179,7 +179,7 @@ class Administrators:
             self._send(c.ClearFailures(at_ms=at_ms, group=name))
 
     def _make_room_for(self, name: GroupName) -> None:
-        """Move a group that keeps this one from its current copy by `never_with`. hamail pushes no group aside."""
+        """If `never_with` keeps this group off the node with its current copy, move the other group away."""
         world = self._world
         daemon = world.machines[world.log.leader].daemon if world.log.leader is not None else None
         if daemon is None or not world.faults_ended or world.state.group(name).phase is not Phase.IDLE:

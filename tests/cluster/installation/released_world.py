@@ -62,7 +62,7 @@ class ReleasedWorld(World):
         self.old_ctl("n1", "maintenance off --yes")
 
     def keep_smtp_servers_running(self) -> None:
-        """Start them during maintenance, because 0.1.0 restarts Postfix if a check sees a child before its exec."""
+        """Do this during maintenance, because 0.1.0 can mistake a newly forked smtpd for a second Postfix master."""
         self.old_ctl(WITNESS, "maintenance on --yes")
         super().keep_smtp_servers_running()
         self.old_ctl(WITNESS, "maintenance off --yes")
