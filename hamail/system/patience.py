@@ -20,6 +20,7 @@ from hamail.system.processes import PROC, STAT_STATE, read_proc_text, stat_field
 
 HANG_S = 30.0  # The limit for the inspection of a machine, which takes about a second.
 OVERTIME_S_MAX = 120.0
+MEASURE_EVERY_S = 0.25
 # The longest check of a machine, with its overtime. Each further limit is for a process that waits for the one before.
 CHECK_S = HANG_S + OVERTIME_S_MAX
 EXECUTOR_ANSWER_S = CHECK_S + 20

@@ -82,6 +82,12 @@ def stat_fields(pid: int) -> list[str] | None:
     return text[text.rindex(")") + 2 :].split()
 
 
+def is_runnable(pid: int) -> bool:
+    """True if the process runs, or waits only for a processor."""
+    fields = stat_fields(pid)
+    return fields is not None and fields[STAT_STATE] == "R"
+
+
 def name_of(pid: int) -> str:
     try:
         return read_proc_text(PROC / str(pid) / "comm").strip()

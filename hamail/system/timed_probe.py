@@ -1,7 +1,9 @@
-"""Runs a check in a child process with a hard time limit, for checks that may hang in the kernel.
+"""Runs a check in a child process with a time limit, for checks that may hang in the kernel.
 
 A process that waits for dead storage is in state D and cannot be killed. So the parent does not wait for such a child,
 but reports the timeout and leaves the child behind. The child holds none of the caller's pipes.
+
+A child that only waits for a processor does not hang, and gets the overtime of `hamail.system.patience`.
 """
 
 import os
@@ -11,7 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from hamail.system.patience import stretched_s
+from hamail.system.patience import MEASURE_EVERY_S, Overtime, may_grant_overtime, stretched_s
 from hamail.system.processes import Process, boottime_s, find
 
 ANSWER_BYTES = 64 * 1024
@@ -42,7 +44,7 @@ def run_with_deadline(probe: Callable[[], str | None], seconds: float) -> str:
         _run_in_child(probe, write_end)
     os.close(write_end)
     try:
-        answer = _read_until(read_end, boottime_s() + seconds)
+        answer = _read_until(read_end, boottime_s() + seconds, pid)
     finally:
         os.close(read_end)
     if answer is None:
@@ -85,14 +87,19 @@ def _descriptor_limit() -> int:
         return os.sysconf("SC_OPEN_MAX")
 
 
-def _read_until(read_end: int, deadline_s: float) -> bytes | None:
+def _read_until(read_end: int, deadline_s: float, writer_pid: int) -> bytes | None:
     """Read the pipe to its end and return the data, or None if the deadline passes first."""
     received = bytearray()
+    overtime = Overtime()
     while True:
-        rest_s = deadline_s - boottime_s()
+        rest_s = max(0.0, deadline_s + overtime.seconds - boottime_s())
         # Poll the pipe even after the deadline: the child may have answered in time while this process was delayed.
-        if not select.select([read_end], [], [], max(0.0, rest_s))[0]:
-            return None
+        if not select.select([read_end], [], [], min(rest_s, MEASURE_EVERY_S))[0]:
+            if not rest_s:
+                return None
+            if may_grant_overtime():
+                overtime.measure(writer_pid)
+            continue
         chunk = os.read(read_end, ANSWER_BYTES)
         if not chunk or len(received) > ANSWER_BYTES:
             return bytes(received)

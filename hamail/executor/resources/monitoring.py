@@ -15,7 +15,8 @@ from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.resource_reports import Trouble
 from hamail.executor.clock import wall_ms
 from hamail.executor.runner.agents import ActionResult
-from hamail.ocf.unresponsive import SILENCE_MAX_S, find_overload
+from hamail.ocf import unresponsive
+from hamail.ocf.unresponsive import SILENCE_MAX_S
 from hamail.system.patience import stretched_s
 from hamail.system.processes import Process
 
@@ -50,7 +51,7 @@ class InconclusiveMonitors:
             return False
         if self._storage and result.stuck:
             return True
-        if find_overload([Process(*watched) for watched in result.watched])[0]:
+        if _is_overloaded([Process(*watched) for watched in result.watched]):
             self._since_s = None
             return False
         now_s = time.monotonic()
@@ -59,6 +60,13 @@ class InconclusiveMonitors:
             self._since_s = now_s - result.took_ms / 1000
             return False
         return now_s - self._since_s >= stretched_s(SILENCE_MAX_S)
+
+
+def _is_overloaded(service: list[Process]) -> bool:
+    # Without a process, the service's own CPU pressure is unknown. The load average alone would miss a CPU quota.
+    if not service and unresponsive.is_short_of_processor():
+        return True
+    return bool(unresponsive.find_overload(service)[0])
 
 
 class _Service(Struct):

@@ -24,6 +24,7 @@ from hamail.executor.runner.overtime import granting_overtime
 from hamail.executor.runner.process_sets import ProcessSet, describe_process
 from hamail.ocf.codes import Code
 from hamail.system.patience import OVERTIME_VARIABLE, stretched_s
+from hamail.system.processes import is_runnable
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
 TICK_S = 1.0
@@ -112,7 +113,7 @@ OUTPUT_BYTES_MAX = 64 << 10
 INPUT_BYTES_MAX = 32 << 10
 ENVIRONMENT_BYTES_MAX = 64 << 10
 GRACE_MS = 500  # The time between SIGTERM and SIGKILL for an action that has timed out.
-KILL_WAIT_MS = 1_000  # A process that still exists this long after SIGKILL counts as stuck in the kernel.
+KILL_WAIT_MS = 1_000  # A process that is still blocked this long after SIGKILL counts as stuck in the kernel.
 MONITOR_NICE_VALUE = -5  # The executor and its agents have -15, hamaild has -10, and the mail services have 0.
 SERVER_STARTS_MAX = 5
 CONNECT_TIMEOUT_S = 1.0
@@ -160,7 +161,7 @@ class JobResult:
     stderr: str = ""
     took_ms: int = 0
     left_behind: tuple[str, ...] = ()  # Processes that remained after the program had ended, and were killed.
-    stuck: tuple[str, ...] = ()  # Processes that survived even SIGKILL.
+    stuck: tuple[str, ...] = ()  # Processes that are blocked in the kernel, and so have survived SIGKILL.
 
 
 @dataclass
@@ -512,7 +513,10 @@ def list_pids(processes: ProcessSet) -> list[int] | None:
 
 
 async def kill_process_set(processes: ProcessSet, wait_ms: int = KILL_WAIT_MS) -> tuple[str, ...]:
-    """Send SIGKILL to a set until it is empty. Return the processes that are still stuck in it after `wait_ms`."""
+    """Send SIGKILL to a set until it is empty. Return the processes that are still stuck in it after `wait_ms`.
+
+    A process that only needs a processor in order to exit is not stuck, so an empty result does not prove an empty set.
+    """
     until = time.monotonic() + stretched_s(wait_ms / 1000)
     while True:
         processes.signal(signal.SIGKILL)
@@ -520,7 +524,9 @@ async def kill_process_set(processes: ProcessSet, wait_ms: int = KILL_WAIT_MS) -
         if left == []:
             return ()
         if time.monotonic() >= until:
-            return tuple(describe_process(pid) for pid in left) if left else ("unknown: they cannot be listed",)
+            if left is None:
+                return ("unknown: they cannot be listed",)
+            return tuple(describe_process(pid) for pid in left if not is_runnable(pid))
         await asyncio.sleep(_SETTLE_S)
 
 

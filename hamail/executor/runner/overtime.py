@@ -4,9 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 
-from hamail.system.patience import Overtime
-
-MEASURE_EVERY_S = 0.25
+from hamail.system.patience import MEASURE_EVERY_S, Overtime
 
 
 @contextlib.contextmanager

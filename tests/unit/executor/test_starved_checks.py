@@ -1,10 +1,14 @@
-"""The inspection and the spare's test outlive their limits while they wait for a processor."""
+"""A check that waits for a processor counts neither as late nor as stuck."""
+
+import os
+from types import SimpleNamespace
 
 import pytest
 
 from hamail.core.model.executor_messages import FactsGathered
 from hamail.executor import inspection, spare_test
 from hamail.executor.allowlist import ALLOW_ALL
+from hamail.executor.runner.job_runner import kill_process_set
 from hamail.system.patience import OVERTIME_VARIABLE
 from tests.unit.executor.test_gather import told
 from tests.unit.executor.test_spare import META, checked
@@ -39,3 +43,10 @@ async def test_the_test_of_a_spare(monkeypatch: pytest.MonkeyPatch) -> None:
         async with world(folder) as machine:
             group = machine.group(machine.resource("smtp", "other:slow"))
             assert await checked(machine, group, proposed=True) == {"mail": []}
+
+
+@pytest.mark.parametrize(("state", "is_stuck"), [("R", False), ("D", True)])
+async def test_a_killed_check_is_stuck_only_if_it_is_blocked(monkeypatch, state, is_stuck) -> None:
+    monkeypatch.setattr("hamail.system.processes.stat_fields", lambda _pid: [state])
+    survivors = SimpleNamespace(signal=lambda _number: None, pids=lambda: [os.getpid()])
+    assert bool(await kill_process_set(survivors, wait_ms=0)) == is_stuck

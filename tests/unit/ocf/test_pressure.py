@@ -184,3 +184,13 @@ def test_monitors_that_take_too_long_on_an_overloaded_machine_accuse_nobody(mach
     assert not any(service.count_and_check_failed(late) for _ in range(5))
     machine.waits()
     assert [service.count_and_check_failed(late), service.count_and_check_failed(late)] == [False, True]
+
+
+def test_a_quota_excuses_a_late_monitor_although_the_load_average_is_low(machine: Machine) -> None:
+    late = ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, took_ms=400_000)
+    service = InconclusiveMonitors(storage=False)
+    pressure = machine.group.parent / "cpu.pressure"
+    pressure.write_text("some avg10=99.00 avg60=99.00 avg300=99.00 total=1\n")
+    assert not any(service.count_and_check_failed(late) for _ in range(5))
+    pressure.unlink()
+    assert [service.count_and_check_failed(late), service.count_and_check_failed(late)] == [False, True]

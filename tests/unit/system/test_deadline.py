@@ -1,8 +1,13 @@
 """An agent that was itself held up must not blame the storage."""
 
 import os
+import time
 
-from hamail.system.timed_probe import run_with_deadline
+import pytest
+
+from hamail.system import patience
+from hamail.system.timed_probe import ProbeHung, run_with_deadline
+from tests.unit.system.test_patience import starved  # noqa: F401 - a fixture
 
 
 def test_an_answer_that_is_there_counts_although_the_time_is_up(monkeypatch):
@@ -15,3 +20,20 @@ def test_an_answer_that_is_there_counts_although_the_time_is_up(monkeypatch):
 
     monkeypatch.setattr(os, "fork", fork_and_stall)
     assert run_with_deadline(lambda: "healthy", 0) == "healthy"
+
+
+@pytest.mark.usefixtures("starved")
+def test_a_probe_that_waits_for_a_processor_outlives_its_limit():
+    assert run_with_deadline(lambda: time.sleep(0.5) or "healthy", 0.2) == "healthy"
+
+
+@pytest.mark.usefixtures("starved")
+def test_a_probe_keeps_its_limit_in_an_action_without_overtime(monkeypatch):
+    monkeypatch.setenv(patience.ACTION_LIMIT_VARIABLE, "20000")
+    with pytest.raises(ProbeHung):
+        run_with_deadline(lambda: time.sleep(30), 0.1)
+
+
+def test_a_blocked_probe_gets_no_overtime():
+    with pytest.raises(ProbeHung):
+        run_with_deadline(lambda: time.sleep(30), 0.1)
