@@ -185,13 +185,19 @@ class Soak:
         return ""
 
     def unserved(self) -> str:
-        """What the clients say: the latest attempt at each service, which may be a tenth of a second old."""
+        """What the clients say: the latest attempt at each service.
+
+        An old success proves nothing, because the attempts after it may still be waiting for an address that is gone.
+        """
         with open(self.out / "probe.txt", "rb") as file:
             file.seek(max(0, file.seek(0, 2) - PROBE_TAIL))
             lines = [line.decode().split(" ", 4) for line in file.read().split(b"\n")[1:-1]]
+        recent_ns = time.monotonic_ns() - AGAIN_S * 1e9
+        if not any(int(words[2]) > recent_ns for words in lines):
+            return "clients are waiting for an answer"
         latest = {words[0]: words[3:] for words in lines}
         failing = [f"{name} {' '.join(words[1:])}" for name, words in latest.items() if words[0] != "1"]
-        return f"clients are not served: {', '.join(failing)}" if failing or not latest else ""
+        return f"clients are not served: {', '.join(failing)}" if failing else ""
 
     def banned(self) -> str:
         candidates = self.world.group().get("candidates", ())
