@@ -49,7 +49,7 @@ test_option = click.option(
     metavar="ADDRESS",
     default="",
     callback=validate_recipient,
-    help="Who gets the test mail.  [default: the postmaster, or the first user]",
+    help="Who gets the test mail.  [default: the test account, or else the postmaster or the first user]",
 )
 meta_option = click.option(
     "--meta-device",
