@@ -21,6 +21,7 @@ from hamail.system.processes import PROC, STAT_STATE, read_proc_text, stat_field
 HANG_S = 30.0  # The limit for the inspection of a machine, which takes about a second.
 OVERTIME_S_MAX = 120.0
 MEASURE_EVERY_S = 0.25
+MEASURED_LATE_S = 2 * MEASURE_EVERY_S
 # The longest check of a machine, with its overtime. Each further limit is for a process that waits for the one before.
 CHECK_S = HANG_S + OVERTIME_S_MAX
 EXECUTOR_ANSWER_S = CHECK_S + 20
@@ -116,6 +117,7 @@ class Overtime:
     """Estimates how long a new process and its descendants have waited for a processor.
 
     That is the time in which one of them was ready to run, less the processor time that they have received.
+    If the measuring process is itself held up, they probably are as well, so that delay counts too.
     """
 
     def __init__(self) -> None:
@@ -127,12 +129,19 @@ class Overtime:
         """Update `seconds`. Call this several times a second."""
         now_s = time.monotonic()
         family = [fields for member in _family(pid) if (fields := stat_fields(member))]
+        passed_s = now_s - self._measured_s
         if any(fields[STAT_STATE] == "R" for fields in family):
-            self._ready_s += now_s - self._measured_s
+            self._ready_s += passed_s
+        else:
+            self._ready_s += max(0.0, passed_s - MEASURED_LATE_S)
         self._measured_s = now_s
         ticks = sum(int(field) for fields in family for field in fields[STAT_PROCESSOR_TIMES])
         waited_s = self._ready_s - ticks / TICKS_PER_S
         self.seconds = min(max(0.0, waited_s), OVERTIME_S_MAX)
+
+    def shows_starvation(self, limit_s: float) -> bool:
+        """True if the wait for a processor has doubled this time limit, or has used up all overtime."""
+        return self.seconds >= min(limit_s, OVERTIME_S_MAX)
 
 
 def _family(pid: int) -> Iterator[int]:

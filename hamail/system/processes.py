@@ -82,10 +82,13 @@ def stat_fields(pid: int) -> list[str] | None:
     return text[text.rindex(")") + 2 :].split()
 
 
-def is_runnable(pid: int) -> bool:
-    """True if the process runs, or waits only for a processor."""
-    fields = stat_fields(pid)
-    return fields is not None and fields[STAT_STATE] == "R"
+def is_blocked(pid: int) -> bool:
+    """True if a thread of the process has not ended, and waits for something other than a processor."""
+    try:
+        threads = [int(folder.name) for folder in (PROC / str(pid) / "task").iterdir()]
+    except OSError:
+        return False
+    return any(fields[STAT_STATE] not in "RZX" for thread in threads if (fields := stat_fields(thread)))
 
 
 def name_of(pid: int) -> str:

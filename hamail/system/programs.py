@@ -148,9 +148,10 @@ def _wait(child: "subprocess.Popen[bytes]", timeout_s: float | None, outputs: Se
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
         while not poll.poll(max(0.0, min(SIZE_CHECK_S, end_s + overtime.seconds - time.monotonic())) * 1000):
+            now_s = time.monotonic()  # Read the clock first, so that the overtime covers every delay up to this time.
             if gets_overtime:
                 overtime.measure(child.pid)
-            if time.monotonic() >= end_s + overtime.seconds:
+            if now_s >= end_s + overtime.seconds:
                 return child.wait(0)
             if sum(os.fstat(file.fileno()).st_size for file in outputs) > OUTPUT_BYTES_MAX:
                 raise OSError(errno.EFBIG, f"it printed more than {OUTPUT_BYTES_MAX >> 20} MiB, and was stopped")

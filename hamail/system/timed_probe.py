@@ -44,7 +44,7 @@ def run_with_deadline(probe: Callable[[], str | None], seconds: float) -> str:
         _run_in_child(probe, write_end)
     os.close(write_end)
     try:
-        answer = _read_until(read_end, boottime_s() + seconds, pid)
+        answer = _read_within(read_end, seconds, pid)
     finally:
         os.close(read_end)
     if answer is None:
@@ -87,18 +87,21 @@ def _descriptor_limit() -> int:
         return os.sysconf("SC_OPEN_MAX")
 
 
-def _read_until(read_end: int, deadline_s: float, writer_pid: int) -> bytes | None:
-    """Read the pipe to its end and return the data, or None if the deadline passes first."""
+def _read_within(read_end: int, limit_s: float, writer_pid: int) -> bytes | None:
+    """Read the pipe to its end and return the data, or None if the time runs out first."""
     received = bytearray()
     overtime = Overtime()
+    deadline_s = boottime_s() + limit_s
+    rest_s = limit_s
     while True:
-        rest_s = max(0.0, deadline_s + overtime.seconds - boottime_s())
         # Poll the pipe even after the deadline: the child may have answered in time while this process was delayed.
         if not select.select([read_end], [], [], min(rest_s, MEASURE_EVERY_S))[0]:
             if not rest_s:
                 return None
+            now_s = boottime_s()  # Read the clock first, so that the overtime covers every delay up to this time.
             if may_grant_overtime():
                 overtime.measure(writer_pid)
+            rest_s = max(0.0, deadline_s + overtime.seconds - now_s)
             continue
         chunk = os.read(read_end, ANSWER_BYTES)
         if not chunk or len(received) > ANSWER_BYTES:

@@ -22,6 +22,9 @@ from hamail.system.processes import Process
 
 RETRY_S = 5.0
 REPORT_AFTER_COUNT = 2  # A problem is reported after this many inconclusive monitor runs in a row.
+# If a monitor names no process, only the whole node's CPU pressure is known, which may have nothing to do with the
+# service. So that pressure does not excuse a silence, but only this share of it counts: three minutes become ten.
+BUSY_NODE_SHARE = 0.3
 
 
 class InconclusiveMonitors:
@@ -30,7 +33,8 @@ class InconclusiveMonitors:
     def __init__(self, *, storage: bool) -> None:
         self._storage = storage
         self._count = 0
-        self._since_s: float | None = None  # The start time of the first monitor run in the current series of timeouts.
+        self._last_timeout_s: float | None = None  # The end of the last monitor run in the current series of timeouts.
+        self._silence_s = 0.0  # How much of that series counts against the resource.
 
     def __bool__(self) -> bool:
         return self._count > 0
@@ -42,31 +46,29 @@ class InconclusiveMonitors:
 
     def reset(self) -> None:
         self._count = 0
-        self._since_s = None
+        self._last_timeout_s = None
 
     def count_and_check_failed(self, result: ActionResult) -> bool:
         """Count one more inconclusive monitor, and return whether the resource now counts as failed."""
         self._count += 1
         if not result.timed_out:
             return False
-        if self._storage and result.stuck:
+        if self._storage and result.stuck and not result.starved:
             return True
-        if _is_overloaded([Process(*watched) for watched in result.watched]):
-            self._since_s = None
+        service = [Process(*watched) for watched in result.watched]
+        if result.starved or unresponsive.find_overload(service)[0]:
+            self._last_timeout_s = None
             return False
+        share = BUSY_NODE_SHARE if not service and unresponsive.is_short_of_processor() else 1.0
         now_s = time.monotonic()
+        previous_s = self._last_timeout_s
+        self._last_timeout_s = now_s
         # This is the first timeout in a row. It never counts as a failure, however long the monitor's time limit is.
-        if self._since_s is None:
-            self._since_s = now_s - result.took_ms / 1000
+        if previous_s is None:
+            self._silence_s = share * result.took_ms / 1000
             return False
-        return now_s - self._since_s >= stretched_s(SILENCE_MAX_S)
-
-
-def _is_overloaded(service: list[Process]) -> bool:
-    # Without a process, the service's own CPU pressure is unknown. The load average alone would miss a CPU quota.
-    if not service and unresponsive.is_short_of_processor():
-        return True
-    return bool(unresponsive.find_overload(service)[0])
+        self._silence_s += share * (now_s - previous_s)
+        return self._silence_s >= stretched_s(SILENCE_MAX_S)
 
 
 class _Service(Struct):

@@ -134,6 +134,7 @@ class ActionResult:
     detail: str  # A message for the administrator.
     timed_out: bool
     took_ms: int
+    starved: bool = False  # True if the action has timed out after waiting for a processor for much of its time.
     watched: tuple[tuple[int, int], ...] = ()  # The service's main processes, as (pid, start time in clock ticks).
     cgroups: tuple[str, ...] = ()
     left_behind: tuple[str, ...] = ()
@@ -369,6 +370,7 @@ def parse_result(action: str, finished: JobResult) -> ActionResult:
         exit_code=finished.exit_code,
         detail=describe_outcome(action, finished),
         timed_out=finished.timed_out,
+        starved=finished.starved,
         took_ms=finished.took_ms,
         watched=watched,
         cgroups=tuple(dict.fromkeys(_CGROUP_LINE.findall(finished.stdout)))[:WATCHED_MAX],

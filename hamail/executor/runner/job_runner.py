@@ -24,7 +24,7 @@ from hamail.executor.runner.overtime import granting_overtime
 from hamail.executor.runner.process_sets import ProcessSet, describe_process
 from hamail.ocf.codes import Code
 from hamail.system.patience import OVERTIME_VARIABLE, stretched_s
-from hamail.system.processes import is_runnable
+from hamail.system.processes import is_blocked
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
 TICK_S = 1.0
@@ -157,6 +157,7 @@ class JobResult:
     exit_code: int | None
     why: str = ""
     timed_out: bool = False
+    starved: bool = False  # True if the program has timed out after waiting for a processor for much of its time.
     stdout: str = ""
     stderr: str = ""
     took_ms: int = 0
@@ -268,6 +269,7 @@ class JobRunner:
                 exit_code=finished.exit_code,
                 why=finished.why,
                 timed_out=finished.timed_out,
+                starved=finished.starved,
                 stdout=streams.stdout.text(),
                 stderr=streams.stderr.text(),
                 took_ms=round((time.monotonic() - started) * 1000),
@@ -283,14 +285,17 @@ class JobRunner:
         code: int | None = None
         why = ""
         timed_out = False
+        starved = False
+        overtime = None
         try:
             async with asyncio.timeout(job.timeout_ms / 1000) as limit:
                 await self._spawn(id_, job, streams)
-                overtime = granting_overtime(limit, lambda: running.pid) if job.overtime else contextlib.nullcontext()
-                with streams.extend_timeout_on_progress(limit), overtime:
+                granting = granting_overtime(limit, lambda: running.pid) if job.overtime else contextlib.nullcontext()
+                with streams.extend_timeout_on_progress(limit), granting as overtime:
                     code = await asyncio.shield(running.exited)
         except TimeoutError:
             timed_out = True
+            starved = overtime is not None and overtime.shows_starvation(job.timeout_ms / 1000)
             why = f"timed out after {job.timeout_ms} ms"
             await self._terminate(job, running)
         except AgentServerLost as error:
@@ -311,7 +316,7 @@ class JobRunner:
             why = f"killed by signal {-code} ({_signal_name(-code)})"
             code = None
         left, stuck = await self._kill_leftovers(job, keep=job.keep_children and code in (Code.SUCCESS, Code.DEGRADED))
-        return JobResult(exit_code=code, why=why, timed_out=timed_out, left_behind=left, stuck=stuck)
+        return JobResult(exit_code=code, why=why, timed_out=timed_out, starved=starved, left_behind=left, stuck=stuck)
 
     async def _spawn(self, id_: int, job: Job, streams: "_Streams") -> None:
         environment = job.environment | job.processes.environment()
@@ -526,7 +531,7 @@ async def kill_process_set(processes: ProcessSet, wait_ms: int = KILL_WAIT_MS) -
         if time.monotonic() >= until:
             if left is None:
                 return ("unknown: they cannot be listed",)
-            return tuple(describe_process(pid) for pid in left if not is_runnable(pid))
+            return tuple(describe_process(pid) for pid in left if is_blocked(pid))
         await asyncio.sleep(_SETTLE_S)
 
 

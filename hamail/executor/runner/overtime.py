@@ -8,7 +8,7 @@ from hamail.system.patience import MEASURE_EVERY_S, Overtime
 
 
 @contextlib.contextmanager
-def granting_overtime(limit: asyncio.Timeout, pid: Callable[[], int]) -> Iterator[None]:
+def granting_overtime(limit: asyncio.Timeout, pid: Callable[[], int]) -> Iterator[Overtime]:
     """Postpone the limit by the time in which a process waits for a processor. `pid` returns 0 until it has started."""
     loop = asyncio.get_running_loop()
     overtime = Overtime()
@@ -26,6 +26,6 @@ def granting_overtime(limit: asyncio.Timeout, pid: Callable[[], int]) -> Iterato
 
     timer = loop.call_later(MEASURE_EVERY_S, postpone)
     try:
-        yield
+        yield overtime
     finally:
         timer.cancel()

@@ -286,7 +286,7 @@ def _replacements(world):
     yield job_runner, "os", _processes_os(world)
     yield unresponsive, "is_short_of_processor", lambda: False
     yield job_runner, "granting_overtime", lambda *_: contextlib.nullcontext()
-    yield job_runner, "is_runnable", lambda _pid: False
+    yield job_runner, "is_blocked", lambda _pid: True
     yield disturbances, "record_restart", lambda *_: None
     yield job_runner, "socket", _socket(world)
     for module in (job_runner, agents):

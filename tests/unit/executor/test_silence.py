@@ -11,9 +11,11 @@ from hamail.executor.resources import agent_warnings, monitoring
 from hamail.executor.resources.agent_warnings import WarningFilter
 from hamail.executor.resources.monitoring import InconclusiveMonitors
 from hamail.executor.runner.agents import ActionResult
+from hamail.system import patience
 from tests.unit.executor.process_clock import until, virtual_clock  # noqa: F401
 from tests.unit.executor.world import World, root_folder, service_agent, world, write_agent
 from tests.unit.services.support import on_an_idle_machine
+from tests.unit.system.test_patience import starved  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.root
 
@@ -91,6 +93,18 @@ async def test_a_service_that_is_silent_for_long_has_failed(folder, slow, monkey
         (folder / "late").unlink()
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("starved")
+async def test_a_starved_monitor_does_not_make_its_service_fail(folder, slow, monkeypatch):
+    monkeypatch.setattr(monitoring, "SILENCE_MAX_S", 0.1)
+    monkeypatch.setattr(patience, "OVERTIME_S_MAX", 0.3)
+    async with world(folder) as w:
+        await up(w, w.resource("smtp", **slow))
+        (folder / "late").touch()
+        await until(lambda: any(isinstance(notice, ResourceDegraded | ResourceFailed) for notice in w.notices))
+        assert not failures(w)
 
 
 async def test_a_process_that_ends_is_a_failure_at_once_also_while_its_monitor_is_silent(folder, slow, expect_message):

@@ -1,5 +1,6 @@
 """A check that waits for a processor counts neither as late nor as stuck."""
 
+import asyncio
 import os
 from types import SimpleNamespace
 
@@ -45,8 +46,22 @@ async def test_the_test_of_a_spare(monkeypatch: pytest.MonkeyPatch) -> None:
             assert await checked(machine, group, proposed=True) == {"mail": []}
 
 
-@pytest.mark.parametrize(("state", "is_stuck"), [("R", False), ("D", True)])
+@pytest.mark.parametrize(("state", "is_stuck"), [("R", False), ("Z", False), ("D", True)])
 async def test_a_killed_check_is_stuck_only_if_it_is_blocked(monkeypatch, state, is_stuck) -> None:
     monkeypatch.setattr("hamail.system.processes.stat_fields", lambda _pid: [state])
     survivors = SimpleNamespace(signal=lambda _number: None, pids=lambda: [os.getpid()])
     assert bool(await kill_process_set(survivors, wait_ms=0)) == is_stuck
+
+
+async def test_a_killed_check_that_has_just_ended_is_not_stuck() -> None:
+    ended = await asyncio.create_subprocess_exec("true")
+    await ended.wait()
+    listed = SimpleNamespace(signal=lambda _number: None, pids=lambda: [ended.pid])
+    assert await kill_process_set(listed, wait_ms=0) == ()
+
+
+async def test_a_killed_check_is_stuck_if_any_of_its_threads_is_blocked(monkeypatch) -> None:
+    monkeypatch.setattr("hamail.system.processes.stat_fields", lambda pid: ["Z" if pid == os.getpid() else "D"])
+    survivors = SimpleNamespace(signal=lambda _number: None, pids=lambda: [os.getpid()])
+    await asyncio.to_thread(lambda: None)  # The loop keeps this second thread.
+    assert await kill_process_set(survivors, wait_ms=0)

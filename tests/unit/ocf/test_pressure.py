@@ -1,14 +1,17 @@
 """On an overloaded machine a late answer is no failure; on an idle one it is, in the end."""
 
+import itertools
 import os
 import signal
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from hamail.executor.resources import monitoring
 from hamail.executor.resources.monitoring import InconclusiveMonitors
 from hamail.executor.runner.agents import ActionResult
 from hamail.ocf import saved_state, unresponsive
@@ -186,11 +189,41 @@ def test_monitors_that_take_too_long_on_an_overloaded_machine_accuse_nobody(mach
     assert [service.count_and_check_failed(late), service.count_and_check_failed(late)] == [False, True]
 
 
-def test_a_quota_excuses_a_late_monitor_although_the_load_average_is_low(machine: Machine) -> None:
-    late = ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, took_ms=400_000)
+@pytest.mark.parametrize(
+    ("node_pressures", "earliest_s", "latest_s"),
+    [
+        pytest.param([5], 180, 200, id="idle"),
+        pytest.param([5, 5, 5, 5, 5, 5, 55], 180, 220, id="short bursts"),
+        pytest.param([99], 600, 620, id="a quota or lasting load"),
+    ],
+)
+def test_a_busy_node_postpones_the_failure_of_a_silent_service_but_does_not_prevent_it(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, node_pressures: list[int], earliest_s: int, latest_s: int
+) -> None:
+    clock = SimpleNamespace(now_s=0)
+    monkeypatch.setattr(monitoring, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    late = ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, took_ms=20_000)
     service = InconclusiveMonitors(storage=False)
-    pressure = machine.group.parent / "cpu.pressure"
-    pressure.write_text("some avg10=99.00 avg60=99.00 avg300=99.00 total=1\n")
-    assert not any(service.count_and_check_failed(late) for _ in range(5))
-    pressure.unlink()
-    assert [service.count_and_check_failed(late), service.count_and_check_failed(late)] == [False, True]
+    for percent in itertools.cycle(node_pressures):
+        clock.now_s += 20
+        (machine.group.parent / "cpu.pressure").write_text(f"some avg10={percent} avg60=0 avg300=0 total=1\n")
+        if service.count_and_check_failed(late) or clock.now_s > latest_s:
+            break
+    assert earliest_s <= clock.now_s <= latest_s
+
+
+@pytest.mark.parametrize("storage", [False, True])
+def test_a_starved_monitor_accuses_nobody_although_its_service_is_idle(machine: Machine, storage: bool) -> None:
+    process = current_process()
+    late = ActionResult(
+        action="monitor",
+        exit_code=None,
+        detail="",
+        timed_out=True,
+        took_ms=400_000,
+        watched=((process.pid, process.start_ticks),),
+        stuck=("a write that has just begun",),
+    )
+    resource = InconclusiveMonitors(storage=storage)
+    assert not any(resource.count_and_check_failed(replace(late, starved=True)) for _ in range(5))
+    assert any(resource.count_and_check_failed(late) for _ in range(2))

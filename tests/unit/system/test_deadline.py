@@ -7,7 +7,7 @@ import pytest
 
 from hamail.system import patience
 from hamail.system.timed_probe import ProbeHung, run_with_deadline
-from tests.unit.system.test_patience import starved  # noqa: F401 - a fixture
+from tests.unit.system.test_patience import held_up, starved  # noqa: F401 - fixtures
 
 
 def test_an_answer_that_is_there_counts_although_the_time_is_up(monkeypatch):
@@ -25,6 +25,11 @@ def test_an_answer_that_is_there_counts_although_the_time_is_up(monkeypatch):
 @pytest.mark.usefixtures("starved")
 def test_a_probe_that_waits_for_a_processor_outlives_its_limit():
     assert run_with_deadline(lambda: time.sleep(0.5) or "healthy", 0.2) == "healthy"
+
+
+@pytest.mark.usefixtures("held_up")
+def test_a_delay_within_a_measurement_does_not_end_a_probe():
+    assert run_with_deadline(lambda: time.sleep(1.2) or "healthy", 0.5) == "healthy"
 
 
 @pytest.mark.usefixtures("starved")

@@ -1,6 +1,7 @@
 """A time limit does not count the time in which a program waits for a processor."""
 
 import asyncio
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,11 +23,12 @@ class Kernel:
         monkeypatch.setattr(patience, "time", SimpleNamespace(monotonic=lambda: self._now_s))
         self.overtime = Overtime()
 
-    def pass_time(self, seconds: float, *, child_state: str, child_used_s: float) -> float:
-        self._now_s += seconds
+    def pass_time(self, seconds: float, *, child_state: str, child_used_s: float, measurements: int = 40) -> float:
         self._write(10, "S", used_s=0, children="11 ")
         self._write(11, child_state, child_used_s, children="")
-        self.overtime.measure(10)
+        for _ in range(measurements):
+            self._now_s += seconds / measurements
+            self.overtime.measure(10)
         return self.overtime.seconds
 
     def _write(self, pid: int, state: str, used_s: float, children: str) -> None:
@@ -57,12 +59,40 @@ def test_a_hang_or_an_endless_loop_earns_nothing(kernel: Kernel, state: str, use
     assert kernel.pass_time(10, child_state=state, child_used_s=used_s) == 0
 
 
+def test_a_delay_of_the_measuring_process_counts_although_the_child_has_just_begun_to_write(kernel: Kernel) -> None:
+    assert kernel.pass_time(10, child_state="D", child_used_s=0, measurements=1) > 9
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "limit_s", "is_starved"), [(19, 20, False), (20, 20, True), (100, 600, False), (200, 600, True)]
+)
+def test_when_a_program_counts_as_starved(kernel: Kernel, waited_s: float, limit_s: float, is_starved: bool) -> None:
+    kernel.pass_time(waited_s, child_state="R", child_used_s=0, measurements=1)
+    assert kernel.overtime.shows_starvation(limit_s) == is_starved
+
+
 def test_overtime_has_an_end(kernel: Kernel) -> None:
     assert kernel.pass_time(3600, child_state="R", child_used_s=1) == patience.OVERTIME_S_MAX
 
 
 def test_a_starved_program_outlives_its_limit(starved: None) -> None:
     assert programs.run(["sleep", "0.5"], 0.2).code == 0
+
+
+@pytest.fixture
+def held_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every process is starved, and this one loses the processor in the middle of its first measurement."""
+    delays_s = [0.6]
+
+    def stat_fields(_pid: int) -> list[str]:
+        time.sleep(delays_s.pop() if delays_s else 0)
+        return ["R", *["0"] * 20]
+
+    monkeypatch.setattr(patience, "stat_fields", stat_fields)
+
+
+def test_a_delay_within_a_measurement_does_not_end_a_program(held_up: None) -> None:
+    assert programs.run(["sleep", "1.2"], 0.5).code == 0
 
 
 @pytest.mark.release
