@@ -92,7 +92,7 @@ def _read_within(read_end: int, limit_s: float, writer_pid: int) -> bytes | None
     received = bytearray()
     overtime = Overtime()
     deadline_s = boottime_s() + limit_s
-    rest_s = limit_s
+    rest_s = max(0.0, limit_s)
     while True:
         # Poll the pipe even after the deadline: the child may have answered in time while this process was delayed.
         if not select.select([read_end], [], [], min(rest_s, MEASURE_EVERY_S))[0]:

@@ -2,12 +2,13 @@
 
 A monitor is inconclusive if it could not run, could not determine the state, was killed or timed out. The service may
 still be healthy, so the monitor is retried soon and is reported if the problem persists. A long series of timeouts
-counts as a failure, provided that the machine is not overloaded. A monitor that is stuck on storage fails at once.
+counts as a failure, provided that the machine is not overloaded. A monitor that is stuck on storage fails at once,
+or at its second timeout if it was starved of processor time.
 """
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
@@ -22,8 +23,8 @@ from hamail.system.processes import Process
 
 RETRY_S = 5.0
 REPORT_AFTER_COUNT = 2  # A problem is reported after this many inconclusive monitor runs in a row.
-# If a monitor names no process, only the whole node's CPU pressure is known, which may have nothing to do with the
-# service. So that pressure does not excuse a silence, but only this share of it counts: three minutes become ten.
+# If no process of a service is known, only the whole node's CPU pressure can be read, which may have other causes. So
+# it does not excuse a silence, but only this share of the silence counts. Three minutes then become ten.
 BUSY_NODE_SHARE = 0.3
 
 
@@ -35,6 +36,7 @@ class InconclusiveMonitors:
         self._count = 0
         self._last_timeout_s: float | None = None  # The end of the last monitor run in the current series of timeouts.
         self._silence_s = 0.0  # How much of that series counts against the resource.
+        self._stuck: frozenset[str] = frozenset()  # The processes that were stuck after the last timeout.
 
     def __bool__(self) -> bool:
         return self._count > 0
@@ -47,19 +49,23 @@ class InconclusiveMonitors:
     def reset(self) -> None:
         self._count = 0
         self._last_timeout_s = None
+        self._stuck = frozenset()
 
-    def count_and_check_failed(self, result: ActionResult) -> bool:
-        """Count one more inconclusive monitor, and return whether the resource now counts as failed."""
+    def count_and_check_failed(self, result: ActionResult, known: Iterable[tuple[int, int]] = ()) -> bool:
+        """Count one more inconclusive monitor, and return whether the resource now counts as failed.
+
+        `known` has the service's processes from earlier actions, because the monitor may not have got to naming them.
+        """
         self._count += 1
         if not result.timed_out:
             return False
-        if self._storage and result.stuck and not result.starved:
+        if self._storage and self._is_stuck(result):
             return True
-        service = [Process(*watched) for watched in result.watched]
-        if result.starved or unresponsive.find_overload(service)[0]:
+        service = [Process(*watched) for watched in result.watched or known]
+        if unresponsive.find_overload(service)[0]:
             self._last_timeout_s = None
             return False
-        share = BUSY_NODE_SHARE if not service and unresponsive.is_short_of_processor() else 1.0
+        share = _share_that_counts(result, service)
         now_s = time.monotonic()
         previous_s = self._last_timeout_s
         self._last_timeout_s = now_s
@@ -68,7 +74,22 @@ class InconclusiveMonitors:
             self._silence_s = share * result.took_ms / 1000
             return False
         self._silence_s += share * (now_s - previous_s)
-        return self._silence_s >= stretched_s(SILENCE_MAX_S)
+        return not result.starved and self._silence_s >= stretched_s(SILENCE_MAX_S)
+
+    def _is_stuck(self, result: ActionResult) -> bool:
+        """A starved monitor may have been killed just as it began to write, so its process must stay stuck."""
+        stuck_before = self._stuck
+        self._stuck = frozenset(result.stuck)
+        return bool(self._stuck & stuck_before if result.starved else self._stuck)
+
+
+def _share_that_counts(timeout: ActionResult, service: list[Process]) -> float:
+    """Return how much of the time until this timeout counts as the resource's silence."""
+    if timeout.starved:
+        return 0.0
+    if not service and unresponsive.is_short_of_processor():
+        return BUSY_NODE_SHARE
+    return 1.0
 
 
 class _Service(Struct):

@@ -533,7 +533,7 @@ class Resource:
         if self._tools.processes.watch.is_unresponsive:
             # Do not blame the resource for a timeout that the unresponsive agent server has caused.
             result = replace(result, timed_out=False)
-        if not result.is_conclusive and not self._inconclusive.count_and_check_failed(result):
+        if not result.is_conclusive and not self._inconclusive.count_and_check_failed(result, self._main.watches):
             log.warning("%s of group %s: %s; checking again", self.spec.name, self._context.group, result.detail)
             if self.state is ResourceState.UP and (trouble := self._inconclusive.problem_to_report(result)):
                 self._health.unwatched = trouble

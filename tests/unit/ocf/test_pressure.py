@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -180,8 +179,19 @@ def test_on_an_overloaded_machine_a_service_that_is_gone_or_halted_has_failed_at
     assert ask(agent, endpoint).code == 7
 
 
+def timeout(**fields) -> ActionResult:
+    return ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, **fields)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    made = SimpleNamespace(now_s=0)
+    monkeypatch.setattr(monitoring, "time", SimpleNamespace(monotonic=lambda: made.now_s))
+    return made
+
+
 def test_monitors_that_take_too_long_on_an_overloaded_machine_accuse_nobody(machine: Machine) -> None:
-    late = ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, took_ms=400_000)
+    late = timeout(took_ms=400_000)
     service = InconclusiveMonitors(storage=False)
     machine.waits(memory=60)
     assert not any(service.count_and_check_failed(late) for _ in range(5))
@@ -198,11 +208,9 @@ def test_monitors_that_take_too_long_on_an_overloaded_machine_accuse_nobody(mach
     ],
 )
 def test_a_busy_node_postpones_the_failure_of_a_silent_service_but_does_not_prevent_it(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, node_pressures: list[int], earliest_s: int, latest_s: int
+    machine: Machine, clock: SimpleNamespace, node_pressures: list[int], earliest_s: int, latest_s: int
 ) -> None:
-    clock = SimpleNamespace(now_s=0)
-    monkeypatch.setattr(monitoring, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
-    late = ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, took_ms=20_000)
+    late = timeout(took_ms=20_000)
     service = InconclusiveMonitors(storage=False)
     for percent in itertools.cycle(node_pressures):
         clock.now_s += 20
@@ -212,18 +220,33 @@ def test_a_busy_node_postpones_the_failure_of_a_silent_service_but_does_not_prev
     assert earliest_s <= clock.now_s <= latest_s
 
 
-@pytest.mark.parametrize("storage", [False, True])
-def test_a_starved_monitor_accuses_nobody_although_its_service_is_idle(machine: Machine, storage: bool) -> None:
+def test_a_starved_monitor_pauses_the_count_of_the_silence(machine: Machine, clock: SimpleNamespace) -> None:
     process = current_process()
-    late = ActionResult(
-        action="monitor",
-        exit_code=None,
-        detail="",
-        timed_out=True,
-        took_ms=400_000,
-        watched=((process.pid, process.start_ticks),),
-        stuck=("a write that has just begun",),
-    )
-    resource = InconclusiveMonitors(storage=storage)
-    assert not any(resource.count_and_check_failed(replace(late, starved=True)) for _ in range(5))
-    assert any(resource.count_and_check_failed(late) for _ in range(2))
+    service = InconclusiveMonitors(storage=False)
+
+    def has_failed_after(seconds: int, *, starved: bool) -> bool:
+        clock.now_s += seconds
+        watched = ((process.pid, process.start_ticks),)
+        return service.count_and_check_failed(timeout(took_ms=seconds * 1000, starved=starved, watched=watched))
+
+    assert not has_failed_after(100, starved=False)
+    assert not any(has_failed_after(150, starved=True) for _ in range(20))
+    assert not has_failed_after(70, starved=False)
+    assert has_failed_after(10, starved=False)
+
+
+def test_storage_fails_under_a_starved_monitor_only_if_the_same_process_stays_stuck(machine: Machine) -> None:
+    storage = InconclusiveMonitors(storage=True)
+    assert not storage.count_and_check_failed(timeout(took_ms=400_000, starved=True, stuck=("10 (python)",)))
+    assert not storage.count_and_check_failed(timeout(took_ms=400_000, starved=True, stuck=("11 (python)",)))
+    assert storage.count_and_check_failed(timeout(took_ms=400_000, starved=True, stuck=("11 (python)", "12 (python)")))
+
+
+def test_the_quota_of_a_known_process_excuses_a_monitor_that_has_not_named_it(machine: Machine) -> None:
+    process = current_process()
+    known = [(process.pid, process.start_ticks)]
+    service = InconclusiveMonitors(storage=False)
+    machine.service_waits(cpu=99)
+    assert not any(service.count_and_check_failed(timeout(took_ms=400_000), known) for _ in range(5))
+    machine.service_waits()
+    assert any(service.count_and_check_failed(timeout(took_ms=400_000), known) for _ in range(2))

@@ -39,6 +39,11 @@ def test_a_probe_keeps_its_limit_in_an_action_without_overtime(monkeypatch):
         run_with_deadline(lambda: time.sleep(30), 0.1)
 
 
+def test_a_limit_that_is_already_used_up_is_a_timeout():
+    with pytest.raises(ProbeHung):
+        run_with_deadline(lambda: time.sleep(30), -0.02)
+
+
 def test_a_blocked_probe_gets_no_overtime():
     with pytest.raises(ProbeHung):
         run_with_deadline(lambda: time.sleep(30), 0.1)

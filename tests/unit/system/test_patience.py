@@ -112,6 +112,14 @@ async def test_a_limit_of_asyncio_is_postponed_as_well(starved: None) -> None:
     assert not limit.expired()
 
 
+@pytest.mark.release
+async def test_a_delay_within_a_measurement_does_not_end_a_limit_of_asyncio(held_up: None) -> None:
+    async with asyncio.timeout(0.5) as limit:
+        with granting_overtime(limit, lambda: 1):
+            await asyncio.sleep(1.2)
+    assert not limit.expired()
+
+
 def test_timeouts_are_found_at_any_depth() -> None:
     with pytest.raises(programs.TimedOut) as caught:
         programs.run(["sleep", "30"], 0.05)
