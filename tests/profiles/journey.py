@@ -67,8 +67,8 @@ class Journey:
         node.cut()
         administrator.wait_for_status(self.lab, "n1", lost="n2")
         assert set(fenced.since(self.lab, 0)) == {"n2"}, "n2, and only n2, must be fenced before n1 takes over"
-        # The cut brings delivered mail back into the queue. Postfix defers it if it starts faster than Dovecot.
-        self.flush("n1")
+        # The cut brings delivered mail back into the queue, and Postfix defers it if it starts faster than Dovecot.
+        # hamail must flush it. A second flush could meet a mail that is still locked, which Postfix then puts aside.
         self.healthy_since_ns = time.monotonic_ns()
         self.moved_to("n1", lost="n2")
         self.users.receive(self.profile.users[0], "INBOX", "last-moment")
