@@ -68,7 +68,7 @@ class Journey:
         administrator.wait_for_status(self.lab, "n1", lost="n2")
         assert set(fenced.since(self.lab, 0)) == {"n2"}, "n2, and only n2, must be fenced before n1 takes over"
         # The cut brings delivered mail back into the queue, and Postfix defers it if it starts faster than Dovecot.
-        # hamail must flush it. A second flush could meet a mail that is still locked, which Postfix then puts aside.
+        # The test leaves the flush to hamail, because two flushes at once can keep a mail in `incoming` for minutes.
         self.healthy_since_ns = time.monotonic_ns()
         self.moved_to("n1", lost="n2")
         self.users.receive(self.profile.users[0], "INBOX", "last-moment")
