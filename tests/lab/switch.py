@@ -121,7 +121,8 @@ class Switch:
         run("ip", "-n", self.namespace, "link", "set", f"p-{host}", "down", "nomaster", check=False)
 
     def plug(self, host: str) -> None:
-        run("ip", "-n", self.namespace, "link", "set", f"p-{host}", "up")
+        """A host that is being reset has no port for a moment, and its new one is plugged in from the start."""
+        run("ip", "-n", self.namespace, "link", "set", f"p-{host}", "up", check=False)
         run("ip", "-n", self.namespace, "link", "set", f"d-{host}", "up", check=False)
 
     def drop(self, source: str, destination: str = "any", percent: int = 100) -> None:
