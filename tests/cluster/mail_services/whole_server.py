@@ -80,7 +80,8 @@ class Belongings:
 
     def check(self, server: Node) -> None:
         host = self.lab.addresses.vip
-        assert learnt_spam(server) == self.rounds
+        learnt = learnt_spam(server)
+        assert learnt == self.rounds, f"{server.name} has {learnt} of the {self.rounds} learnt spam mails"
         assert Browser(self.lab, host).contacts() == {f"friend{number + 1}" for number in range(self.rounds)}
         with in_netns(netns(self.lab, "client")), imaplib.IMAP4(host, timeout=TIMEOUT_S) as imap:
             imap.starttls(TLS)
@@ -88,8 +89,8 @@ class Belongings:
 
 
 def learnt_spam(server: Node) -> int:
-    files = json.loads(server.run("rspamc -t 60 -j stat").stdout)["statfiles"]
-    return sum(file["revision"] for file in files if file["symbol"] == "BAYES_SPAM")
+    """Ask Redis, because `rspamc stat` shows a cached count that can be half a minute old."""
+    return int(server.run("redis-cli hget RS learns_spam").stdout.strip() or 0)
 
 
 @contextmanager
