@@ -152,5 +152,11 @@ class Machine:
             raise Failure(f"`{script}` ended with {done.returncode} on {self.name}:\n{stdout}{stderr}")
         return subprocess.CompletedProcess(script, done.returncode, stdout, stderr)
 
+    def set_clock(self) -> None:
+        """Stand in for the guide's time service. A kernel boots with its hardware clock, which has whole seconds."""
+        own_time = float(self.run("echo $EPOCHREALTIME").stdout)
+        behind_s = time.time() - own_time
+        self.run(f"date --set '{behind_s:+.3f} seconds'")
+
     def last_boot_on_console(self) -> str:
         return self.console.read_text(errors="replace").rpartition(POWER_ON)[2]

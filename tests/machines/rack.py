@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -71,7 +70,7 @@ class Rack:
                 shutil.copy(booted / name / disk, machine.folder)
             machine.switch_on(self.accelerator, booted / name / "memory")
         self.on_each(Machine.log_in)
-        self.on_each(lambda machine: machine.run(f"date --set @{time.time():.3f}"))
+        self.on_each(Machine.set_clock)
 
     def _make_network(self) -> None:
         subprocess.run(["ip", "netns", "add", self.namespace], check=True)
@@ -105,6 +104,7 @@ class Rack:
         self.say(f"Switching {machine.name} on.")
         machine.switch_on(self.accelerator)
         machine.log_in()
+        machine.set_clock()
 
     def on_each(self, action: Callable[[Machine], object], names: Iterable[str] = NAMES) -> None:
         """Act on several machines at once. After Ctrl-C, the actions end when the machines are removed."""
