@@ -1,6 +1,7 @@
 #!/bin/sh
 # Runs the README's `make test` as a new, ordinary user, in a copy of this checkout and with that user's own
-# Python environment. It needs root, and removes the user with all its files at the end.
+# Python environment. It needs root, and removes the user with all its files at the end. Like that user, it installs
+# none of the programs that some tests need.
 #   test_without_root.sh [TESTS]
 set -eu
 cd "$(dirname "$0")/.."
@@ -61,7 +62,7 @@ check_counts() {
 
 [ "$(id -u)" = 0 ] || fail "this needs root, because it adds a user. As an ordinary user, run: make test"
 PATH=$PATH:/usr/sbin:/sbin
-tools/setup.sh packages tests
+command -v pgrep >/dev/null || fail "this needs pgrep, from the package procps"
 PATH=$USER_PATH:/usr/sbin:/sbin tools/setup.sh require_python python3
 
 folder=$(mktemp -d /var/tmp/hamail-ci.XXXXXX)

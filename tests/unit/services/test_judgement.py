@@ -269,7 +269,7 @@ def test_all_processes_behind_postscreen_are_taken(monkeypatch: pytest.MonkeyPat
     """Its service and program have the same name, which Postfix then does not pass on."""
     table = "smtp inet n - y - 1 postscreen\nsmtpd pass - - y - 2 smtpd\nsubmission inet n - y - - smtpd -o x=y\n"
     configured = PostfixInstance("/etc/postfix", {"default_process_limit": "100"}, parse_services(table))
-    monkeypatch.setattr(postfix_diagnose, "read_instance", lambda *_given: configured)
+    monkeypatch.setattr(postfix_diagnose, "configured_instance", lambda _folder: configured)
     argv = ["bash", "-c", "exec -a smtpd sleep 600"]
     running = [subprocess.Popen(argv) for _ in range(2)]
     try:
