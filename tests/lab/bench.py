@@ -7,6 +7,7 @@ measurement that could not be made, or a regression against the release. It show
 
 import argparse
 import json
+import re
 import subprocess
 import sys
 import time
@@ -41,7 +42,7 @@ FAILURES = (
     subprocess.SubprocessError,
 )
 
-# These run in this order, for each setting and each version.
+# These are measured for each setting and each version.
 SETTING_PARTS = (
     "idle",
     "begin",
@@ -55,6 +56,8 @@ SETTING_PARTS = (
     "senders",
     "groups",
 )
+# A machine's speed drifts within minutes, so the versions take turns with single runs of these parts.
+IN_TURNS = ("begin", "cuts", "switchovers")
 CHANGING_THE_LAB = ("senders", "groups")
 NOT_COMPARED = ("plan", "load")  # The first runs in this process, and the second has no figure to compare.
 OWN_LABS = bench_scale.PARTS | bench_setups.PARTS
@@ -70,10 +73,15 @@ class Step:
     measure: Callable[[Meter], Figures]
     detection: str = ""  # This is empty if the part boots its own lab.
     is_released: bool = False
+    turn: int = 0  # If the step makes only one of its part's runs, this is the number of that run.
+
+    def __str__(self) -> str:
+        name = f"{self.subject}: {self.part}"
+        return f"{name}, run {self.turn}" if self.turn else name
 
 
 def steps(options: argparse.Namespace) -> list[Step]:
-    """Return what the options select. The release comes right before this code, and the peers right after both."""
+    """Return what the options select. The release comes before this code, and the peers after both."""
     chosen = {part for name in options.parts for part in SHORTHANDS.get(name, [name])}
     parts = bench_costs.PARTS | bench_switchover.PARTS
     parts |= {"faults": partial(bench_faults.faults, options.scenarios), "load": bench_faults.busy_machine}
@@ -81,10 +89,15 @@ def steps(options: argparse.Namespace) -> list[Step]:
     for setting in options.settings:
         wanted = chosen.union(GOAL_PARTS[setting] if "goals" in chosen else ())
         own = [Step(setting, part, parts[part], DETECTION[setting]) for part in SETTING_PARTS if part in wanted]
+        released = []
         if options.release in VERSIONS:
             subject = released_name(setting, options.release)
-            found += [replace(step, subject=subject, is_released=True) for step in own if step.part not in NOT_COMPARED]
-        found += own
+            compared = [step for step in own if step.part not in NOT_COMPARED]
+            released = [replace(step, subject=subject, is_released=True) for step in compared]
+        both = released + own
+        found += [step for step in both if step.part not in IN_TURNS]
+        for turn in range(1, options.runs + 1):
+            found += [replace(step, turn=turn) for step in both if step.part in IN_TURNS]
     for name, peer in bench_peers.PEERS.items():
         if "peers" in chosen and name in options.peers:
             found.append(Step(name, "idle cost and outages", partial(bench_peers.measure, peer)))
@@ -109,7 +122,7 @@ class Bench:
     def run(self, planned: list[Step]) -> bool:
         """Return whether the bench has passed. Raises Missing if the machine or the checkout lacks something."""
         for position, step in enumerate(planned, 1):
-            self.say(f"step {position} of {len(planned)}: {step.subject}: {step.part}", "bold")
+            self.say(f"step {position} of {len(planned)}: {step}", "bold")
             self._measure(step)
             documents = {name: results.document() for name, results in self.measured.items()}
             self.options.out.write_text(json.dumps(documents, indent=2) + "\n")
@@ -125,10 +138,11 @@ class Bench:
         """After a problem, the bench continues with the next step in a new lab."""
         options = self.options
         results = self.measured.setdefault(step.subject, Results(step.subject))
-        folder = options.out.resolve().parent / "bench" / f"{step.subject} {step.part}".replace(" ", "-")
+        folder = options.out.resolve().parent / "bench" / re.sub("[ :,]+", "-", str(step))
         folder.mkdir(parents=True, exist_ok=True)
+        runs = 1 if step.turn else options.runs
         try:
-            for figure, value in step.measure(Meter(self._lab_for(step), folder, options.runs, options.idle)):
+            for figure, value in step.measure(Meter(self._lab_for(step), folder, runs, options.idle)):
                 results.add(figure, value)
                 self.say(f"{step.subject}: {figure}: {number(value)}")
         except Missing:

@@ -5,6 +5,7 @@ import io
 import json
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -12,7 +13,7 @@ import pytest
 from rich.console import Console
 
 from tests.lab import bench, bench_switchover
-from tests.lab.bench_costs import require_safe
+from tests.lab.bench_costs import Meter, require_safe
 from tests.lab.bench_results import BEGIN, CPU, HELD, OLD_DEFAULT, PSS, RIVAL, Results, goals_met, has_regressed
 from tests.lab.evidence import Evidence
 from tests.lab.intervals import Hold
@@ -105,9 +106,28 @@ def test_goals_are_ratios_on_any_hardware_and_need_both_sides(slowness: int) -> 
 def test_the_goals_need_both_versions_and_one_peer() -> None:
     planned = bench.steps(bench.arguments(["--parts", "goals"]))
     for is_released in (True, False):
-        found = [(one.detection, one.part) for one in planned[:-1] if one.is_released == is_released]
-        assert found == [("1s", "idle"), ("1s", "begin"), ("1s", "senders"), ("300ms", "cuts")]
+        found = {(one.detection, one.part) for one in planned[:-1] if one.is_released == is_released}
+        assert found == {("1s", "idle"), ("1s", "begin"), ("1s", "senders"), ("300ms", "cuts")}
     assert planned[-1].subject == RIVAL
+
+
+@pytest.mark.parametrize(("slowness", "passes"), [(1, True), (2, False)])
+def test_a_machine_that_slows_down_neither_fakes_nor_hides_a_regression(
+    tmp_path: Path, slowness: int, passes: bool
+) -> None:
+    machine_ms = iter([700] * 5 + [1000] * 5)
+
+    def simulated(planned: bench.Step) -> bench.Step:
+        def measure(meter: Meter) -> Iterator[tuple[str, float]]:
+            for _ in range(meter.runs):
+                yield HELD, next(machine_ms) * (1 if planned.is_released else slowness)
+
+        return replace(planned, measure=measure, detection="")
+
+    planned = bench.steps(bench.arguments(["--parts", "cuts", "--settings", "fast", "--release", "0.3.0"]))
+    assert run(tmp_path, *map(simulated, planned))[0] is passes
+    saved = json.loads((tmp_path / "bench.json").read_text())
+    assert [len(results["samples"][HELD]) for results in saved.values()] == [5, 5]
 
 
 def mounted(*spans: tuple[str, int, int], blind: tuple = ()) -> Evidence:
