@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs the README's `make test` as a new, ordinary user, in a copy of this checkout and with that user's own
-# Python environment. It needs root, and removes the user with all its files at the end. Like that user, it installs
-# none of the programs that some tests need.
+# Python environment. It needs root, and removes the user with all its files at the end. It does not install Postfix
+# or the other programs that some tests need, because an ordinary user cannot install them either.
 #   test_without_root.sh [TESTS]
 set -eu
 cd "$(dirname "$0")/.."
