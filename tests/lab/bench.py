@@ -18,7 +18,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from tests.lab import bench_costs, bench_faults, bench_peers, bench_scale, bench_setups, bench_switchover
+from tests.lab import bench_costs, bench_faults, bench_groups, bench_peers, bench_scale, bench_setups, bench_switchover
 from tests.lab.bench_costs import PATIENCE_S, Figures, Meter
 from tests.lab.bench_results import DETECTION, RIVAL, Results, failures, number, released_name, tables
 from tests.lab.lab import Lab, LabError, Missing, labs
@@ -54,15 +54,21 @@ SETTING_PARTS = (
     "faults",
     "load",
     "senders",
-    "groups",
+    "groups-idle",
+    "groups-times",
 )
-# A machine's speed drifts within minutes, so the versions take turns with single runs of these parts.
-IN_TURNS = ("begin", "cuts", "switchovers")
-CHANGING_THE_LAB = ("senders", "groups")
+# A machine's speed drifts within minutes, so the versions take turns with single runs. These parts are the exception:
+# `senders` counts rare events over all its runs, and the others have only one run.
+WITHOUT_TURNS = ("idle", "restarts", "plan", "load", "senders", "groups-idle")
+CHANGING_THE_LAB = ("senders", "groups-idle", "groups-times")
 NOT_COMPARED = ("plan", "load")  # The first runs in this process, and the second has no figure to compare.
 OWN_LABS = bench_scale.PARTS | bench_setups.PARTS
 GOAL_PARTS = {"default": ("idle", "begin", "senders"), "fast": ("cuts",)}
-SHORTHANDS = {"outages": ("cuts", "switchovers"), "setups": tuple(bench_setups.PARTS)}
+SHORTHANDS = {
+    "outages": ("cuts", "switchovers"),
+    "groups": tuple(bench_groups.PARTS),
+    "setups": tuple(bench_setups.PARTS),
+}
 VERSIONS = {release.version: release for release in RELEASES[2:]}  # The older ones lack the drain.
 
 
@@ -83,7 +89,7 @@ class Step:
 def steps(options: argparse.Namespace) -> list[Step]:
     """Return what the options select. The release comes before this code, and the peers after both."""
     chosen = {part for name in options.parts for part in SHORTHANDS.get(name, [name])}
-    parts = bench_costs.PARTS | bench_switchover.PARTS
+    parts = bench_costs.PARTS | bench_groups.PARTS | bench_switchover.PARTS
     parts |= {"faults": partial(bench_faults.faults, options.scenarios), "load": bench_faults.busy_machine}
     found = []
     for setting in options.settings:
@@ -95,9 +101,9 @@ def steps(options: argparse.Namespace) -> list[Step]:
             compared = [step for step in own if step.part not in NOT_COMPARED]
             released = [replace(step, subject=subject, is_released=True) for step in compared]
         both = released + own
-        found += [step for step in both if step.part not in IN_TURNS]
+        found += [step for step in both if step.part in WITHOUT_TURNS]
         for turn in range(1, options.runs + 1):
-            found += [replace(step, turn=turn) for step in both if step.part in IN_TURNS]
+            found += [replace(step, turn=turn) for step in both if step.part not in WITHOUT_TURNS]
     for name, peer in bench_peers.PEERS.items():
         if "peers" in chosen and name in options.peers:
             found.append(Step(name, "idle cost and outages", partial(bench_peers.measure, peer)))

@@ -1,7 +1,6 @@
-"""The parts of the bench that measure costs: idle nodes, hamailctl, restarts of the daemons, many groups."""
+"""The parts of the bench that measure costs: idle nodes, hamailctl, restarts of the daemons, and forecasts."""
 
 import json
-import math
 import time
 import timeit
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +17,7 @@ from hamail.core.model.base import Milestone
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from hamail.core.model.plan import Situation
 from hamail.core.model.state import Trigger
-from tests.lab import cluster, footprint, instruments, moves, probe
+from tests.lab import footprint, instruments, moves, probe
 from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError
 from tests.many_groups import multiplied
@@ -34,25 +33,6 @@ MEMORY_SAMPLES = 7  # a monitor may be running during one of them
 COMMAND_RUNS = 11
 GROUP_COUNTS = (1, 8, 16, 32, GROUPS_MAX)
 STATUS = "hamailctl status"
-
-TRIVIAL_AGENT = """#!/bin/sh
-mark=/run/hamail-agents/trivial-$OCF_RESOURCE_INSTANCE
-case $1 in
-start) : >"$mark" ;;
-stop) rm -f "$mark" ;;
-monitor) [ -e "$mark" ] || exit 7 ;;
-meta-data) echo '<resource-agent name="trivial"><version>1.0</version><parameters/><actions>
-<action name="start" timeout="20s"/><action name="stop" timeout="20s"/>
-<action name="monitor" timeout="20s" interval="10s"/></actions></resource-agent>' ;;
-esac
-"""
-TRIVIAL_GROUP = """
-[groups.{name}]
-failovers = "off"
-nodes = ["{first}", "{second}"]
-[groups.{name}.resources.{name}]
-agent = "lab:trivial"
-"""
 
 Figures = Iterator[tuple[str, float]]  # The name with its unit, and a value. A name comes once for each run.
 
@@ -234,43 +214,6 @@ def plans(meter: Meter) -> Figures:
     yield "plan, time per group with 64 groups / with 8", each_ms[GROUPS_MAX] / each_ms[8]
 
 
-def groups(meter: Meter) -> Figures:
-    """As many groups as are allowed: mail, and others with one trivial resource each. They stay, so this comes last."""
-    for name, value in _with_all_groups(meter):
-        yield f"{GROUPS_MAX} groups: {name}", value
-
-
-def _with_all_groups(meter: Meter) -> Figures:
-    lab = meter.lab
-    active = lab.wait_healthy(PATIENCE_S)
-    spare = instruments.other(active)
-    agent = "/usr/lib/ocf/resource.d/lab/trivial"
-    for node in cluster.MAIL_NODES:
-        lab.nodes[node].run(f"mkdir -p $(dirname {agent}); cat >{agent}; chmod 755 {agent}", input=TRIVIAL_AGENT)
-    more = (TRIVIAL_GROUP.format(name=f"extra{n:02}", first=active, second=spare) for n in range(1, GROUPS_MAX))
-    source = cluster.cluster_toml(lab.addresses, lab.detection) + "".join(more)
-    lab.nodes[active].run("cat >/run/bench.toml; hamailctl config apply /run/bench.toml --yes", input=source)
-
-    def all_on(node: str) -> bool:
-        found = (lab.status(node) or {}).get("groups", [])
-        return sum(g["phase"] == "active" and g["owner"] == node for g in found) == GROUPS_MAX
-
-    until(partial(all_on, active), f"all groups run on {active}")
-    yield from meter.idle(active)
-    yield from meter.status(active, STATUS)
-    cut_ms = math.nan
-
-    def cut() -> None:
-        nonlocal cut_ms
-        cut_ms = time.time() * 1000
-        lab.cut(active)
-
-    with meter.watched(1):
-        yield "power cut, SMTP outage, ms", meter.outage(cut)[0]
-    until(partial(all_on, spare), f"all groups run on {spare}")
-    yield "power cut, all groups back, ms", max(g["since_ms"] for g in lab.status(spare)["groups"]) - cut_ms
-
-
 PARTS = {
     "idle": idle,
     "cuts": cuts,
@@ -278,5 +221,4 @@ PARTS = {
     "commands": commands,
     "restarts": restarts,
     "plan": plans,
-    "groups": groups,
 }

@@ -17,7 +17,7 @@ from hamail.core.model.state import MOVES_KEPT
 from tests import browser
 from tests.cluster.ask import SOCKET
 from tests.lab import footprint, moves
-from tests.lab.bench_costs import TRIVIAL_AGENT, TRIVIAL_GROUP
+from tests.lab.bench_groups import TRIVIAL_AGENT, TRIVIAL_GROUP
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
 from tests.lab.lab import Lab

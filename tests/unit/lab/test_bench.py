@@ -111,9 +111,10 @@ def test_the_goals_need_both_versions_and_one_peer() -> None:
     assert planned[-1].subject == RIVAL
 
 
+@pytest.mark.parametrize("part", ["cuts", "commands", "faults", "groups-times"])
 @pytest.mark.parametrize(("slowness", "passes"), [(1, True), (2, False)])
 def test_a_machine_that_slows_down_neither_fakes_nor_hides_a_regression(
-    tmp_path: Path, slowness: int, passes: bool
+    tmp_path: Path, part: str, slowness: int, passes: bool
 ) -> None:
     machine_ms = iter([700] * 5 + [1000] * 5)
 
@@ -124,7 +125,7 @@ def test_a_machine_that_slows_down_neither_fakes_nor_hides_a_regression(
 
         return replace(planned, measure=measure, detection="")
 
-    planned = bench.steps(bench.arguments(["--parts", "cuts", "--settings", "fast", "--release", "0.3.0"]))
+    planned = bench.steps(bench.arguments(["--parts", part, "--settings", "fast", "--release", "0.3.0"]))
     assert run(tmp_path, *map(simulated, planned))[0] is passes
     saved = json.loads((tmp_path / "bench.json").read_text())
     assert [len(results["samples"][HELD]) for results in saved.values()] == [5, 5]
