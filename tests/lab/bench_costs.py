@@ -84,9 +84,8 @@ class Meter:
         script = f"TIMEFORMAT='%R %U %S'; for _ in $(seq {COMMAND_RUNS}); do time {command} &>/dev/null || exit; done"
         lines = self.lab.run(node, ["bash", "-c", script], timeout_s=PATIENCE_S).stderr.splitlines()
         times = [[1000 * float(word) for word in line.split()] for line in lines]
-        for real, user, system in times:
-            yield "status command, ms", real
-            yield "status command, CPU ms", user + system
+        yield "status command, ms", median(real for real, _, _ in times)
+        yield "status command, CPU ms", median(user + system for _, user, system in times)
 
     def outage(self, fault: Callable[[], object], probe_ms: float = probe.INTERVAL_MS) -> tuple[float, float, float]:
         """Milliseconds without SMTP, without IMAP, and from the return of both until `fault` returned."""
@@ -150,6 +149,8 @@ def idle(meter: Meter) -> Figures:
 def cuts(meter: Meter) -> Figures:
     with meter.watched(meter.runs):
         yield from meter.outages("power cut", partial(meter.lab.wait_healthy, PATIENCE_S), meter.lab.cut)
+        meter.lab.restore()  # The recorder must also see the last node's return.
+        meter.lab.wait_healthy(PATIENCE_S)
 
 
 def switchovers(meter: Meter) -> Figures:

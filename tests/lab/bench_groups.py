@@ -34,7 +34,8 @@ agent = "lab:trivial"
 
 def idle(meter: Meter) -> Figures:
     active = _add_groups(meter.lab)
-    yield from _labelled(meter.idle(active))
+    with meter.without_moves():
+        yield from _labelled(meter.idle(active))
 
 
 def times(meter: Meter) -> Figures:

@@ -23,7 +23,7 @@ BEGIN = "switchover, from the command until the move begins, ms"
 # docs/dev/testing.md gives the reasons for these limits of noise.
 TIME_FACTOR = 1.2
 TIME_JITTER_MS = 50
-SLOWER_PAIRS_SHARE = 0.9
+SLOWER_TURNS_SHARE = 0.9
 RUNS_MIN = 4
 COST_FACTORS = {"CPU s/min": 1.3, "wake-ups/s": 1.3, "PSS MB": 1.05}
 RANDOM_COUNTS = ("cut off", "refused")
@@ -133,8 +133,8 @@ def has_regressed(figure: str, now: Sequence[float], released: Sequence[float]) 
         return new - old > 2 * math.sqrt(new + old)
     if not unit.endswith("ms") or min(len(now), len(released)) < RUNS_MIN:
         return None
-    slower = [own > other for own in now for other in released]
-    return new > max(TIME_FACTOR * old, old + TIME_JITTER_MS) and sum(slower) >= SLOWER_PAIRS_SHARE * len(slower)
+    slower = [own > other for own, other in zip(now, released, strict=False)]  # A failed step leaves fewer runs.
+    return new > max(TIME_FACTOR * old, old + TIME_JITTER_MS) and sum(slower) >= SLOWER_TURNS_SHARE * len(slower)
 
 
 def regressions(results: Results, released: Results | None) -> dict[str, bool | None]:

@@ -112,9 +112,9 @@ def test_the_goals_need_both_versions_and_one_peer() -> None:
 
 
 @pytest.mark.parametrize("part", ["cuts", "commands", "faults", "groups-times"])
-@pytest.mark.parametrize(("slowness", "passes"), [(1, True), (2, False)])
+@pytest.mark.parametrize(("slowness", "passes"), [(1, True), (1.4, False), (2, False)])
 def test_a_machine_that_slows_down_neither_fakes_nor_hides_a_regression(
-    tmp_path: Path, part: str, slowness: int, passes: bool
+    tmp_path: Path, part: str, slowness: float, passes: bool
 ) -> None:
     machine_ms = iter([700] * 5 + [1000] * 5)
 
