@@ -203,6 +203,9 @@ class EngineShell:
         self.observe_notice(notice)
         self.perform(self.engine.on_notice(notice, boottime_ns(), wall_ms()))
 
+    def stay_heard(self) -> None:
+        self.perform(self.engine.stay_heard(boottime_ns(), wall_ms()))
+
     def on_disk_full(self, full: bool) -> None:
         self._disk_full = full
 
