@@ -327,7 +327,6 @@ class DaemonBackend:
         )
 
     def _group_view(self, state: ClusterState, facts: Facts, name: GroupName) -> GroupView:
-        self._shell.stay_heard()  # On a busy machine, the views of many groups can take longer than `detection`.
         g = state.group(name)
         spec = state.spec.groups[name]
         left_alone = failover_blockers.why_no_failover(state, facts, name)

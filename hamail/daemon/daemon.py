@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 import random
+import secrets
 import signal
-import uuid
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -29,6 +29,7 @@ from hamail.daemon.consensus.journal import JournalError, JournalMissing
 from hamail.daemon.consensus.raft_log import SyncObjConsensus
 from hamail.daemon.engine_shell import EngineShell, boottime_ns, wall_ms
 from hamail.daemon.executor_link import ExecutorLink, ExecutorRpc
+from hamail.daemon.heartbeat_repeater import HeartbeatRepeater
 from hamail.daemon.limits import LimitAnnouncer
 from hamail.daemon.mail_checks import MailBannerProber, MailTestRunner
 from hamail.daemon.manual_takeover import ManualTakeover
@@ -56,6 +57,9 @@ from hamail.system.text.times import utc_offset_s
 
 WATCHDOG_INTERVAL_S = 1.0
 ANNOUNCEMENT_FLUSH_S = 0.05
+# After the regular status for the notifications, leases and the log get the event loop for this many times as long.
+NOTIFIER_REST = 9
+NOTIFIER_REST_S_MAX = 5.0
 INITIALISE_HINT = (
     "As root: hamaild --initialise --replaced-disk (without --replaced-disk if this node is new), then restart hamaild"
 )
@@ -85,7 +89,7 @@ class Daemon:
             bootstrap=spec,
             source=source,
             revoked_epochs=known,
-            life=str(uuid.uuid4()),
+            life=secrets.token_hex(16),
             now_ns=boottime_ns(),
             version=__version__,
             served=state_files.load_last_served(node.state_dir / "served"),
@@ -97,6 +101,7 @@ class Daemon:
         self._disk = tasks.Worker("journal")
         self._watchdog_fed_s = 0.0
         self._status_at_tick = 0
+        self._next_status_s = 0.0
         self.silences = SilenceRecorder(self.engine, node.state_dir)
         self.shell = EngineShell(self.engine, revoked_epochs, self._after_wake, self._write_in_thread)
         self.transport = self._create_transport(node, spec)
@@ -106,6 +111,8 @@ class Daemon:
         self.certificates = CertificateWatch(self.transport, CertificateFiles.in_directory(node.certificates))
         self.revocations = self._create_revocation_watch(node, spec)
         self.shell.links = self.transport
+        self._repeater = HeartbeatRepeater(self.engine, self.transport.send_from_signal_handler)
+        self.shell.before_heartbeat = self._repeater.before_heartbeat
         self.consensus = self._create_consensus(node, spec)
         self.audit = AuditRecorder(self.shell, TrailWriter(node.state_dir / FILE_NAME, node.node, log.warning))
         # Read the audit trail's last position before opening the Raft log. Otherwise the entries that Raft replays at
@@ -179,7 +186,8 @@ class Daemon:
         tasks.set_stop_handler(lambda: statuses.put_nowait(1))
         await self.start()
         try:
-            return await statuses.get()
+            with self._repeater.running():
+                return await statuses.get()
         finally:
             await self.stop()
 
@@ -254,9 +262,16 @@ class Daemon:
             self._limits.step(self.engine.timings.detection_ms, is_departing=is_departing)
             # Check for due notifications whenever the decision engine has re-evaluated the cluster. The check runs as a
             # separate callback, so that an exception in the notifier cannot stop the engine.
-            if self.engine.pacer.full_ticks != self._status_at_tick:
+            if self.engine.pacer.full_ticks != self._status_at_tick and now_s >= self._next_status_s:
                 self._status_at_tick = self.engine.pacer.full_ticks
-                asyncio.get_running_loop().call_soon(self.notifications.poll)
+                asyncio.get_running_loop().call_soon(self._poll_notifications)
+
+    def _poll_notifications(self) -> None:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        self.notifications.poll()
+        ended_s = loop.time()
+        self._next_status_s = ended_s + min((ended_s - began_s) * NOTIFIER_REST, NOTIFIER_REST_S_MAX)
 
     def _create_transport(self, node: NodeConfig, spec: ClusterSpec) -> Transport:
         me = spec.nodes[node.node]

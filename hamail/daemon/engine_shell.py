@@ -18,7 +18,7 @@ from hamail.core.model.base import LogIndex, NodeName
 from hamail.core.model.executor_messages import AnyNotice, AnyRequest
 from hamail.core.model.log_commands import AnyCommand, Outcome, UnknownOutcome
 from hamail.core.model.message_compatibility import omit_defaults
-from hamail.core.model.peer_messages import AnyMessage, RaftMessage
+from hamail.core.model.peer_messages import AnyMessage, Heartbeat, RaftMessage
 from hamail.core.model.state import ClusterState
 from hamail.core.node.engine_interfaces import (
     AskExecutor,
@@ -171,6 +171,7 @@ class EngineShell:
         self.observe_notice: Callable[[AnyNotice], None] = lambda _: None
         # Called when the log has applied an entry or answered a proposal.
         self.on_log_progress: Callable[[], None] = lambda: None
+        self.before_heartbeat: Callable[[NodeName, Heartbeat], None] = lambda _peer, _beat: None
         self._revoked_epochs = revoked_epochs
         self._feed_watchdog = alive
         self._applied = asyncio.Event()
@@ -202,9 +203,6 @@ class EngineShell:
     def on_notice(self, notice: AnyNotice) -> None:
         self.observe_notice(notice)
         self.perform(self.engine.on_notice(notice, boottime_ns(), wall_ms()))
-
-    def stay_heard(self) -> None:
-        self.perform(self.engine.stay_heard(boottime_ns(), wall_ms()))
 
     def on_disk_full(self, full: bool) -> None:
         self._disk_full = full
@@ -308,6 +306,8 @@ class EngineShell:
     def _carry_out(self, effect: Effect) -> None:
         match effect:
             case Send():
+                if isinstance(effect.message, Heartbeat):
+                    self.before_heartbeat(effect.to, effect.message)
                 if self.links is not None:
                     self.links.send(effect.to, effect.message)
             case AskExecutor():

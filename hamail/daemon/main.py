@@ -9,10 +9,10 @@ from hamail.system import memory_footprint
 
 # To save memory, keep libraries from loading modules that hamaild does not need. structlog would load rich for colours.
 # PySyncObj would load cryptography for its encryption, and shutil and mmap for its journal, but hamail uses neither
-# feature.
+# feature. structlog needs uuid only for contexts of threads.
 with (
     memory_footprint.hidden_modules("rich", "cryptography", *memory_footprint.ARCHIVES),
-    memory_footprint.lazy_imports("shutil", "mmap", *memory_footprint.RARELY_USED),
+    memory_footprint.lazy_imports("shutil", "mmap", "uuid", *memory_footprint.RARELY_USED),
 ):
     import asyncio
     import logging

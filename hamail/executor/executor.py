@@ -11,7 +11,7 @@ so it does not survive a reboot.
 import asyncio
 import contextlib
 import logging
-import uuid
+import os
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -59,6 +59,7 @@ from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
 CHECKPOINT_BYTES_MAX = 4 << 20
+ID_BYTES = 16
 
 checkpoint_log = logging.getLogger("hamail.executor.ledger")
 
@@ -76,8 +77,8 @@ class CheckpointFile:
 
     def next_incarnation(self) -> Incarnation:
         """Return a unique id for a starting executor process. Its first part is the same until the machine reboots."""
-        boot = self.checkpoint.boot or uuid.uuid4().hex
-        return Incarnation(boot_id=self._boot_id, executor_id=f"{boot}/{uuid.uuid4().hex}")
+        boot = self.checkpoint.boot or os.urandom(ID_BYTES).hex()
+        return Incarnation(boot_id=self._boot_id, executor_id=f"{boot}/{os.urandom(ID_BYTES).hex()}")
 
     def write(self, page: Checkpoint) -> None:
         """Replace the checkpoint. Raises OSError, in which case the file still has the previous checkpoint."""

@@ -9,10 +9,9 @@ from enum import StrEnum
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.core.decide.client_outages import outages_of
 from hamail.core.model import manual_takeover
 from hamail.core.model.alerts import Alert, join_parts
-from hamail.core.model.client_access import LASTING_MS, ClientOutage, describe_outages
+from hamail.core.model.client_access import LASTING_MS, ClientOutage, describe_outages, outages_of
 from hamail.core.model.reason import Reason, reason, reason_code
 from hamail.core.model.resource_reports import CAUSE_MAIL_OUTSIDE, CAUSE_NAME_MOVING
 from hamail.core.model.state import Phase, Severity

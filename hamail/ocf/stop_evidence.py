@@ -7,6 +7,7 @@ the service's systemd units, and the time at which its last main process started
 import json
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple
 
 from hamail.ocf import commands, systemd_units
@@ -95,7 +96,7 @@ def _was_stopped_through_systemd(unit: str, run: LastRun, since_s: float) -> boo
 def read_journal(since_s: float, *matches: str) -> list[dict[str, Any]]:
     """Return the latest matching entries that are newer than `since_s` (CLOCK_MONOTONIC), the newest first."""
     with suppress(Failure):
-        commands.run(["journalctl", "--sync"], JOURNAL_S)  # A line that was just sent may not be stored yet.
+        _sync_journal()
     argv = ["journalctl", "--no-pager", "-q", "-b", "-r", "-o", "json", "-n", str(JOURNAL_LINES), *matches]
     try:
         lines = commands.run(argv, JOURNAL_S).stdout.splitlines()
@@ -103,6 +104,12 @@ def read_journal(since_s: float, *matches: str) -> list[dict[str, Any]]:
         return []
     entries = (json.loads(line) for line in lines if line.startswith("{"))
     return [entry for entry in entries if _time_of(entry) > since_s]
+
+
+@cache
+def _sync_journal() -> None:
+    """Store the lines that were just sent. Once is enough, because each action has a process of its own."""
+    commands.run(["journalctl", "--sync"], JOURNAL_S)
 
 
 def _time_of(entry: dict[str, Any]) -> float:

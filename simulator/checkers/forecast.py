@@ -35,9 +35,6 @@ class _Shell:
     def health(self) -> ConsensusHealth:
         return ConsensusHealth(leader=self._world.log.leader)
 
-    def stay_heard(self) -> None:
-        """No simulated time passes during a status, so no heartbeat falls due."""
-
 
 def backend(world: World, node: NodeName) -> DaemonBackend:
     """Return the backend that answers hamailctl on this node."""

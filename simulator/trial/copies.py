@@ -10,6 +10,7 @@ from hamail.core.model.cluster_spec import Replication, RequiredProof
 from hamail.core.model.reason import reason_code
 from hamail.core.model.resource_reports import Data
 from hamail.core.state import replica_eligibility
+from hamail.core.state.replica_eligibility import COPY_VETO_CODES
 from hamail.core.timing import with_drift_margin
 from simulator.checked_world import CheckedWorld
 from simulator.checkers.liveness import expect_served
@@ -71,7 +72,7 @@ def repair_copies(world: CheckedWorld, group: GroupName, permanently_lost: set[s
             send_copy_command(world, "seed", group, node)
         elif world.faults_ended and any(copy.suspended for copy in own):
             send_copy_command(world, "resume", group, node)
-    stale = [n for n in nodes if reason_code(placement.why_unfit(state, facts, group, n)) in placement.COPY_VETO_CODES]
+    stale = [n for n in nodes if reason_code(placement.why_unfit(state, facts, group, n)) in COPY_VETO_CODES]
     if world.active_on(group) is None and set(nodes) <= {*stale, *permanently_lost}:
 
         def is_whole(node: NodeName) -> bool:

@@ -33,14 +33,14 @@ agent = "lab:trivial"
 
 
 def idle(meter: Meter) -> Figures:
-    active = _add_groups(meter.lab)
+    active = add_groups(meter.lab)
     with meter.without_moves():
         yield from _labelled(meter.idle(active))
 
 
 def times(meter: Meter) -> Figures:
     """Measure `status` and one power cut."""
-    active = _add_groups(meter.lab)
+    active = add_groups(meter.lab)
     time.sleep(SETTLE_S)
     yield from _labelled(meter.status(active, STATUS))
     yield from _labelled(_power_cut(meter, active))
@@ -51,7 +51,7 @@ def _labelled(figures: Figures) -> Figures:
         yield f"{GROUPS_MAX} groups: {name}", value
 
 
-def _add_groups(lab: Lab) -> str:
+def add_groups(lab: Lab) -> str:
     """Return the node on which all groups run."""
     active = lab.wait_healthy(PATIENCE_S)
     spare = instruments.other(active)
@@ -61,11 +61,11 @@ def _add_groups(lab: Lab) -> str:
     more = (TRIVIAL_GROUP.format(name=f"extra{n:02}", first=active, second=spare) for n in range(1, GROUPS_MAX))
     source = cluster.cluster_toml(lab.addresses, lab.detection) + "".join(more)
     lab.nodes[active].run("cat >/run/bench.toml; hamailctl config apply /run/bench.toml --yes", input=source)
-    until(partial(_all_on, lab, active), f"all groups run on {active}")
+    until(partial(are_all_on, lab, active), f"all groups run on {active}")
     return active
 
 
-def _all_on(lab: Lab, node: str) -> bool:
+def are_all_on(lab: Lab, node: str) -> bool:
     found = (lab.status(node) or {}).get("groups", [])
     return sum(g["phase"] == "active" and g["owner"] == node for g in found) == GROUPS_MAX
 
@@ -82,7 +82,7 @@ def _power_cut(meter: Meter, active: str) -> Figures:
 
     with meter.watched(1):
         yield "power cut, SMTP outage, ms", meter.outage(cut)[0]
-    until(partial(_all_on, lab, spare), f"all groups run on {spare}")
+    until(partial(are_all_on, lab, spare), f"all groups run on {spare}")
     yield "power cut, all groups back, ms", max(g["since_ms"] for g in lab.status(spare)["groups"]) - cut_ms
 
 

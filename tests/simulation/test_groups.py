@@ -8,6 +8,7 @@ from hamail.core.engine.engine import FEW_GROUPS
 from hamail.core.engine.local_node import LocalNode
 from hamail.core.model import log_commands as c
 from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.quorum import lease
 from simulator.checked_world import CheckedWorld
 from simulator.spec import cluster, without_resource
 from simulator.trial.draw import focused
@@ -62,3 +63,15 @@ def test_a_failover_of_many_groups_begins_with_mail_and_looks_at_them_rarely(mon
     assert world.run_until(lambda: all(world.active_on(name) == "n2" for name in spec.groups), 20_000)
     assert next(entry.group for entry in world.log.entries[before:] if isinstance(entry, c.Grant)) == "mail"
     assert looks.count("n2") < len(others)
+
+
+def test_many_leases_are_renewed_together_although_they_began_apart() -> None:
+    names = (*(f"extra{number}" for number in range(FEW_GROUPS)), "mail")
+    world = CheckedWorld(cluster(groups=names))
+    world.start_all()
+    assert world.run_until(lambda: all(world.active_on(name) == "n1" for name in names), 20_000)
+    engine = world.machines["n1"].daemon.engine
+    leases = engine.local.leases
+    leases["mail"], _ = lease.next_request(leases["mail"], engine.now_ns + 100 * lease.MS, engine.timings)
+    world.run_ms(engine.timings.lease_ms)
+    assert len({held.asked[-1].nonce for held in engine.local.leases.values()}) == 1

@@ -7,7 +7,7 @@ command.
 """
 
 import asyncio
-import uuid
+import secrets
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -96,7 +96,7 @@ class OrderSubmitter:
         return self._order_result(request, result, repeated=False)
 
     def _validated_request_id(self, request: RequestId, content: bytes) -> RequestId:
-        request = request or f"r-{uuid.uuid4().hex}"
+        request = request or f"r-{secrets.token_hex(16)}"
         if not REQUEST_ID.fullmatch(request):
             raise http_server.bad_request(
                 f"request: '{request[:80]}' is not a request id (8 to 64 letters, digits, dots, colons, dashes)"

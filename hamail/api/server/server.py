@@ -142,12 +142,14 @@ EXPENSIVE_PATHS = (
     *CONFIG_CHECK_PATHS,
 )  # Requests to these paths are expensive, because they run resource agents and contact fence devices.
 EXPENSIVE_GAP_S = 1.0  # Users other than root must wait this long between two requests to EXPENSIVE_PATHS.
+REST_S_MAX = 2.0  # Without this limit, a pause of the whole machine during a request would hold up the next for long.
 
 
 class CpuThrottle:
-    """Limits the CPU share of requests by admitting them one at a time, with a pause after each.
+    """Limits the requests' share of the event loop by admitting them one at a time, with a pause after each.
 
-    The pause is the CPU time that the request has used, multiplied by `rest`.
+    The pause is the time for which the request has kept the loop, multiplied by `rest`. On a busy machine, that time
+    is much longer than the request's CPU time.
     """
 
     def __init__(self, rest: float, gap_s: float = 0.0) -> None:
@@ -160,13 +162,14 @@ class CpuThrottle:
         loop = asyncio.get_running_loop()
         async with self._queue:
             await asyncio.sleep(self._next_s - loop.time())
-            # Defer `_set_pause`, so that it runs after this request's handler and can measure the handler's CPU time.
+            # Defer `_set_pause`, so that it runs after this request's handler and can measure how long it took.
             # It still runs before the next request is admitted.
-            loop.call_soon(self._set_pause, time.thread_time())
+            loop.call_soon(self._set_pause, loop.time())
 
     def _set_pause(self, began_s: float) -> None:
-        pause_s = max(self._gap_s, (time.thread_time() - began_s) * self._rest)
-        self._next_s = asyncio.get_running_loop().time() + pause_s
+        now_s = asyncio.get_running_loop().time()
+        rest_s = min((now_s - began_s) * self._rest, REST_S_MAX)
+        self._next_s = now_s + max(self._gap_s, rest_s)
 
 
 class ReadOnlyThrottle:

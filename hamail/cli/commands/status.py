@@ -137,14 +137,16 @@ class StatusView:
         (columns, rows) = layout.terminal_size()
         convert = self._app.time_converter.convert
         more = self.verbose_blocks(now)
+        summary = summarize(now)
         if more is None:
-            lines = views_status.render_compact_status(now, columns, rows and max(1, rows - PROMPT_ROWS), convert)
+            room = rows and max(1, rows - PROMPT_ROWS)
+            lines = views_status.render_compact_status(now, columns, room, convert, summary=summary)
         else:
             lines = views_status.render_verbose_status(now, more, columns, convert)
         # Repeat the headline if it has scrolled off the screen. Do this even if the output is a pipe, because under ssh
         # the pipe leads to a terminal.
         if len(lines) > max(1, (rows or layout.ROWS_SERIAL) - PROMPT_ROWS):
-            lines += views_status.render_closing_headline(now, columns, convert)
+            lines += views_status.render_closing_headline(summary, columns, convert)
         return layout.join_lines(lines)
 
 

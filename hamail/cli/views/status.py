@@ -342,13 +342,18 @@ class ScreenPart(NamedTuple):
 
 
 def render_compact_status(
-    status: Status, columns: int, rows: int | None, convert: TimeConversion, first: Sequence[Block] = ()
+    status: Status,
+    columns: int,
+    rows: int | None,
+    convert: TimeConversion,
+    first: Sequence[Block] = (),
+    summary: Summary | None = None,
 ) -> list[Text]:
     """Return the status screen in at most `rows` lines, beginning with the most severe headline.
 
-    The text and tables in `first` are placed above the list of problems.
+    The text and tables in `first` are placed above the list of problems. Pass the status's `summary` if you have it.
     """
-    summary = summarize(status)
+    summary = summary or summarize(status)
 
     def render(*blocks: Block) -> list[Text]:
         return list(layout.render_lines(blocks, columns, convert))
@@ -384,9 +389,9 @@ def render_verbose_status(status: Status, more: Iterable[Block], columns: int, c
     return list(layout.render_lines(blocks, columns, convert))
 
 
-def render_closing_headline(status: Status, columns: int, convert: TimeConversion) -> list[Text]:
+def render_closing_headline(summary: Summary, columns: int, convert: TimeConversion) -> list[Text]:
     """Return the most severe headline, to be repeated at the end of an output that is longer than the screen."""
-    return list(layout.render_lines([Text(), _headline_text(summarize(status).headlines[0])], columns, convert))
+    return list(layout.render_lines([Text(), _headline_text(summary.headlines[0])], columns, convert))
 
 
 def _ranked_parts(

@@ -4,22 +4,23 @@ The services still run. So the group moves only if the fault has just been confi
 that would have shown it. It moves only once for each outage.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from hamail.core.decide import placement, resource_failover_rules
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model import resource_reports as reports
-from hamail.core.model.base import GroupName, NodeName, ResourceName
+from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.client_access import (
+    BUSY_CAUSES,
     LASTING_MS,
     ClientAccess,
     ClientOutage,
     ClientView,
     describe_outages,
     describe_ports,
+    outages_of,
 )
 from hamail.core.model.reason import Reason, as_reason, reason, reason_code
 from hamail.core.model.state import ClusterState, Event, Move, Phase, Trigger
@@ -33,7 +34,6 @@ DISTURBED_MS = 10_000  # A restart or a change of packages that is more recent t
 AFTER_SWITCHOVER_MS = 60_000  # An outage that begins this soon after a switchover is blamed on that switchover.
 SHARED_AFTER_SWITCHOVER_MS = 20_000  # The same, for a fault that the test of a spare would not show.
 FOLLOWED_MS = 600_000  # An outage that begins this soon after a move for an outage has followed the group.
-BUSY_CAUSES = frozenset({"busy", "overloaded", "logins-used-up"})
 # With one of these problems, the stop could end in a fence, or the group could not start or would lose mail elsewhere.
 RISKY_CAUSES = frozenset(
     {
@@ -105,32 +105,6 @@ def faults_inside(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
     optional = {r.name for r in state.spec.groups[group].resources if not r.critical}
     failing = (name for name in sorted(troubles) if troubles[name].outage and name not in optional)
     return tuple(outage for name in failing for outage in outages_of(name, troubles[name]))
-
-
-def outages_of(resource: ResourceName, trouble: reports.Trouble) -> Iterator[ClientOutage]:
-    whole = ClientOutage(
-        kind=trouble.outage,
-        text=trouble.summary or trouble.text,
-        resource=resource,
-        since_ms=trouble.since_ms,
-        shared=trouble.shared,
-        busy=trouble.cause in BUSY_CAUSES,
-        queued=trouble.outage == "delivery" and not trouble.paths,
-        stopped=trouble.cause == reports.CAUSE_STOPPED,
-    )
-    if not trouble.paths:
-        yield whole
-    for path in trouble.paths:
-        yield replace(
-            whole,
-            kind=path.outage,
-            text=path.text,
-            hint=path.hint,
-            since_ms=path.since_ms,
-            shared=not path.testable,
-            queued=path.queued,
-            unit=path.unit,
-        )
 
 
 def serves_nobody(state: ClusterState, facts: Facts, group: GroupName) -> bool:

@@ -20,10 +20,6 @@ from hamail.core.state.proof_of_stop import RUNNING_PHASES
 
 COPY_DOWN = "veto.copy_down"
 COPY_RESTARTED = "veto.copy_restarted"
-COPY_VETO_CODES = replica_eligibility.NOT_CURRENT_VETOES | {
-    "veto.copy_unusable",
-    COPY_RESTARTED,
-}  # The reasons that rule out a node because of its replica's data. Only an administrator can override them.
 
 
 def copy_report(facts: Facts, group: GroupName, resource: ResourceName, node: NodeName) -> CopyReport | None:

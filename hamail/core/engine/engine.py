@@ -160,11 +160,6 @@ class Engine:
         self.pacer.pace = Pace.BUSY
         return self.wake(now_ns, at_ms)
 
-    def stay_heard(self, now_ns: int, at_ms: int) -> list[Effect]:
-        """Send a heartbeat if one is due, and change nothing else. Call this between the steps of long work."""
-        self.heartbeats.repeat_if_due(now_ns, at_ms)
-        return self._take_effects()
-
     def request_tick(self) -> None:
         self.pacer.request_tick()
 

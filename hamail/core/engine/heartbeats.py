@@ -25,7 +25,6 @@ class HeartbeatSender:
         self.due_ns = 0
         self.away_until_ns = 0  # The time by which hamaild has promised its peers to be back from a restart.
         self._sent_ns = 0
-        self._repeat_ns = 0  # The earliest time at which `repeat_if_due` sends again.
         self._sequence = 0
         # The peers whose heartbeats were overdue when this node last sent its own heartbeat.
         self._missed: frozenset[NodeName] = frozenset()
@@ -78,16 +77,6 @@ class HeartbeatSender:
         for name, peer in ctx.members.peers.items():
             reads_reason_code = upgrade_compatibility.newest_edition_supported_by(peer.heartbeat) > 0
             ctx.emit(Send(name, beat if needs_reason_code and reads_reason_code else downgraded))
-
-    def repeat_if_due(self, now_ns: int, wall_ms: int) -> None:
-        """Resend the last heartbeat while other work keeps the engine from running.
-
-        The engine's clock stays as it is. Otherwise, peers whose heartbeats are merely unread would count as silent.
-        """
-        if self._content is None or self.ctx.fatal_problem or now_ns < max(self.due_ns, self._repeat_ns):
-            return
-        self._repeat_ns = now_ns + self.timings.heartbeat_ms * MS
-        self.send_now(wall_ms)
 
     def send_early(self) -> None:
         """Make the next heartbeat due now if half the interval has passed, to save a separate wake-up later."""

@@ -401,7 +401,10 @@ class LocalNode:
 
     def renew_leases(self) -> None:
         ctx = self.ctx
-        for name in group_actions.due_renewals(self.leases, ctx.now_ns, ctx.timings) if self.leases else ():
+        due = group_actions.due_renewals(self.leases, ctx.now_ns, ctx.timings)
+        if not ctx.reacts_at_once and any(self.leases[name].until_ns for name in due):
+            due = tuple(self.leases)  # Many leases are renewed together, so that each node wakes up only once for them.
+        for name in due:
             self.leases[name], request = lease.next_request(self.leases[name], ctx.now_ns, ctx.timings)
             self._ask_voters(request)
 

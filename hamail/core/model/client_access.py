@@ -1,11 +1,14 @@
 """What is known about whether a group's clients are served, from the active node's agents and from other nodes."""
 
+from collections.abc import Iterator
 from enum import StrEnum
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.core.model.base import NodeName, ResourceName
 from hamail.core.model.reason import Reason
+from hamail.core.model.resource_reports import CAUSE_STOPPED, Trouble
 
 # What users cannot do, for each kind of outage. "connect" is found from outside; the rest is `hamail.ocf.codes.Outage`.
 OUTAGE_TEXTS = {
@@ -18,6 +21,7 @@ OUTAGE_TEXTS = {
     "tls": "encrypted connections fail",
 }
 LASTING_MS = 15_000  # A fault counts as an outage after this time. A reload or a restart is over sooner.
+BUSY_CAUSES = frozenset({"busy", "overloaded", "logins-used-up"})
 
 
 class PortState(StrEnum):
@@ -107,3 +111,29 @@ def _describe_outage(outage: ClientOutage) -> str:
 
 def describe_ports(numbers: tuple[int, ...]) -> str:
     return f"port{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
+
+
+def outages_of(resource: ResourceName, trouble: Trouble) -> Iterator[ClientOutage]:
+    whole = ClientOutage(
+        kind=trouble.outage,
+        text=trouble.summary or trouble.text,
+        resource=resource,
+        since_ms=trouble.since_ms,
+        shared=trouble.shared,
+        busy=trouble.cause in BUSY_CAUSES,
+        queued=trouble.outage == "delivery" and not trouble.paths,
+        stopped=trouble.cause == CAUSE_STOPPED,
+    )
+    if not trouble.paths:
+        yield whole
+    for path in trouble.paths:
+        yield replace(
+            whole,
+            kind=path.outage,
+            text=path.text,
+            hint=path.hint,
+            since_ms=path.since_ms,
+            shared=not path.testable,
+            queued=path.queued,
+            unit=path.unit,
+        )

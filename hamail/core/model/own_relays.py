@@ -16,7 +16,6 @@ def own_addresses(spec: ClusterSpec) -> set[str]:
 
 def own_relays(spec: ClusterSpec) -> dict[ChannelName, str]:
     """Return the relay of each channel that sends through this cluster. Host names are not looked up."""
-    own = own_addresses(spec)
     channels = spec.notify.channels if spec.notify else {}
     relays = {name: channel.relay for name, channel in channels.items() if isinstance(channel, MailChannel)}
-    return {name: relay for name, relay in relays.items() if relay in own}
+    return {name: relay for name, relay in relays.items() if relay in own_addresses(spec)}

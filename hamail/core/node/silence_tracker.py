@@ -120,8 +120,11 @@ def _longest(gaps: Iterable[Gap]) -> dict[GapKey, Gap]:
 
 
 def _has_restarted(before: Heartbeat, beat: Heartbeat) -> bool:
-    """True if hamaild or its machine has restarted between two heartbeats. Each hamaild numbers them from 1."""
-    return bool(before.restarting_ms) or beat.sequence <= before.sequence
+    """True if hamaild or its machine has restarted between two heartbeats.
+
+    Each hamaild numbers them from 1. A busy hamaild repeats a number, but never that of its first heartbeat.
+    """
+    return bool(before.restarting_ms) or beat.sequence < before.sequence or beat.sequence == 1
 
 
 def _exempt_nodes(state: ClusterState, at_ms: int) -> frozenset[NodeName]:

@@ -20,6 +20,8 @@ VETO_DIVERGED = "veto.copy_diverged"
 # used if no up-to-date replica is left.
 VETO_TOLERABLE = "veto.copy_tolerable"
 NOT_CURRENT_VETOES = frozenset({VETO_OLD, VETO_NEVER_CURRENT, VETO_DIVERGED, VETO_TOLERABLE})
+# The reasons that rule out a node because of its replica's data. Only an administrator can override them.
+COPY_VETO_CODES = NOT_CURRENT_VETOES | {"veto.copy_unusable", "veto.copy_restarted"}
 VETO_SUSPENDED = "veto.copy_suspended"
 
 

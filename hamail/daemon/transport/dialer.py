@@ -140,6 +140,9 @@ class Dialer:
     def send(self, frames: list[bytes]) -> bool:
         return self._link is not None and self._link.write(b"".join(frames))
 
+    def send_from_signal_handler(self, frames: list[bytes]) -> bool:
+        return self._link is not None and self._link.write_from_signal_handler(b"".join(frames))
+
     def check_stall(self, now_ns: int) -> None:
         """Replace or close the link if its data is no longer acknowledged. Call this several times a second."""
         if self._link is None or self._progress is None:

@@ -75,6 +75,21 @@ class TlsConnection:
             self._flush()
         return not self.closed
 
+    def write_from_signal_handler(self, frame: bytes) -> bool:
+        """Write a frame unless others are waiting, and call no callback. This must not interrupt `write`."""
+        if not self.ready or self._queue:
+            return False
+        try:
+            sent = self.tls.send(frame)
+        except OSError:
+            sent = 0
+        if sent < len(frame):
+            # OpenSSL requires an unfinished write to be repeated. The event loop does that, and handles any error.
+            self._loop.call_soon_threadsafe(self._flush)
+            self._queue.append(memoryview(frame)[sent:])
+            self.queued_bytes += len(frame) - sent
+        return True
+
     def close(self, why: str, *, abort: bool = False) -> None:
         """Close the connection. With `abort`, reset it instead of letting the kernel retransmit the remaining data."""
         if self.closed:

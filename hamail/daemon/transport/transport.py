@@ -1,7 +1,8 @@
 """Carries messages between the hamaild processes of one cluster over mutual TLS 1.3. Certificates identify the nodes.
 
-Messages from one node to another may be lost, but they never arrive twice or out of order. The exception is a large
-message that `PartSender` splits, which later messages can overtake.
+Messages from one node to another may be lost, but they never arrive twice or out of order. There are two exceptions
+to the order: later messages can overtake a large one that `PartSender` splits, and a heartbeat from a signal handler
+overtakes an open batch.
 
 Each node connects to every other node, and sends only on the connections that it has opened itself. A network path has
 at most one connection in each direction. When a connection is replaced, the old connection is closed before any message
@@ -14,7 +15,7 @@ import itertools
 import secrets
 import ssl
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 import structlog
@@ -108,6 +109,7 @@ class PeerConnections:
         self._incarnation = incarnation
         self._uses_numbering = False
         self._sent = 0
+        self._is_sending = False
 
     @property
     def up(self) -> bool:
@@ -119,13 +121,28 @@ class PeerConnections:
 
     def send(self, frames: list[bytes]) -> bool:
         """Send the frames on every path that is up. Return False if no path accepted them."""
+        return self._send_alone(frames, Dialer.send)
+
+    def send_from_signal_handler(self, frame: bytes) -> None:
+        """Drop the frame if the signal has interrupted the sending of others, which may have taken its number."""
+        if not self._is_sending:
+            self._send_alone([frame], Dialer.send_from_signal_handler)
+
+    def _send_alone(self, frames: list[bytes], send: Callable[[Dialer, list[bytes]], bool]) -> bool:
+        self._is_sending = True
+        try:
+            return self._send_numbered(frames, send)
+        finally:
+            self._is_sending = False
+
+    def _send_numbered(self, frames: list[bytes], send: Callable[[Dialer, list[bytes]], bool]) -> bool:
         # Messages get sequence numbers once the peer has a second network path. The numbering stays on even if that
         # path is removed, because duplicates may still be in flight.
         self._uses_numbering = self._uses_numbering or SECOND in self.dialers
         count = len(frames)
         if self._uses_numbering:
             frames = [encode(SequenceHeader(life=self._incarnation, number=self._sent)), *frames]
-        taken = [dialer.send(frames) for dialer in list(self.dialers.values())]
+        taken = [send(dialer, frames) for dialer in list(self.dialers.values())]
         if any(taken):
             self._sent += count
         return any(taken)
@@ -401,6 +418,13 @@ class Transport:
             return to.send([frame])
         self._batch.setdefault(to, []).append(frame)
         return True
+
+    def send_from_signal_handler(self, peer: NodeName, message: Heartbeat) -> None:
+        """Send a heartbeat ahead of an open batch, or drop it. This may interrupt any code of the event loop."""
+        to = self._peers.get(peer)
+        if to is not None:
+            with suppress(FrameError):  # `send` has already logged that this heartbeat is too large.
+                to.send_from_signal_handler(encode(message))
 
     @contextmanager
     def batch(self) -> Iterator[None]:

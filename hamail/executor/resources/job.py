@@ -26,7 +26,7 @@ class JobResource(Resource):
     async def _verify_start(self, start: ActionResult) -> str:
         return ""
 
-    async def _confirm_stopped(self, stop: ActionResult, probe_ms: int) -> list[str]:
+    async def _confirm_stopped(self, stop: ActionResult, probe_ms: int, grace_ms: int) -> list[str]:
         self.interrupt()
         return []
 

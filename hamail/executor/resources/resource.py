@@ -330,7 +330,9 @@ class Resource:
         left = await self._wait_for_release(rest_ms)
         if not left:
             probe_ms = self.timeout_ms("monitor")
-            left = await self._confirm_stopped(result, probe_ms if budget_ms is None else min(budget_ms, probe_ms))
+            if budget_ms is not None:
+                probe_ms = min(budget_ms, probe_ms)
+            left = await self._confirm_stopped(result, probe_ms, grace_ms)
         if left:
             return [f"{result.detail}", *left] if result.exit_code != SUCCESS else left
         self._forget_processes()
@@ -626,6 +628,7 @@ class Resource:
             keep_children=keep_children,
             grace_ms=grace_ms,
             niceness=monitor_niceness() if interval_ms else 0,
+            yields_in_crowd=grace_ms != FORCED_GRACE_MS,  # A forced stop must end before the lease does.
             overtime=action in _PATIENT_ACTIONS and self.state is not ResourceState.STOPPING,
             progress=(lambda text: self._report(events.StartProgress(text))) if action in LONG_ACTIONS else None,
         )
@@ -712,7 +715,7 @@ class Resource:
                 return left
             await asyncio.sleep(_POLL_S)
 
-    async def _confirm_stopped(self, stop: ActionResult, probe_ms: int) -> list[str]:
+    async def _confirm_stopped(self, stop: ActionResult, probe_ms: int, grace_ms: int) -> list[str]:
         """Confirm a stop after the kernel has shown no leftovers. Return the remaining doubts, or [] if there are none.
 
         A successful stop by hamail's own agent is trusted. After a third-party agent's stop, its monitor is run,
@@ -721,7 +724,7 @@ class Resource:
         """
         if stop.exit_code == SUCCESS and is_hamail_agent(self.spec.agent):
             return []
-        probe = await self._run("monitor", probe_ms)
+        probe = await self._run("monitor", probe_ms, grace_ms=grace_ms)
         absent = probe.exit_code in (NOT_RUNNING, INSTALLED)
         if stop.exit_code == SUCCESS:
             if absent or (self._is_visible_to_kernel() and probe.exit_code not in (SUCCESS, 8)):

@@ -40,6 +40,12 @@ class CheckedService:
     fail: Callable[[ResourceFailure], None]
 
 
+def _has_upgrade_run_since(seen_ms: int) -> bool:
+    """A stop is blamed on an upgrade only if a package manager was at work then. A later upgrade ends no stop."""
+    has_changed_packages = seen_ms < package_manager.last_change_ms() <= wall_ms()
+    return has_changed_packages or package_manager.is_package_manager_running()
+
+
 class RestartCheck:
     def __init__(
         self, service: Callable[[], CheckedService], health: Health, report: Callable[[events.Observation], None]
@@ -64,14 +70,9 @@ class RestartCheck:
         return self._stopped_s is not None
 
     def begin(self, units: tuple[str, ...], failure: ResourceFailure, ended_pid: int, seen_ms: int) -> None:
-        """Look into a failure. `seen_ms` is when the service was last known to run.
-
-        A stop is blamed on an upgrade only if a package manager was at work then. A later upgrade ends no stop.
-        """
+        """Look into a failure. `seen_ms` is when the service was last known to run."""
         self.units = units
-        has_changed_packages = seen_ms < package_manager.last_change_ms() <= wall_ms()
-        self._is_upgrade = has_changed_packages or package_manager.is_package_manager_running()
-        self._run(self._check(failure, ended_pid), failure)
+        self._run(self._check(failure, ended_pid, seen_ms), failure)
 
     def resume_stop(self) -> None:
         """Go on leaving the service stopped after a hold, which has interrupted the check."""
@@ -107,8 +108,15 @@ class RestartCheck:
         if self._task is task and not task.cancelled():
             self._fail(failure)
 
-    async def _check(self, failure: ResourceFailure, ended_pid: int) -> None:
-        if await external_restart.is_restarted_externally(self.units, ended_pid) or await self._confirm_stop():
+    async def _check(self, failure: ResourceFailure, ended_pid: int, seen_ms: int) -> None:
+        # The kernel takes tens of milliseconds to list its locks, which must not add to the outage after a crash.
+        upgrade = asyncio.get_running_loop().run_in_executor(None, _has_upgrade_run_since, seen_ms)
+        is_restarted = await external_restart.is_restarted_externally(self.units, ended_pid)
+        stopped_s = None if is_restarted else await self._find_stop()
+        self._is_upgrade = await upgrade
+        if not self._is_upgrade:
+            self._stopped_s = stopped_s
+        if is_restarted or self.is_stopped:
             await self._follow(failure)
         elif not ended_pid and await external_restart.are_stopped_on_request(self.units):
             # The units went down unnoticed, for example in an upgrade during maintenance.
@@ -143,11 +151,17 @@ class RestartCheck:
             self._report(events.HistoryNote(message, warning=False))
 
     async def _confirm_stop(self) -> bool:
+        if not self._is_upgrade:
+            self._stopped_s = await self._find_stop()
+        return self.is_stopped
+
+    async def _find_stop(self) -> float | None:
+        """Return since when the service is known to be stopped on purpose, or None if its agent finds no evidence."""
         check_stop = self._service().check_stop
         asked_s = time.monotonic()
-        if check_stop is not None and not self._is_upgrade and await check_stop(self.units, self._ended_stop_s):
-            self._stopped_s = asked_s
-        return self.is_stopped
+        if check_stop is not None and await check_stop(self.units, self._ended_stop_s):
+            return asked_s
+        return None
 
     async def _wait_while_stopped(self) -> None:
         """Return once systemd starts the service. A start without systemd is found by the recurring monitor."""

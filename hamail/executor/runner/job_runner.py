@@ -114,7 +114,9 @@ INPUT_BYTES_MAX = 32 << 10
 ENVIRONMENT_BYTES_MAX = 64 << 10
 GRACE_MS = 500  # The time between SIGTERM and SIGKILL for an action that has timed out.
 KILL_WAIT_MS = 1_000  # A process that is still blocked this long after SIGKILL counts as stuck in the kernel.
-MONITOR_NICE_VALUE = -5  # The executor and its agents have -15, hamaild has -10, and the mail services have 0.
+MONITOR_NICE_VALUE = -5  # hamaild, the executor and its agents have -15, and the mail services have 0.
+CROWD_NICE_VALUE = 0
+CROWD_JOBS = 8  # Programs that run beside this many others would take most of the processor from hamail's daemons.
 SERVER_STARTS_MAX = 5
 CONNECT_TIMEOUT_S = 1.0
 _READ_BYTES = 64 << 10
@@ -141,6 +143,7 @@ class Job:
     stdout_bytes_max: int = OUTPUT_BYTES_MAX
     grace_ms: int = GRACE_MS
     niceness: int = 0  # This is added to the agent server's nice value.
+    yields_in_crowd: bool = False  # True if the program loses its priority when it starts beside many others.
     # True if the time in which the program waits for a processor does not count against its time limit.
     overtime: bool = False
     # An optional callback for the program's progress reports. If it is set, each report restarts the job's time limit.
@@ -328,7 +331,7 @@ class JobRunner:
             arguments=job.arguments,
             environment=environment,
             join_files=job.processes.join_files(),
-            niceness=job.niceness,
+            niceness=self._niceness(job),
         )
         body = self._running[id_].request = agent_server_protocol.encode(request)
         while True:
@@ -341,6 +344,11 @@ class JobRunner:
                 self._reconnect()  # This job has failed, but the next job needs a working agent server.
                 raise AgentServerLost(f"not run: the agent server does not answer ({error})") from error
         self._running[id_].sent = True
+
+    def _niceness(self, job: Job) -> int:
+        if job.yields_in_crowd and len(self._running) > CROWD_JOBS:
+            return max(job.niceness, _niceness_for(CROWD_NICE_VALUE))
+        return job.niceness
 
     def _ping(self) -> None:
         self._reconnect(quietly=True)
@@ -505,7 +513,11 @@ def monitor_niceness() -> int:
     Several monitors run at once. With the priority of a start or a stop, they could take so much of a small machine's
     processor time that the lease is not renewed.
     """
-    return max(0, MONITOR_NICE_VALUE - os.getpriority(os.PRIO_PROCESS, 0))
+    return _niceness_for(MONITOR_NICE_VALUE)
+
+
+def _niceness_for(nice_value: int) -> int:
+    return max(0, nice_value - os.getpriority(os.PRIO_PROCESS, 0))
 
 
 def list_pids(processes: ProcessSet) -> list[int] | None:

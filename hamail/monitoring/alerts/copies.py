@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from hamail.core.decide import placement
 from hamail.core.model.alerts import Alert
 from hamail.core.model.reason import reason_code
 from hamail.core.model.state import Phase
 from hamail.core.model.status import CopyView, GroupView, Status
+from hamail.core.state.replica_eligibility import COPY_VETO_CODES
 from hamail.core.wording import render_statement
 from hamail.core.wording.render import quote
 from hamail.monitoring.alerts.kinds import make_alert
@@ -64,7 +64,7 @@ def outdated_replica_alert(group: GroupView, status: Status) -> Alert | None:
     """Return an alert if the group is down because the reachable nodes have only outdated replicas."""
     unserved = group.phase is Phase.IDLE or bool(group.left_alone)
     others = [c for c in group.candidates if c.node != group.owner]
-    stale = [c for c in others if status.is_alive(c.node) and reason_code(c.cause) in placement.COPY_VETO_CODES]
+    stale = [c for c in others if status.is_alive(c.node) and reason_code(c.cause) in COPY_VETO_CODES]
     if not unserved or not stale or (any(c.eligible for c in others) and not group.retry):
         return None
     lacking = {c.node for c in stale} | {copy.node for copy in group.copies if not copy.current}

@@ -463,7 +463,7 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
     `postfix stop` is not used, because it waits in whole seconds and fails if main.cf is broken or names an address
     that this node lacks.
     """
-    mail_agent_helpers.prevent_systemd_restart(settings.unit, alone=True)
+    is_unit_down = mail_agent_helpers.prevent_systemd_restart(settings.unit, alone=True)
     found = find_masters(settings)
     send_signal(found, signal.SIGTERM)
     wait_s = min(TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 1))
@@ -471,7 +471,8 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
         call.warn(f"Postfix's master {describe_processes(stuck)} did not end within {wait_s:.1f} s: killing it")
     elif found:
         wait_gone(find_processes(settings), stretched_s(CHILDREN_WAIT_S))
-    kill_orphaned_children(call, settings)
+    if found or not is_unit_down or find_processes(settings):
+        kill_orphaned_children(call, settings)
     SERVER.verify_stopped(find_processes(settings))
     units_and_chroot.stop_wrapper_unit(settings.unit)
 

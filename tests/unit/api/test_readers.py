@@ -1,6 +1,7 @@
 """Requests that only read or check are bounded, and never keep root waiting."""
 
 import asyncio
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -46,17 +47,18 @@ async def test_a_second_check_is_refused_even_after_the_first_client_has_left_bu
 
 
 @pytest.mark.parametrize("root", [True, False])
-async def test_the_loop_turns_and_rests_between_any_two_requests(root, monkeypatch):
-    limits, loop, worked_s, times = server.ReadOnlyThrottle(Supervisor()), asyncio.get_running_loop(), [0.0], []
-    monkeypatch.setattr(server, "time", SimpleNamespace(thread_time=lambda: worked_s[0]))
+async def test_the_loop_turns_and_rests_between_any_two_requests(root):
+    limits = server.ReadOnlyThrottle(Supervisor())
+    loop = asyncio.get_running_loop()
+    times = []
 
     async def costly(_):
         times.append(loop.time())
-        worked_s[0] += 0.005
+        time.sleep(0.005)
         return http_server.Response()
 
     await asyncio.gather(*(limits.answer(request("history"), costly, root=root) for _ in range(5)))
-    assert times[-1] - times[0] >= 4 * 0.005 * (1 if root else 4)
+    assert times[-1] - times[0] >= 4 * 0.005 * (2 if root else 5)
 
 
 def test_reading_stops_after_a_hundred_problems():

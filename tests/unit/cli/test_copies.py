@@ -35,7 +35,6 @@ class Simulated(DaemonBackend):
         shell = SimpleNamespace(
             engine=engine, time_ms=lambda: engine.at_ms, health=lambda: health, propose=lambda *_: 0
         )
-        shell.stay_heard = lambda: None
         super().__init__(shell, reports=None, configs=None)
 
     async def submit(self, command):

@@ -28,7 +28,6 @@ def backend(story: str, by: str = "n3", begin: str = BEGIN) -> DaemonBackend:
     engine = world.machines[by].daemon.engine
     health = SimpleNamespace(leader=world.log.leader, term=3)
     shell = SimpleNamespace(engine=engine, time_ms=lambda: engine.facts().at_ms, health=lambda: health)
-    shell.stay_heard = lambda: None
     return DaemonBackend(shell, reports=None, configs=None)
 
 

@@ -3,15 +3,12 @@
 from pathlib import Path
 
 from hamail.core.engine.engine import Engine
-from hamail.core.model.peer_messages import Heartbeat, LeaseAnswer, ReleaseAnswer
+from hamail.core.model.peer_messages import LeaseAnswer, ReleaseAnswer
 from hamail.core.node.engine_interfaces import SaveRevokedEpochs, Send
-from hamail.daemon import engine_shell
-from hamail.daemon.api_backend import DaemonBackend
 from hamail.daemon.consensus.interface import ConsensusHealth
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.mail_checks import should_probe
 from hamail.daemon.state_files import RevokedEpochsError, RevokedEpochsFile
-from simulator.scenario import Script
 from simulator.spec import cluster
 
 
@@ -65,39 +62,6 @@ class Wire:
     def send(self, peer: str, message: object) -> bool:
         self.sent.append(message)
         return True
-
-
-def running_shell(tmp_path: Path) -> EngineShell:
-    """Return a shell around the engine of a simulated cluster's active node."""
-    script = Script()
-    for line in ("cluster nodes=n1,n2 witness=n3 devices=1", "start", "run until mail active on n1", "wait 10s"):
-        script.perform(line)
-    shell = EngineShell(script.world.machines["n1"].daemon.engine, RevokedEpochsFile(tmp_path / "barred"), lambda: None)
-    shell.links = Wire()
-    return shell
-
-
-def heartbeats_during_status(shell: EngineShell, monkeypatch, late_ms: int) -> list[Heartbeat]:
-    """Compute a status `late_ms` after the engine has last run."""
-    monkeypatch.setattr(engine_shell, "boottime_ns", lambda: shell.engine.now_ns + late_ms * engine_shell.MS)
-    shell.links.sent.clear()
-    DaemonBackend(shell, reports=None, configs=None).status()
-    return [message for message in shell.links.sent if isinstance(message, Heartbeat)]
-
-
-def test_a_slow_status_keeps_the_heartbeats_going_and_accuses_no_peer(tmp_path: Path, monkeypatch):
-    shell = running_shell(tmp_path)
-    detection_ms = shell.engine.timings.detection_ms
-    for late_ms in (detection_ms, 2 * detection_ms):
-        to_n2, to_n3 = heartbeats_during_status(shell, monkeypatch, late_ms)
-        assert max(*to_n2.silent_ms.values(), *to_n3.silent_ms.values()) < detection_ms
-        assert not heartbeats_during_status(shell, monkeypatch, late_ms + 1)
-
-
-def test_a_status_does_not_make_a_failed_engine_look_alive(tmp_path: Path, monkeypatch):
-    shell = running_shell(tmp_path)
-    shell.engine.fail("the journal cannot be written")
-    assert not heartbeats_during_status(shell, monkeypatch, shell.engine.timings.detection_ms)
 
 
 def slow_disk_shell(tmp_path: Path, revoked_epochs: RevokedEpochsFile | None = None):

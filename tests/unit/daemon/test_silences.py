@@ -188,3 +188,9 @@ def test_a_disk_that_hangs_and_then_fails_holds_nothing_up(node: Observer, tmp_p
     assert len(writes) == 1
     node.save_if_due()
     assert Observer(tmp_path).late() == {SILENCE: 2000}
+
+
+def test_a_repeated_heartbeat_is_no_restart(node: Observer) -> None:
+    node.sequence -= 1
+    node.hear(1000)
+    assert node.late() == {SILENCE: 1000}

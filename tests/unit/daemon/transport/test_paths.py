@@ -31,7 +31,7 @@ async def test_nothing_is_lost_or_doubled_when_one_path_goes_silent(pki, silent)
         await until(lambda: paths(one, "n2") == [FIRST, SECOND])
         for nonce in range(100):
             if nonce == 50:
-                one.transport._peers["n2"].dialers[silent].send = lambda frames: True
+                one.transport._peers["n2"].dialers[silent]._link.write = lambda frame: True
             assert one.transport.send("n2", message(nonce))
         await until(lambda: 99 in two.nonces("n1"))
         await until(lambda: sorted(i.number for i in two.transport._peers["n1"].incoming.values()) == [50, 100])
