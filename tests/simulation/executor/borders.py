@@ -312,7 +312,7 @@ def _replacements(world):
     yield strays, "socket", Proxy(socket, socket=netlink(kernel))
     yield executor, "MountEvents", lambda: _MountEvents(kernel)
     yield watchdog, "os", _watchdog_os(world)
-    yield executor, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=world.new_id()))
+    yield executor, "os", SimpleNamespace(urandom=lambda _size: SimpleNamespace(hex=world.new_id))
 
 
 @contextlib.contextmanager
