@@ -110,7 +110,8 @@ class RestartCheck:
 
     async def _check(self, failure: ResourceFailure, ended_pid: int, seen_ms: int) -> None:
         # The kernel takes tens of milliseconds to list its locks, which must not add to the outage after a crash.
-        upgrade = asyncio.get_running_loop().run_in_executor(None, _has_upgrade_run_since, seen_ms)
+        search = asyncio.to_thread(_has_upgrade_run_since, seen_ms)
+        upgrade = self._tasks.report_on_failure("looking for an upgrade", search)
         is_restarted = await external_restart.is_restarted_externally(self.units, ended_pid)
         stopped_s = None if is_restarted else await self._find_stop()
         self._is_upgrade = await upgrade

@@ -59,6 +59,7 @@ def test_hung_lun(watched: World) -> None:
     """What hangs in the kernel cannot be stopped by anybody: the node is fenced."""
     world, active = watched, watched.active
     world.lab.san_hang(active)
-    world.until_active(other(active), SEEN_S)
+    world.until(lambda: not world.nodes[active].powered, SEEN_S, f"{active} is fenced")
+    world.until_active(other(active))
     world.until_recorded("move.resource_error", resource="storage", detail=mentions("/srv/mail", " 2 s"))
     assert not world.nodes[active].powered

@@ -258,7 +258,7 @@ MUTANTS = [
         unseen_is_gone,
         hunt_blinded,
         200,
-        quick=(24,),
+        quick=(38,),
     ),
     Mutant(
         "left_in_maintenance",
