@@ -16,6 +16,8 @@ from tests.lab.instruments import SERVICES, other
 from tests.released.lab import NEW_PACKAGE
 from tests.released.releases import RELEASES, WITH_BACKUPS, Release
 
+pytestmark = pytest.mark.timed  # A released executor gives up the inspection of its machine after 8 s.
+
 MONITOR_S = 2.0  # what a check of the resources may take
 
 
@@ -85,7 +87,8 @@ def ask_questions(world: ReleasedWorld, node: str, stored: dict[str, Any]) -> No
     assert "ok" in {line["verdict"] for line in lines} <= {"ok", "warn"}, lines
     answer = world.client(node).reports()
     assert not answer.silent
-    assert [name for name in MAIL_NODES if answer.reports[name].machine is None] == []
+    for name in MAIL_NODES:
+        assert answer.reports[name].machine is not None, f"{name}: {answer.reports[name].machine_problem}"
 
 
 def continue_the_backups(world: ReleasedWorld, release: Release) -> None:
