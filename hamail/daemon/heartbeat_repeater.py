@@ -59,7 +59,7 @@ class HeartbeatRepeater:
         timings = self._engine.timings
         age_ms = (boottime_ns() - self._sent_ns) // MS
         if age_ms + timings.detection_ms >= timings.restart_grace_ms:
-            return  # A hamaild that hangs for good counts as lost after the same time as one that has crashed.
+            return  # A hamaild that keeps hanging counts as lost after the same time as one that has crashed.
         # A heartbeat's word on other nodes can cause a fence or refute one, so it must not outlast `detection`.
         is_outdated = age_ms + heartbeat_interval_ms(timings) >= timings.detection_ms
         for peer, beat in self._last.items():
