@@ -184,4 +184,7 @@ def check_clocks(f: Findings) -> CheckResults:
             continue
         text = f"the clock of {ahead} is {abs(link.offset_us) / 1e6:.2f} s ahead of that of {behind}"
         result = fail if min_offset_us >= CLOCK_FAIL_US else warn
-        yield result(subject, f"{text}; after a move Dovecot sees time jump, and log times do not match", NTP_REMEDY)
+        effect = "log times do not match"
+        if any({one, other} <= set(group.nodes) for group in f.spec.groups.values()):
+            effect = f"after a move Dovecot sees time jump, and {effect}"
+        yield result(subject, f"{text}; {effect}", NTP_REMEDY)

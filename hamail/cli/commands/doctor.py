@@ -234,7 +234,6 @@ def _summary_line(counts: Mapping[str, int], uninspected: list[str]) -> Text:
             f"Incomplete: run doctor again when {' and '.join(uninspected)} can be checked. {so_far}.", "bold red"
         )
     if fails:
-        return Text(
-            f"{pluralize(fails, 'failure')}: these will not work when they are needed. {rest}.", style="bold red"
-        )
+        effect = "this will not work when it is needed" if fails == 1 else "these will not work when they are needed"
+        return Text(f"{pluralize(fails, 'failure')}: {effect}. {rest}.", style="bold red")
     return Text(f"No failure. {rest}.", style="yellow" if warns else "green")
