@@ -9,8 +9,8 @@ applies to a machine that was only suspended. A restart of the executor is not a
 node was ever off. Fields named `life` contain a boot identifier.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -236,6 +236,10 @@ class UnverifiedFence:
     # How long this node has waited for the target's heartbeats to stop, not counting pauses of this process.
     listened_ns: int = 0
     still_running: bool = False
+    # For each peer, the sequence number of its newest heartbeat, and the value of `listened_ns` when that was new.
+    newest_beats: dict[NodeName, tuple[int, int]] = field(default_factory=dict)
+    # The peers that sent no new heartbeat for a while. They may have heard the target longer ago than they report.
+    stalled_peers: set[NodeName] = field(default_factory=set)
 
 
 class FenceVerifier:
@@ -287,8 +291,13 @@ class FenceVerifier:
                 return n
             found.listened_ns += min(ctx.now_ns - found.checked_ns, 4 * ctx.timings.tick_ms * MS)
             found.checked_ns = ctx.now_ns
+            self._note_stalled_peers(found)
             if found.listened_ns < STILL_RUNNING_BEATS * ctx.timings.heartbeat_ms * MS:
                 return None
+            if is_silent(ctx, n.target, ignored=found.stalled_peers):
+                # The fence is not proven, but neither is a fault of the device, so the device may be tried again.
+                doubt = f"another node did not confirm in time that {n.target} has stopped responding"
+                return replace(n, ok=False, detail=f"{n.detail}, but {doubt}")
             found.still_running = True
         recordable = ctx.state.edition and last_heard_boot(ctx, n.target) in ("", node.boot_token)
         if recordable and self._report_wrong_devices(n, node.boot_token):
@@ -298,6 +307,17 @@ class FenceVerifier:
         if node.fence is not None and node.fence.id == n.order:
             self._restore_power(n.order, n.target, node.fence.device)
         return replace(n, ok=False, detail=f"{n.detail}, but {n.target} is still responding")
+
+    def _note_stalled_peers(self, found: UnverifiedFence) -> None:
+        """A repeated heartbeat (ADR 73) has no news of the target, so only a new sequence number counts."""
+        for name, peer in self.ctx.members.peers.items():
+            if peer.heartbeat is None:
+                continue
+            sequence, since_ns = found.newest_beats.get(name, (None, 0))
+            if peer.heartbeat.sequence != sequence:
+                found.newest_beats[name] = (peer.heartbeat.sequence, found.listened_ns)
+            elif found.listened_ns - since_ns >= SILENT_BEATS * self.ctx.timings.heartbeat_ms * MS:
+                found.stalled_peers.add(name)
 
     def _report_wrong_devices(self, n: a.FenceResult, boot: str) -> bool:
         """Report each fence device that showed a running node as off.
@@ -316,14 +336,13 @@ class FenceVerifier:
         return pending
 
 
-def is_silent(ctx: EngineContext, node: NodeName) -> bool:
+def is_silent(ctx: EngineContext, node: NodeName, ignored: Collection[NodeName] = ()) -> bool:
     """True if no reachable node, including this one, has received a heartbeat from `node` for several intervals."""
     enough_ms = SILENT_BEATS * ctx.timings.heartbeat_ms
     if failure_detector.total_silence_ms(ctx.members, node, ctx.now_ns) < enough_ms:
         return False
-    others = (
-        peer.heartbeat for name, peer in ctx.members.peers.items() if name != node and name not in ctx.missed_nodes()
-    )
+    left_out = {node, *ctx.missed_nodes(), *ignored}
+    others = (peer.heartbeat for name, peer in ctx.members.peers.items() if name not in left_out)
     return all(beat is None or beat.silent_ms.get(node, enough_ms) >= enough_ms for beat in others)
 
 

@@ -19,8 +19,11 @@ LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-b", "x2")
 class World(Bench):
     """n2 owns mail and could not stop it, so n1 fences it. n3 is the witness."""
 
-    def __init__(self, agent="", levels=1):
+    def __init__(self, agent="", levels=1, detection_ms=0):
         super().__init__(RequiredProof.FENCING, levels)
+        if detection_ms:
+            spec = replace(self.spec, detection_ms=detection_ms)
+            assert self.commit(c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)).accepted
         if agent:
             devices = {name: replace(d, agent=agent) for name, d in self.spec.fencing.items()}
             spec = replace(self.spec, fencing=devices)
@@ -58,6 +61,19 @@ class World(Bench):
                 self.spoke_ms = self.now
             for _ in range(4):
                 self.tick(self.beat_ms // 4 + 1)
+
+    def witness_stalls(self, beats, *, repeats=False, n2=None):
+        """The witness sends no new heartbeat, and afterwards does not count this time as silence of n2."""
+        last = self.e.members.peers["n3"].heartbeat
+        for _ in range(beats):
+            self.beats += 1
+            if repeats:
+                self.hear("n3", last)
+            if n2 is not None:
+                self.hear("n2", Heartbeat(sequence=self.beats, incarnation=n2, silent_ms={}, applied=0, ready=True))
+            for _ in range(4):
+                self.tick(self.beat_ms // 4 + 1)
+        self.spoke_ms = self.now
 
     def heard(self, beats=1, life=LIFE):
         self.time(beats, n2=life)
@@ -145,6 +161,33 @@ def test_to_stand_still_is_not_to_listen():
     w.time(SILENT_BEATS + 2)
     assert w.told() == [True]
     assert not w.take(c.FenceDeviceReported)
+
+
+@pytest.mark.parametrize("repeats", [False, True])
+@pytest.mark.parametrize("stalled_beats", [STILL_RUNNING_BEATS - 2, STILL_RUNNING_BEATS + 4])
+def test_a_stalled_witness_neither_confirms_a_fence_nor_discredits_the_device(stalled_beats, repeats):
+    w = World(detection_ms=5000)
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.witness_stalls(stalled_beats, repeats=repeats)
+    w.time(SILENT_BEATS + 2)
+    assert not w.take(c.FenceDeviceReported)
+    assert w.told() == [False]
+    assert w.commit(w.take(c.FenceDone)[-1]).accepted
+    w.fence()
+    w.off()
+    assert w.told() == [True]
+
+
+def test_a_stalled_witness_does_not_excuse_a_device_whose_target_is_still_heard():
+    w = World(detection_ms=5000)
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.witness_stalls(STILL_RUNNING_BEATS + 1, n2=LIFE)
+    assert w.commit(w.take(c.FenceDeviceReported)[-1]).accepted
+    assert w.told() == [False]
 
 
 def test_a_node_in_its_next_life_accuses_nobody():
