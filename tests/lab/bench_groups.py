@@ -10,7 +10,7 @@ from functools import partial
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from tests.lab import cluster, instruments
 from tests.lab.bench_costs import PATIENCE_S, SETTLE_S, STATUS, Figures, Meter, until
-from tests.lab.lab import Lab
+from tests.lab.lab import Lab, LabError
 
 TRIVIAL_AGENT = """#!/bin/sh
 mark=/run/hamail-agents/trivial-$OCF_RESOURCE_INSTANCE
@@ -30,6 +30,10 @@ nodes = ["{first}", "{second}"]
 [groups.{name}.resources.{name}]
 agent = "lab:trivial"
 """
+
+
+class GroupsNotStarted(LabError):
+    """The added groups did not all start, so nothing has been measured yet."""
 
 
 def idle(meter: Meter) -> Figures:
@@ -61,7 +65,10 @@ def add_groups(lab: Lab) -> str:
     more = (TRIVIAL_GROUP.format(name=f"extra{n:02}", first=active, second=spare) for n in range(1, GROUPS_MAX))
     source = cluster.cluster_toml(lab.addresses, lab.detection) + "".join(more)
     lab.nodes[active].run("cat >/run/bench.toml; hamailctl config apply /run/bench.toml --yes", input=source)
-    until(partial(are_all_on, lab, active), f"all groups run on {active}")
+    try:
+        until(partial(are_all_on, lab, active), f"all groups run on {active}")
+    except LabError as error:
+        raise GroupsNotStarted(str(error)) from error
     return active
 
 

@@ -14,6 +14,7 @@ from rich.console import Console
 
 from tests.lab import bench, bench_switchover
 from tests.lab.bench_costs import Meter, require_safe
+from tests.lab.bench_groups import GroupsNotStarted
 from tests.lab.bench_results import BEGIN, CPU, HELD, OLD_DEFAULT, PSS, RIVAL, Results, goals_met, has_regressed
 from tests.lab.evidence import Evidence
 from tests.lab.intervals import Hold
@@ -54,6 +55,22 @@ def test_a_failed_step_fails_the_bench_which_still_continues(tmp_path: Path, sub
     assert not passed and error in output
     saved = json.loads((tmp_path / "bench.json").read_text())
     assert saved["fast"] == {"figures": {HELD: 2}, "samples": {HELD: [1, 2, 9]}, "problems": []}
+
+
+@pytest.mark.parametrize(
+    ("subject", "errors", "passes"),
+    [
+        (OLD_DEFAULT, [GroupsNotStarted] * (bench.RELEASE_STARTS_MAX - 1), True),
+        (OLD_DEFAULT, [GroupsNotStarted] * bench.RELEASE_STARTS_MAX, False),
+        (OLD_DEFAULT, [LabError], False),
+        ("default", [GroupsNotStarted], False),
+    ],
+)
+def test_only_the_release_may_start_its_groups_again(tmp_path: Path, subject: str, errors: list, passes: bool) -> None:
+    measure = Mock(side_effect=[*(error("extra07") for error in errors), [(HELD, 1)]])
+    passed, output = run(tmp_path, bench.Step(subject, "part", measure, is_released=subject == OLD_DEFAULT))
+    assert passed is passes
+    assert "extra07" in output
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
