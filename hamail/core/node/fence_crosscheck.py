@@ -9,7 +9,7 @@ applies to a machine that was only suspended. A restart of the executor is not a
 node was ever off. Fields named `life` contain a boot identifier.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from msgspec import Struct
@@ -227,19 +227,23 @@ SILENT_BEATS = 3  # A fenced node counts as having stopped its heartbeats once t
 STILL_RUNNING_BEATS = 12
 
 
+class PeerReport(Struct, frozen=True):
+    """A peer's report that it still receives heartbeats from a fenced node."""
+
+    sequence: int  # The sequence number of the peer's heartbeat. A repeated heartbeat (ADR 73) is no new report.
+    heard_ns: int  # When the peer last heard the fenced node.
+
+
 @dataclass
 class UnverifiedFence:
     """A fence that the device reports as successful, but whose target has not yet been seen to stop its heartbeats."""
 
     result: a.FenceResult
     checked_ns: int
-    # How long this node has waited for the target's heartbeats to stop, not counting pauses of this process.
+    # How long the target has been heard since the fence, not counting pauses of this process or of its peers.
     listened_ns: int = 0
     still_running: bool = False
-    # For each peer, the sequence number of its newest heartbeat, and the value of `listened_ns` when that was new.
-    newest_beats: dict[NodeName, tuple[int, int]] = field(default_factory=dict)
-    # The peers that sent no new heartbeat for a while. They may have heard the target longer ago than they report.
-    stalled_peers: set[NodeName] = field(default_factory=set)
+    reports: dict[NodeName, PeerReport] = field(default_factory=dict)
 
 
 class FenceVerifier:
@@ -247,6 +251,7 @@ class FenceVerifier:
 
     There is no delay if the heartbeats had already stopped. Otherwise the verifier waits briefly, because heartbeats
     may still be in transit. It also consults the other nodes, which may receive heartbeats that this node does not.
+    If such a node stalls, its last report neither proves nor refutes the fence, so the verifier waits for the next one.
     """
 
     def __init__(
@@ -275,6 +280,9 @@ class FenceVerifier:
 
     def step(self) -> None:
         for order, found in list(self._open.items()):
+            if found.result.target not in self.ctx.members.peers:
+                del self._open[order]  # The target has been removed from the cluster.
+                continue
             judged = self._verified_result(found)
             if judged is not None:
                 del self._open[order]
@@ -285,19 +293,16 @@ class FenceVerifier:
         ctx, n = self.ctx, found.result
         node = ctx.state.node(n.target)
         if not found.still_running:
+            self._update_reports(found)
             # Accept the fence if the target's heartbeats have stopped, or if the target has restarted and rejoined
             # since the fence was requested.
-            if is_silent(ctx, n.target) or node.joined_at > n.order:
+            if self._has_fallen_silent(found) or node.joined_at > n.order:
                 return n
-            found.listened_ns += min(ctx.now_ns - found.checked_ns, 4 * ctx.timings.tick_ms * MS)
+            if self._was_just_heard(found):
+                found.listened_ns += min(ctx.now_ns - found.checked_ns, 4 * ctx.timings.tick_ms * MS)
             found.checked_ns = ctx.now_ns
-            self._note_stalled_peers(found)
             if found.listened_ns < STILL_RUNNING_BEATS * ctx.timings.heartbeat_ms * MS:
                 return None
-            if is_silent(ctx, n.target, ignored=found.stalled_peers):
-                # The fence is not proven, but neither is a fault of the device, so the device may be tried again.
-                doubt = f"another node did not confirm in time that {n.target} has stopped responding"
-                return replace(n, ok=False, detail=f"{n.detail}, but {doubt}")
             found.still_running = True
         recordable = ctx.state.edition and last_heard_boot(ctx, n.target) in ("", node.boot_token)
         if recordable and self._report_wrong_devices(n, node.boot_token):
@@ -308,16 +313,36 @@ class FenceVerifier:
             self._restore_power(n.order, n.target, node.fence.device)
         return replace(n, ok=False, detail=f"{n.detail}, but {n.target} is still responding")
 
-    def _note_stalled_peers(self, found: UnverifiedFence) -> None:
-        """A repeated heartbeat (ADR 73) has no news of the target, so only a new sequence number counts."""
-        for name, peer in self.ctx.members.peers.items():
-            if peer.heartbeat is None:
+    def _update_reports(self, found: UnverifiedFence) -> None:
+        """Keep each peer's report until the peer withdraws it, or until the cluster carries on without that peer.
+
+        Waiting for a lost peer delays nothing while there is no majority, because the log could not record the result.
+        """
+        ctx = self.ctx
+        target = found.result.target
+        missed = ctx.missed_nodes()
+        has_majority = failure_detector.hears_majority(ctx.members, missed | {target})
+        reports = {}
+        for name, peer in ctx.members.peers.items():
+            beat = peer.heartbeat
+            if beat is None or name == target or (name in missed and has_majority):
                 continue
-            sequence, since_ns = found.newest_beats.get(name, (None, 0))
-            if peer.heartbeat.sequence != sequence:
-                found.newest_beats[name] = (peer.heartbeat.sequence, found.listened_ns)
-            elif found.listened_ns - since_ns >= SILENT_BEATS * self.ctx.timings.heartbeat_ms * MS:
-                found.stalled_peers.add(name)
+            before = found.reports.get(name)
+            silent_ms = beat.silent_ms.get(target)
+            if before is not None and before.sequence == beat.sequence:
+                reports[name] = before
+            elif silent_ms is not None and silent_ms < _enough_silence_ms(ctx):
+                reports[name] = PeerReport(beat.sequence, peer.spoke_ns - silent_ms * MS)
+        found.reports = reports
+
+    def _has_fallen_silent(self, found: UnverifiedFence) -> bool:
+        return not found.reports and is_silent(self.ctx, found.result.target)
+
+    def _was_just_heard(self, found: UnverifiedFence) -> bool:
+        ctx = self.ctx
+        silences_ms = [(ctx.now_ns - report.heard_ns) // MS for report in found.reports.values()]
+        silences_ms.append(failure_detector.total_silence_ms(ctx.members, found.result.target, ctx.now_ns))
+        return min(silences_ms) < _enough_silence_ms(ctx)
 
     def _report_wrong_devices(self, n: a.FenceResult, boot: str) -> bool:
         """Report each fence device that showed a running node as off.
@@ -336,13 +361,18 @@ class FenceVerifier:
         return pending
 
 
-def is_silent(ctx: EngineContext, node: NodeName, ignored: Collection[NodeName] = ()) -> bool:
+def _enough_silence_ms(ctx: EngineContext) -> int:
+    return SILENT_BEATS * ctx.timings.heartbeat_ms
+
+
+def is_silent(ctx: EngineContext, node: NodeName) -> bool:
     """True if no reachable node, including this one, has received a heartbeat from `node` for several intervals."""
-    enough_ms = SILENT_BEATS * ctx.timings.heartbeat_ms
+    enough_ms = _enough_silence_ms(ctx)
     if failure_detector.total_silence_ms(ctx.members, node, ctx.now_ns) < enough_ms:
         return False
-    left_out = {node, *ctx.missed_nodes(), *ignored}
-    others = (peer.heartbeat for name, peer in ctx.members.peers.items() if name not in left_out)
+    others = (
+        peer.heartbeat for name, peer in ctx.members.peers.items() if name != node and name not in ctx.missed_nodes()
+    )
     return all(beat is None or beat.silent_ms.get(node, enough_ms) >= enough_ms for beat in others)
 
 

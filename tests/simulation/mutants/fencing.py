@@ -40,7 +40,7 @@ def nobody_looks_for_survivors(m):
 
 
 def heard_and_believed(m):
-    m.setattr(fence_crosscheck, "is_silent", lambda *_given: True)
+    m.setattr(fence_crosscheck.FenceVerifier, "_has_fallen_silent", lambda *_given: True)
 
 
 MUTANTS = [

@@ -65,8 +65,10 @@ class World(Bench):
     def witness_stalls(self, beats, *, repeats=False, n2=None):
         """The witness sends no new heartbeat, and afterwards does not count this time as silence of n2."""
         last = self.e.members.peers["n3"].heartbeat
-        for _ in range(beats):
+        for number in range(beats):
             self.beats += 1
+            if number * self.beat_ms >= self.e.timings.detection_ms:
+                last = replace(last, silent_ms={})
             if repeats:
                 self.hear("n3", last)
             if n2 is not None:
@@ -163,21 +165,21 @@ def test_to_stand_still_is_not_to_listen():
     assert not w.take(c.FenceDeviceReported)
 
 
+@pytest.mark.parametrize("device_works", [True, False])
 @pytest.mark.parametrize("repeats", [False, True])
-@pytest.mark.parametrize("stalled_beats", [STILL_RUNNING_BEATS - 2, STILL_RUNNING_BEATS + 4])
-def test_a_stalled_witness_neither_confirms_a_fence_nor_discredits_the_device(stalled_beats, repeats):
-    w = World(detection_ms=5000)
+@pytest.mark.parametrize("stalled_beats", [SILENT_BEATS + 1, STILL_RUNNING_BEATS - 2, 3 * STILL_RUNNING_BEATS])
+@pytest.mark.parametrize("detection_ms", [300, 5000])
+def test_a_fence_is_judged_when_a_stalled_witness_is_back(detection_ms, stalled_beats, repeats, device_works):
+    w = World(detection_ms=detection_ms)
     w.heard(5)
     w.fence()
     w.off()
     w.witness_stalls(stalled_beats, repeats=repeats)
-    w.time(SILENT_BEATS + 2)
-    assert not w.take(c.FenceDeviceReported)
-    assert w.told() == [False]
-    assert w.commit(w.take(c.FenceDone)[-1]).accepted
-    w.fence()
-    w.off()
-    assert w.told() == [True]
+    assert not w.told() and not w.take(c.FenceDeviceReported)
+    w.time(STILL_RUNNING_BEATS, witness_hears=not device_works)
+    if not device_works:
+        assert w.commit(w.take(c.FenceDeviceReported)[-1]).accepted
+    assert w.told() == [device_works]
 
 
 def test_a_stalled_witness_does_not_excuse_a_device_whose_target_is_still_heard():
