@@ -19,6 +19,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.fence_kinds import switches_power
+from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.model.state import Phase
 from hamail.core.node.engine_interfaces import EngineContext
 from hamail.core.quorum import failure_detector
@@ -244,6 +245,8 @@ class UnverifiedFence:
     listened_ns: int = 0
     still_running: bool = False
     reports: dict[NodeName, PeerReport] = field(default_factory=dict)
+    # The target's last heartbeat before a time in which no node was known to hear it.
+    before_gap: Heartbeat | None = None
 
 
 class FenceVerifier:
@@ -294,12 +297,13 @@ class FenceVerifier:
         node = ctx.state.node(n.target)
         if not found.still_running:
             self._update_reports(found)
-            # Accept the fence if the target's heartbeats have stopped, or if the target has restarted and rejoined
-            # since the fence was requested.
-            if self._has_fallen_silent(found) or node.joined_at > n.order:
+            # Accept the fence if the target's heartbeats have stopped, or if the target has restarted since then.
+            if self._has_fallen_silent(found) or self._has_rebooted_in_gap(found) or node.joined_at > n.order:
                 return n
             if self._was_just_heard(found):
                 found.listened_ns += min(ctx.now_ns - found.checked_ns, 4 * ctx.timings.tick_ms * MS)
+            else:
+                found.before_gap = ctx.members.peers[n.target].heartbeat
             found.checked_ns = ctx.now_ns
             if found.listened_ns < STILL_RUNNING_BEATS * ctx.timings.heartbeat_ms * MS:
                 return None
@@ -314,9 +318,9 @@ class FenceVerifier:
         return replace(n, ok=False, detail=f"{n.detail}, but {n.target} is still responding")
 
     def _update_reports(self, found: UnverifiedFence) -> None:
-        """Keep each peer's report until the peer withdraws it, or until the cluster carries on without that peer.
+        """Keep each peer's report until the peer withdraws it, or until this node hears a majority without it.
 
-        Waiting for a lost peer delays nothing while there is no majority, because the log could not record the result.
+        A peer that was already lost before the fence has nothing to report about it.
         """
         ctx = self.ctx
         target = found.result.target
@@ -331,12 +335,25 @@ class FenceVerifier:
             silent_ms = beat.silent_ms.get(target)
             if before is not None and before.sequence == beat.sequence:
                 reports[name] = before
-            elif silent_ms is not None and silent_ms < _enough_silence_ms(ctx):
+            elif name not in missed and silent_ms is not None and silent_ms < _enough_silence_ms(ctx):
                 reports[name] = PeerReport(beat.sequence, peer.spoke_ns - silent_ms * MS)
         found.reports = reports
 
     def _has_fallen_silent(self, found: UnverifiedFence) -> bool:
         return not found.reports and is_silent(self.ctx, found.result.target)
+
+    def _has_rebooted_in_gap(self, found: UnverifiedFence) -> bool:
+        """True if the target was switched on again while the verifier waited for a stalled peer."""
+        target = found.result.target
+        beat = self.ctx.members.peers[target].heartbeat
+        if found.before_gap is None or beat is None or beat == found.before_gap:
+            return False
+        if beat.incarnation is None:
+            # A new hamaild has no boot identifier until its executor answers, but it numbers its heartbeats anew.
+            return beat.sequence < found.before_gap.sequence
+        known = found.before_gap.incarnation
+        fenced_boots = (self.ctx.state.node(target).boot_token, known.boot_token if known is not None else "")
+        return beat.incarnation.boot_token not in fenced_boots
 
     def _was_just_heard(self, found: UnverifiedFence) -> bool:
         ctx = self.ctx

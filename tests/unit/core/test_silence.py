@@ -182,6 +182,30 @@ def test_a_fence_is_judged_when_a_stalled_witness_is_back(detection_ms, stalled_
     assert w.told() == [device_works]
 
 
+@pytest.mark.parametrize(
+    ("life", "sequence", "was_off"),
+    [(NEXT, 1, True), (NEXT, 999, True), (None, 1, True), (None, 999, False), (LIFE, 1, False), (LIFE, 999, False)],
+)
+def test_a_target_that_returns_before_the_witness_was_off_only_if_it_has_rebooted(life, sequence, was_off):
+    w = World()
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.witness_stalls(3 * STILL_RUNNING_BEATS)
+    w.hear("n2", Heartbeat(sequence=sequence, incarnation=life, silent_ms={}, applied=0, ready=True))
+    w.tick()
+    assert w.told() == ([True] if was_off else [])
+
+
+def test_a_witness_that_was_lost_before_the_fence_is_not_awaited():
+    w = World()
+    w.witness_stalls(STILL_RUNNING_BEATS, n2=LIFE)
+    w.fence()
+    w.off()
+    w.witness_stalls(SILENT_BEATS + 1)
+    assert w.told() == [True]
+
+
 def test_a_stalled_witness_does_not_excuse_a_device_whose_target_is_still_heard():
     w = World(detection_ms=5000)
     w.heard(5)

@@ -228,6 +228,7 @@ TABLE = [
     ("nodes-clocks", pair_offset(-150_000), WARN, ("n1", "0.15", "n2")),
     ("nodes-clocks", pair_offset(2_000_000), FAIL, ("n2", "2.00")),
     ("nodes-clocks", pair_offset(150_000, 200_000), OK, ()),  # what the way explains is no offset
+    ("nodes-clocks", links("n1", "n3", offset_us=2_000_000, rtt_us=1), FAIL, ("n3", "log")),
     ("nodes-clocks", before_start(), UNKNOWN, ()),
     ("nodes-clocks", silent("n1", "n2"), UNKNOWN, ()),
     ("nodes-versions", findings(), OK, ("3.7.11", "n1", "n2")),
