@@ -14,6 +14,7 @@ from hamail.core.forecast.hypotheses import Hypothesis, HypothesisKind
 from hamail.core.model.base import NodeName
 from hamail.core.model.state import Phase
 from hamail.core.node.spare_readiness import TEST_INTERVAL_MS
+from hamail.core.timing import stretched_ms
 from simulator.checked_world import CheckedWorld
 from simulator.checkers import forecast, liveness
 from simulator.faults.clocks import RATE_PPM_MAX
@@ -36,7 +37,8 @@ def probe(world: CheckedWorld, seeds: tuple[int, ...], *, healthy: bool = False)
     returns_ms = {name: machine.returns_ms for name, machine in world.machines.items()}
     _repair_hidden_faults(world)
     if not healthy:
-        world.run_ms(TEST_INTERVAL_MS - QUIET_MS // 2)  # Every spare and every fence device is tested again meanwhile.
+        # Every spare and every fence device is tested again meanwhile.
+        world.run_ms(stretched_ms(TEST_INTERVAL_MS, world.state.spec.detection_ms) - QUIET_MS // 2)
     for seed in seeds:
         rng = random.Random(seed)  # noqa: S311 - reproducible on purpose
         if not _settles(world) or not (informed := _well_informed(world)):

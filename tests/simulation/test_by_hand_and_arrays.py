@@ -3,6 +3,8 @@
 import pytest
 
 from hamail.core.model.cluster_spec import RequiredProof
+from simulator.checkers import liveness
+from simulator.faults.groups import array_fails
 from simulator.trial.draw import focused
 from simulator.trial.run import run
 from simulator.trial.settings import Settings
@@ -25,3 +27,13 @@ def test_mixture(seed: int) -> None:
         groups=("lists", "mail") if three else ("mail",),
     )
     run(focused(settings, MIXTURES[seed % 2], faults=10))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("edition", "is_fenced"), [(1, True), (2, False)])
+def test_a_failed_array_causes_a_fence_only_before_edition_2(edition: int, is_fenced: bool) -> None:
+    world = Settings(seed=1, requires=RequiredProof.FENCING, edition=edition).world()
+    world.start_all()
+    liveness.expect_served(world, "mail")
+    array_fails(world, "mail", hangs=True, for_ms=120_000)
+    assert world.run_until(lambda: not world.machines["n1"].powered, 90_000) is is_fenced

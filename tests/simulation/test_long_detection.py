@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.timing import derive
 from simulator.checked_world import CheckedWorld
+from simulator.faults.agents import unfit_node
 from simulator.faults.configuration import change_detection
 from simulator.spec import cluster
+from simulator.trial import probes
 
 LONG_MS = 30_000
 OBSERVED_MS = 9000
@@ -82,3 +84,11 @@ def test_a_change_of_detection_changes_the_pace_and_nothing_else(detection_ms, f
     world.run_ms(3000)
     assert count_messages(world, follower(world))["Heartbeat"] == pytest.approx(heartbeats, abs=2)
     assert (terms(world), world.state.group("mail").epoch) == before
+
+
+@pytest.mark.release
+def test_a_forecast_is_judged_only_after_the_rarer_test_of_the_spare():
+    world = serving(LONG_MS)
+    world.run_ms(OBSERVED_MS)
+    unfit_node(world, "n2", "dovecot", for_ms=3_600_000)
+    assert list(probes.probe(world, (1,)))
