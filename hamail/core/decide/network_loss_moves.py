@@ -56,7 +56,9 @@ def network_verdict(state: ClusterState, facts: Facts, group: GroupName) -> Netw
     return pinged if first is None or (pinged is not None and pinged.target) else first
 
 
-def move_command(state: ClusterState, facts: Facts, group: GroupName, silent_ms: int) -> c.AnyCommand | None:
+def move_command(
+    state: ClusterState, facts: Facts, group: GroupName, silent_ms: int
+) -> c.RequestFailover | c.RequestMove | None:
     """Return the command with which the owner moves the group away after a network loss, or None.
 
     `silent_ms` is how long the owner has received nothing over its main network.
@@ -64,7 +66,8 @@ def move_command(state: ClusterState, facts: Facts, group: GroupName, silent_ms:
     found = network_verdict(state, facts, group)
     if found is None or found.target is None or silent_ms < found.after_ms:
         return None
-    kind, epoch = c.RequestFailover if found.forced else c.RequestMove, state.group(group).epoch
+    kind = c.RequestFailover if found.forced else c.RequestMove
+    epoch = state.group(group).epoch
     return kind(at_ms=facts.at_ms, group=group, target=found.target, expected_epoch=epoch, reason=found.why)
 
 

@@ -205,6 +205,14 @@ def is_reachable(facts: Facts, node: NodeName) -> bool:
     return not facts.node(node).suspected
 
 
+def assume_moved(state: ClusterState, group: GroupName, node: NodeName | None) -> ClusterState:
+    """Return the state by which to place the other groups, while this group's move to `node` is not yet in the log."""
+    if node is None or not state.spec.placement:
+        return state
+    moved = replace(state.group(group), owner=node, target=None)
+    return replace(state, groups={**state.groups, group: moved})
+
+
 def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[NodeRating, ...]:
     """Return all nodes of the cluster, best first: the requested target of a move, then the rest by preference."""
     g = state.group(group)

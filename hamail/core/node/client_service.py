@@ -1,11 +1,12 @@
 """Records in the history when this node's groups do not serve their clients, and moves a group if that helps."""
 
-from hamail.core.decide import client_outages
+from hamail.core.decide import client_outages, placement
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import Epoch, GroupName
+from hamail.core.model.base import Epoch, GroupName, NodeName
 from hamail.core.model.client_access import ClientAccess, ClientView, describe_outages
 from hamail.core.model.reason import Reason, reason
+from hamail.core.model.state import ClusterState
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 
 
@@ -31,10 +32,12 @@ class ClientService:
         if not (mine and state.edition):
             return
         facts = ctx.facts()
+        ahead = state
         for group in mine:
             view = client_outages.client_view(state, facts, group)
             if view is not None and not self._update_history(group, view) and view.target:
-                self._move_if_due(group, view, facts)
+                target = self._move_if_due(ahead, group, view, facts)
+                ahead = placement.assume_moved(ahead, group, target)
 
     def _update_history(self, group: GroupName, view: ClientView) -> bool:
         """Record the start or the end of an outage. Return False if the history is up to date."""
@@ -62,15 +65,18 @@ class ClientService:
         self._annotate(group, "trouble", why)
         return True
 
-    def _move_if_due(self, group: GroupName, view: ClientView, facts: Facts) -> None:
+    def _move_if_due(self, state: ClusterState, group: GroupName, view: ClientView, facts: Facts) -> NodeName | None:
+        """Return the node to which the group is to move now, if any."""
         ctx = self.ctx
-        epoch = ctx.state.group(group).epoch
-        found = client_outages.outage_verdict(ctx.state, facts, group, view.outages)
+        epoch = state.group(group).epoch
+        found = client_outages.outage_verdict(state, facts, group, view.outages)
         if found.target and found.is_confirmed and ctx.at_ms >= found.due_ms:
             move = c.RequestMove(
                 at_ms=ctx.at_ms, group=group, target=found.target, expected_epoch=epoch, reason=found.why
             )
             ctx.propose(f"move for the clients of {group} {epoch}", move)
+            return found.target
+        return None
 
     def _annotate(self, group: GroupName, event: str, why: Reason) -> None:
         note = c.Annotate(at_ms=self.ctx.at_ms, group=group, node=self.ctx.me, event=event, sentence=why)

@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from hamail.core.decide import network_loss_moves
+from hamail.core.decide import network_loss_moves, placement
 from hamail.core.model.thresholds import GatewaySpec, Reachability
 from hamail.core.node.engine_interfaces import EngineContext
 
@@ -81,9 +81,11 @@ class GatewayMonitor:
         ctx = self.ctx
         if Reachability.LOST not in (self.reach, self.first_network.reach):
             return
+        ahead = ctx.state
         for name in sorted(ctx.state.spec.groups):
             g = ctx.state.group(name)
             if g.owner != ctx.me:
                 continue
-            if move := network_loss_moves.move_command(ctx.state, ctx.facts(), name, self.first_network.silent_ms):
+            if move := network_loss_moves.move_command(ahead, ctx.facts(), name, self.first_network.silent_ms):
                 ctx.propose(f"gateway {name} {g.epoch}", move)
+                ahead = placement.assume_moved(ahead, name, move.target)

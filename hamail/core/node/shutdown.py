@@ -123,6 +123,7 @@ class PlannedShutdown:
         """Move this node's groups away, except any that no other node could start, because this node keeps running."""
         ctx = self.ctx
         facts = ctx.facts()
+        ahead = ctx.state
         for name, g in ctx.state.groups.items():
             if g.owner != ctx.me or g.phase is not Phase.ACTIVE or name not in ctx.state.spec.groups:
                 continue
@@ -133,7 +134,7 @@ class PlannedShutdown:
                 continue
             able = [
                 x.node
-                for x in placement.candidates(ctx.state, facts, name)
+                for x in placement.candidates(ahead, facts, name)
                 if x.eligible and x.node != ctx.me and not placement.blocking_test_error(ctx.state, facts, name, x.node)
                 if placement.last_recent_failure(ctx.state, name, x.node, ctx.at_ms) is None
             ]
@@ -143,6 +144,7 @@ class PlannedShutdown:
                     at_ms=ctx.at_ms, group=name, target=able[0], expected_epoch=g.epoch, actor="hamail", reason=why
                 )
                 ctx.propose(f"make way {name} {g.epoch}", move)
+                ahead = placement.assume_moved(ahead, name, move.target)
 
     def why_shutdown_waits(self) -> str:
         """Return what the shutdown must still wait for, or ""."""

@@ -136,11 +136,16 @@ LATE_LIMIT_MS = 15 * 60_000
 
 def due_scheduled_moves(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.RunScheduledMove, ...]:
     """Return a command for each due scheduled move, which either starts the move or records why it was skipped."""
-    return tuple(
-        _scheduled_move_command(state, facts, t, order)
-        for order in state.scheduled
-        if facts.at_ms >= order.due_ms and (facts.settled or is_too_late(facts.at_ms, order))
-    )
+    commands: list[c.RunScheduledMove] = []
+    for order in state.scheduled:
+        if facts.at_ms < order.due_ms or not (facts.settled or is_too_late(facts.at_ms, order)):
+            continue
+        ahead = state
+        for earlier in commands:
+            if earlier.group != order.group and not earlier.refusal:
+                ahead = placement.assume_moved(ahead, earlier.group, earlier.target)
+        commands.append(_scheduled_move_command(ahead, facts, t, order))
+    return tuple(commands)
 
 
 def is_too_late(at_ms: int, order: ScheduledMove) -> bool:
