@@ -8,6 +8,8 @@ proposal if it is outdated.
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from hamail.core.decide import decision_facts, failover_blockers, phase_durations, placement, power_restore
 from hamail.core.decide.cluster_facts import Facts, is_log_stuck, is_owner_stuck
 from hamail.core.model import log_commands as c
@@ -76,8 +78,9 @@ def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand,
         if commands := _group_commands(ahead, facts, name, t):
             by_group[name] = commands
         for command in commands:
-            if isinstance(command, c.Grant):
-                ahead = placement.assume_moved(ahead, name, command.node)
+            if isinstance(command, c.Grant) and state.spec.placement:
+                granted = replace(state.group(name), owner=command.node, target=None)
+                ahead = replace(ahead, groups={**ahead.groups, name: granted})
     fences: set[NodeName] = set()  # Nodes to fence. Each is fenced once, however many groups it owns.
     # Mail comes first, so that it does not wait in the log behind many other groups.
     for name in sorted(by_group, key=lambda name: not has_mail_server(state.spec.groups[name])):

@@ -205,12 +205,12 @@ def is_reachable(facts: Facts, node: NodeName) -> bool:
     return not facts.node(node).suspected
 
 
-def assume_moved(state: ClusterState, group: GroupName, node: NodeName | None) -> ClusterState:
+def assume_moving(state: ClusterState, group: GroupName, node: NodeName | None) -> ClusterState:
     """Return the state by which to place the other groups, while this group's move to `node` is not yet in the log."""
-    if node is None or not state.spec.placement:
+    if node is None or not state.spec.placement or placement_vetoes.maintenance_reason(state, group):
         return state
-    moved = replace(state.group(group), owner=node, target=None)
-    return replace(state, groups={**state.groups, group: moved})
+    moving = replace(state.group(group), target=node, move=state.applied + 1)
+    return replace(state, groups={**state.groups, group: moving})
 
 
 def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[NodeRating, ...]:

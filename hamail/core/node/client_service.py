@@ -37,7 +37,7 @@ class ClientService:
             view = client_outages.client_view(state, facts, group)
             if view is not None and not self._update_history(group, view) and view.target:
                 target = self._move_if_due(ahead, group, view, facts)
-                ahead = placement.assume_moved(ahead, group, target)
+                ahead = placement.assume_moving(ahead, group, target)
 
     def _update_history(self, group: GroupName, view: ClientView) -> bool:
         """Record the start or the end of an outage. Return False if the history is up to date."""

@@ -88,4 +88,4 @@ class GatewayMonitor:
                 continue
             if move := network_loss_moves.move_command(ahead, ctx.facts(), name, self.first_network.silent_ms):
                 ctx.propose(f"gateway {name} {g.epoch}", move)
-                ahead = placement.assume_moved(ahead, name, move.target)
+                ahead = placement.assume_moving(ahead, name, move.target)

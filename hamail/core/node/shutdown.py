@@ -144,7 +144,7 @@ class PlannedShutdown:
                     at_ms=ctx.at_ms, group=name, target=able[0], expected_epoch=g.epoch, actor="hamail", reason=why
                 )
                 ctx.propose(f"make way {name} {g.epoch}", move)
-                ahead = placement.assume_moved(ahead, name, move.target)
+                ahead = placement.assume_moving(ahead, name, move.target)
 
     def why_shutdown_waits(self) -> str:
         """Return what the shutdown must still wait for, or ""."""

@@ -143,7 +143,7 @@ def due_scheduled_moves(state: ClusterState, facts: Facts, t: Timings) -> tuple[
         ahead = state
         for earlier in commands:
             if earlier.group != order.group and not earlier.refusal:
-                ahead = placement.assume_moved(ahead, earlier.group, earlier.target)
+                ahead = placement.assume_moving(ahead, earlier.group, earlier.target)
         commands.append(_scheduled_move_command(ahead, facts, t, order))
     return tuple(commands)
 
