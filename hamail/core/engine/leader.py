@@ -154,7 +154,7 @@ class Leader:
         self.lag = LogLagMonitor(ctx, served)
         self.flaps = FlapDetector()
         self.failback_timers = FailbackTimers(ctx)
-        self._survivors = FenceSurvivorDetector(ctx)
+        self._survivors = FenceSurvivorDetector(ctx, host)
         self._watchdogs = WatchdogRecorder(ctx, host)
         # When this node first saw each unanswered fence or power-on request, keyed by the request's log index.
         self._fence_seen_ns: dict[LogIndex, int] = {}

@@ -21,7 +21,7 @@ from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.fence_kinds import switches_power
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.model.state import Phase
-from hamail.core.node.engine_interfaces import EngineContext
+from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.quorum import failure_detector
 from hamail.core.quorum.lease import MS
 from hamail.core.state import proof_of_stop
@@ -64,10 +64,11 @@ def check_off_claim(ctx: EngineContext, node: NodeName, claim: OffClaim) -> tupl
 
 
 class FenceSurvivorDetector:
-    """Finds nodes that still respond after they were fenced. This runs on the coordinator."""
+    """Finds nodes that still respond after they were fenced. This runs on the coordinator, which may be one."""
 
-    def __init__(self, ctx: EngineContext) -> None:
+    def __init__(self, ctx: EngineContext, host: LocalMachine) -> None:
         self.ctx = ctx
+        self._host = host
         self._claims: dict[NodeName, OffClaim] = {}
 
     def step(self) -> tuple[NodeName, ...]:
@@ -76,16 +77,21 @@ class FenceSurvivorDetector:
         for name, known in ctx.state.nodes.items():
             cut = known.cut
             recorded = cut is None or (known.refuted is not None and known.refuted.since > cut.since)
-            if cut is None or recorded or not cut.life or name not in ctx.members.peers:
+            if cut is None or recorded or not cut.life or name not in (ctx.me, *ctx.members.peers):
                 self._claims.pop(name, None)
                 continue
             claim = self._claims.get(name)
             if claim is None or claim.life != cut.life:
                 claim = OffClaim(cut.life, ctx.now_ns)
             self._claims[name], wrong = check_off_claim(ctx, name, claim)
-            if wrong:
+            if wrong or (name == ctx.me and self._has_this_node_survived(claim)):
                 found.append(name)
         return tuple(found)
+
+    def _has_this_node_survived(self, claim: OffClaim) -> bool:
+        own = self._host.incarnation
+        is_due = self.ctx.now_ns - claim.told_ns >= self.ctx.timings.detection_ms * MS
+        return is_due and own is not None and own.boot_token == claim.life
 
 
 class DeviceReport(Struct, frozen=True, kw_only=True):
@@ -300,10 +306,10 @@ class FenceVerifier:
             # Accept the fence if the target's heartbeats have stopped, or if the target has restarted since then.
             if self._has_fallen_silent(found) or self._has_rebooted_in_gap(found) or node.joined_at > n.order:
                 return n
-            if self._was_just_heard(found):
-                found.listened_ns += min(ctx.now_ns - found.checked_ns, 4 * ctx.timings.tick_ms * MS)
-            else:
+            if not self._was_just_heard(found):
                 found.before_gap = ctx.members.peers[n.target].heartbeat
+            elif not self._is_boot_unknown(found):
+                found.listened_ns += min(ctx.now_ns - found.checked_ns, 4 * ctx.timings.tick_ms * MS)
             found.checked_ns = ctx.now_ns
             if found.listened_ns < STILL_RUNNING_BEATS * ctx.timings.heartbeat_ms * MS:
                 return None
@@ -346,14 +352,18 @@ class FenceVerifier:
         """True if the target was switched on again while the verifier waited for a stalled peer."""
         target = found.result.target
         beat = self.ctx.members.peers[target].heartbeat
-        if found.before_gap is None or beat is None or beat == found.before_gap:
+        if found.before_gap is None or beat is None or beat.incarnation is None:
             return False
-        if beat.incarnation is None:
-            # A new hamaild has no boot identifier until its executor answers, but it numbers its heartbeats anew.
-            return beat.sequence < found.before_gap.sequence
         known = found.before_gap.incarnation
         fenced_boots = (self.ctx.state.node(target).boot_token, known.boot_token if known is not None else "")
         return beat.incarnation.boot_token not in fenced_boots
+
+    def _is_boot_unknown(self, found: UnverifiedFence) -> bool:
+        """True if the target has a new hamaild, whose executor has not yet said whether the machine has rebooted."""
+        beat = self.ctx.members.peers[found.result.target].heartbeat
+        if found.before_gap is None or beat is None:
+            return False
+        return beat.incarnation is None and beat.sequence < found.before_gap.sequence
 
     def _was_just_heard(self, found: UnverifiedFence) -> bool:
         ctx = self.ctx

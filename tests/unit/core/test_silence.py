@@ -184,7 +184,7 @@ def test_a_fence_is_judged_when_a_stalled_witness_is_back(detection_ms, stalled_
 
 @pytest.mark.parametrize(
     ("life", "sequence", "was_off"),
-    [(NEXT, 1, True), (NEXT, 999, True), (None, 1, True), (None, 999, False), (LIFE, 1, False), (LIFE, 999, False)],
+    [(NEXT, 1, True), (NEXT, 999, True), (None, 1, False), (None, 999, False), (LIFE, 1, False), (LIFE, 999, False)],
 )
 def test_a_target_that_returns_before_the_witness_was_off_only_if_it_has_rebooted(life, sequence, was_off):
     w = World()
@@ -195,6 +195,22 @@ def test_a_target_that_returns_before_the_witness_was_off_only_if_it_has_reboote
     w.hear("n2", Heartbeat(sequence=sequence, incarnation=life, silent_ms={}, applied=0, ready=True))
     w.tick()
     assert w.told() == ([True] if was_off else [])
+
+
+@pytest.mark.parametrize("life", [LIFE, NEXT])
+def test_a_new_hamaild_on_the_target_is_judged_when_it_knows_its_boot(life):
+    w = World()
+    w.heard(3 * STILL_RUNNING_BEATS)
+    w.fence()
+    w.off()
+    w.witness_stalls(STILL_RUNNING_BEATS)
+    for sequence in range(1, 2 * STILL_RUNNING_BEATS):
+        w.hear("n2", Heartbeat(sequence=sequence, incarnation=None, silent_ms={}, applied=0, ready=False))
+        w.tick(w.beat_ms)
+    assert not w.told() and not w.take(c.FenceDeviceReported)
+    w.witness_stalls(STILL_RUNNING_BEATS, n2=life)
+    assert bool(w.take(c.FenceDeviceReported)) is (life == LIFE)
+    assert w.told() == ([] if life == LIFE else [True])
 
 
 def test_a_witness_that_was_lost_before_the_fence_is_not_awaited():
