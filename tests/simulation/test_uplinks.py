@@ -160,3 +160,13 @@ def test_the_plan_knows_that_a_second_network_is_down(copies, broken, asked):
     world.network.second_cut.add(broken)
     world.run_ms(10_000)
     assert list(probes.one_fault(world, asked, hypotheses.parse("node-cut-off=n1", world.spec)))
+
+
+@pytest.mark.release
+def test_the_forecast_knows_that_the_owner_already_misses_the_spare():
+    world = serving()
+    world.network.cut("n1", "n2")
+    world.uplinks.gateway_lost.add("n1")
+    world.run_ms(15_000)
+    assert world.active_on("mail") == "n1"
+    assert list(probes.one_fault(world, "n3", hypotheses.parse("resource-failed=mail/address", world.spec)))

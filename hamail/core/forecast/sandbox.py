@@ -298,6 +298,8 @@ class Sandbox:
         missing = [v for v in spec.voters() if v != name and self.hears(me, v) and not self.hears(v, name)]
         accusers = tuple(missing) if late else ()
         silent_ms = 0 if self.hears(me, name) else self.silent_ms(name)
+        if me in heard.accusers:
+            silent_ms = max(silent_ms, self.t.detection_ms)  # This link was already broken before the assumed fault.
         no_majority = late and not self.has_majority(name)
         return replace(
             self._with_simulated_reachability(name, heard),
