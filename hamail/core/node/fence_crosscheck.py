@@ -64,7 +64,7 @@ def check_off_claim(ctx: EngineContext, node: NodeName, claim: OffClaim) -> tupl
 
 
 class FenceSurvivorDetector:
-    """Finds nodes that still respond after they were fenced. This runs on the coordinator, which may be one."""
+    """Finds nodes that still respond after they were fenced. The coordinator runs this, and checks itself too."""
 
     def __init__(self, ctx: EngineContext, host: LocalMachine) -> None:
         self.ctx = ctx
