@@ -7,7 +7,7 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.state import FenceRecord
 from hamail.core.node.engine_interfaces import EngineContext
-from hamail.core.node.fence_crosscheck import is_silent
+from hamail.core.node.fence_verifier import is_silent
 from hamail.core.quorum.lease import MS
 from hamail.core.state import proof_of_stop
 from hamail.core.state.changes.unsettled_fences import LATE_FENCE_MS, is_off_unexplained

@@ -10,10 +10,12 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import FenceDeviceSpec
 from hamail.core.model.fence_kinds import device_kind, possible_state_when_off, uses_reservations
+from hamail.core.model.state import FenceOrder
 from hamail.core.node import power_requests
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
-from hamail.core.node.fence_crosscheck import DeviceCrosscheck, FenceVerifier
+from hamail.core.node.fence_crosscheck import DeviceCrosscheck, last_heard_boot
 from hamail.core.node.fence_outcomes import FenceOutcomeFinder
+from hamail.core.node.fence_verifier import FenceVerifier, is_silent
 from hamail.core.node.log_reports import PendingReports
 from hamail.core.quorum.lease import MS
 from hamail.core.state import proof_of_stop
@@ -114,6 +116,8 @@ OLD_EXECUTOR_AND_DISKS = (
 )
 # The pause after a check that has found a key or the reservation missing, because the nodes add those within seconds.
 DISK_RECHECK_MS = 5_000
+# How long a fence waits for a target that has just rebooted. If the target joins, the fence is no longer needed.
+JOIN_WAIT_MS = 5_000
 
 
 class FenceRunner:
@@ -130,6 +134,7 @@ class FenceRunner:
         ] = {}  # How each device was configured when it was checked.
         self._running: set[LogIndex] = set()
         self._open_requests: dict[int, a.RunFence | a.SwitchOn] = {}
+        self._join_deadlines_ns: dict[tuple[NodeName, str], int] = {}  # The keys are targets and their new boots.
         self._check_ns: dict[DeviceName, int] = {}
         self._check_requests: dict[DeviceName, int] = {}  # The request id of each fence device's last check.
         self._crosscheck = DeviceCrosscheck(ctx)
@@ -147,10 +152,8 @@ class FenceRunner:
         self.ready = power_requests.paired_device_readiness(spec, self._answers)
 
     def on_reconnected(self) -> None:
-        """Repeat the unfinished fence requests after the executor has reconnected, because their results may have been
-        lost. Cutting the power twice does no harm.
-        """
-        self._running.clear()
+        """Repeat the unanswered fence requests after the executor has reconnected, since their results may be lost."""
+        self._running -= {request.order for request in self._open_requests.values()}
         self._open_requests.clear()
         # Check all fence devices again, because the executor may have been upgraded and now report more, such as the
         # state of each plug.
@@ -166,8 +169,11 @@ class FenceRunner:
 
     def on_fence_result(self, n: a.FenceResult) -> None:
         self._forget_requests(n.order)
+        order = self.ctx.state.node(n.target).fence
+        if order is None or order.id != n.order:
+            return  # The log takes no result for an order that is not open.
         if n.ok:
-            self._verifier.verify(n)
+            self._verifier.verify(order, n)
         else:
             self._report_result(n)
 
@@ -258,25 +264,46 @@ class FenceRunner:
             order = known.fence
             if order is None or order.by != ctx.me or order.id in self._running or order.device not in spec.fencing:
                 continue
-            self._running.add(order.id)
-            device = spec.fencing[order.device]
-            request = power_requests.fence_request(self.host.next_id(), order.id, spec, device, target)
-            if self.host.knows_outlets:
-                seen_on = all(
-                    self._crosscheck.has_reported_on(d.name, target) for d in spec.paired_devices(device, target)
-                )
-                revive = proof_of_stop.may_power_cycle(ctx.state, target)
-                never_suspended = device.never_suspended
-                request = replace(
-                    request, seen_on=seen_on, never_suspended=never_suspended, revive=revive, joined=known.joined_at
-                )
-            if self.host.knows_fence_kinds:
-                kinds = {d.name: device_kind(d, spec.nodes[target]) for d in spec.paired_devices(device, target)}
-                request = replace(request, kinds=kinds)
-            if why := self._why_executor_cannot_run(request, spec.paired_devices(device, target)):
-                self.on_fence_result(a.FenceResult(order=order.id, target=target, ok=False, detail=why, took_ms=0))
+            if self._wait_for_join(target):
                 continue
-            self.send_request(request)
+            self._running.add(order.id)
+            if known.joined_at > order.id:
+                self._decline(order, f"{target} has restarted and holds nothing, so it was left running")
+            else:
+                self._run_order(order)
+
+    def _wait_for_join(self, target: NodeName) -> bool:
+        """Return True while a rebooted target is given time to join. Each of its boots gets that time only once."""
+        ctx = self.ctx
+        boot = last_heard_boot(ctx, target)
+        if boot in ("", ctx.state.node(target).boot_token) or is_silent(ctx, target):
+            return False
+        return ctx.now_ns < self._join_deadlines_ns.setdefault((target, boot), ctx.now_ns + JOIN_WAIT_MS * MS)
+
+    def _run_order(self, order: FenceOrder) -> None:
+        state = self.ctx.state
+        target = order.target
+        device = state.spec.fencing[order.device]
+        devices = state.spec.paired_devices(device, target)
+        request = power_requests.fence_request(self.host.next_id(), order.id, state.spec, device, target)
+        if self.host.knows_outlets:
+            request = replace(
+                request,
+                seen_on=all(self._crosscheck.has_reported_on(d.name, target) for d in devices),
+                never_suspended=device.never_suspended,
+                revive=proof_of_stop.may_power_cycle(state, target),
+                joined=state.node(target).joined_at,
+            )
+        if self.host.knows_fence_kinds:
+            request = replace(request, kinds={d.name: device_kind(d, state.spec.nodes[target]) for d in devices})
+        if why := self._why_executor_cannot_run(request, devices):
+            self._decline(order, why)
+            return
+        self._verifier.watch(order)
+        self.send_request(request)
+
+    def _decline(self, order: FenceOrder, why: str) -> None:
+        self._report_result(a.FenceResult(order=order.id, target=order.target, ok=False, detail=why, took_ms=0))
 
     def _why_executor_cannot_run(self, request: a.RunFence | a.CheckFence, devices: tuple[FenceDeviceSpec, ...]) -> str:
         if power_requests.needs_new_executor(request) and not self.host.knows_outlets:

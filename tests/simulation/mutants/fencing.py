@@ -4,7 +4,7 @@ from pathlib import Path
 
 from hamail.core.decide import failover_blockers
 from hamail.core.model.cluster_spec import RequiredProof
-from hamail.core.node import fence_crosscheck
+from hamail.core.node import fence_verifier
 from hamail.core.node.fence_crosscheck import FenceSurvivorDetector
 from hamail.core.state import proof_of_stop
 from hamail.core.state.changes import joins_and_fences
@@ -40,7 +40,7 @@ def nobody_looks_for_survivors(m):
 
 
 def heard_and_believed(m):
-    m.setattr(fence_crosscheck.FenceVerifier, "_has_fallen_silent", lambda *_given: True)
+    m.setattr(fence_verifier.FenceVerifier, "_has_fallen_silent", lambda *_given: True)
 
 
 MUTANTS = [

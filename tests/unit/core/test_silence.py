@@ -9,7 +9,8 @@ from hamail.core.model.base import Evidence, Incarnation
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.model.state import Phase
-from hamail.core.node.fence_crosscheck import SILENT_BEATS, STILL_RUNNING_BEATS
+from hamail.core.node.fence_verifier import SILENT_BEATS, STILL_RUNNING_BEATS
+from hamail.core.node.fencing import JOIN_WAIT_MS
 from tests.unit.core.bench import Bench
 from tests.unit.reasons import because
 
@@ -260,3 +261,18 @@ def test_a_node_that_is_only_cut_off_from_its_storage_may_be_heard():
     w.fence()
     w.off()
     assert w.told() == [True]
+
+
+@pytest.mark.parametrize("joins", [True, False])
+def test_a_rebooted_target_is_fenced_only_if_it_does_not_join_in_time(joins):
+    w = World()
+    w.heard(1, NEXT)
+    assert w.commit(c.OrderFence(at_ms=0, target="n2", device="pdu", by="n1")).accepted
+    w.heard(JOIN_WAIT_MS // w.beat_ms // 2, NEXT)
+    assert not w.take(a.RunFence)
+    if joins:
+        join = c.Join(at_ms=0, node="n2", incarnation=NEXT, after=w.e.state.node("n2").incarnation_index)
+        assert w.commit(join).accepted
+    w.heard(JOIN_WAIT_MS // w.beat_ms, NEXT)
+    assert bool(w.take(a.RunFence)) is not joins
+    assert w.told() == ([False] if joins else [])

@@ -189,6 +189,9 @@ def trust_fence(tx: Transaction, command: log_commands.TrustFence) -> None:
     if node.refuted is None and not off_reports:
         raise Rejected(reason("refused.already_trusted", node=target))
     tx.set_node(target, refuted=None, said={n: report for n, report in node.said.items() if n not in off_reports})
+    if tx.edition >= 3 and node.incarnation is not None and node.cut is not None and node.cut.life == node.boot_token:
+        # The node has survived its fence and rejoined. Without its boot in the record, that is not reported again.
+        tx.set_node(target, cut=replace(node.cut, life=""))
     text = reason("event.devices_trusted", actor=command.actor, node=target)
     tx.event("fence", text, node=target, actor=command.actor, reason=command.reason)
     for name in sorted(tx.spec.nodes):

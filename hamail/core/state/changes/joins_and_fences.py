@@ -191,7 +191,8 @@ def fence_done(tx: Transaction, command: c.FenceDone) -> None:
     else:
         detail = reason("fence.proves_nothing", detail=command.detail, why=distrust) if command.ok else command.detail
         text = reason("fence.failed", node=target, devices=devices, detail=detail)
-        tx.set_node(target, fence=None, fence_failure=text)
+        is_obsolete = tx.edition >= 3 and tx.node(target).joined_at > order.id
+        tx.set_node(target, fence=None, fence_failure="" if is_obsolete else text)
         tx.event("fence", text, node=target, severity=Severity.WARNING)
         _report_if_all_fences_failed(tx, target)
         if tx.edition >= 3 and device is not None and not distrust and power_switching_devices(tx, devices):
