@@ -2,6 +2,7 @@
 
 import pytest
 
+from hamail.core.model.log_commands import FenceDone
 from simulator.scenario import Script
 
 pytestmark = pytest.mark.release
@@ -37,7 +38,7 @@ def is_distrusted(script):
             ("n3 pauses for 8s", "wait 3s", "executor on n2 is restarted", "wait 12s"),
             id="the executor restarts",
         ),
-        pytest.param("5s", 200, ("n3 pauses for 40s", "wait 47s", "isolate n1", "wait 15s"), id="the order times out"),
+        pytest.param("5s", 200, ("n3 pauses for 40s", "wait 47s", "isolate n1", "wait 15s"), id="the stall is long"),
     ],
 )
 def test_a_false_off_does_not_get_past_a_stalled_witness(detection, device_ms, story):
@@ -50,11 +51,31 @@ def test_a_false_off_does_not_get_past_a_stalled_witness(detection, device_ms, s
     assert not script.world.machines["n2"].running.get("mail")
 
 
+def test_a_false_off_is_recorded_although_the_order_has_been_closed():
+    script = running_cluster("detection=5s")
+    play(script, *FALSE_OFF_THAT_ONLY_THE_WITNESS_HEARS)
+    begin_fence(script)
+    order = script.world.state.node("n1").fence
+    script.order(FenceDone(at_ms=order.ordered_at_ms, target="n1", order=order.id, ok=False, detail="no answer"))
+    play(script, "wait 8s")
+    assert is_distrusted(script)
+
+
+def test_the_stall_of_the_coordinator_does_not_count_against_a_fence():
+    script = running_cluster()
+    script.world.devices["pdu"].takes_ms = 3000
+    begin_fence(script)
+    play(script, "n3 pauses for 40s", "wait 40s", "expect mail active on n2 within 5s")
+
+
 def test_an_old_order_does_not_switch_off_a_server_that_has_come_back():
     script = running_cluster()
     begin_fence(script)
     play(script, "cut n3", "wait 2s", "hamaild on n2 is restarted, taking 1s", "wait 10s")
-    play(script, "stops work on n1", "power on n1", "expect mail active on n2 within 5s", "wait 10s")
+    play(script, "stops work on n1", "power on n1")
+    # A coordinator that has just started gives the preferred node this long to become usable.
+    script.world.run_ms(script.world.machines["n2"].daemon.engine.timings.settle_ms)
+    play(script, "expect mail active on n2 within 5s")
     assert script.world.machines["n1"].powered
     assert not script.world.state.node("n1").fence_failure
     assert not is_distrusted(script)

@@ -21,6 +21,7 @@ from hamail.core.node.last_served import LastServedTracker
 from hamail.core.node.maintenance import disturbs_takeover
 from hamail.core.node.shutdown import better_coordinator
 from hamail.core.orders import scheduled_moves
+from hamail.core.quorum.failure_detector import STALL_MS
 from hamail.core.quorum.lease import MS
 from hamail.core.state import proof_of_stop
 from hamail.core.state.proof_of_stop import lease_expiry_proves_stop
@@ -158,6 +159,7 @@ class Leader:
         self._watchdogs = WatchdogRecorder(ctx, host)
         # When this node first saw each unanswered fence or power-on request, keyed by the request's log index.
         self._fence_seen_ns: dict[LogIndex, int] = {}
+        self._timed_ns = ctx.now_ns
         # For each node being powered on: the request's log index, the number of tries, and the time of the next try.
         self._power_tries: dict[NodeName, tuple[LogIndex, int, int]] = {}
 
@@ -224,9 +226,7 @@ class Leader:
 
     def step(self) -> None:
         nodes = self.ctx.state.nodes
-        open_orders = {n.fence.id for n in nodes.values() if n.fence is not None}
-        open_orders |= {n.power_on.order for n in nodes.values() if n.power_on is not None and n.power_on.is_open}
-        self._fence_seen_ns = {i: self._fence_seen_ns.get(i, self.ctx.now_ns) for i in open_orders}
+        self._time_open_orders()
         self._schedule_power_retries()
         for name in self._survivors.step():
             cut = nodes[name].cut
@@ -236,6 +236,17 @@ class Leader:
         self._watchdogs.step()
         self.lag.step()
         self._request_expiry_confirmations()
+
+    def _time_open_orders(self) -> None:
+        """Leave out the time in which this node was stalled or did not coordinate, because no result could reach it."""
+        ctx = self.ctx
+        nodes = ctx.state.nodes.values()
+        open_orders = {n.fence.id for n in nodes if n.fence is not None}
+        open_orders |= {n.power_on.order for n in nodes if n.power_on is not None and n.power_on.is_open}
+        away_ns = max(0, ctx.now_ns - self._timed_ns - max(STALL_MS, ctx.timings.detection_ms) * MS)
+        seen_ns = {order: at_ns + away_ns for order, at_ns in self._fence_seen_ns.items()}
+        self._fence_seen_ns = {order: seen_ns.get(order, ctx.now_ns) for order in open_orders}
+        self._timed_ns = ctx.now_ns
 
     def _schedule_power_retries(self) -> None:
         """Pause before the next try when a device has failed to switch a node on."""

@@ -15,7 +15,7 @@ from hamail.core.node import power_requests
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.node.fence_crosscheck import DeviceCrosscheck, last_heard_boot
 from hamail.core.node.fence_outcomes import FenceOutcomeFinder
-from hamail.core.node.fence_verifier import FenceVerifier, is_silent
+from hamail.core.node.fence_verifier import FenceVerifier
 from hamail.core.node.log_reports import PendingReports
 from hamail.core.quorum.lease import MS
 from hamail.core.state import proof_of_stop
@@ -120,6 +120,14 @@ DISK_RECHECK_MS = 5_000
 JOIN_WAIT_MS = 5_000
 
 
+class JoinWait(Struct, frozen=True):
+    """A fence order that is held back, because its target has rebooted and is about to join."""
+
+    order: LogIndex
+    boot: str
+    until_ns: int
+
+
 class FenceRunner:
     def __init__(self, ctx: EngineContext, host: LocalMachine, reports: PendingReports) -> None:
         self.ctx = ctx
@@ -134,7 +142,7 @@ class FenceRunner:
         ] = {}  # How each device was configured when it was checked.
         self._running: set[LogIndex] = set()
         self._open_requests: dict[int, a.RunFence | a.SwitchOn] = {}
-        self._join_deadlines_ns: dict[tuple[NodeName, str], int] = {}  # The keys are targets and their new boots.
+        self._join_waits: dict[NodeName, JoinWait] = {}
         self._check_ns: dict[DeviceName, int] = {}
         self._check_requests: dict[DeviceName, int] = {}  # The request id of each fence device's last check.
         self._crosscheck = DeviceCrosscheck(ctx)
@@ -264,21 +272,28 @@ class FenceRunner:
             order = known.fence
             if order is None or order.by != ctx.me or order.id in self._running or order.device not in spec.fencing:
                 continue
-            if self._wait_for_join(target):
-                continue
-            self._running.add(order.id)
+            wait = self._join_wait(order)
             if known.joined_at > order.id:
                 self._decline(order, f"{target} has restarted and holds nothing, so it was left running")
-            else:
+            elif wait is None:
                 self._run_order(order)
+            elif ctx.now_ns >= wait.until_ns:
+                # The order may have been closed without this node's knowledge, so the coordinator must decide again.
+                self._decline(order, f"{target} has just rebooted, so it has until the next attempt to join")
 
-    def _wait_for_join(self, target: NodeName) -> bool:
-        """Return True while a rebooted target is given time to join. Each of its boots gets that time only once."""
+    def _join_wait(self, order: FenceOrder) -> JoinWait | None:
+        """Return this order's wait for a rebooted target, if any. Each boot of the target holds back only one order."""
         ctx = self.ctx
+        target = order.target
+        wait = self._join_waits.get(target)
+        if wait is not None and wait.order == order.id:
+            return wait
         boot = last_heard_boot(ctx, target)
-        if boot in ("", ctx.state.node(target).boot_token) or is_silent(ctx, target):
-            return False
-        return ctx.now_ns < self._join_deadlines_ns.setdefault((target, boot), ctx.now_ns + JOIN_WAIT_MS * MS)
+        has_rebooted = target not in ctx.missed_nodes() and boot not in ("", ctx.state.node(target).boot_token)
+        if not has_rebooted or (wait is not None and wait.boot == boot):
+            return None
+        self._join_waits[target] = JoinWait(order.id, boot, ctx.now_ns + JOIN_WAIT_MS * MS)
+        return self._join_waits[target]
 
     def _run_order(self, order: FenceOrder) -> None:
         state = self.ctx.state
@@ -299,10 +314,12 @@ class FenceRunner:
         if why := self._why_executor_cannot_run(request, devices):
             self._decline(order, why)
             return
+        self._running.add(order.id)
         self._verifier.watch(order)
         self.send_request(request)
 
     def _decline(self, order: FenceOrder, why: str) -> None:
+        self._running.add(order.id)
         self._report_result(a.FenceResult(order=order.id, target=order.target, ok=False, detail=why, took_ms=0))
 
     def _why_executor_cannot_run(self, request: a.RunFence | a.CheckFence, devices: tuple[FenceDeviceSpec, ...]) -> str:

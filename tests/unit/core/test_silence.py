@@ -274,5 +274,16 @@ def test_a_rebooted_target_is_fenced_only_if_it_does_not_join_in_time(joins):
         join = c.Join(at_ms=0, node="n2", incarnation=NEXT, after=w.e.state.node("n2").incarnation_index)
         assert w.commit(join).accepted
     w.heard(JOIN_WAIT_MS // w.beat_ms, NEXT)
-    assert bool(w.take(a.RunFence)) is not joins
-    assert w.told() == ([False] if joins else [])
+    assert not w.take(a.RunFence), "an order that has waited may be outdated"
+    assert w.told() == [False]
+    assert w.commit(w.take(c.FenceDone)[-1]).accepted
+    if not joins:
+        w.fence()
+
+
+def test_an_old_heartbeat_from_another_boot_does_not_delay_a_fence():
+    w = World()
+    w.heard(1, NEXT)
+    w.time(STILL_RUNNING_BEATS, witness_hears=True)
+    w.fence()
+    assert not w.told()
