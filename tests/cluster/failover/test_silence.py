@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from hamail.core.model.api_requests import MoveRequest
 from tests.cluster.failover.test_storage import SEEN_S, watched
 from tests.cluster.reasons import find
@@ -80,7 +82,9 @@ def test_the_array_returns_errors_to_both_servers(watched: World) -> None:
     assert world.epoch() == epoch and all(world.nodes[name].powered for name in MAIL_NODES), world.story()
 
 
+@pytest.mark.timed
 def test_only_the_active_node_hangs(watched: World) -> None:
+    """It needs a quiet machine, because a node that is short of processor time waits longer for killed processes."""
     world, active = watched, watched.active
     world.lab.san_hang(active)
     # The stop waits several seconds for processes that cannot be killed. The fence and the start come on top of it.
