@@ -25,6 +25,7 @@ class Job:
     files: tuple[str, ...]
     seconds: float
     timed: bool = False
+    alone: bool = False
 
 
 def files_without_lab(root: Path) -> list[str]:
@@ -48,8 +49,17 @@ def shares(stage: Stage, files: Iterable[str], durations: Mapping[str, Duration]
     return jobs
 
 
-def labs(stage: Stage, plan: Mapping[str, str], durations: Mapping[str, Duration], timed: Collection[str]) -> list[Job]:
-    """Return a job for each group in the plan. Those that measure time come first, and otherwise the longest."""
+def labs(
+    stage: Stage,
+    plan: Mapping[str, str],
+    durations: Mapping[str, Duration],
+    timed: Collection[str] = (),
+    alone: Collection[str] = (),
+) -> list[Job]:
+    """Return a job for each group in the plan.
+
+    Those that measure time come first, and those that run alone come last. Otherwise the longest comes first.
+    """
     tests = defaultdict(list)
     for test, group in plan.items():
         tests[group].append(test)
@@ -57,5 +67,5 @@ def labs(stage: Stage, plan: Mapping[str, str], durations: Mapping[str, Duration
     for group, members in tests.items():
         files = tuple(sorted({test.partition("::")[0] for test in members}))
         seconds = durations[group].seconds if group in durations else NEW_LAB_TEST_S * len(members)
-        jobs.append(Job(group, stage, (group,), files, seconds, timed=group in timed))
-    return sorted(jobs, key=lambda job: (not job.timed, -job.seconds, job.name))
+        jobs.append(Job(group, stage, (group,), files, seconds, timed=group in timed, alone=group in alone))
+    return sorted(jobs, key=lambda job: (job.alone, not job.timed, -job.seconds, job.name))

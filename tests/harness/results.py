@@ -91,8 +91,11 @@ class Selector:
             plan = {test: group for test, group in plan.items() if group in own}
             self.stage.with_suffix(f".{self.groups_file.stem}.plan").write_text(json.dumps(plan))
         else:
-            timed = {group_of(item) for item in items if item.get_closest_marker("timed")}
-            self.stage.with_suffix(".timed").write_text(json.dumps(sorted(timed)))
+            marked = {
+                marker: sorted({group_of(item) for item in items if item.get_closest_marker(marker)})
+                for marker in ("timed", "alone")
+            }
+            self.stage.with_suffix(".marked").write_text(json.dumps(marked))
             self.stage.with_suffix(".plan").write_text(json.dumps(plan))
         unfinished = unfinished_groups(plan, read_results(self.stage), self.sources)
         items[:] = [item for item in items if group_of(item) in unfinished]

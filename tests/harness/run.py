@@ -67,8 +67,10 @@ class Run:
     def _jobs(self, stage: Stage, recorded: dict[str, durations.Duration]) -> list[Job]:
         if stage.lab:
             plan = self._unfinished(stage)
-            timed = (self.folder / stage.name).with_suffix(".timed")
-            return jobs.labs(stage, plan, recorded, json.loads(timed.read_text()) if plan else ())
+            if not plan:
+                return []
+            marked = json.loads((self.folder / stage.name).with_suffix(".marked").read_text())
+            return jobs.labs(stage, plan, recorded, timed=marked["timed"], alone=marked["alone"])
         files = set(self._unfinished(stage).values()) if self.arguments else jobs.files_without_lab(self.root)
         return jobs.shares(stage, files, recorded, round(stage.jobs_per_core * CORES))
 

@@ -33,6 +33,8 @@ class Running:
 
 def has_room(job: Job, running: Sequence[Job], spare_cores: float, cores: int = CORES) -> bool:
     """True if this job may start beside those that run."""
+    if job.alone or any(other.alone for other in running):
+        return not running
     labs = [other for other in running if other.stage.lab]
     if not job.stage.lab or len(labs) < cores:
         return True

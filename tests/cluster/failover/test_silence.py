@@ -13,6 +13,8 @@ from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
 
 __all__ = ["watched"]
+# These disks hang for minutes. All labs share one kernel, so a sync in any of them would wait just as long.
+pytestmark = pytest.mark.alone
 ARRAY = {"shared-disk-down mail"}
 
 
@@ -82,7 +84,6 @@ def test_the_array_returns_errors_to_both_servers(watched: World) -> None:
     assert world.epoch() == epoch and all(world.nodes[name].powered for name in MAIL_NODES), world.story()
 
 
-@pytest.mark.timed
 def test_only_the_active_node_hangs(watched: World) -> None:
     """It needs a quiet machine, because a node that is short of processor time waits longer for killed processes."""
     world, active = watched, watched.active

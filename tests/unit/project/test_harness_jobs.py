@@ -125,12 +125,14 @@ def test_labs_that_measure_time_start_first_and_then_the_longest():
     recorded = {"short": Duration(10), "long": Duration(900), "timed": Duration(5)}
     labs = jobs.labs(EVERY_LAB_TEST, plan, recorded, timed={"timed"})
     assert [job.name for job in labs] == ["timed", "long", "new", "short"]
+    assert jobs.labs(EVERY_LAB_TEST, plan, recorded, alone={"long"})[-1].name == "long"
     assert labs[1].files == ("b.py", "c.py")
 
 
 KINDS = {
     "lab": Job("lab", EVERY_LAB_TEST, (), (), 0),
     "timed": Job("timed", EVERY_LAB_TEST, (), (), 0, timed=True),
+    "alone": Job("alone", EVERY_LAB_TEST, (), (), 0, alone=True),
     "share": Job("share", QUICK, (), (), 0),
 }
 
@@ -144,6 +146,9 @@ KINDS = {
         ("lab", "lab lab", 1, True),
         ("lab", "lab timed", 1, False),
         ("timed", "lab lab", 1, False),
+        ("alone", "", 0, True),
+        ("alone", "lab", 1, False),
+        ("lab", "alone", 1, False),
         ("lab", "lab " * 10, 2, False),
     ],
 )
