@@ -162,7 +162,7 @@ lock: ## generates requirements/*.txt from pyproject.toml (UPGRADE=1: with the n
 
 audit: ## known vulnerabilities in the dependencies, unsafe constructs in our code; ends with 3 where advisories cannot be reached
 	@[ -x build/audit/bin/pip-audit ] || "$(PYTHON)" -m venv build/audit
-	@build/audit/bin/pip install -qq --require-hashes -r requirements/audit.txt
+	@build/audit/bin/pip install -qq --no-deps --require-hashes -r requirements/audit.txt
 	@tools/audit.sh build/audit/bin
 
 clean: ## what builds and tests leave in the tree
