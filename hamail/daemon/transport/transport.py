@@ -44,7 +44,7 @@ from hamail.daemon.transport.tls_connection import TlsConnection
 # the check can usually run along with a heartbeat instead of waking the process again.
 SWEEP_S = 0.21
 _NO_ADDRESSES: Mapping[NodeName, Address] = {}
-_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - Nothing binds to these.  # nosec B104
+_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - Nothing binds to these.
 
 
 class LinkStatus(Struct, frozen=True, kw_only=True):

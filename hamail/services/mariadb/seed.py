@@ -150,7 +150,7 @@ def _create_owned_folder(parent: Path, prefix: str, uid: int, gid: int) -> Path:
         if inside and os.fstat(handle).st_uid != 0:
             raise Failure(Code.GENERIC, f"{parent} does not belong to root: move it away")
         if inside:
-            os.fchmod(handle, 0o711)
+            os.fchmod(handle, 0o711)  # MariaDB's user must reach its folder inside.  # nosec B103
         name = Path(tempfile.mkdtemp(prefix=prefix, dir=f"/proc/self/fd/{handle}")).name
         os.chown(name, uid, gid, dir_fd=handle, follow_symlinks=False)
     return parent / name
