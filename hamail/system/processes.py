@@ -16,7 +16,10 @@ from pathlib import Path
 PROC = Path("/proc")
 STAT_STATE = 0  # Each STAT_ constant is an index into the fields of /proc/<pid>/stat that follow the command name.
 STAT_PARENT = 1
+STAT_FLAGS = 6
 STAT_START = 19
+PF_EXITING = 0x4
+NAME_CHARS_MAX = 15  # The kernel shortens the name of a process to this length.
 POLL_S = 0.005
 
 
@@ -170,6 +173,25 @@ def wait_gone(processes: Iterable[Process], seconds: float) -> list[Process]:
         finally:
             os.close(handle)
     return [p for p in left if p.alive()]
+
+
+def wait_for_exiting(programs: Iterable[str], seconds: float) -> None:
+    """Wait up to `seconds` for this node's processes that are in the middle of their exit and have one of these names.
+
+    A search by program misses such a process, because the kernel drops its program before it closes its files and
+    sockets. So call this after the last search. The name does not tell which instance of a server a process belongs to,
+    so it is no error if one remains.
+    """
+    names = {program[:NAME_CHARS_MAX] for program in programs}
+    here = _read_link("self", "ns/pid")
+    exiting = []
+    for pid in all_pids():
+        fields = stat_fields(pid)
+        if fields is None or not int(fields[STAT_FLAGS]) & PF_EXITING:
+            continue
+        if name_of(pid) in names and _read_link(pid, "ns/pid") == here:
+            exiting.append(Process(pid, int(fields[STAT_START])))
+    wait_gone(exiting, seconds)
 
 
 def running_programs_below(

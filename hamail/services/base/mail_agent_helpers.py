@@ -13,6 +13,7 @@ import signal
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from hamail.ocf import start_guard, systemd_units, unresponsive
 from hamail.ocf.agent import Call
@@ -24,7 +25,7 @@ from hamail.ocf.unresponsive import FoundCause
 from hamail.system.mail_client import QUIT_WAIT_S, MailSession, NoAnswer, NoAnswerKind, split_endpoint
 from hamail.system.mounts import mounted_at
 from hamail.system.patience import stretched_s
-from hamail.system.processes import Process, boottime_s, send_signal, wait_gone
+from hamail.system.processes import Process, boottime_s, send_signal, wait_for_exiting, wait_gone
 from hamail.system.programs import Result
 
 NO_UNIT = "none"
@@ -115,9 +116,12 @@ class MailServerProfile:
             reason = f"cannot kill what is left of {self.name}: {describe_processes(still)} (stuck in the kernel?)"
             raise Failure(Code.GENERIC, reason)
 
-    def verify_stopped(self, left: Sequence[Process]) -> None:
+    def verify_stopped(self, left: Sequence[Process], program_folder: str) -> None:
+        """Raise Failure if processes are left. Otherwise wait until the last ones have closed their files."""
         if left:
             raise Failure(Code.GENERIC, f"{self.name} still runs: {describe_processes(left)}")
+        programs = [path.name for path in Path(program_folder).glob("*")]
+        wait_for_exiting(programs, stretched_s(KILL_WAIT_S))
 
     def status_without_master(self, call: Call, left: Sequence[Process], service: str) -> Code:
         """Return the result of the monitor action when the server has no master process.

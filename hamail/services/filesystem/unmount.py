@@ -173,11 +173,16 @@ def _evict_users(mount: Mount, device: str, others: "OtherMounts", end_s: float,
             killed.update(victims if signum is signal.SIGKILL else ())
         if released():
             return
-    if not _unmount_with_retries(mount, left_s(), warn):
-        why = ", ".join(find_holders(mount.device)) or describe_processes(list_processes_using_mount(mount))
-        raise Failure(
-            Code.GENERIC, f"cannot unmount {mount.point}: still in use by {why}; it stays mounted on this node"
-        )
+    # No search finds an exiting process whose files the kernel is still closing. Waiting for it is better than failing
+    # the stop, which would get this node fenced.
+    give_up_s = boottime_s() + min(stretched_s(RELEASE_WAIT_S), left_s() / 2)
+    while not _unmount_with_retries(mount, left_s(), warn):
+        if boottime_s() >= give_up_s:
+            why = ", ".join(find_holders(mount.device)) or describe_processes(list_processes_using_mount(mount))
+            raise Failure(
+                Code.GENERIC, f"cannot unmount {mount.point}: still in use by {why}; it stays mounted on this node"
+            )
+        others.release(left_s())
 
 
 def list_processes_using_mount(mount: Mount) -> list[Process]:

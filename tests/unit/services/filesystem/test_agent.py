@@ -17,7 +17,7 @@ import pytest
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
-from hamail.services.filesystem import claim_file, ext4, mountpoint
+from hamail.services.filesystem import claim_file, ext4, mountpoint, unmount
 from hamail.services.filesystem.claim_file import Claim
 from hamail.services.filesystem.ext4 import mmp_in_use, read_superblock
 from hamail.services.filesystem.mountpoint import make_immutable
@@ -331,7 +331,29 @@ def test_a_stubborn_holder_is_killed(disk: Disk, monkeypatch: pytest.MonkeyPatch
         assert stubborn.wait(PATIENCE_S) == -signal.SIGKILL
 
 
-def test_a_busy_mount_is_a_failed_stop_with_names_and_never_lazy(disk: Disk, expect_message) -> None:
+def test_stop_waits_for_a_holder_that_it_cannot_see(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exiting process is such a holder: /proc lists no files any more, although the kernel has yet to close them."""
+    disk.call("start")
+    held = (disk.directory / "held").open("w")  # The search leaves out the agent's own process.
+    pauses = []
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if sum(pauses) > 1:
+            held.close()
+
+    monkeypatch.setattr(unmount, "RELEASE_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(unmount, "time", SimpleNamespace(sleep=pause))
+    with held:
+        answer = disk.call("stop")
+    assert answer.code == 0, answer.err
+    assert not disk.directory.is_mount()
+
+
+def test_a_busy_mount_is_a_failed_stop_with_names_and_never_lazy(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
+    monkeypatch.setattr(unmount, "RELEASE_WAIT_S", 0.3)
     disk.call("start")
     held = (disk.directory / "held").open("w")  # by this very process, which is not to be killed
     answer = disk.call("stop")

@@ -208,7 +208,10 @@ def test_a_hidden_bind_mount_is_named_and_what_hides_it_stays(mail: Disk, place:
     assert mounted_at(str(hidden)).source == "innocent"
 
 
-def test_the_storage_of_another_group_below_it_is_named_and_never_unmounted(mail: Disk, place: Path) -> None:
+def test_the_storage_of_another_group_below_it_is_named_and_never_unmounted(
+    mail: Disk, place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hamail.services.filesystem.unmount.RELEASE_WAIT_S", 0.3)
     (place / "second").mkdir()
     for other in make_disk(place / "second", "ext4"):
         other.directory = mail.directory / "archive"

@@ -32,6 +32,7 @@ def room(monkeypatch: pytest.MonkeyPatch) -> dict:
     monkeypatch.setattr(unmount, "_unmount_with_retries", lambda *_: not state["users"])
     monkeypatch.setattr(unmount, "mounts", list)
     monkeypatch.setattr(unmount, "find_holders", lambda _: [])
+    monkeypatch.setattr(unmount, "RELEASE_WAIT_S", 0)
     return state
 
 

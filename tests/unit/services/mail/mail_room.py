@@ -8,8 +8,10 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -168,6 +170,33 @@ def asleep(process: Process) -> bool:
     return False
 
 
+@contextmanager
+def slow_exit(room: str, name: str) -> Iterator[Process]:
+    """Yield a process called `name` that hangs in its exit for a second, while the kernel closes its files.
+
+    One of these files is a pipe, which stays locked for as long as its data is being spliced into a full socket.
+    """
+    program = Path(room, name)
+    program.symlink_to("/bin/sleep")
+    reading, writing = os.pipe()
+    os.write(writing, b"x")
+    child = subprocess.Popen(["sleep", "infinity"], executable=program, stdout=writing)
+    os.close(writing)
+    process = find(child.pid)
+    sender, receiver = socket.socketpair()
+    sent = sender.send(bytes(16 << 20), socket.MSG_DONTWAIT)
+    splicing = threading.Thread(target=os.splice, args=(reading, sender.fileno(), 1), daemon=True)
+    splicing.start()
+    until(lambda: "sock" in Path(f"/proc/{splicing.native_id}/wchan").read_text())
+    child.kill()
+    until(lambda: not process.exe())
+    assert process.alive()
+    threading.Timer(1, receiver.recv, (sent,)).start()
+    with patch("hamail.services.base.mail_agent_helpers.KILL_WAIT_S", PATIENCE_S):
+        yield process
+    child.wait()
+
+
 def story(name: str, room: str) -> None:
     agent = load(name)
     parameters = postfix_parameters(room) if name == "postfix" else dovecot_parameters(room)
@@ -195,6 +224,9 @@ def story(name: str, room: str) -> None:
             step("stop", "stop")
         print(json.dumps({"step": "session", "last": session.readline().decode()}))
     step("stop again", "stop")
+    with slow_exit(room, "smtpd" if name == "postfix" else "imap") as exiting:
+        step("stop during an exit", "stop")
+        print(json.dumps({"step": "slow exit", "alive": exiting.alive()}))
     step("after stop", "monitor")
     (master,) = step("released", "start", evidence="released", epoch="7")
     os.kill(master, signal.SIGKILL)

@@ -47,6 +47,7 @@ COMMON = {
     "deep": 0,
     "stop": 0,
     "stop again": 0,
+    "stop during an exit": 0,
     "after stop": 7,
     "released": 0,
     "clear": 0,
@@ -66,6 +67,11 @@ def test_start_and_monitor_name_the_master(name: str, request: pytest.FixtureReq
     steps = request.getfixturevalue(name)
     assert steps["start"]["watched"] == steps["start again"]["watched"] == steps["shallow"]["watched"]
     assert len(steps["start"]["watched"]) == 1
+
+
+@pytest.mark.parametrize("name", ["postfix", "dovecot"])
+def test_stop_waits_for_a_process_that_is_still_exiting(name: str, request: pytest.FixtureRequest) -> None:
+    assert not request.getfixturevalue(name)["slow exit"]["alive"]
 
 
 def test_a_queue_off_its_mount_is_not_started(postfix: dict[str, dict], expect_message) -> None:
