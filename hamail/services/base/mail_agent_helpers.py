@@ -116,12 +116,12 @@ class MailServerProfile:
             reason = f"cannot kill what is left of {self.name}: {describe_processes(still)} (stuck in the kernel?)"
             raise Failure(Code.GENERIC, reason)
 
-    def verify_stopped(self, left: Sequence[Process], program_folder: str) -> None:
+    def verify_stopped(self, call: Call, left: Sequence[Process], program_folder: str) -> None:
         """Raise Failure if processes are left. Otherwise wait until the last ones have closed their files."""
         if left:
             raise Failure(Code.GENERIC, f"{self.name} still runs: {describe_processes(left)}")
         programs = [path.name for path in Path(program_folder).glob("*")]
-        wait_for_exiting(programs, stretched_s(KILL_WAIT_S))
+        wait_for_exiting(programs, min(stretched_s(KILL_WAIT_S), call.remaining_s()))
 
     def status_without_master(self, call: Call, left: Sequence[Process], service: str) -> Code:
         """Return the result of the monitor action when the server has no master process.

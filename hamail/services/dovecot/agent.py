@@ -294,7 +294,7 @@ def stop_all_processes(call: Call, settings: DovecotSettings) -> None:
         settings = replace(settings, group=master.group())
         stop_gracefully(call, settings, master)
     kill_orphaned_children(call, settings)
-    SERVER.verify_stopped(find_processes(settings), settings.libexec)
+    SERVER.verify_stopped(call, find_processes(settings), settings.libexec)
 
 
 def stop_gracefully(call: Call, settings: DovecotSettings, master: Process) -> None:

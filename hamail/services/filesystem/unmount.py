@@ -159,18 +159,23 @@ def _evict_users(mount: Mount, device: str, others: "OtherMounts", end_s: float,
         others.release(left_s())
         return _unmount_with_retries(mount, left_s(), warn) and not _is_device_still_in_use(mount, device)
 
+    def end_users(signum: signal.Signals, wait_s: float) -> bool:
+        """Signal the mount's users. Return False if there are none, or if all have already survived a SIGKILL."""
+        spared = ancestors()
+        victims = [p for p in list_processes_using_mount(mount) if p.pid not in spared]
+        if killed.issuperset(victims):
+            return False
+        warn(f"{mount.point} is busy: {describe_processes(victims)}; sending {signum.name}")
+        send_signal(victims, signum)
+        wait_gone(victims, min(stretched_s(wait_s), left_s()))
+        killed.update(victims if signum is signal.SIGKILL else ())
+        return True
+
     if released():
         return
     for signum, wait_s in ((signal.SIGTERM, TERM_WAIT_S), *[(signal.SIGKILL, KILL_WAIT_S)] * KILL_ROUNDS):
-        spared = ancestors()
-        victims = [p for p in list_processes_using_mount(mount) if p.pid not in spared]
-        if killed.issuperset(victims) and signum is signal.SIGKILL:
-            break  # Give up: every remaining process has already survived a SIGKILL, so another one would not help.
-        if victims:
-            warn(f"{mount.point} is busy: {describe_processes(victims)}; sending {signum.name}")
-            send_signal(victims, signum)
-            wait_gone(victims, min(stretched_s(wait_s), left_s()))
-            killed.update(victims if signum is signal.SIGKILL else ())
+        if not end_users(signum, wait_s) and signum is signal.SIGKILL:
+            break
         if released():
             return
     # No search finds an exiting process whose files the kernel is still closing. Waiting for it is better than failing
@@ -182,6 +187,7 @@ def _evict_users(mount: Mount, device: str, others: "OtherMounts", end_s: float,
             raise Failure(
                 Code.GENERIC, f"cannot unmount {mount.point}: still in use by {why}; it stays mounted on this node"
             )
+        end_users(signal.SIGKILL, KILL_WAIT_S)  # A cron job, for example, may have begun to use the mount meanwhile.
         others.release(left_s())
 
 

@@ -473,7 +473,7 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
         wait_gone(find_processes(settings), stretched_s(CHILDREN_WAIT_S))
     if found or not is_unit_down or find_processes(settings):
         kill_orphaned_children(call, settings)
-    SERVER.verify_stopped(find_processes(settings), settings.daemons)
+    SERVER.verify_stopped(call, find_processes(settings), settings.daemons)
     units_and_chroot.stop_wrapper_unit(settings.unit)
 
 

@@ -1,5 +1,6 @@
 """Who keeps a mount busy is ended, also when it forks in the moment of the kill."""
 
+import itertools
 import signal
 from types import SimpleNamespace
 
@@ -53,6 +54,22 @@ def test_what_a_kill_does_not_end_is_not_killed_again(room: dict, expect_message
         evict()
     expect_message(raised.value, "10", replace={r"10 \(.*\);": "10 (PROGRAM);"})
     assert [signum for signum, _ in room["sent"]] == [signal.SIGTERM, signal.SIGKILL]
+
+
+def test_a_user_that_comes_during_the_wait_for_an_unseen_one_is_killed(
+    room: dict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = itertools.count()
+
+    def try_unmount(*_) -> bool:
+        if next(attempts) == 20:
+            room["users"] = [Process(10, 1)]
+        return bool(room["sent"])
+
+    monkeypatch.setattr(unmount, "RELEASE_WAIT_S", 60)
+    monkeypatch.setattr(unmount, "_unmount_with_retries", try_unmount)
+    evict()
+    assert room["sent"] == [(signal.SIGKILL, [10])]
 
 
 def test_one_that_forks_for_ever_is_given_up(room: dict) -> None:
