@@ -221,9 +221,9 @@ class Nemesis:
     def _state_full(self, _fault: Fault, nodes: tuple[str, ...], active: str) -> Undo:
         """No room is left beside the state, and the log grows until what it has reserved is used up."""
         node = self.lab.nodes[nodes[0]]
-        fill(state_folder(node) / "fill")
         told = self.lab.nodes[active]
-        source = ask(told, "config")["config"]["source"]
+        source = ask(told, "config")["config"]["source"]  # This can fail, so it comes before anything to take back.
+        fill(state_folder(node) / "fill")
         for number in range(FILL_LIMIT):
             if not apply(told, source + f"# {number}\n" + "# x\n" * FILL_LINES):
                 break  # as when the full node led the log
@@ -261,7 +261,7 @@ def apply(node: Node, source: str) -> bool:
     try:
         client = ControlClient(f"/proc/{node.init()}/root/{SOCKET}", timeout_ms=APPLY_LIMIT_MS)
         client.send_order(ConfigRequest(source=source, expected_revision=None, reason="soak"))
-    except (ControlError, OSError):
+    except (ControlError, *FAILURES):
         return False
     return True
 
