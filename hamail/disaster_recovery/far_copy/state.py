@@ -113,7 +113,7 @@ class FarState:
         """Hold the lock during the block. Raises SetupError if this server has taken over."""
         with self.locked():
             if self.store_record().facts.taken_over:
-                raise SetupError("it has taken over", "Bring its mail home first: hamailctl copies merge")
+                raise SetupError("it has taken over", "Bring its mail home first: hamailctl far merge")
             yield
 
     def store_record_files(self, plan: FarPlan) -> list[Path]:
