@@ -81,12 +81,20 @@ def hide(folder: Path) -> None:
 
 
 def copy_outline(source: Path, target: Path, *, left_out: Sequence[str] = (), with_files: bool = False) -> None:
-    """Create the folders of `source` with their owners and modes. Files are created empty, and only `with_files`."""
+    """Create the folders of `source` with their owners and modes. Files are created empty, and only `with_files`.
+
+    Other file systems are included, such as /run/lock. One that may hang is not read, and becomes an empty folder that
+    is open to all.
+    """
     pending = [path for path in source.iterdir() if path.name not in left_out]
-    other_mounts = {Path(real_mount.point) for real_mount in mount_table.mounts()}
+    may_hang = {Path(real.point) for real in mount_table.mounts() if real.fstype.startswith(MAY_HANG)}
     for path in pending:  # The list grows with each folder.
         relative = path.relative_to(source)
-        if path in other_mounts or len(relative.parts) > OUTLINE_DEPTH or os.path.lexists(target / relative):
+        if len(relative.parts) > OUTLINE_DEPTH or os.path.lexists(target / relative):
+            continue
+        if path in may_hang:
+            (target / relative).mkdir()
+            (target / relative).chmod(0o1777)
             continue
         with suppress(FileNotFoundError):  # The real machine goes on working.
             status = path.lstat()
