@@ -111,11 +111,9 @@ def quantile_s(values: list[int], part: float) -> float:
 def table(total: Tally, first: int, wall_s: float) -> str:
     hours = total.simulated_ms / 3_600_000
     rows = (
-        ("seeds", f"{total.seeds} (from {first})"),
         ("simulated hours", f"{hours:.1f}"),
         ("faults injected", f"{sum(total.faults.values())}"),
-        ("failovers completed", f"{total.failovers}"),
-        ("  after a lease, without a fence", f"{total.unfenced}"),
+        ("failovers without a fence", f"{total.unfenced}"),
         ("grants beside a former owner", f"{total.ran_on}"),
         ("mails acknowledged", f"{total.mails}"),
         ("came back in place", f"{total.returns}"),
@@ -133,11 +131,14 @@ def table(total: Tally, first: int, wall_s: float) -> str:
             "a healed core served",
             f"p50 {quantile_s(total.recovered_ms, 0.5):.1f} s, p99 {quantile_s(total.recovered_ms, 0.99):.1f} s",
         ),
-        ("violations", f"{total.violations}"),
         ("seeds with a declared price", f"{total.excused}"),
         ("CPU minutes", f"{total.cpu_s / 60:.1f} ({wall_s / 60:.1f} min by the wall clock)"),
         ("simulated hours per CPU minute", f"{per_cpu_minute(total, hours):.1f}"),
         ("failovers per CPU minute", f"{per_cpu_minute(total, total.failovers):.0f}"),
+        # The result comes last, because `make proof` quotes the last three lines.
+        ("seeds", f"{total.seeds} (from {first})"),
+        ("failovers completed", f"{total.failovers}"),
+        ("violations", f"{total.violations}"),
     )
     drawn = (kind for name, kind in EVERY_KIND.items() if name in KINDS or name in total.faults)
     kinds = sorted(drawn, key=lambda k: (k.rows, k.name))
