@@ -33,8 +33,9 @@ NO_RESTARTS = "[Service]\nRestart=no\n"  # A service that dies at each start wou
 STAND_IN = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/true\n"  # A unit that does nothing.
 DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 DEVICE_LINKS = {"fd": "/proc/self/fd", "stdin": "fd/0", "stdout": "fd/1", "stderr": "fd/2", "ptmx": "pts/ptmx"}
-# The folders of /run that are not recreated.
-NOT_IN_RUN = ("systemd", "udev", "log", "user", "credentials", sandbox.STAGE.name)
+# The folders of /run that are not recreated. In a container, `host` has files from the container's manager. If systemd
+# finds their folders, it relies on those files, and cannot confine services without them.
+NOT_IN_RUN = ("systemd", "udev", "log", "user", "credentials", "host", sandbox.STAGE.name)
 # The capabilities that the private systemd does not get. Without SYS_RESOURCE and SYS_NICE, no service can take memory
 # or processor time from the real machine's services.
 WITHHELD_CAPABILITIES = (
