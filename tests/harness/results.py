@@ -2,8 +2,8 @@
 
 With `--results FOLDER/STAGE`, it writes the selected tests to STAGE.plan and appends their results to STAGE.results.
 With `--groups NAME.groups`, it runs only the groups that this file lists, and its plan is STAGE.NAME.plan.
-A group of tests is left out if all of them already have a result. A group that was interrupted runs again as a whole,
-because its tests share a lab and the mail of that lab is checked at the end.
+A test that already has a result is left out. But an unfinished group of lab tests runs again as a whole, because its
+tests share a lab and the mail of that lab is checked at the end.
 """
 
 import functools
@@ -74,13 +74,17 @@ def _still_counts(result: Result, sources: str) -> bool:
     return result.checksum in (0, checksum_of(result.test.partition("::")[0]))
 
 
+def unfinished_tests(plan: dict[str, str], results: dict[str, Result], sources: str) -> set[str]:
+    """Return the tests that have no result that still counts."""
+    return {test for test in plan if test not in results or not _still_counts(results[test], sources)}
+
+
 def unfinished_groups(plan: dict[str, str], results: dict[str, Result], sources: str) -> set[str]:
-    """Return the groups in which a test has no result that still counts."""
-    return {group for test, group in plan.items() if test not in results or not _still_counts(results[test], sources)}
+    return {plan[test] for test in unfinished_tests(plan, results, sources)}
 
 
 class Selector:
-    """Writes the plan, and leaves out the groups that are finished or that belong to another job."""
+    """Writes the plan, and leaves out the tests that are finished or that belong to another job."""
 
     def __init__(self, stage: Path, sources: str, groups_file: Path | None) -> None:
         self.stage = stage
@@ -101,8 +105,13 @@ class Selector:
             }
             self.stage.with_suffix(".marked").write_text(json.dumps(marked))
             write_plan(self.stage, plan)
-        unfinished = unfinished_groups(plan, read_results(self.stage), self.sources)
-        items[:] = [item for item in items if group_of(item) in unfinished]
+        tests = unfinished_tests(plan, read_results(self.stage), self.sources)
+        groups = {plan[test] for test in tests}
+
+        def must_run(item: pytest.Item) -> bool:
+            return group_of(item) in groups if item.get_closest_marker("lab") else item.nodeid in tests
+
+        items[:] = filter(must_run, list(items))
 
 
 def _cause_of(report: pytest.TestReport) -> str:

@@ -30,11 +30,17 @@ def project(tmp_path):
     return Project(tmp_path, {f"test_{file}.py": STEPS.format(names=[f"{file}1", f"{file}2"]) for file in "abc"})
 
 
-def test_an_interrupted_run_continues_with_the_whole_group_that_it_was_in(project):
+def test_an_interrupted_run_continues_with_the_test_that_it_was_in(project):
     assert project.run(INTERRUPT="b2") == ("a1 a2 b1 b2", 1)
     assert (project.folder / "unfinished").exists()
-    assert project.run() == ("b1 b2 c1 c2", 0)
+    assert project.run() == ("b2 c1 c2", 0)
     assert not (project.folder / "unfinished").exists()
+
+
+def test_tests_that_share_a_lab_are_repeated_together(tmp_path):
+    project = Project(tmp_path, {"test_a.py": STEPS.format(names=["a1", "a2"]) + "pytestmark = pytest.mark.lab"})
+    assert project.run(INTERRUPT="a2") == ("a1 a2", 1)
+    assert project.run() == ("a1 a2", 0)
 
 
 def test_ctrl_c_that_the_tested_code_catches_ends_the_run_and_is_no_failure(project):
@@ -46,9 +52,9 @@ def test_ctrl_c_that_the_tested_code_catches_ends_the_run_and_is_no_failure(proj
 
 def test_a_failure_stands_until_the_sources_change(project):
     assert project.run(FAIL="b1", INTERRUPT="b2") == ("a1 a2 b1 b2", 1)
-    assert project.run() == ("b1 b2 c1 c2", 1)
+    assert project.run() == ("b2 c1 c2", 1)
     assert project.run() == ("", 1)
-    assert project.run(sources="two") == ("b1 b2", 0)
+    assert project.run(sources="two") == ("b1", 0)
 
 
 @pytest.mark.parametrize("files", [{}, {"test_a.py": "def test_a(): pass", "test_b.py": "import no_such_module"}])
