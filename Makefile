@@ -205,5 +205,5 @@ $(PROOF)/%.passed: .SHELLFLAGS := -e -o pipefail -c
 $(PROOF)/%.passed: | venv
 	@mkdir -p $(PROOF)
 	@commit=$$(git describe --always --dirty); \
-	{ $(PROVE_$*); } 2>&1 | tee -a $(PROOF)/$*.log; \
+	{ $(PROVE_$*); } 2>&1 | tee --append --ignore-interrupts $(PROOF)/$*.log; \
 	{ echo "== $* on $$commit, in $$SECONDS s"; tail -n 3 $(PROOF)/$*.log; } >$@
