@@ -40,7 +40,8 @@ def assert_only_a_copy(sites: Sites) -> None:
 
 def assert_name_is_left_alone(sites: Sites) -> None:
     """The monitor of the names notes the time of a problem after it has decided what to do about it."""
-    until(lambda: witness(sites.lab).status().groups[0].phase == "active", "mail is active")
+    # Just after its boot, the witness has not yet applied its log, and knows no group.
+    until(lambda: [group.phase for group in witness(sites.lab).status().groups] == ["active"], "mail is active")
     noted = """grep -rqsE '"troubled_s": ?[1-9]' /run/hamail-agents"""
     until(lambda: sites.active.run(noted, check=False).returncode == 0, "the agent notes the name")
     until(lambda: {"far-copy-active", "address-elsewhere"} <= sites.alerts(), "status names both")
