@@ -12,7 +12,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+import hamail
 from hamail.core.model.jobs import FarFacts
+from hamail.ocf import saved_state
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import require_program
@@ -21,9 +23,11 @@ from hamail.ocf.parameters import Kind, Parameter
 from hamail.services.job import scheduler, units
 from hamail.services.job.readings import report_job
 from hamail.services.job.schedule import Job
+from hamail.system.packages import package_manager
 from hamail.system.processes import boottime_s
 
 FAR_PLAN = Path("/var/lib/hamail-far/plan.json")  # This file exists only on a far server.
+INSTALLED_FILE = Path(hamail.__file__)  # Each installation of hamail replaces this file.
 PARALLEL = 16  # The default number of users that are copied at once.
 PATIENCE_S = 60  # An error counts as a failure of the job once it has lasted this long.
 
@@ -76,16 +80,30 @@ def _last_note(job: Job, server: str) -> CopierNote:
     return note
 
 
+def _keep_running(job: Job) -> None:
+    """Start the copier, or end one from before an upgrade, so that the next monitor starts the new version.
+
+    The copier runs for months, and starts helpers from hamail's files. An upgrade may move or change those.
+    """
+    status = INSTALLED_FILE.stat()
+    installation = f"{status.st_ino} {status.st_mtime_ns}"
+    note = scheduler.note(job, "installation")
+    if not units.processes(job.group, job.name):
+        saved_state.write_note(note, installation)
+        scheduler.launch(job, "hamail.admin.far.copier")
+    elif saved_state.read_note(note) != installation and not package_manager.is_dpkg_making_progress():
+        units.kill(job.group, job.name)
+
+
 def monitor(call: Call) -> Code | None:
-    """Start the copier if it does not run, and pass its latest report on to hamaild."""
+    """Keep the copier running, and pass its latest report on to hamaild."""
     if call.probe:
         return scheduler.probe(call)
     server = call.text("server")
     job = scheduler.job_of(call, command=[server, str(call.values["parallel"])])
     note = _last_note(job, server)
     try:
-        if not units.processes(job.group, job.name):
-            scheduler.launch(job, "hamail.admin.far.copier")
+        _keep_running(job)
     except (Failure, OSError) as error:
         note = CopierNote(replace(note.facts, error=str(error)), at_s=boottime_s(), failing_s=note.at_s)
     is_lasting = bool(note.failing_s) and boottime_s() - note.failing_s > PATIENCE_S

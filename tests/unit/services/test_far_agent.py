@@ -15,11 +15,12 @@ from hamail.services.job import scheduler
 
 @pytest.fixture
 def world(tmp_path, monkeypatch):
-    world = SimpleNamespace(now_s=1.0, is_running=True, launched=[], error=None, far=None)
+    world = SimpleNamespace(now_s=1.0, is_running=True, launched=[], kills=0, error=None, far=None)
     monkeypatch.setattr(saved_state, "RUN", tmp_path)
     for module in (agent, copier, saved_state):
         monkeypatch.setattr(module, "boottime_s", lambda: world.now_s)
     monkeypatch.setattr(agent.units, "processes", lambda *_: world.is_running)
+    monkeypatch.setattr(agent.units, "kill", lambda *_: setattr(world, "kills", world.kills + 1))
     monkeypatch.setattr(scheduler, "launch", lambda _job, module: world.launched.append(module))
     monkeypatch.setattr(agent, "report_job", lambda _call, error, _since: setattr(world, "error", error))
     monkeypatch.setattr(agent, "write_readings", lambda *_, far: setattr(world, "far", far))
@@ -46,6 +47,34 @@ def test_a_silent_copier_fails_the_job_and_a_dead_one_is_started_again(world):
     world.is_running = False
     agent.monitor(world.call)
     assert [MOVED[name] for name in world.launched] == [copier.__name__]
+
+
+def test_a_copier_is_ended_once_an_upgrade_is_over_and_not_otherwise(world, tmp_path, monkeypatch):
+    monkeypatch.setattr(agent, "INSTALLED_FILE", tmp_path / "installed")
+    monkeypatch.setattr(agent.package_manager, "is_dpkg_making_progress", lambda: world.is_upgrading)
+    agent.INSTALLED_FILE.touch()
+
+    def kills_after_monitor(*, is_running=True, is_upgrading=False):
+        world.is_running = is_running
+        world.is_upgrading = is_upgrading
+        agent.monitor(world.call)
+        return world.kills
+
+    assert kills_after_monitor(is_running=False) == 0
+    assert kills_after_monitor() == 0
+    (tmp_path / "newer").touch()
+    (tmp_path / "newer").replace(agent.INSTALLED_FILE)
+    assert kills_after_monitor(is_upgrading=True) == 0
+    assert kills_after_monitor() == 1
+    assert kills_after_monitor(is_running=False) == 1
+    assert kills_after_monitor() == 1
+    assert len(world.launched) == 2
+
+
+def test_a_copier_that_a_released_version_has_started_is_ended(world, monkeypatch):
+    monkeypatch.setattr(agent.package_manager, "is_dpkg_making_progress", lambda: False)
+    agent.monitor(world.call)
+    assert world.kills == 1
 
 
 def test_a_start_forgets_the_report_of_an_earlier_copier(world):
