@@ -111,7 +111,8 @@ def test_one_walk_empties_the_list(lab: Lab, messages: Path) -> None:
     assert switched_plugs(lab) == [["off", "n2"], ["on", "n2"], ["off", "n1"], ["on", "n1"]]
     assert lab.nodes["n3"].run("head -1 ~vault/.ssh/authorized_keys").stdout.strip() == OWN_KEY
     lists = [ask(lab, node, "protect") for node in NODES]
-    assert lists == [lists[0]] * 3 and [step["state"] for step in lists[0]["steps"]] == ["done"] * len(ALL_STEPS)
+    assert lists == [lists[0]] * 3
+    assert {step["name"]: step["state"] for step in lists[0]["steps"]} == dict.fromkeys([*ALL_STEPS, "twin"], "done")
     assert "hamailctl protect" not in lab.nodes["n1"].run("hamailctl status").stdout
 
 
