@@ -30,6 +30,7 @@ from tests.lab import kernel
 from tests.lab.background import Background
 from tests.lab.evidence import BLIND_LIMIT_NS, Evidence
 from tests.lab.intervals import NS_PER_MS, Hold, Track
+from tests.lab.stall_guard import StallGuard
 
 SAMPLE_NS = 20 * NS_PER_MS
 BEAT_NS = 200 * NS_PER_MS
@@ -288,7 +289,9 @@ class Loop:
 
     def run(self) -> None:
         next_sample = last_sample = next_beat = time.monotonic_ns()
+        guard = StallGuard()
         while self.running:
+            guard.note_progress()
             now = time.monotonic_ns()
             if now >= next_sample:
                 if now - last_sample > BLIND_LIMIT_NS:
