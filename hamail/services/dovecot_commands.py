@@ -30,6 +30,10 @@ def quick_doveadm(config: str) -> list[str]:
     return [DOVEADM] if config == STOCK_CONFIG else doveadm(config)
 
 
+def is_quick_doveadm(words: Sequence[str]) -> bool:
+    return words[0] == DOVEADM and words[1] != "-c"
+
+
 def reload(config: str) -> list[str]:
     return doveadm(config, "reload")
 

@@ -7,10 +7,12 @@ sshd runs on the far server (see `enrolment`).
 
 import queue
 import re
+import socket
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from itertools import filterfalse
 from pathlib import Path
 from typing import TypeVar
@@ -19,6 +21,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.wire import harmless
 from hamail.disaster_recovery.far_copy.link import ssh_command
 from hamail.services import dovecot_commands
+from hamail.services.dovecot import settings
 from hamail.services.dovecot.mailboxes import closed_folders, loss_filter, overrides, stand_in
 from hamail.services.dovecot.mailboxes.folders import STATUS_FIELDS
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
@@ -64,12 +67,13 @@ def connect(store: Store, server: str, purpose: str, parallel: int) -> "Dsync":
 
     Several workers share each connection, which saves a login for each user.
     """
+    _lock_environment.cache_clear()
     RUN.mkdir(0o700, exist_ok=True)
     connections = []
     for worker in range(parallel):
-        socket = RUN / f"{store.group.name}.{purpose}.{worker // SESSIONS_MAX}"
+        control_path = RUN / f"{store.group.name}.{purpose}.{worker // SESSIONS_MAX}"
         connections.append(
-            ssh_command(store, server, f"ControlPath={socket}", "ControlMaster=auto", "ControlPersist=1h")
+            ssh_command(store, server, f"ControlPath={control_path}", "ControlMaster=auto", "ControlPersist=1h")
         )
     # Open each shared connection once, before the workers use it.
     for command in connections[::SESSIONS_MAX]:
@@ -82,7 +86,23 @@ def run(words: Sequence[str], limit_s: float | None = LISTING_S) -> str:
 
 
 def _try(words: Sequence[str], limit_s: float | None = LISTING_S) -> programs.Result:
-    return dovecot_commands.run(words, limit_s, holds_locks=True)
+    environment = _lock_environment() if dovecot_commands.is_quick_doveadm(words) else {}
+    return dovecot_commands.run(words, limit_s, environment=environment, holds_locks=True)
+
+
+@cache
+def _lock_environment() -> dict[str, str]:
+    """Return the variables with which doveadm writes Dovecot's host name into its locks, as it does with -c.
+
+    Maintenance kills the copier while Dovecot keeps running. Dovecot soon removes the lock of a dead process, but waits
+    two minutes for one that names another host.
+    """
+    printed = dovecot_commands.run([dovecot_commands.DOVECONF, "import_environment"], OPEN_S).check().stdout
+    name = settings.lock_hostname(settings.parse(printed))
+    if not name:
+        return {}
+    # Without the second variable, doveadm would look the name up in DNS.
+    return {"DOVECOT_HOSTNAME": name, "DOVECOT_HOSTDOMAIN": socket.gethostname()}
 
 
 def run_status(words: Sequence[str], closed: Collection[str] | None) -> str:

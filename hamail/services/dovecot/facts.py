@@ -6,7 +6,6 @@ Dovecot agent imports this module only for its rare, slow checks.
 
 import hashlib
 import os
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -123,13 +122,6 @@ def syncs_mbox(config: ConfigBlock) -> bool | None:
     return all(block.get("mail_nfs_storage", config.get("mail_nfs_storage")) == "yes" for block in config.walk())
 
 
-def lock_hostname(config: ConfigBlock) -> str:
-    """Return the host name that Dovecot writes into lock files, or "" if it uses the machine's own name."""
-    if match := re.search(r"\bDOVECOT_HOSTNAME=(\S+)", config.get("import_environment")):
-        return match[1]
-    return next((block.get("DOVECOT_HOSTNAME") for block in config.walk("import_environment")), "")
-
-
 def replication_settings(config: ConfigBlock) -> tuple[str, ...]:
     """Name the settings that make Dovecot 2.3 replicate mailboxes to another server.
 
@@ -216,7 +208,7 @@ def survey_instance(
         rules=_truncate_with_digest({path: _rule_file_digest(host, path) for path in sorted(rules)}),
         bound=tuple(dict.fromkeys(listener_bind_addresses(config)))[:PATHS_MAX],
         proxied=is_proxied(config),
-        lock_name=lock_hostname(config),
+        lock_name=settings.lock_hostname(config),
         syncs_mbox=syncs_mbox(config),
         replication=replication_settings(config),
         unknown_format=_unknown_format([str(host.path(mount)) for mount in mounts]),

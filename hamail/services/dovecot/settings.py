@@ -109,6 +109,13 @@ def possible_mail_owners(ask: RunProgram, file: str) -> list[str]:
     return re.findall(r"(?m)^\s*mail_uid\s*=\s*(\w+)", printed) + re.findall(r"\buid\s*=\s*(\w+)", printed)
 
 
+def lock_hostname(config: ConfigBlock) -> str:
+    """Return the host name that Dovecot writes into lock files, or "" if it uses the machine's own name."""
+    if match := re.search(r"\bDOVECOT_HOSTNAME=(\S+)", config.get("import_environment")):
+        return match[1]
+    return next((block.get("DOVECOT_HOSTNAME") for block in config.walk("import_environment")), "")
+
+
 def parse(output: str) -> ConfigBlock:
     """Parse doveconf's standard output. Do not include standard error, or warnings could be read as values."""
     stack = [ConfigBlock()]  # The blocks that are open, with the innermost last.

@@ -40,7 +40,7 @@ def plan_changes(proposal: ConfigProposal, config: ConfigBlock, hostname: str) -
     values = (block.get("mail_fsync", config.get("mail_fsync")) for block in config.walk())
     fix_all(editor, (fault for value in values for fault in checks.fsync_faults(value)))
     fix_all(editor, checks.mbox_faults(facts.syncs_mbox(config)))
-    fix_all(editor, checks.lock_faults({"": facts.lock_hostname(config)}))
+    fix_all(editor, checks.lock_faults({"": settings.lock_hostname(config)}))
     if replication := facts.replication_settings(config):
         proposal.remarks.append(
             f"{checks.replication_problem(replication)}. Unless it copies to a third server, stop here and "

@@ -30,6 +30,7 @@ FAR_PLAN = Path("/var/lib/hamail-far/plan.json")  # This file exists only on a f
 INSTALLED_FILE = Path(hamail.__file__)  # Each installation of hamail replaces this file.
 PARALLEL = 16  # The default number of users that are copied at once.
 PATIENCE_S = 60  # An error counts as a failure of the job once it has lasted this long.
+CHILDREN_S = 5  # How long the programs that an old copier has started may take to release their locks.
 
 
 class CopierNote(Struct, frozen=True):
@@ -86,13 +87,13 @@ def _keep_running(job: Job) -> None:
     The copier runs for months, and starts helpers from hamail's files. An upgrade may move or change those.
     """
     status = INSTALLED_FILE.stat()
-    installation = f"{status.st_ino} {status.st_mtime_ns}"
+    installation = f"{status.st_ino} {status.st_ctime_ns}"
     note = scheduler.note(job, "installation")
     if not units.processes(job.group, job.name):
         saved_state.write_note(note, installation)
         scheduler.launch(job, "hamail.admin.far.copier")
     elif saved_state.read_note(note) != installation and not package_manager.is_dpkg_making_progress():
-        units.kill(job.group, job.name)
+        units.end_children_first(job.group, job.name, CHILDREN_S)
 
 
 def monitor(call: Call) -> Code | None:

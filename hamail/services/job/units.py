@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hamail.ocf import systemd_units, unit_inhibit
 from hamail.system.errors import SetupError
-from hamail.system.processes import Process, send_signal
+from hamail.system.processes import Process, send_signal, wait_gone
 from hamail.system.programs import CLEAN_ENVIRONMENT
 from hamail.system.systemd import transient
 
@@ -57,6 +57,19 @@ def kill(*names: str) -> bool:
     with suppress(OSError):
         send_signal(running, signal.SIGKILL)
     return bool(running)
+
+
+def end_children_first(group: str, job: str, patience_s: float) -> None:
+    """Kill a job, after its other processes have had SIGTERM and the time to release their locks.
+
+    The job's first process is frozen meanwhile. It would start new ones, and at its end systemd would kill the rest.
+    """
+    first = sorted(processes(group, job), key=lambda process: (process.start_ticks, process.pid))[:1]
+    send_signal(first, signal.SIGSTOP)
+    others = [process for process in processes(group, job) if process not in first]
+    send_signal(others, signal.SIGTERM)
+    wait_gone(others, patience_s)
+    kill(group, job)
 
 
 def _killed_mark(group: str) -> Path:

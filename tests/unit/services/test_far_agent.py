@@ -1,7 +1,9 @@
 """The agent hamail:far keeps the copier running, and reports one that fails or is silent."""
 
+import subprocess
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from hamail.core.model.jobs import FarFacts
@@ -10,7 +12,8 @@ from hamail.moved_programs import MOVED
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.services.far import agent
-from hamail.services.job import scheduler
+from hamail.services.job import scheduler, units
+from hamail.system import processes
 
 
 @pytest.fixture
@@ -20,7 +23,7 @@ def world(tmp_path, monkeypatch):
     for module in (agent, copier, saved_state):
         monkeypatch.setattr(module, "boottime_s", lambda: world.now_s)
     monkeypatch.setattr(agent.units, "processes", lambda *_: world.is_running)
-    monkeypatch.setattr(agent.units, "kill", lambda *_: setattr(world, "kills", world.kills + 1))
+    monkeypatch.setattr(agent.units, "end_children_first", lambda *_: setattr(world, "kills", world.kills + 1))
     monkeypatch.setattr(scheduler, "launch", lambda _job, module: world.launched.append(module))
     monkeypatch.setattr(agent, "report_job", lambda _call, error, _since: setattr(world, "error", error))
     monkeypatch.setattr(agent, "write_readings", lambda *_, far: setattr(world, "far", far))
@@ -75,6 +78,22 @@ def test_a_copier_that_a_released_version_has_started_is_ended(world, monkeypatc
     monkeypatch.setattr(agent.package_manager, "is_dpkg_making_progress", lambda: False)
     agent.monitor(world.call)
     assert world.kills == 1
+
+
+def test_the_programs_of_an_ended_copier_release_their_locks_while_it_starts_no_others(tmp_path, monkeypatch):
+    holder = 'trap "sleep 0.2; rm lock; exit" TERM; touch lock; echo locked; while :; do sleep 1; done'
+    words = ["sh", "-c", 'sh -c "$0" & sleep 600; touch continued; wait', holder]
+    with subprocess.Popen(words, cwd=tmp_path, stdout=subprocess.PIPE) as old_copier:
+        old_copier.stdout.readline()
+
+        def in_slice(*_names):
+            family = [old_copier, *psutil.Process(old_copier.pid).children(recursive=True)]
+            return list(filter(None, (processes.find(member.pid) for member in family)))
+
+        monkeypatch.setattr(units, "processes", in_slice)
+        units.end_children_first("mail", "far", patience_s=60)
+    assert not (tmp_path / "lock").exists()
+    assert not (tmp_path / "continued").exists()
 
 
 def test_a_start_forgets_the_report_of_an_earlier_copier(world):

@@ -6,6 +6,7 @@ import pytest
 
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot import facts as dovecot_facts
+from hamail.services.dovecot import settings as dovecot_settings
 from hamail.services.mail.setup import PlanApplier
 from hamail.services.postfix import facts as postfix_facts
 from hamail.system.errors import SetupError
@@ -44,7 +45,7 @@ def test_what_is_applied_is_what_was_shown_and_can_be_taken_back(server: Server,
         )
     assert server.path(MAIN_CF).stat().st_mode & 0o777 == 0o640 and not server.units
     config = dovecot_facts.read_config(server.host)
-    assert (config.get("mail_location"), dovecot_facts.lock_hostname(config)) == ("maildir:/var/vmail/%d/%n", "mail")
+    assert (config.get("mail_location"), dovecot_settings.lock_hostname(config)) == ("maildir:/var/vmail/%d/%n", "mail")
     (problem,) = server.mail().verify()
     expect_message(problem, "/var/vmail")
     done.roll_back()

@@ -528,3 +528,17 @@ def paths_as_folders() -> None:
 
 def test_with_the_options_of_a_sync_dovecot_takes_no_folder_name_for_a_path() -> None:
     inside(paths_as_folders, timeout_s=120)
+
+
+def host_names() -> None:
+    in_2_4 = "import_environment {\n  DOVECOT_HOSTNAME = common\n}"
+    room = Room(extra=in_2_4 if is_2_4() else "import_environment = $import_environment DOVECOT_HOSTNAME=common")
+    (WORK / "mail").write_bytes(mail("named"))
+    dsync.run(["doveadm", "save", "-u", "ann", WORK / "mail"])
+    (file,) = mail_files(room.home("ann"), "named")
+    assert ".common," in file.name
+
+
+def test_the_copiers_doveadm_has_the_host_name_by_which_dovecot_recognises_a_stale_lock() -> None:
+    """Dovecot writes that name into the names of Maildir files too, which are easier to catch than a lock."""
+    inside(host_names, timeout_s=120)
