@@ -11,6 +11,7 @@ from tests.cluster.reasons import find, says
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
+from tests.lab.node import PGREP
 from tests.lab.pdu import Mode
 
 WAIT_S = 60
@@ -48,7 +49,8 @@ def apply(world: World, source: str, flags: str = "", code: int = 0) -> str:
 
 def sleepers(world: World) -> dict[str, str]:
     """The nodes on which rspamd-a or rspamd-b runs, each with the number in its command."""
-    found = {node: world.nodes[node].run("pgrep -axf '/bin/sleep 100[12]'", check=False).stdout for node in MAIL_NODES}
+    search = f"{PGREP} -axf '/bin/sleep 100[12]'"
+    found = {node: world.nodes[node].run(search, check=False).stdout for node in MAIL_NODES}
     return {node: " ".join(line.split()[-1] for line in text.splitlines()) for node, text in found.items() if text}
 
 
