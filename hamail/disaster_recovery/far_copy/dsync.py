@@ -99,7 +99,7 @@ def _lock_environment() -> dict[str, str]:
     """
     printed = dovecot_commands.run([dovecot_commands.DOVECONF, "import_environment"], OPEN_S).check().stdout
     name = settings.lock_hostname(settings.parse(printed))
-    if not name:
+    if not name or "%" in name:  # Only Dovecot can expand a variable.
         return {}
     # Without the second variable, doveadm would look the name up in DNS.
     return {"DOVECOT_HOSTNAME": name, "DOVECOT_HOSTDOMAIN": socket.gethostname()}

@@ -26,6 +26,7 @@ from hamail.system.programs import read_head
 STORE_RECORD = ".hamail-far.json"
 SYNC_DESCRIPTOR = 9  # Each sync has `sessions_file` open under this number.
 LOCK_WAIT_S = 500.0
+UNLOCK_S = 5.0  # How long syncs may take to release their locks, while users are served.
 KILL_S = 30.0  # How long to wait for killed syncs to end.
 
 
@@ -183,8 +184,15 @@ class FarState:
         return list(filter(None, syncs))
 
     def end_syncs(self) -> None:
-        """Kill the syncs. Those of a dead node would hold the locks of their mailboxes until their time limit."""
+        """Kill the syncs. Those of a dead node would hold the locks of their mailboxes until their time limit.
+
+        A takeover removes the lock files that killed syncs leave. After it, such a file would make a user wait.
+        """
         syncs = self.running_syncs()
+        if self.mode is Mode.SERVING:
+            processes.send_signal(syncs, signal.SIGTERM)
+            processes.wait_gone(syncs, UNLOCK_S)
+            syncs = self.running_syncs()
         processes.send_signal(syncs, signal.SIGKILL)
         if processes.wait_gone(syncs, KILL_S):
             raise SetupError("a running doveadm cannot be ended, so its disk may hang")

@@ -111,8 +111,8 @@ def possible_mail_owners(ask: RunProgram, file: str) -> list[str]:
 
 def lock_hostname(config: ConfigBlock) -> str:
     """Return the host name that Dovecot writes into lock files, or "" if it uses the machine's own name."""
-    if match := re.search(r"\bDOVECOT_HOSTNAME=(\S+)", config.get("import_environment")):
-        return match[1]
+    if names := re.findall(r"\bDOVECOT_HOSTNAME=(\S+)", config.get("import_environment")):
+        return str(names[-1])
     return next((block.get("DOVECOT_HOSTNAME") for block in config.walk("import_environment")), "")
 
 

@@ -531,8 +531,10 @@ def test_with_the_options_of_a_sync_dovecot_takes_no_folder_name_for_a_path() ->
 
 
 def host_names() -> None:
-    in_2_4 = "import_environment {\n  DOVECOT_HOSTNAME = common\n}"
-    room = Room(extra=in_2_4 if is_2_4() else "import_environment = $import_environment DOVECOT_HOSTNAME=common")
+    in_2_3 = "import_environment = $import_environment DOVECOT_HOSTNAME=NEW\n"
+    in_2_4 = "import_environment {\n  DOVECOT_HOSTNAME = NEW\n}\n"
+    setting = in_2_4 if is_2_4() else in_2_3
+    room = Room(extra=setting.replace("NEW", "overridden") + setting.replace("NEW", "common"))
     (WORK / "mail").write_bytes(mail("named"))
     dsync.run(["doveadm", "save", "-u", "ann", WORK / "mail"])
     (file,) = mail_files(room.home("ann"), "named")
@@ -542,3 +544,10 @@ def host_names() -> None:
 def test_the_copiers_doveadm_has_the_host_name_by_which_dovecot_recognises_a_stale_lock() -> None:
     """Dovecot writes that name into the names of Maildir files too, which are easier to catch than a lock."""
     inside(host_names, timeout_s=120)
+
+
+def test_a_host_name_that_is_a_variable_is_not_passed_on_unexpanded(monkeypatch) -> None:
+    printed = "import_environment {\n  DOVECOT_HOSTNAME = %{env:NAME}\n}\n"
+    run = dsync.dovecot_commands.run
+    monkeypatch.setattr(dsync.dovecot_commands, "run", lambda _words, limit_s: run(["/bin/echo", printed], limit_s))
+    assert dsync._lock_environment.__wrapped__() == {}

@@ -162,8 +162,8 @@ def test_the_gate_lets_in_copies_until_a_takeover_and_only_merges_afterwards(sit
 
 
 @contextmanager
-def running_sync(sites):
-    write(sites.folder / "bin/doveadm", "#!/bin/sh\necho begun\nread -r _\n", 0o755)
+def running_sync(sites, on_sigterm="-"):
+    write(sites.folder / "bin/doveadm", f"#!/bin/sh\ntrap '{on_sigterm}' TERM\necho begun\nread -r _\n", 0o755)
     environment = {"PATH": str(sites.folder / "bin"), "SSH_ORIGINAL_COMMAND": "list ann"}
     pipe = subprocess.PIPE
     with subprocess.Popen(["/bin/sh", sites.state.folder / "gate"], env=environment, stdin=pipe, stdout=pipe) as sync:
@@ -180,6 +180,19 @@ def test_a_takeover_and_a_new_copier_end_the_running_syncs_but_no_copier_ends_th
     with running_sync(sites) as sync:
         sites.connect().ask(protocol.BEGIN)
         assert sync.poll() is None
+
+
+def test_while_users_are_served_an_ended_sync_can_release_its_locks(sites):
+    with running_sync(sites.after_takeover(), on_sigterm="echo unlocked; exit") as sync:
+        sites.state.end_syncs()
+        assert sync.stdout.read() == b"unlocked\n"
+
+
+def test_while_users_are_served_a_sync_that_ignores_sigterm_is_killed(sites, monkeypatch):
+    monkeypatch.setattr("hamail.disaster_recovery.far_copy.state.UNLOCK_S", 0)
+    with running_sync(sites.after_takeover(), on_sigterm="") as sync:
+        sites.state.end_syncs()
+        assert sync.poll() is not None
 
 
 def test_after_a_takeover_the_copier_can_change_nothing(sites, monkeypatch):
