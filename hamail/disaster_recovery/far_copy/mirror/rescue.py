@@ -6,7 +6,7 @@ set aside, which means that it is kept on the storage for a while, outside the m
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from hamail.admin.mail_store import room
@@ -14,7 +14,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.disaster_recovery.far_copy.mirror import kept_folders
 from hamail.disaster_recovery.far_copy.mirror.comparison import Folders
-from hamail.disaster_recovery.far_copy.mirror.messages import WANTED
+from hamail.disaster_recovery.far_copy.mirror.messages import WANTED, Corrections, FlagChange
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.disaster_recovery.mailbox.mail_import import BATCH_BYTES
 from hamail.disaster_recovery.mailbox.missing_mail import MissingMail
@@ -22,7 +22,7 @@ from hamail.disaster_recovery.set_aside.keeping import keep_mails, temporary_mai
 from hamail.services.dovecot.mailboxes.folders import Folder
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import ListedMail, Mail, queries_for
-from hamail.system.errors import SetupError
+from hamail.system.errors import HamailError, SetupError
 
 REASON = "only the far copy still had it"  # The reason that the set-aside mail records.
 ASSUMED_BYTES = 1 << 20  # The assumed size of a mail on a far server with 0.3.0, which cannot be asked for sizes.
@@ -52,16 +52,41 @@ def _size_limit(sides: Sides, folder: Folder, mails: Collection[ListedMail]) -> 
     return sides.sync.their_size_limit(folder.name, folder.guid, [mail.uid for mail in mails])
 
 
-def unreadable_there(sides: Sides, mails: Collection[ListedMail], far_folders: Folders) -> set[ListedMail]:
-    """Return the mails that the far server cannot read, and give the others the keyword by which they are fetched."""
+@contextmanager
+def _marked(sides: Sides, mails: Collection[ListedMail], far_folders: Folders) -> Iterator[set[ListedMail]]:
+    """Give these far mails the keyword by which they are fetched, and provide those that the far server cannot read.
+
+    The keyword is removed at the end, because users would see it after a takeover.
+    """
     unreadable: set[ListedMail] = set()
     if sides.is_old:
+        yield unreadable
+        return
+    removals = []
+    try:
+        for guid, chosen in _by_folder(mails).items():
+            answer = sides.repair(protocol.MARK_WANTED, sides.name, far_folders[guid], [mail.uid for mail in chosen])
+            uids = set(answer)
+            unreadable.update(mail for mail in chosen if mail.uid in uids)
+            marked = [mail.uid for mail in chosen if mail.uid not in uids]
+            removals.append(FlagChange(guid, marked, old=WANTED, new=""))
+        yield unreadable
+    finally:
+        _change_far_flags(sides, removals, far_folders)
+
+
+def _change_far_flags(sides: Sides, changes: list[FlagChange], far_folders: Folders) -> None:
+    """A failure is ignored, because it must not keep the fetched mail from its user."""
+    if not changes:
+        return
+    names = {change.folder: far_folders[change.folder].name for change in changes}
+    with suppress(HamailError):
+        sides.repair(protocol.CORRECT, sides.name, Corrections(folders=names, surplus={}, flags=changes, new_names={}))
+
+
+def unreadable_there(sides: Sides, mails: Collection[ListedMail], far_folders: Folders) -> set[ListedMail]:
+    with _marked(sides, mails, far_folders) as unreadable:
         return unreadable
-    for guid, chosen in _by_folder(mails).items():
-        answer = sides.repair(protocol.MARK_WANTED, sides.name, far_folders[guid], [mail.uid for mail in chosen])
-        uids = set(answer)
-        unreadable.update(mail for mail in chosen if mail.uid in uids)
-    return unreadable
 
 
 @contextmanager
@@ -74,8 +99,7 @@ def fetched(store: Store, sides: Sides, mails: Collection[ListedMail], far_folde
         room.turn_for(store.mounts[0], size),
         temporary_mailbox(store, sides.name, sides.user, size, lambda _: None) as box,
     ):
-        unreadable = unreadable_there(sides, mails, far_folders)
-        with sides.including_kept():
+        with _marked(sides, mails, far_folders) as unreadable, sides.including_kept():
             for guid in by_folder:
                 only_marked_mails = () if sides.is_old else ("-O", WANTED)
                 sides.sync.fetch_folder("copy", box, guid, *only_marked_mails)

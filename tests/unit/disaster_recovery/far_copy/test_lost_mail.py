@@ -9,6 +9,7 @@ import pytest
 from hamail.admin.mail_store import room
 from hamail.admin.ssh.session import UnknownRequest
 from hamail.disaster_recovery.far_copy import protocol, restores
+from hamail.disaster_recovery.far_copy.mirror.messages import WANTED
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.disaster_recovery.mailbox import scratch
 from hamail.disaster_recovery.set_aside import entries
@@ -52,6 +53,7 @@ def lost_mailbox(form: str, is_copier_first: bool) -> None:
     else:
         print(sites.hamailctl("restore", "eva", "--yes").check().text)
     assert sites.main.tokens("eva") == sorted(wanted) and not noted()
+    assert not sites.far.tokens("eva", "keyword", WANTED), "A takeover would show that keyword to the user."
     assert {"late1", "late2"} <= set(sites.main.tokens("eva", "mailbox", "INBOX"))
     sites.expect_mirror("eva")
     assert not noted() and not sites.kept("eva") and not entries.list_entries([MOUNT])
