@@ -189,7 +189,7 @@ def show_here(app: App) -> FarDocument:
         app.print(f"Accounts and settings are from {_time_and_age(refreshed_ms)}.")
     app.warn(text[0].upper() + text[1:] for text in far_copies.not_copied(far))
     if far.drop:
-        app.warn([f"The copy has stopped following the main site, whose mail has dropped {far.drop}."])
+        app.warn([f"The copy no longer follows deletions at the main site, where {far.drop}."])
     if far.error:
         app.warn([far.error])
     if not far.taken_over:
