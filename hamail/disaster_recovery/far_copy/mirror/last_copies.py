@@ -158,6 +158,14 @@ class LastCopies:
         others = {guid: folder for guid, folder in theirs.folders.items() if guid not in folders}
         return Listing(others, theirs.mails - mails)
 
+    def replace_listing(self, ours: Listing, theirs: Listing) -> None:
+        """Take the folders of lost mail from a newer listing, after a repair. `theirs` has all folders.
+
+        The earlier listing says nothing about what is left, because the flags or UIDs of a mail may have changed.
+        """
+        self.kept = Listing({}, set())
+        self.separate(ours, theirs)
+
     def _origin(self, mail: ListedMail) -> str:
         return kept_folders.origin_of(self._sides.user, self.kept.folders[mail.folder_guid].name)
 

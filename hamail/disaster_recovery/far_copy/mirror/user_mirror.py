@@ -373,7 +373,7 @@ class UserMirror:
             everything = self._sides.their_listing()
         if not self._has_mdbox():  # Otherwise the lost mail has just been set aside.
             self._last_copies.note_without_copy(self._last_copies.on_neither_side(ours, everything))
-        self._last_copies.kept.mails.intersection_update(everything.mails)
+        self._last_copies.replace_listing(ours, everything)
         return self._sides.their_listing()
 
     def _has_mdbox(self) -> bool:
