@@ -160,5 +160,11 @@ class FarMail:
         """Let the far server drop this mail, and end the loss. Call this once the mailbox is known to have it all."""
         if self.has_work_left:
             self._note_missing_copies()
-            acceptances.add(self._store, self._name, Acceptance(guids={mail.guid for mail in self._lost}))
+            guids = {mail.guid for mail in self._lost}
+            acceptances.add(self._store, self._name, Acceptance(guids=guids, restored=self._in_mailbox(guids)))
             losses.end(self._store.mounts[0], losses.FAR_COPY, self._name)
+
+    def _in_mailbox(self, guids: Collection[str]) -> set[ListedMail]:
+        with self._connection.sides(self._name, self._user) as sides:
+            sides.sync.leave_out_closed_here()
+            return {mail for mail in sides.our_listing().mails if mail.guid in guids}

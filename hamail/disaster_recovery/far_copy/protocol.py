@@ -151,7 +151,8 @@ MARK_WANTED = SessionRequest[[str, Folder, list[int]], list[int]]("mark_wanted",
 RAISE_MODSEQS = SessionRequest[[str, dict[str, int]], None]("raise_modseqs", answer_bytes_max=SHORT_BYTES)
 REPLACE_SCRIPTS = SessionRequest[[str, dict[str, Script]], None]("replace_scripts", answer_bytes_max=SHORT_BYTES)
 
-# REPAIR_MODULE answers this too. It is unknown to 0.4.0.
+# REPAIR_MODULE answers these too. They are unknown to 0.4.0.
+REBUILD_INDEXES = SessionRequest[[str], None]("rebuild_indexes", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 KEEP_LOST = SessionRequest[[str, Folder, list[int], str], None](
     "keep_lost", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES
 )

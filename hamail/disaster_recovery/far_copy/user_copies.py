@@ -454,7 +454,8 @@ class UserCopies:
 
         An acceptance must not cover a later loss. So what is left of it names each mail.
         """
-        rest = Acceptance(guids={mail.guid for mail in left})
+        guids = {mail.guid for mail in left}
+        rest = Acceptance(guids=guids, restored={mail for mail in accepted.restored if mail.guid in guids})
         if accepted.acceptances == (rest,) and left:
             return
         if left:

@@ -19,6 +19,7 @@ from typing import TypeAlias
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import link
@@ -71,7 +72,9 @@ class Acceptance(Struct, frozen=True, kw_only=True):
     """Permission for the far server to remove some of one user's lost mail."""
 
     guids: set[str] = set()  # The far mails with these GUIDs may go, if the main site lacks them.
-    far_folders: list[str] = []  # So may the mail in these folders of lost mail.
+    # Where a restore has put those mails. It gives no permission for one that has been lost from there again.
+    restored: set[ListedMail] = set()
+    far_folders: list[str] = []  # The mail in these folders of lost mail may go too.
     # What the mailbox had when an administrator accepted its state. Any other mail was gone by then, and may go too.
     present: Uids | None = None
     only: list[str] = []  # If there are any, this applies only to the mail of folders with these names.
@@ -94,6 +97,15 @@ class Accepted(Struct, frozen=True):
     def covers_mailbox(self) -> bool:
         """True if an administrator has accepted that the mailbox has no mail at all."""
         return any(acceptance.present == {} and not acceptance.only for acceptance in self.acceptances)
+
+    @property
+    def restored(self) -> set[ListedMail]:
+        return {mail for acceptance in self.acceptances for mail in acceptance.restored}
+
+    def without(self, guids: set[str]) -> "Accepted":
+        """Return these acceptances without what they say of single mails with these GUIDs."""
+        remaining = [replace(acceptance, guids=acceptance.guids - guids) for acceptance in self.acceptances]
+        return replace(self, acceptances=tuple(remaining))
 
     def covers_absent(self, mail: ListedMail, name: str) -> bool:
         """True if a far mail that the main site lacks may go. `name` is that of its folder."""

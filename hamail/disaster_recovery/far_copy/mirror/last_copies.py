@@ -20,6 +20,7 @@ from hamail.disaster_recovery.far_copy.mirror import kept_folders
 from hamail.disaster_recovery.far_copy.mirror.acceptances import Accepted
 from hamail.disaster_recovery.far_copy.mirror.comparison import Listing, is_marked_damaged
 from hamail.disaster_recovery.far_copy.mirror.corrections import removal_of
+from hamail.disaster_recovery.far_copy.mirror.deletions import account_for_gone
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.services.dovecot.mailboxes.expunges import read_deletions
 from hamail.services.dovecot.mailboxes.mails import ListedMail
@@ -156,7 +157,9 @@ class LastCopies:
         self._sides.leave_out_kept({folder.name for folder in folders.values()})
         self.given_up.update(mail for mail in mails if self._is_accepted(mail))
         others = {guid: folder for guid, folder in theirs.folders.items() if guid not in folders}
-        return Listing(others, theirs.mails - mails)
+        ordinary = Listing(others, theirs.mails - mails)
+        self._notice_second_losses(ours, ordinary)
+        return ordinary
 
     def replace_listing(self, ours: Listing, theirs: Listing) -> None:
         """Take the folders of lost mail from a newer listing, after a repair. `theirs` has all folders.
@@ -165,6 +168,19 @@ class LastCopies:
         """
         self.kept = Listing({}, set())
         self.separate(ours, theirs)
+
+    def _notice_second_losses(self, ours: Listing, theirs: Listing) -> None:
+        """Go on keeping the mail that was restored, but has been lost again before the far server could copy it."""
+        accepted = self._terms.accepted
+        restored = accepted.restored
+        if not restored:
+            return
+        here = {mail.guid for mail in ours.mails}
+        gone = {mail for mail in restored if mail.guid not in here}
+        deleted = account_for_gone(self._sides.our_mailbox(), ours, theirs, gone).deleted
+        lost = {mail.guid for mail in gone - deleted}
+        self._terms = self._terms._replace(accepted=accepted.without(lost))
+        self.given_up -= {mail for mail in self.kept.mails if mail.guid in lost and not self._is_accepted(mail)}
 
     def _origin(self, mail: ListedMail) -> str:
         return kept_folders.origin_of(self._sides.user, self.kept.folders[mail.folder_guid].name)
@@ -214,6 +230,7 @@ class LastCopies:
     def release(self, ours: Listing, theirs: Listing) -> None:
         """Remove what need not be kept any more. Both sides must have been synced since `separate`."""
         if self.kept.folders:
+            self._notice_second_losses(ours, theirs)
             here = {(mail.folder_guid, mail.guid) for mail in ours.mails}
             common = [mail for mail in theirs.mails if mail.guid and (mail.folder_guid, mail.guid) in here]
             back = {(theirs.folders[mail.folder_guid].name, mail.guid) for mail in common}

@@ -142,6 +142,10 @@ class Repairs:
         self._doveadm(account, "force-resync", "*")
         inventory.forget(self._state, name)
 
+    def rebuild_indexes(self, name: str) -> None:
+        """Let Dovecot index all mail that it can still find in the user's files."""
+        self._doveadm(self._find(name), "force-resync", "*")
+
     def mark_wanted(self, name: str, folder: Folder, uids: list[int]) -> list[int]:
         """Give these mails the keyword by which dsync fetches only them. Return those that cannot be read."""
         account = self._find(name)
@@ -186,6 +190,7 @@ class Repairs:
             protocol.KEEP_LOST.answered_by(self.keep_lost),
             protocol.MARK_WANTED.answered_by(self.mark_wanted),
             protocol.RAISE_MODSEQS.answered_by(self.raise_modseqs),
+            protocol.REBUILD_INDEXES.answered_by(self.rebuild_indexes),
             protocol.REPLACE_SCRIPTS.answered_by(self.replace_scripts),
         ]
 

@@ -38,7 +38,7 @@ from hamail.disaster_recovery.far_copy.mirror.comparison import (
     place_of,
 )
 from hamail.disaster_recovery.far_copy.mirror.corrections import corrections_for, removal_of
-from hamail.disaster_recovery.far_copy.mirror.deletions import account_for, account_for_surplus
+from hamail.disaster_recovery.far_copy.mirror.deletions import account_for, account_for_surplus, may_have_last_copies
 from hamail.disaster_recovery.far_copy.mirror.last_copies import LastCopies, Terms
 from hamail.disaster_recovery.far_copy.mirror.messages import DAMAGED, Inspection
 from hamail.disaster_recovery.far_copy.mirror.new_mail import copy_new_mail
@@ -58,6 +58,11 @@ USUAL_SHARE = 0.1  # Deletions of up to this share of a user's mail are followed
 INSPECTION_PAUSE_FACTOR = 30  # A check of the far files is followed by a pause that is this many times as long.
 SKIPPED_NAMED = 10
 OLD_SERVER = "its hamail is too old to repair that"
+KEEPS_CHANGING = "the mailbox keeps changing while it is compared"
+UNLISTED_MDBOX = (
+    "its far mailbox is damaged and cannot be listed, and may hold the last copy of lost mail; "
+    "move it off the far server's storage, and it is copied again"
+)
 
 
 class CountFirst(HamailError):
@@ -293,6 +298,11 @@ class UserMirror:
         ours = sides.our_listing()
         if damaged_mail.unmark_repaired(sides, ours):
             ours = sides.our_listing()
+        can_rebuild = self._has_mdbox() and not (inspection.is_empty or sides.is_old)
+        if can_rebuild and self._last_copies.on_neither_side(ours, theirs):
+            self._rebuild_far_indexes()  # With mdbox, a folder that has lost its index only seems to be empty.
+            theirs = self._list_far_side(inspection)
+            ours = sides.our_listing()
         self._last_copies.notice_missing_copy(ours, theirs)
         theirs = self._last_copies.separate(ours, theirs)
         if is_closed_here and self._spare_counterparts(ours, theirs):
@@ -306,7 +316,7 @@ class UserMirror:
             if inspection.is_short and _lacking(ours, theirs):
                 self._only_make_room(ours, theirs)
             if not inspection.has_all_of(len(theirs.mails) + len(self._last_copies.kept.mails)):
-                theirs = self._discard_damaged(ours, theirs)
+                ours, theirs = self._discard_damaged(ours, theirs)
             return self._make_equal(ours, theirs)
         except _MustNotRemove as reason:
             return self._copy_only_new_mail(is_drop=reason.is_drop)
@@ -343,11 +353,19 @@ class UserMirror:
                 return self._sides.their_listing()
             if last_copies.note_of(self._store, self._sides.name):
                 raise HamailError("its far mailbox is damaged, and is not repaired while it has the last copy of mail")
+            if self._has_mdbox() and may_have_last_copies(self._sides):  # A damaged file also holds intact mails.
+                raise HamailError(UNLISTED_MDBOX)
             self._sides.repair(protocol.DISCARD_DAMAGED, self._sides.name)
         with suppress(ProgramError):
             return self._sides.their_listing()
         self._sides.sync.leave_out_closed_there()
         return self._sides.their_listing()
+
+    def _rebuild_far_indexes(self) -> None:
+        """A refusal is ignored, because the next listing shows what has been achieved."""
+        self._task.require_current()
+        with suppress(Refusal):
+            self._sides.repair(protocol.REBUILD_INDEXES, self._sides.name)
 
     def _spare_counterparts(self, ours: Listing, theirs: Listing) -> bool:
         """Leave out the far folders that may be copies of closed ones, and return whether there are any.
@@ -359,12 +377,18 @@ class UserMirror:
         self._sides.sync.leave_out(names)
         return bool(names)
 
-    def _discard_damaged(self, ours: Listing, theirs: Listing) -> Listing:
-        """Secure any last copies, have the damaged far files removed, and return the new far listing.
+    def _discard_damaged(self, ours: Listing, theirs: Listing) -> tuple[Listing, Listing]:
+        """Secure any last copies, have the damaged far files removed, and return the new listings of both sides.
 
         A damaged file of mdbox also holds intact mails, which may be the only copies.
         """
-        self._secure(ours, theirs, compare(ours, theirs))
+        for _ in range(ROUNDS):  # Mail that could not be brought home is kept only in the next round.
+            if not self._secure(ours, theirs, compare(ours, theirs)):
+                break
+            theirs = self._sides.their_listing()
+            ours = self._sides.our_listing()
+        else:
+            raise dsync.ChangedMeanwhile(KEEPS_CHANGING)
         if self._last_copies.mails:
             self._secure_from_damage()
         self._task.log("files on the far server are damaged, so their mail is copied again")
@@ -374,7 +398,7 @@ class UserMirror:
         if not self._has_mdbox():  # Otherwise the lost mail has just been set aside.
             self._last_copies.note_without_copy(self._last_copies.on_neither_side(ours, everything))
         self._last_copies.replace_listing(ours, everything)
-        return self._sides.their_listing()
+        return ours, self._sides.their_listing()
 
     def _has_mdbox(self) -> bool:
         return any(space["mail_driver"] == "mdbox" for space in self._sides.user.namespaces)
@@ -435,7 +459,7 @@ class UserMirror:
                     break
                 self._needs_corrections = True
         if lasting is None:
-            raise dsync.ChangedMeanwhile("the mailbox keeps changing while it is compared")
+            raise dsync.ChangedMeanwhile(KEEPS_CHANGING)
         return self._conclude(before, theirs, len(lasting), later=ours)
 
     def _secure(self, ours: Listing, theirs: Listing, differences: Differences) -> bool:

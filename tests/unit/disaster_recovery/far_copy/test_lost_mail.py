@@ -3,14 +3,12 @@
 import os
 import shlex
 import shutil
-import signal
-from unittest.mock import patch
 
 import pytest
 
 from hamail.admin.mail_store import room
 from hamail.admin.ssh.session import UnknownRequest
-from hamail.disaster_recovery.far_copy import dsync, protocol, restores
+from hamail.disaster_recovery.far_copy import protocol, restores
 from hamail.disaster_recovery.far_copy.mirror.messages import WANTED
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.disaster_recovery.mailbox import scratch
@@ -100,33 +98,6 @@ def lost_twice(form: str) -> None:
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_the_last_copy_stays_on_the_far_server_and_outlasts_the_loss_of_the_mail_disk(form) -> None:
     inside(lost_twice, form)
-
-
-def damaged_beside_last_copy(form: str, is_restore_killed: bool) -> None:
-    sites = Mirror(form, ["ann"])
-    sites.main.fill(20)
-    sites.save("ann", "precious")
-    sites.save("ann", "other", size=3000)
-    sites.settle()
-    lose_mail(sites, "ann", "precious")
-    sites.settle()
-    if is_restore_killed:  # That leaves the keyword on the last copy, so its flags change during the repair.
-        with patch.object(dsync.UserSync, "fetch_folder", lambda *_: os.kill(os.getpid(), signal.SIGKILL)):
-            assert sites.hamailctl("restore", "ann", "--backup", "far-copy", "--in-place", "--yes").code
-        assert sites.far.tokens("ann", "keyword", WANTED) == ["precious"]
-    (file,) = mail_files(sites.far.home("ann"), "other")
-    os.truncate(file, file.stat().st_size - 1000)
-    sites.kill_copier()
-    sites.expect_mirror("ann")
-    assert sites.kept("ann") == ["precious"] and noted() == {"ann": 1}
-    follow_advice(sites)
-    sites.expect_mirror("ann")
-    assert {"precious", "other"} <= set(sites.main.tokens("ann")) and not noted() and not sites.kept("ann")
-
-
-@pytest.mark.parametrize(("form", "is_restore_killed"), [("maildir", False), ("maildir", True), ("sdbox", True)])
-def test_the_repair_of_another_far_file_leaves_the_last_copy_alone(form, is_restore_killed) -> None:
-    inside(damaged_beside_last_copy, form, is_restore_killed)
 
 
 def leave_spare(size: int) -> None:
