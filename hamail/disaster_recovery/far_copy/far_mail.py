@@ -130,6 +130,9 @@ class FarMail:
         lost_mail_copies = LastCopies(self._store, sides, Terms(accepted), lambda: None)
         everything = sides.their_listing()
         ours = sides.our_listing()
+        if lost_mail_copies.search_far_files(ours, everything):
+            everything = sides.their_listing()
+            ours = sides.our_listing()
         # `theirs` has only the ordinary far folders. The folders of lost mail stay in `lost_mail_copies`.
         theirs = lost_mail_copies.separate(ours, everything)
         differences = comparison.compare(ours, theirs)

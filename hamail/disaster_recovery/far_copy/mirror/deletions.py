@@ -4,15 +4,13 @@ The far copy may follow a client's deletion, but must keep mail that was lost in
 difference. "Ours" is the main site's side, and "theirs" is the far server's.
 """
 
-from collections import Counter, defaultdict
+from collections import Counter
 from typing import NamedTuple
 
 from hamail.disaster_recovery.far_copy.mirror.comparison import Differences, Folders, Listing, can_follow
-from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.services.dovecot.mailboxes.expunges import UNKNOWN_UID, Deletions, read_deletions
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import ListedMail
-from hamail.system.programs import ProgramError
 
 
 class DeletedMail(NamedTuple):
@@ -49,26 +47,6 @@ def account_for_gone(mailbox: Mailbox, ours: Listing, theirs: Listing, gone: set
     next_uids = Counter({guid: folder.next_uid for guid, folder in theirs.folders.items()})
     arrived = Counter(mail.folder_guid for mail in ours.mails if mail.uid >= next_uids[mail.folder_guid])
     return account_for(mailbox, gone, ours.folders, theirs.folders, arrived)
-
-
-def may_have_last_copies(sides: Sides) -> bool:
-    """True unless each far mail is also here, or was deleted by a client. Raises HamailError.
-
-    This is for a far mailbox that cannot be listed, so it asks only for the far mails whose UIDs are not in use here.
-    """
-    ours = sides.our_listing()
-    our_uids = defaultdict(set)
-    for mail in ours.mails:
-        our_uids[mail.folder_guid].add(mail.uid)
-    gone: set[ListedMail] = set()
-    try:
-        folders = sides.their_folders()
-        for guid, folder in folders.items():
-            shared_uids = our_uids[guid] if can_follow(folder, ours.folders.get(guid)) else set()
-            gone |= sides.their_mails_without(folder, shared_uids)
-    except ProgramError:
-        return True
-    return account_for_gone(sides.our_mailbox(), ours, Listing(folders, set()), gone).deleted != gone
 
 
 def _may_have_lost_moved_mail(deletions: Deletions, ours: Folders, theirs: Folders, arrived: Counter[str]) -> bool:

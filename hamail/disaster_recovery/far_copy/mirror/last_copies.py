@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Store
+from hamail.admin.ssh.session import Refusal
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.disaster_recovery.far_copy.mirror import kept_folders
 from hamail.disaster_recovery.far_copy.mirror.acceptances import Accepted
@@ -93,6 +94,19 @@ class LastCopies:
         is_from_merge = note.cause not in (VANISHED, MAILBOX_GONE)
         return is_from_merge and not note.far_folders
 
+    def search_far_files(self, ours: Listing, theirs: Listing) -> bool:
+        """Have the far indexes rebuilt if noted mail seems to be gone. Return True if both sides must be listed again.
+
+        With mdbox, a folder that has lost its index only seems to be empty. `theirs` has all folders.
+        """
+        sides = self._sides
+        if sides.is_old or not (sides.has_mdbox and theirs.folders and self.on_neither_side(ours, theirs)):
+            return False
+        self._require_current()
+        with suppress(Refusal):  # The next listing shows what has been achieved.
+            sides.repair(protocol.REBUILD_INDEXES, sides.name)
+        return True
+
     def notice_missing_copy(self, ours: Listing, theirs: Listing) -> None:
         """Record the lost mail that the far server no longer has as a loss without a copy. `theirs` has all folders."""
         note = self._note
@@ -158,7 +172,7 @@ class LastCopies:
         self.given_up.update(mail for mail in mails if self._is_accepted(mail))
         others = {guid: folder for guid, folder in theirs.folders.items() if guid not in folders}
         ordinary = Listing(others, theirs.mails - mails)
-        self._notice_second_losses(ours, ordinary)
+        self._notice_second_losses(ours, ordinary, present=ours.mails)
         return ordinary
 
     def replace_listing(self, ours: Listing, theirs: Listing) -> None:
@@ -169,14 +183,14 @@ class LastCopies:
         self.kept = Listing({}, set())
         self.separate(ours, theirs)
 
-    def _notice_second_losses(self, ours: Listing, theirs: Listing) -> None:
-        """Go on keeping the mail that was restored, but has been lost again before the far server could copy it."""
+    def _notice_second_losses(self, ours: Listing, theirs: Listing, present: Collection[ListedMail]) -> None:
+        """Go on keeping the restored mail that is not among those `present`, unless a client has deleted it."""
         accepted = self._terms.accepted
         restored = accepted.restored
         if not restored:
             return
-        here = {mail.guid for mail in ours.mails}
-        gone = {mail for mail in restored if mail.guid not in here}
+        present_guids = {mail.guid for mail in present}
+        gone = {mail for mail in restored if mail.guid not in present_guids}
         deleted = account_for_gone(self._sides.our_mailbox(), ours, theirs, gone).deleted
         lost = {mail.guid for mail in gone - deleted}
         self._terms = self._terms._replace(accepted=accepted.without(lost))
@@ -230,7 +244,7 @@ class LastCopies:
     def release(self, ours: Listing, theirs: Listing) -> None:
         """Remove what need not be kept any more. Both sides must have been synced since `separate`."""
         if self.kept.folders:
-            self._notice_second_losses(ours, theirs)
+            self._notice_second_losses(ours, theirs, present=theirs.mails)  # The sync skips a mail that is damaged.
             here = {(mail.folder_guid, mail.guid) for mail in ours.mails}
             common = [mail for mail in theirs.mails if mail.guid and (mail.folder_guid, mail.guid) in here]
             back = {(theirs.folders[mail.folder_guid].name, mail.guid) for mail in common}

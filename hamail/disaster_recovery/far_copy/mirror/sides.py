@@ -51,6 +51,10 @@ class Sides:
         self.kept: frozenset[str] = frozenset()  # The names of the far folders of lost mail. They count as closed.
         self._server = server
 
+    @property
+    def has_mdbox(self) -> bool:
+        return any(space["mail_driver"] == "mdbox" for space in self.user.namespaces)
+
     def leave_out_kept(self, names: Collection[str]) -> None:
         self.kept |= set(names)
         self.sync.closed |= self.kept

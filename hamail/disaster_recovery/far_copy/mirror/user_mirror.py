@@ -38,7 +38,7 @@ from hamail.disaster_recovery.far_copy.mirror.comparison import (
     place_of,
 )
 from hamail.disaster_recovery.far_copy.mirror.corrections import corrections_for, removal_of
-from hamail.disaster_recovery.far_copy.mirror.deletions import account_for, account_for_surplus, may_have_last_copies
+from hamail.disaster_recovery.far_copy.mirror.deletions import account_for, account_for_surplus
 from hamail.disaster_recovery.far_copy.mirror.last_copies import LastCopies, Terms
 from hamail.disaster_recovery.far_copy.mirror.messages import DAMAGED, Inspection
 from hamail.disaster_recovery.far_copy.mirror.new_mail import copy_new_mail
@@ -298,9 +298,7 @@ class UserMirror:
         ours = sides.our_listing()
         if damaged_mail.unmark_repaired(sides, ours):
             ours = sides.our_listing()
-        can_rebuild = self._has_mdbox() and not (inspection.is_empty or sides.is_old)
-        if can_rebuild and self._last_copies.on_neither_side(ours, theirs):
-            self._rebuild_far_indexes()  # With mdbox, a folder that has lost its index only seems to be empty.
+        if self._last_copies.search_far_files(ours, theirs):
             theirs = self._list_far_side(inspection)
             ours = sides.our_listing()
         self._last_copies.notice_missing_copy(ours, theirs)
@@ -353,19 +351,13 @@ class UserMirror:
                 return self._sides.their_listing()
             if last_copies.note_of(self._store, self._sides.name):
                 raise HamailError("its far mailbox is damaged, and is not repaired while it has the last copy of mail")
-            if self._has_mdbox() and may_have_last_copies(self._sides):  # A damaged file also holds intact mails.
+            if self._sides.has_mdbox:  # A damaged file also holds intact mails, which may be the only copies.
                 raise HamailError(UNLISTED_MDBOX)
             self._sides.repair(protocol.DISCARD_DAMAGED, self._sides.name)
         with suppress(ProgramError):
             return self._sides.their_listing()
         self._sides.sync.leave_out_closed_there()
         return self._sides.their_listing()
-
-    def _rebuild_far_indexes(self) -> None:
-        """A refusal is ignored, because the next listing shows what has been achieved."""
-        self._task.require_current()
-        with suppress(Refusal):
-            self._sides.repair(protocol.REBUILD_INDEXES, self._sides.name)
 
     def _spare_counterparts(self, ours: Listing, theirs: Listing) -> bool:
         """Leave out the far folders that may be copies of closed ones, and return whether there are any.
@@ -395,13 +387,10 @@ class UserMirror:
         self._sides.repair(protocol.DISCARD_DAMAGED, self._sides.name)
         with self._sides.including_kept():
             everything = self._sides.their_listing()
-        if not self._has_mdbox():  # Otherwise the lost mail has just been set aside.
+        if not self._sides.has_mdbox:  # Otherwise the lost mail has just been set aside.
             self._last_copies.note_without_copy(self._last_copies.on_neither_side(ours, everything))
         self._last_copies.replace_listing(ours, everything)
         return ours, self._sides.their_listing()
-
-    def _has_mdbox(self) -> bool:
-        return any(space["mail_driver"] == "mdbox" for space in self._sides.user.namespaces)
 
     def _secure_from_damage(self) -> None:
         """Raise _MustNotRemove if discarding damaged files could cost lost mail.
@@ -413,7 +402,7 @@ class UserMirror:
         last.report()
         if rescue.unreadable_there(sides, last.mails, last.kept.folders):
             raise _MustNotRemove
-        if self._has_mdbox():
+        if self._sides.has_mdbox:
             try:
                 done = rescue.set_aside(self._store, sides, last.mails, last.kept.folders, last_copies.VANISHED)
             except SetupError as error:

@@ -90,6 +90,7 @@ def expect_return(sites: Mirror) -> None:
 def unreadable_start() -> None:
     sites, file = mdbox_with_unnoticed_loss()
     overwrite(file, 0, bytes(512))
+    sites.save("ann", "new")  # It takes the UID of the lost mail, so the folders look alike.
     for _ in range(3):
         assert sites.settle().error and mail_files(sites.far.home("ann"), "precious")
         sites.kill_copier()
@@ -99,21 +100,6 @@ def unreadable_start() -> None:
 
 def test_a_file_that_dovecot_cannot_open_stays_if_it_may_hold_a_last_copy() -> None:
     inside(unreadable_start)
-
-
-def unreadable_start_without_loss() -> None:
-    sites = Mirror("mdbox", ["ann"])
-    sites.main.fill(20)
-    sites.settle()
-    sites.kill_copier()
-    (file,) = mail_files(sites.far.home("ann"))
-    overwrite(file, 0, bytes(512))
-    sites.save("ann", "new")
-    sites.expect_mirror("ann")
-
-
-def test_such_a_file_is_copied_again_if_the_main_site_has_all_mail() -> None:
-    inside(unreadable_start_without_loss)
 
 
 def never_listed() -> None:
@@ -148,7 +134,7 @@ def test_a_last_copy_that_cannot_come_home_outlasts_the_repair_of_its_file() -> 
     inside(no_room_after_restore, disk_mb=32)
 
 
-def index_of_kept_folder_lost() -> None:
+def index_of_kept_folder_lost(is_copier_first: bool) -> None:
     sites, _ = mdbox_with_unnoticed_loss()
     sites.settle()
     sites.kill_copier()
@@ -156,13 +142,37 @@ def index_of_kept_folder_lost() -> None:
     assert indexes
     for index in indexes:
         index.unlink()
+    if is_copier_first:
+        sites.settle()
+    follow_advice(sites)
+    sites.expect_mirror("ann")
+    assert sites.main.tokens("ann").count("precious") == 1 and not noted()
+
+
+@pytest.mark.parametrize("is_copier_first", [False, True])
+def test_a_last_copy_in_mdbox_is_found_again_if_its_folder_loses_its_index(is_copier_first) -> None:
+    inside(index_of_kept_folder_lost, is_copier_first)
+
+
+def damaged_after_restore() -> None:
+    sites = Mirror("maildir", ["ann"])
+    sites.main.fill(20)
+    sites.save("ann", "precious")
     sites.settle()
-    assert [loss.kept_in for loss in losses.current(MOUNT)] == [losses.FAR_COPY]
-    expect_return(sites)
+    lose_mail(sites, "ann", "precious")
+    sites.settle()
+    follow_advice(sites)
+    (file,) = mail_files(sites.main.home("ann"), "precious")
+    os.truncate(file, 0)
+    sites.settle()
+    assert sites.kept("ann") == ["precious"] and noted() == {"ann": 1}
+    follow_advice(sites)
+    sites.settle()
+    assert mail_files(sites.main.home("ann"), "precious") and mail_files(sites.far.home("ann"), "precious")
 
 
-def test_a_last_copy_in_mdbox_is_found_again_if_its_folder_loses_its_index() -> None:
-    inside(index_of_kept_folder_lost)
+def test_a_last_copy_stays_if_the_restored_mail_is_damaged_before_it_is_copied() -> None:
+    inside(damaged_after_restore)
 
 
 def gone_after_restore(is_moved: bool, is_deleted: bool) -> None:
