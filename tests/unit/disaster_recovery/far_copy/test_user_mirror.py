@@ -50,6 +50,7 @@ class Pair:
 
     name = "ann"
     user = user_at("/nonexistent")
+    has_mdbox = False
     is_old = False
 
     def __init__(self, patch, mount):
