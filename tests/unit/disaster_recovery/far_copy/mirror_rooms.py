@@ -1,11 +1,16 @@
 """Two rooms, with the means to compare their mailboxes and to lose mail."""
 
+import os
+import shlex
 import subprocess
 from pathlib import Path
 
+from hamail.admin.mail_store import room
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery import set_aside_reader
+from hamail.disaster_recovery.mailbox import scratch
 from hamail.disaster_recovery.set_aside import entries
+from hamail.services.mail import losses
 from tests.unit.disaster_recovery.backup.room import MOUNT, mail, quiet, tokens_in
 from tests.unit.disaster_recovery.far_copy.two_rooms import TwoRooms
 
@@ -59,3 +64,19 @@ def lose_mail(sites: Mirror, user: str, token: str) -> None:
     """With mdbox, that takes the other mails in its file too."""
     mail_files(sites.main.home(user), token)[0].unlink()
     sites.do(user, "force-resync", "*")
+
+
+def noted() -> dict[str, int]:
+    return {loss.user: loss.mails for loss in losses.current(MOUNT)}
+
+
+def follow_advice(sites: Mirror) -> None:
+    (loss,) = losses.current(MOUNT)
+    print(sites.hamailctl(*shlex.split(loss.remedy)[1:], "--yes").check().text)
+
+
+def leave_spare(size: int) -> None:
+    """The node's own disk has no room either."""
+    scratch.SCRATCH = MOUNT / "node"
+    with (MOUNT / "ballast").open("wb") as ballast:
+        os.posix_fallocate(ballast.fileno(), 0, room.spare_bytes(MOUNT) - size)

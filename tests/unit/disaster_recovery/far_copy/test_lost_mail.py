@@ -1,7 +1,5 @@
 """Mail that the main site loses while the far server has it, with two real Dovecots and the real commands."""
 
-import os
-import shlex
 import shutil
 
 import pytest
@@ -15,22 +13,20 @@ from hamail.disaster_recovery.mailbox import scratch
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.mail import losses
 from tests.unit.disaster_recovery.backup.room import MOUNT, WORK, inside
-from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror, lose_mail, mail_files
+from tests.unit.disaster_recovery.far_copy.mirror_rooms import (
+    Mirror,
+    follow_advice,
+    leave_spare,
+    lose_mail,
+    mail_files,
+    noted,
+)
 from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
 ONE_FILE_EACH = "mdbox_rotate_size = 100"
 USERS = ["ann", "bob", "carl", "dora", "eva"]
-
-
-def noted() -> dict[str, int]:
-    return {loss.user: loss.mails for loss in losses.current(MOUNT)}
-
-
-def follow_advice(sites: Mirror) -> None:
-    (loss,) = losses.current(MOUNT)
-    print(sites.hamailctl(*shlex.split(loss.remedy)[1:], "--yes").check().text)
 
 
 def lost_mailbox(form: str, is_copier_first: bool) -> None:
@@ -98,13 +94,6 @@ def lost_twice(form: str) -> None:
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_the_last_copy_stays_on_the_far_server_and_outlasts_the_loss_of_the_mail_disk(form) -> None:
     inside(lost_twice, form)
-
-
-def leave_spare(size: int) -> None:
-    """The node's own disk has no room either."""
-    scratch.SCRATCH = MOUNT / "node"
-    with (MOUNT / "ballast").open("wb") as ballast:
-        os.posix_fallocate(ballast.fileno(), 0, room.spare_bytes(MOUNT) - size)
 
 
 def full_disk(after_restore: bool) -> None:

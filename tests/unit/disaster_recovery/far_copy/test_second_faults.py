@@ -15,8 +15,15 @@ from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.services.mail import losses
 from hamail.system.programs import ProgramError
 from tests.unit.disaster_recovery.backup.room import MOUNT, WORK, inside
-from tests.unit.disaster_recovery.far_copy.mirror_rooms import KEPT, Mirror, lose_mail, mail_files
-from tests.unit.disaster_recovery.far_copy.test_lost_mail import follow_advice, leave_spare, noted
+from tests.unit.disaster_recovery.far_copy.mirror_rooms import (
+    KEPT,
+    Mirror,
+    follow_advice,
+    leave_spare,
+    lose_mail,
+    mail_files,
+    noted,
+)
 from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE
 from tests.unit.services.support import sh
 
