@@ -37,7 +37,7 @@ def write_note(name: str, text: str = "") -> None:
     If /run is full, nothing is stored and no error is raised.
     """
     try:
-        note_path(name).write_text(text or f"{boottime_s():.3f}")
+        note_path(name).write_text(text or str(boottime_s()))
     except OSError as error:
         if error.errno not in NO_ROOM:
             raise
@@ -56,7 +56,7 @@ def read_note_time_s(name: str) -> float | None:
         moment_s = float(read_note(name))
     except ValueError:
         return None
-    return moment_s if moment_s <= round(boottime_s(), 3) else None  # The stored time was rounded too.
+    return moment_s if moment_s <= boottime_s() else None
 
 
 def delete_note(name: str) -> None:

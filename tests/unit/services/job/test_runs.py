@@ -130,6 +130,13 @@ def test_a_run_is_not_launched_twice_and_is_killed_only_at_its_limit(job, runnin
     assert running.wait(60) == -signal.SIGKILL and not scheduler.launch.called
 
 
+def test_the_time_of_a_start_is_never_rounded_into_the_future(job, monkeypatch):
+    for module in (saved_state, scheduler):
+        monkeypatch.setattr(module, "boottime_s", lambda: 1000.0009)
+    scheduler.start(call_for(job))
+    assert 0 < scheduler.started_s(job) <= scheduler.boottime_s()
+
+
 def test_a_start_forgets_this_nodes_old_copy_of_the_record(job):
     scheduler.remember(job, Record(error="from an earlier time on this node"))
     scheduler.start(call_for(job))
