@@ -19,6 +19,7 @@ from hamail.disaster_recovery.far_copy.mirror.deletions import account_for_surpl
 from hamail.disaster_recovery.far_copy.mirror.last_copies import LastCopies, Terms
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.disaster_recovery.far_copy.mirror.watch import FarWatch
+from hamail.disaster_recovery.mailbox.missing_mail import MissingMail
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import ListedMail
 from hamail.services.dovecot.mailboxes.users import User
@@ -159,15 +160,13 @@ class FarMail:
         """True if `settle` would change something."""
         return self.is_all_seen and (self.is_noted or bool(self._lost))
 
-    def settle(self) -> None:
-        """Let the far server drop this mail, and end the loss. Call this once the mailbox is known to have it all."""
+    def settle(self, added: MissingMail) -> None:
+        """Let the far server drop this mail, and end the loss. `added` must have found it all in the mailbox."""
         if self.has_work_left:
             self._note_missing_copies()
             guids = {mail.guid for mail in self._lost}
-            acceptances.add(self._store, self._name, Acceptance(guids=guids, restored=self._in_mailbox(guids)))
+            is_own_mailbox = added.live.name == self._name  # Otherwise this user's mailbox will never have that mail.
+            restored = rescue.at_home(added, guids) if is_own_mailbox else set()
+            acceptances.withdraw(self._store, self._name, guids)  # An earlier restore has put them elsewhere.
+            acceptances.add(self._store, self._name, Acceptance(guids=guids, restored=restored))
             losses.end(self._store.mounts[0], losses.FAR_COPY, self._name)
-
-    def _in_mailbox(self, guids: Collection[str]) -> set[ListedMail]:
-        with self._connection.sides(self._name, self._user) as sides:
-            sides.sync.leave_out_closed_here()
-            return {mail for mail in sides.our_listing().mails if mail.guid in guids}

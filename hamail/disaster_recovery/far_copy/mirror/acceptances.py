@@ -79,6 +79,10 @@ class Acceptance(Struct, frozen=True, kw_only=True):
     present: Uids | None = None
     only: list[str] = []  # If there are any, this applies only to the mail of folders with these names.
 
+    def without(self, guids: set[str]) -> "Acceptance":
+        restored = {mail for mail in self.restored if mail.guid not in guids}
+        return replace(self, guids=self.guids - guids, restored=restored)
+
 
 class Rule(Struct, frozen=True, order=True):
     """Accepts all future losses in the folders that match `folder`."""
@@ -104,8 +108,7 @@ class Accepted(Struct, frozen=True):
 
     def without(self, guids: set[str]) -> "Accepted":
         """Return these acceptances without what they say of single mails with these GUIDs."""
-        remaining = [replace(acceptance, guids=acceptance.guids - guids) for acceptance in self.acceptances]
-        return replace(self, acceptances=tuple(remaining))
+        return replace(self, acceptances=tuple(acceptance.without(guids) for acceptance in self.acceptances))
 
     def covers_absent(self, mail: ListedMail, name: str) -> bool:
         """True if a far mail that the main site lacks may go. `name` is that of its folder."""
@@ -160,6 +163,15 @@ def read(store: Store, user: str, files: Iterable[Path]) -> Accepted:
             acceptances.append(msgspec.json.decode(file.read_bytes(), type=Acceptance))
     folders = [rule.folder for rule in rules(store) if not rule.user or is_among(user, [rule.user])]
     return Accepted(tuple(acceptances), tuple(folders))
+
+
+def withdraw(store: Store, user: str, guids: set[str]) -> None:
+    """Remove these GUIDs from a user's acceptances. The files keep their names."""
+    for file in files_of(store, user):
+        with suppress(FileNotFoundError, ValueError):
+            acceptance = msgspec.json.decode(file.read_bytes(), type=Acceptance)
+            if acceptance.guids & guids:
+                write_atomically(RealDisk(), file, msgspec.json.encode(acceptance.without(guids)))
 
 
 def rules(store: Store) -> set[Rule]:

@@ -81,6 +81,9 @@ class LastCopies:
         self.kept = Listing({}, set())  # The folders of lost mail.
         self.given_up: set[ListedMail] = set()  # The far mails that need not be kept.
         self.is_whole_mailbox = False
+        self._restored = terms.accepted.restored  # Where lost mail has been put back on the main site.
+        self._readable: set[ListedMail] = set()  # The instances of that mail that have been read there.
+        self.lost_again: set[str] = set()  # The GUIDs of that mail, as far as it has vanished or is damaged again.
 
     @property
     def is_unmerged(self) -> bool:
@@ -172,7 +175,7 @@ class LastCopies:
         self.given_up.update(mail for mail in mails if self._is_accepted(mail))
         others = {guid: folder for guid, folder in theirs.folders.items() if guid not in folders}
         ordinary = Listing(others, theirs.mails - mails)
-        self._notice_second_losses(ours, ordinary, present=ours.mails)
+        self._notice_second_losses(ours, ordinary, intact=self._read_restored(ours))
         return ordinary
 
     def replace_listing(self, ours: Listing, theirs: Listing) -> None:
@@ -183,18 +186,36 @@ class LastCopies:
         self.kept = Listing({}, set())
         self.separate(ours, theirs)
 
-    def _notice_second_losses(self, ours: Listing, theirs: Listing, present: Collection[ListedMail]) -> None:
-        """Go on keeping the restored mail that is not among those `present`, unless a client has deleted it."""
-        accepted = self._terms.accepted
-        restored = accepted.restored
-        if not restored:
+    def _read_restored(self, ours: Listing) -> set[ListedMail]:
+        """Return the instances of restored mail that the main site can read, in whichever folder they are now."""
+        guids = {mail.guid for mail in self._restored}
+        instances = {mail for mail in ours.mails if mail.guid in guids}
+        unread = instances - self._readable
+        if unread:
+            self._readable |= unread - self._sides.unreadable_here(unread, ours.folders)
+        return instances & self._readable
+
+    def _notice_second_losses(self, ours: Listing, theirs: Listing, intact: Collection[ListedMail]) -> None:
+        """Go on keeping the restored mail that has no `intact` instance, unless a client has deleted it."""
+        if not self._restored:
             return
-        present_guids = {mail.guid for mail in present}
-        gone = {mail for mail in restored if mail.guid not in present_guids}
+        here = {mail.guid for mail in ours.mails}
+        gone = {mail for mail in self._restored if mail.guid not in here}
         deleted = account_for_gone(self._sides.our_mailbox(), ours, theirs, gone).deleted
-        lost = {mail.guid for mail in gone - deleted}
-        self._terms = self._terms._replace(accepted=accepted.without(lost))
-        self.given_up -= {mail for mail in self.kept.mails if mail.guid in lost and not self._is_accepted(mail)}
+        self.lost_again |= {mail.guid for mail in self._restored - deleted} - {mail.guid for mail in intact}
+        self._terms = self._terms._replace(accepted=self._terms.accepted.without(self.lost_again))
+        self.given_up -= {
+            mail for mail in self.kept.mails if mail.guid in self.lost_again and not self._is_accepted(mail)
+        }
+
+    def give_up_fetched(self, mails: set[ListedMail], at_home: Collection[ListedMail]) -> None:
+        """Give up the kept ones of these far mails, which have just been added to the mailbox as `at_home`."""
+        fetched = mails & self.kept.mails
+        guids = {mail.guid for mail in fetched}
+        self.given_up |= fetched
+        self.lost_again -= guids
+        self._restored = {mail for mail in self._restored if mail.guid not in guids}
+        self._restored |= {mail for mail in at_home if mail.guid in guids}
 
     def _origin(self, mail: ListedMail) -> str:
         return kept_folders.origin_of(self._sides.user, self.kept.folders[mail.folder_guid].name)
@@ -244,7 +265,7 @@ class LastCopies:
     def release(self, ours: Listing, theirs: Listing) -> None:
         """Remove what need not be kept any more. Both sides must have been synced since `separate`."""
         if self.kept.folders:
-            self._notice_second_losses(ours, theirs, present=theirs.mails)  # The sync skips a mail that is damaged.
+            self._notice_second_losses(ours, theirs, intact=theirs.mails)  # The sync skips a mail that is damaged.
             here = {(mail.folder_guid, mail.guid) for mail in ours.mails}
             common = [mail for mail in theirs.mails if mail.guid and (mail.folder_guid, mail.guid) in here]
             back = {(theirs.folders[mail.folder_guid].name, mail.guid) for mail in common}

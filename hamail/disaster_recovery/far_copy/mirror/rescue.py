@@ -36,6 +36,7 @@ class Fetched(NamedTuple):
 class Rescue(NamedTuple):
     mails: int  # How many were added to the mailbox, or set aside.
     left: set[ListedMail]  # Only the far server has these still.
+    at_home: frozenset[ListedMail] = frozenset()  # Where the mailbox has the others, if they were added to it.
 
 
 def _by_folder(mails: Collection[ListedMail]) -> dict[str, list[ListedMail]]:
@@ -123,7 +124,21 @@ def bring_home(
         missing.check_room()
         added = missing.add()
         absent = {comparison.guids[mail] for mail in comparison.absent}
-    return Rescue(added, unreadable | _with_guids(mails, absent))
+        arrived = at_home(missing, {mail.guid for mail in mails})
+    return Rescue(added, unreadable | _with_guids(mails, absent), frozenset(arrived))
+
+
+def at_home(added: MissingMail, guids: Collection[str]) -> set[ListedMail]:
+    """Return where the comparison after an import has seen these mails in the mailbox, without their flags.
+
+    A later listing would not do, because it lacks a mail that has been lost again meanwhile.
+    """
+    added.live_copies()  # This reads the mailbox if there was nothing to compare.
+    seen = [
+        ListedMail(mail.folder_guid, guid.decode(errors="replace"), mail.uid, flags="")
+        for mail, guid in added.live_guids.items()
+    ]
+    return {mail for mail in seen if mail.guid in guids}
 
 
 def set_aside(

@@ -22,6 +22,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.session import Refusal
 from hamail.disaster_recovery.far_copy import changes, dsync, protocol
 from hamail.disaster_recovery.far_copy.mirror import (
+    acceptances,
     comparison,
     damaged_mail,
     last_copies,
@@ -303,6 +304,7 @@ class UserMirror:
             ours = sides.our_listing()
         self._last_copies.notice_missing_copy(ours, theirs)
         theirs = self._last_copies.separate(ours, theirs)
+        self._withdraw_acceptances()
         if is_closed_here and self._spare_counterparts(ours, theirs):
             theirs = sides.their_listing()
             ours = sides.our_listing()
@@ -322,6 +324,13 @@ class UserMirror:
             self._memory.closed = sides.sync.closed
             self._memory.kept_mails = len(self._last_copies.kept.mails)
 
+    def _withdraw_acceptances(self) -> None:
+        """Record which restored mail is lost again. After the next sync, a lost mail could look like a deleted one."""
+        if self._last_copies.lost_again:
+            self._task.require_current()
+            with suppress(OSError):  # A full disk must not stop the copy.
+                acceptances.withdraw(self._store, self._sides.name, self._last_copies.lost_again)
+
     def _only_make_room(self, ours: Listing, theirs: Listing) -> NoReturn:
         """Have a nearly full far server remove what is deleted or given up, and then raise HamailError.
 
@@ -338,6 +347,8 @@ class UserMirror:
             leaving = {mail for mail in deleted if mail.guid not in here} | (last.given_up & theirs.mails)
             self._require_count(len(leaving) > USUAL_SHARE * len(theirs.mails))
             self._task.require_current()
+            if ({mail.guid for mail in last.given_up} & here) - {mail.guid for mail in theirs.mails - leaving}:
+                self._memory.is_incomplete = True  # Restored mail makes room for its own new copy.
             if leaving:
                 self._sides.repair(protocol.CORRECT, self._sides.name, removal_of(leaving, theirs))
             last.remove_given_up()
@@ -522,9 +533,9 @@ class UserMirror:
         except SetupError as error:
             self._task.log(f"the mail that only the far copy has cannot be fetched: {error}")
             return
-        last.given_up |= (mails - done.left) & last.kept.mails
+        last.give_up_fetched(mails - done.left, done.at_home)
         # A mail that is back in the mailbox can be lost again, so it must not count as safe.
-        at_home = _guids(self._sides.our_listing()) - _guids(ours)
+        at_home = {mail.guid for mail in done.at_home} - _guids(ours)
         self._memory.rescued.update(
             (mail.folder_guid, mail.guid) for mail in mails - done.left if mail.guid not in at_home
         )

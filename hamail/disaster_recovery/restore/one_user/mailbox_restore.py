@@ -134,7 +134,7 @@ class MailboxRestore:
         if self._home and self._home.files:
             self._live.run("quota recalc")  # One of the files may be the old count. This fails without the plugin.
         if self._finder.far and self.settles_far_mail:
-            self._finder.far.settle()
+            self._finder.far.settle(self.mail)
         for loss in self._losses_to_end():
             losses.end(self._sources.store.mounts[0], loss.kept_in, loss.key)
         if returned := self._returned_mail():

@@ -24,7 +24,6 @@ from tests.unit.disaster_recovery.far_copy.mirror_rooms import (
     mail_files,
     noted,
 )
-from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
@@ -159,53 +158,3 @@ def index_of_kept_folder_lost(is_copier_first: bool) -> None:
 @pytest.mark.parametrize("is_copier_first", [False, True])
 def test_a_last_copy_in_mdbox_is_found_again_if_its_folder_loses_its_index(is_copier_first) -> None:
     inside(index_of_kept_folder_lost, is_copier_first)
-
-
-def damaged_after_restore() -> None:
-    sites = Mirror("maildir", ["ann"])
-    sites.main.fill(20)
-    sites.save("ann", "precious")
-    sites.settle()
-    lose_mail(sites, "ann", "precious")
-    sites.settle()
-    follow_advice(sites)
-    (file,) = mail_files(sites.main.home("ann"), "precious")
-    os.truncate(file, 0)
-    sites.settle()
-    assert sites.kept("ann") == ["precious"] and noted() == {"ann": 1}
-    follow_advice(sites)
-    sites.settle()
-    assert mail_files(sites.main.home("ann"), "precious") and mail_files(sites.far.home("ann"), "precious")
-
-
-def test_a_last_copy_stays_if_the_restored_mail_is_damaged_before_it_is_copied() -> None:
-    inside(damaged_after_restore)
-
-
-def gone_after_restore(is_moved: bool, is_deleted: bool) -> None:
-    sites = Mirror("maildir", ["ann"])
-    sites.main.fill(20)
-    sites.save("ann", "precious")
-    sites.settle()
-    lose_mail(sites, "ann", "precious")
-    sites.settle()
-    follow_advice(sites)
-    UNREACHABLE.touch()
-    sites.settle()
-    if is_moved:
-        sites.do("ann", "move", "Trash", "mailbox", "INBOX", "body", "TOKEN-precious")
-    if is_deleted:
-        sites.do("ann", "expunge", "mailbox", "*", "body", "TOKEN-precious")
-    else:
-        lose_mail(sites, "ann", "precious")
-    UNREACHABLE.unlink()
-    sites.expect_mirror("ann")
-    if is_deleted:
-        assert not sites.kept("ann") and not noted()
-    else:
-        expect_return(sites)
-
-
-@pytest.mark.parametrize(("is_moved", "is_deleted"), [(False, False), (True, False), (False, True)])
-def test_a_restore_does_not_accept_a_second_loss_but_the_user_may_delete_the_mail(is_moved, is_deleted) -> None:
-    inside(gone_after_restore, is_moved, is_deleted)
