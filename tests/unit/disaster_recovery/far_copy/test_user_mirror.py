@@ -284,7 +284,7 @@ def test_a_mail_that_came_home_during_a_drop_is_kept_if_it_is_lost_again(pair, m
     def bring_back(*_, **__):
         pair.here.mails[21] = lost._replace(uid=21)
         pair.here.next_uid = 22
-        return Rescue(1, set())
+        return Rescue(1, set(), at_home=frozenset({pair.here.mails[21]}))
 
     lost = pair.here.mails.pop(3)
     pair.delete(4)
