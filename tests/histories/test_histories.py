@@ -10,9 +10,11 @@ from tests.histories.scripts import (
     CHANGE_SITES,
     CHANGES_AFTER_TAKEOVER,
     CHANGES_BESIDE_A_RESTORE,
+    COPY,
     GIVING_UP_AFTER_EXACT_RESTORE,
     LOST_MAILBOX,
     RESTORE_ANN,
+    RESTORE_EXACTLY,
     SCRIPTS,
     lose,
 )
@@ -55,6 +57,13 @@ def test_the_newest_mail_of_a_lost_mailbox_outlasts_a_month_and_the_disk():
 @pytest.mark.slow
 def test_mail_that_a_merge_has_given_up_stays_safe_also_after_an_exact_restore():
     (outcome,) = rooms.play_scripts(Setup(), [GIVING_UP_AFTER_EXACT_RESTORE])
+    assert not outcome["rule"], outcome["log"]
+
+
+@pytest.mark.slow
+def test_a_loss_after_a_merge_is_not_taken_for_the_work_of_an_earlier_exact_restore():
+    script = [BACK_UP, RESTORE_EXACTLY, CHANGE_SITES, CHANGE_SITES, lose("main", "a file"), COPY]
+    (outcome,) = rooms.play_scripts(Setup(), [script])
     assert not outcome["rule"], outcome["log"]
 
 

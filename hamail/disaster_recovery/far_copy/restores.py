@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Store
 from hamail.core.model.cluster_spec import GroupSpec
@@ -41,6 +42,16 @@ def note_restore(store: Store, *, exact: bool) -> None:
     link.own_folder(store)
     note = RestoreNote(stamp=secrets.token_hex(8), exact=exact)
     write_atomically(RealDisk(), _note_file(store), msgspec.json.encode(note))
+
+
+def note_merge(store: Store) -> None:
+    """Make a pending restore count as not exact, because a merge brings the newer far mail home.
+
+    Whatever the main site lacks after that is lost, and must not be set aside as if the restore had removed it.
+    """
+    note = pending_restore(store)
+    if note is not None and note.exact:
+        write_atomically(RealDisk(), _note_file(store), msgspec.json.encode(replace(note, exact=False)))
 
 
 def describe_for_plan(group: GroupSpec, *, exact: bool) -> list[str]:

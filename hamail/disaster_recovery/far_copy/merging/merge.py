@@ -171,6 +171,7 @@ class MergeFarCopy(Procedure[MergeResult]):
     def _merge(self) -> None:
         self._has_merged = True
         merge_notes.note_beginning(self._store)
+        restores.note_merge(self._store)
         self._queue.flush()
         self._mailboxes.merge_changed_users()
 
