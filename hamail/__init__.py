@@ -2,6 +2,6 @@
 
 from hamail import moved_programs
 
-__version__ = "0.5.0"
+__version__ = "0.6.0.dev0"
 
 moved_programs.install()

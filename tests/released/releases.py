@@ -146,6 +146,12 @@ RELEASES = (
             *EXAMINATIONS,
         ),
     ),
+    Release(
+        "0.5.0",
+        commit="7c8deca1",
+        edition=4,
+        stored=Stored(last_entry=2148, maintenance_since=2140, events=112, revoked=("n4", "n5"), waiting=("chat",)),
+    ),
 )
 WITH_BACKUPS = RELEASES[2:]  # These also have jobs and sync.
 WITH_SET_ASIDE_MAIL = RELEASES[3:]  # These also have an unfinished restore, and a service that moves with the mail.

@@ -25,6 +25,7 @@ from hamail.daemon import address_book, notifier, state_files
 from hamail.daemon.consensus.codec import NO_OP, decode_command
 from hamail.daemon.consensus.journal import Journal
 from hamail.daemon.mail_checks import MailBannerProber
+from hamail.daemon.watch.clients import ClientWatch
 from hamail.monitoring.audit_trail import verify
 from hamail.pki.authority import create_authority, describe, issue
 from tests.released.releases import RELEASES, Release
@@ -104,7 +105,9 @@ def test_the_other_files_of_each_node_are_read(release: Release, data: Path, nod
 
     known = reported["audit"].get(node, {})
     last = verify(state_dir / "audit.jsonl", known.get("sequence", 0), known.get("digest", ""))
-    assert last is not None and last.index == release.stored.last_entry
+    trail = [json.loads(line) for line in (state_dir / "audit.jsonl").read_bytes().splitlines()]
+    assert last is not None and last.digest == trail[-1]["digest"]
+    assert max(entry["index"] for entry in trail) == release.stored.last_entry
 
     (view,) = (view for view in status["nodes"] if view["name"] == node)
     assert describe(etc / "pki/node.pem").expires_at.timestamp() * 1000 == view["certificate_expires_ms"]
@@ -126,7 +129,8 @@ async def upgraded(
     """Three whole hamailds on the loopback interface. The executors have lived on, and hold what they held."""
     keep_time(steady_clock, monkeypatch)
     steady_clock.set_wall_ms(release.reported("status")["at_ms"] + 60_000)
-    monkeypatch.setattr(MailBannerProber, "start", lambda _: None)  # it would connect to the stored floating addresses
+    for prober in (MailBannerProber, ClientWatch):  # They would connect to the stored floating addresses.
+        monkeypatch.setattr(prober, "start", lambda _: None)
     spec, _ = load_cluster(data / "n1/etc/cluster.toml")
     here = {
         name: replace(

@@ -37,7 +37,6 @@ pytestmark = [
 USER = "user1@example.test"
 ACCOUNTS = (USER, "user2@example.test", "empty@example.test")
 MAIL_UID = 8
-NEWEST_LISTED = "3163f57d"  # The backup that the restore has chosen holds the same mails as this one.
 LOW_UIDS = "first_valid_uid = 8\n"
 
 
@@ -98,7 +97,7 @@ def finish_the_restore(version):
 
     node.hamailctl(*hold.work.command.split()[1:], "--yes").check()
     assert node.cluster.is_free
-    (expected,) = (mails for name, mails in listed_mails().items() if name.startswith(NEWEST_LISTED))
+    *_, expected = listed_mails().values()  # The restore's backup holds the same mails as the newest listed one.
     assert comparable(served_mails(node.room), with_uids=True) == comparable(expected, with_uids=True)
     assert stored.find([str(STORAGE)], "/var/lib/radicale").is_complete
     restore_from_the_only_entry(node)
