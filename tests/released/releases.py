@@ -153,6 +153,7 @@ RELEASES = (
         stored=Stored(last_entry=2148, maintenance_since=2140, events=112, revoked=("n4", "n5"), waiting=("chat",)),
     ),
 )
+NEWEST = RELEASES[-1]  # the only release that this code runs beside
 WITH_BACKUPS = RELEASES[2:]  # These also have jobs and sync.
 WITH_SET_ASIDE_MAIL = RELEASES[3:]  # These also have an unfinished restore, and a service that moves with the mail.
 FIRST = RELEASES[0]  # the only one that refuses unknown fields, so it has some tests of its own
