@@ -20,7 +20,6 @@ from hamail.system.text.past_times import parse_past
 from hamail.system.text.times import parse_time
 
 MOVE_TIMEOUT_MS = 120_000
-CONFIG_BYTES_MAX = 512 * 1024  # The size limit for a cluster.toml that is given on the command line.
 
 
 class TimestampMs(click.ParamType):  # type: ignore[type-arg]  # ParamType is generic only in newer click.

@@ -144,4 +144,5 @@ def _read_entries(app: App, file: Path) -> list[Entry]:
 
 
 def _abort_unreadable(app: App, file: Path, error: OSError) -> None:
-    app.abort(ExitCode.REFUSED, f"{file} cannot be read: {error.strerror}", ["only root may read it: use sudo"])
+    advice = ["only root may read it: use sudo"] if isinstance(error, PermissionError) else []
+    app.abort(ExitCode.REFUSED, f"{file} cannot be read: {error.strerror}", advice)

@@ -8,7 +8,6 @@ import difflib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import zip_longest
 from pathlib import Path
 
 import click
@@ -28,7 +27,7 @@ from hamail.admin.procedure.exit_codes import CommandFailed
 from hamail.api.client import ControlError, RequestRefused, SurelyNotDone
 from hamail.api.messages import GIVEN_CONFIG_LABEL, ConfigCheck, OrderResult
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.options import CONFIG_BYTES_MAX, OrderOptions, with_cluster_change_options
+from hamail.cli.options import OrderOptions, with_cluster_change_options
 from hamail.cli.order_progress import (
     abort_still_running,
     placeholder_for_unsent_command,
@@ -44,6 +43,7 @@ from hamail.config.cluster import parse_cluster
 from hamail.config.lint import check_own_agents, warnings
 from hamail.config.machine_checks import check_floating_addresses, local_interfaces
 from hamail.config.problem import ConfigError
+from hamail.config.toml_reader import FILE_BYTES_MAX
 from hamail.core.explain.group_status import pending_changes
 from hamail.core.model.api_requests import ActivateRequest, ConfigRequest, StartRequest, StopRequest
 from hamail.core.model.base import RequestId
@@ -195,7 +195,7 @@ def check(app: App, file: Path) -> None:
     whether it could start what FILE changes. Nodes that do not answer in time are listed. Without hamaild, the
     parameters of hamail's own agents are checked, but not whether their devices and files exist.
     """
-    source = app.read_file(file, CONFIG_BYTES_MAX)
+    source = app.read_file(file, FILE_BYTES_MAX)
     try:
         spec = parse_cluster(source, str(file))
     except ConfigError as error:
@@ -239,7 +239,7 @@ def apply(app: App, options: OrderOptions, file: Path, interrupt: bool) -> None:
     Changes that interrupt nothing take effect at once. For a restart or a stop you are asked separately; --yes does not
     answer that question, --interrupt does.
     """
-    apply_config_text(app, options, app.read_file(file, CONFIG_BYTES_MAX), str(file), interrupt)
+    apply_config_text(app, options, app.read_file(file, FILE_BYTES_MAX), str(file), interrupt)
 
 
 def apply_config_text(app: App, options: OrderOptions, source: str, name: str, interrupt: bool) -> None:
@@ -342,9 +342,8 @@ def _show_changes(app: App, cluster_check: ConfigCheck) -> None:
         app.print(f"  {change}")
     if cluster_check.effects:
         app.print("Effects:")
-    # Use zip_longest, because hamaild 0.1.0 sends `effects` but leaves `effect_causes` empty.
-    for effect, cause in zip_longest(cluster_check.effects, cluster_check.effect_causes):
-        is_risky = cause is not None and (cause.values.get("less_safe") or cause.code in INTERRUPTING_EFFECTS)
+    for effect, cause in zip(cluster_check.effects, cluster_check.effect_causes, strict=True):
+        is_risky = cause.values.get("less_safe") or cause.code in INTERRUPTING_EFFECTS
         app.print(f"  {effect}", "yellow" if is_risky else "")
     app.warn(cluster_check.unknown)
 
@@ -518,7 +517,7 @@ def _load_diff_side(app: App, kept: tuple[ConfigRevision, ...], word: str) -> Di
     """Load the configuration that `word` names, which is the number of a revision or a file."""
     if word.isdigit():
         return _revision_as_side(_find_revision(app, kept, int(word)))
-    return DiffSide(title=word, text=app.read_file(Path(word), CONFIG_BYTES_MAX))
+    return DiffSide(title=word, text=app.read_file(Path(word), FILE_BYTES_MAX))
 
 
 def _find_revision(app: App, kept: tuple[ConfigRevision, ...], number: int) -> ConfigRevision:

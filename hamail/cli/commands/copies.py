@@ -5,14 +5,12 @@ node. A "far copy" is a copy of the mailboxes on a distant server that is not a 
 """
 
 import time
-from copy import copy as shallow_copy
 
 import click
 from msgspec import Struct
 
 from hamail.admin.replication import copy_commands
 from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command, stack_decorators, yes_option
-from hamail.cli.commands.far import far as far_commands
 from hamail.cli.options import OrderOptions, timeout_option, wait_options, with_cluster_change_options
 from hamail.cli.order_progress import abort_still_running, follow_events_until, print_order_json, send_order
 from hamail.cli.views import status as views_status
@@ -29,7 +27,6 @@ from hamail.core.model.status import CopyView
 from hamail.monitoring.far_copies import far_details
 
 SEED_TIMEOUT_MS = 3_600_000
-FORMER_SUBCOMMANDS = ("add", "merge", "remove")  # They were released here, and now belong to `hamailctl far`.
 
 
 class CopiesDocument(Struct, frozen=True, kw_only=True):
@@ -38,22 +35,7 @@ class CopiesDocument(Struct, frozen=True, kw_only=True):
     at_ms: int = 0  # When the document was made. The lag of a far copy is measured from this time.
 
 
-class _CopiesGroup(click.Group):
-    """A group that also accepts its former subcommands, but leaves them out of its help and its completions."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*super().list_commands(ctx), *FORMER_SUBCOMMANDS]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in FORMER_SUBCOMMANDS:
-            return super().get_command(ctx, cmd_name)
-        command = shallow_copy(far_commands.commands[cmd_name])
-        command.hidden = True
-        return command
-
-
 @click.group(
-    cls=_CopiesGroup,
     invoke_without_command=True,
     commands=LazyCommands({"verify": "hamail.cli.commands.copies_verify:verify"}),
     epilog=format_examples("hamailctl copies", "hamailctl copies seed mail n2"),

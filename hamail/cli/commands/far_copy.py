@@ -31,7 +31,7 @@ from hamail.services.far.agent import FAR_PLAN, server_problem
 
 __all__ = ["FarDocument", "add", "merge", "remove", "show_here"]
 
-# The documents keep the names under which they were released, whichever spelling of the command is typed.
+# The documents keep the names under which they were released, because programs read them.
 ADD_SCHEMA = "copies-add"
 MERGE_SCHEMA = "copies-merge"
 REMOVE_SCHEMA = "copies-remove"
@@ -76,11 +76,10 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, dry_
 @click.command(short_help="Bring mail home from a far copy.", epilog=format_examples("hamailctl far merge"))
 @group_option
 @click.option(GIVE_UP, is_flag=True, help="Finish without the far mail of users who cannot be merged.")
-@click.option("--force", is_flag=True, help="Has no effect. It is accepted for older scripts.")
 @dry_run_option
 @yes_option
 @json_command
-def merge(app: App, group: str, give_up_unmerged: bool, force: bool, dry_run: bool, yes: bool) -> None:
+def merge(app: App, group: str, give_up_unmerged: bool, dry_run: bool, yes: bool) -> None:
     """Merge the mail of the far server with that here, move the names home, and make that server a copy again.
 
     Run it as root on the active node, when the main site is back after a takeover. It goes on if you lose the terminal.
@@ -89,8 +88,6 @@ def merge(app: App, group: str, give_up_unmerged: bool, force: bool, dry_run: bo
     Only mail that a user has deleted is deleted here, and it is set aside first. A user whose mail cannot be merged is
     named and left for a later merge, and the exit code is then 1.
     """
-    if force and not give_up_unmerged:
-        app.warn([f"--force has no effect. A user who cannot be merged is given up only with {GIVE_UP}."])
     make = partial(MergeFarCopy, group=_chosen_group(app, "far merge", group), give_up_unmerged=give_up_unmerged)
     if dry_run:
         app.print_json(show_plan(app, make).document(), MERGE_SCHEMA)

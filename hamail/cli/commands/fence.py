@@ -7,7 +7,6 @@ from copy import copy
 
 import click
 
-from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode, ask_node_name, format_examples, json_command, yes_option
 from hamail.cli.commands.nodes import print_nodes
 from hamail.cli.options import OrderOptions, wait_options, with_cluster_change_options
@@ -27,28 +26,12 @@ class _FenceCommandGroup(click.Group):
     """This click group treats a word that is not a subcommand as a node, so that `fence NODE` works."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args:
-            is_subcommand = args[0] in (*self.commands, *ctx.help_option_names)
-            if not is_subcommand or _names_a_node(ctx, args):
-                args = ["node", *args]
+        if args and args[0] not in (*self.commands, *ctx.help_option_names):
+            args = ["node", *args]
         return super().parse_args(ctx, args)
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         formatter.write_usage(ctx.command_path, "[off|on|confirm|trust|status|test] NODE [OPTIONS]")
-
-
-def _names_a_node(ctx: click.Context, args: list[str]) -> bool:
-    """True if `args` mean `fence NODE` for a node that is named like one of the subcommands added after 0.2.0."""
-    # click sets `resilient_parsing` during shell completion.
-    if ctx.resilient_parsing or args[0] not in ("off", "status", "test"):
-        return False
-    try:
-        # The parser refuses --help, and returns the words that follow the node's name.
-        parser = fence_node.make_parser(click.Context(fence_node, help_option_names=[]))
-        _, more_words, _ = parser.parse_args([*args])
-        return not more_words and any(node.name == args[0] for node in ctx.ensure_object(App).client.status().nodes)
-    except (click.UsageError, ControlError):
-        return False  # The subcommand prints its help or reports the error.
 
 
 def _require_node(app: App, status: Status, node: str) -> NodeView:

@@ -20,9 +20,10 @@ from hamail.cli.app import (
     stack_decorators,
     yes_option,
 )
-from hamail.cli.options import CONFIG_BYTES_MAX, OrderOptions, with_cluster_change_options
+from hamail.cli.options import OrderOptions, with_cluster_change_options
 from hamail.cli.views.layout import Table
 from hamail.cli.views.status import nodes_table
+from hamail.config.toml_reader import FILE_BYTES_MAX
 from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.base import NodeName, RequestId
 from hamail.core.model.cluster_spec import ClusterSpec
@@ -241,7 +242,7 @@ def _change_node(app: App, options: OrderOptions, what: Any, *, name: str, file:
     yes = options.yes
     dry_run = options.dry_run
     given |= {"force": options.force, "reason": options.reason, "request": options.request}
-    order = NodeRequest(what=what, node=name, source=app.read_file(file, CONFIG_BYTES_MAX) if file else "", **given)
+    order = NodeRequest(what=what, node=name, source=app.read_file(file, FILE_BYTES_MAX) if file else "", **given)
     document = NodeChangeDocument(result="possible", request="", node=name, revision=0, changes=(), notes=(), next=())
     if options.needs_preflight:
         order, preview = _preview_change(app, order, asking=not (yes or dry_run), waiting=not dry_run)

@@ -34,25 +34,17 @@ def takeover(
 
     Until you run this command with --end, nothing is restarted or moved automatically. After a reboot, run it again.
     """
+    if FAR_PLAN.exists():  # Only a far server, which keeps a copy of the mail at another site, has this file.
+        hint = "To start mail on this server: hamailctl far takeover"
+        if end:
+            hint = "To end a `hamailctl far takeover`, run on the main site: hamailctl far merge"
+        app.abort(ExitCode.REFUSED, "this is a far server, so nothing was done", [hint])
     if end and (groups or force):
         raise click.UsageError("--end hands back all groups, and cannot be combined with GROUP or --force")
-    if FAR_PLAN.exists():  # Only a far server, which keeps a copy of the mail at another site, has this file.
-        _take_over_on_far_server(app, groups, end=end, force=force, dry_run=dry_run, yes=yes)
-    elif end:
+    if end:
         _hand_back(app, off, dry_run=dry_run, yes=yes)
     else:
         _take_over(app, partial(Takeover, groups=groups, off=off, force=force), dry_run=dry_run, yes=yes)
-
-
-def _take_over_on_far_server(
-    app: App, groups: tuple[str, ...], *, end: bool, force: bool, dry_run: bool, yes: bool
-) -> None:
-    """Run `hamailctl far takeover`, of which this command is the former spelling on a far server."""
-    from hamail.cli.commands import takeover_far  # Imported late, because it is slow to load.
-
-    if end:
-        app.abort(ExitCode.REFUSED, "this is a far server", hint="Run on the main site: hamailctl far merge")
-    takeover_far.run(app, groups, force=force, dry_run=dry_run, yes=yes)
 
 
 def _take_over(app: App, make: partial[Takeover], *, dry_run: bool, yes: bool) -> None:

@@ -17,7 +17,7 @@ from hamail.disaster_recovery.far_copy import names
 from hamail.disaster_recovery.far_copy.protocol import FarPlan
 from hamail.disaster_recovery.far_copy.takeover import FarTakeover, FarTakeoverDocument
 
-__all__ = ["FarTakeoverDocument", "run", "takeover"]
+__all__ = ["FarTakeoverDocument", "takeover"]
 
 SCHEMA = "takeover-far"
 
@@ -38,14 +38,7 @@ def takeover(app: App, force: bool, dry_run: bool, yes: bool) -> None:
     if not is_far_server():
         hint = "Run it on the far server. To run mail on a mail server that has no majority: hamailctl takeover"
         app.abort(ExitCode.REFUSED, "this is not a far server", hint=hint)
-    run(app, (), force=force, dry_run=dry_run, yes=yes)
-
-
-def run(app: App, groups: tuple[str, ...], *, force: bool, dry_run: bool, yes: bool) -> None:
-    """Show what this far server may lack, and take over. `groups` may only name the group of the far copy."""
     plan = far_copy.far_state(app).plan
-    for name in groups:
-        app.require_known("group", name, [plan.group.name])
     shown = far_copy.show_here(app)
     app.warn(shown.far.failing if shown.far else [])
     make = partial(FarTakeover, force=force)

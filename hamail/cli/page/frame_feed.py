@@ -45,7 +45,7 @@ class FrameReader:
     def read_frame(self, wait_ms: int | None = None) -> Frame:
         """Return a new snapshot of the status page, after waiting up to `wait_ms` for the cluster's status to change.
 
-        If `wait_ms` is None, fetch the status at once. hamaild 0.1.0 requires this, because it cannot wait for changes.
+        If `wait_ms` is None, fetch the status at once.
         """
         try:
             status = self._client.status() if wait_ms is None else self._wait_for_change(wait_ms)

@@ -74,7 +74,7 @@ class StatusDetails:
         return list(render_risks_and_restrictions(extras, status)) if extras else []
 
     def _fetch_extras(self) -> StatusExtras | None:
-        """Return the simulated risks and the restrictions, or None if hamaild is too old or cannot provide the data."""
+        """Return the simulated risks and the restrictions, or None if hamaild cannot provide the data."""
         try:
             situation = self._app.client.situation()
         except ControlError:

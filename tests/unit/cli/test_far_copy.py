@@ -24,15 +24,10 @@ def sites(tmp_path, monkeypatch):
     ("side", "line", "schema"),
     [
         ("main", f"far add oslo --public-address {FAR_ADDRESS}", "copies-add"),
-        ("main", f"copies add oslo --public-address {FAR_ADDRESS}", "copies-add"),
         ("main", "far merge", "copies-merge"),
-        ("main", "copies merge", "copies-merge"),
         ("main", "far remove", "copies-remove"),
-        ("main", "copies remove", "copies-remove"),
         ("far", "far remove", "copies-remove"),
-        ("far", "copies remove", "copies-remove"),
         ("far", "far takeover", "takeover-far"),
-        ("far", "takeover", "takeover-far"),
     ],
 )
 def test_a_dry_run_changes_nothing_and_prints_the_document_of_the_real_run(run, sites, monkeypatch, side, line, schema):
@@ -47,14 +42,13 @@ def test_a_dry_run_changes_nothing_and_prints_the_document_of_the_real_run(run, 
     assert json.loads(out)["schema"] == planned["schema"]
 
 
-@pytest.mark.parametrize(("first", "second"), [("copies", "far"), ("far", "copies")])
-def test_a_merge_that_breaks_off_ends_with_1_and_the_other_spelling_finishes_it(run, sites, monkeypatch, first, second):
+def test_a_merge_that_breaks_off_ends_with_1_and_a_repetition_finishes_it(run, sites, monkeypatch):
     sites.take_over()
     run_commands_on(monkeypatch, sites, sites.main)
     sites.broken_at.add("give_queue")
-    assert run(first, "merge", "--yes")[0] == 1
+    assert run("far", "merge", "--yes")[0] == 1
     sites.broken_at.clear()
-    code, _, err = run(second, "merge", "--yes")
+    code, _, err = run("far", "merge", "--yes")
     assert code == 0, err
 
 
@@ -72,47 +66,43 @@ def given_up_users(sites):
     return [loss.user for loss in losses.current(sites.main.mount)]
 
 
-@pytest.mark.parametrize("spelling", ["far", "copies"])
-def test_only_its_own_option_gives_up_a_user_who_cannot_be_merged(run, sites, monkeypatch, spelling):
+def test_only_its_own_option_gives_up_a_user_who_cannot_be_merged(run, sites, monkeypatch):
     take_over_with_obstacle(sites, monkeypatch, "bob")
-    for options in ([], ["--force"]):
-        code, out, _ = run(spelling, "merge", "--yes", *options)
-        assert (code, list(unmerged_users(sites.store)), given_up_users(sites)) == (1, ["bob"], [])
-        assert GIVE_UP in out.splitlines()[-1]
+    code, out, _ = run("far", "merge", "--yes")
+    assert (code, list(unmerged_users(sites.store)), given_up_users(sites)) == (1, ["bob"], [])
+    assert GIVE_UP in out.splitlines()[-1]
     sites.zone.accepts_losses = True
-    assert run(spelling, "merge", "--yes", GIVE_UP)[0] == 1
+    assert run("far", "merge", "--yes", GIVE_UP)[0] == 1
     assert (unmerged_users(sites.store), given_up_users(sites)) == ({}, ["bob"])
 
 
-def test_force_leaves_the_far_server_serving_if_nobody_can_be_merged(run, sites, monkeypatch):
+def test_a_merge_leaves_the_far_server_serving_if_nobody_can_be_merged(run, sites, monkeypatch):
     take_over_with_obstacle(sites, monkeypatch, "ann", "bob")
-    code, _, err = run("far", "merge", "--yes", "--force")
+    code, _, err = run("far", "merge", "--yes")
     assert (code, given_up_users(sites)) == (1, []) and sites.far.serves()
     assert GIVE_UP in err
 
 
 def test_a_repetition_gives_nobody_up_because_the_interrupted_merge_would_have(run, sites, monkeypatch):
-    """The first merge leaves the same records as one that 0.4.0 has begun with --force."""
     take_over_with_obstacle(sites, monkeypatch, "bob")
     sites.broken_at.add("give_queue")
     assert run("far", "merge", "--yes", GIVE_UP)[0] == 1
     assert (work_records.FOLDER / "copies-merge.mail.json").exists() and given_up_users(sites) == ["bob"]
     sites.broken_at.clear()
-    assert run("copies", "merge", "--yes", "--force")[0] == 1
+    assert run("far", "merge", "--yes")[0] == 1
     assert list(unmerged_users(sites.store)) == ["bob"] and not list(work_records.FOLDER.glob("*.json"))
     sites.dsync.errors.clear()
-    assert run("copies", "merge", "--yes", "--force")[0] == 0
+    assert run("far", "merge", "--yes")[0] == 0
     assert "bob/new" in sites.main.mails() and not given_up_users(sites)
 
 
-@pytest.mark.parametrize(("first", "second"), [("takeover", "far takeover"), ("far takeover", "takeover")])
-def test_a_takeover_is_recorded_as_released_and_the_other_spelling_finishes_it(run, sites, monkeypatch, first, second):
+def test_a_takeover_that_breaks_off_is_recorded_and_a_repetition_finishes_it(run, sites, monkeypatch):
     run_commands_on(monkeypatch, sites, sites.far)
     sites.far.failing.add("stop")
-    assert run(*first.split(), "--yes")[0] == 1
-    assert [(work.procedure, work.command) for work in work_records.read_all()] == [("takeover", "hamailctl takeover")]
+    assert run("far", "takeover", "--yes")[0] == 1
+    assert [work.procedure for work in work_records.read_all()] == ["takeover"]
     sites.far.failing.clear()
-    code, _, err = run(*second.split(), "--yes")
+    code, _, err = run("far", "takeover", "--yes")
     assert (code, work_records.read_all()) == (0, []), err
 
 
@@ -125,13 +115,25 @@ def test_a_far_takeover_is_refused_on_a_mail_server(run, sites, monkeypatch):
 def test_the_far_server_names_an_unfinished_takeover_and_no_merge(run, sites, monkeypatch):
     run_commands_on(monkeypatch, sites, sites.far)
     sites.far.failing.add("stop")
-    assert run("takeover", "--yes")[0] == 1
+    assert run("far", "takeover", "--yes")[0] == 1
     out = run("copies")[1]
     assert "hamailctl far takeover" in out and "merge" not in out
     far = json.loads(run("copies", "--json")[1])["far"]["mail"]
     assert far["closed"] and far["takeover_unfinished"] and not far["merge_unfinished"]
 
 
-def test_a_takeover_of_another_group_is_refused(run, sites, monkeypatch):
+@pytest.mark.parametrize("words", ["--yes", "mail --force --yes", "--dry-run", "--end --yes", "--yes --json"])
+def test_takeover_refuses_on_a_far_server_and_names_its_command(run, sites, monkeypatch, words):
     run_commands_on(monkeypatch, sites, sites.far)
-    assert run("takeover", "other", "--yes")[0] == 3 and sites.far.serves_nobody()
+    before = sites.snapshot()
+    code, out, err = run("takeover", *words.split())
+    assert (code, sites.snapshot()) == (3, before)
+    assert "hamailctl far takeover" in out + err
+
+
+@pytest.mark.parametrize("line", ["copies add oslo", "copies merge", "copies remove", "far merge --force"])
+def test_a_former_spelling_is_wrong_usage(run, sites, monkeypatch, line):
+    sites.take_over()
+    run_commands_on(monkeypatch, sites, sites.main)
+    before = sites.snapshot()
+    assert (run(*line.split(), "--yes")[0], sites.snapshot()) == (2, before)

@@ -77,11 +77,8 @@ def test_fence_off_asks_first(run, backend):
 
 
 @pytest.mark.parametrize("name", ["off", "status", "test"])
-def test_a_node_with_the_name_of_a_subcommand_is_fenced_as_before(run, backend, name):
+def test_a_node_with_the_name_of_a_subcommand_is_fenced_only_by_fence_off(run, backend, name):
     add_node(backend, name)
-    assert [run("fence", name, typed=typed)[0] for typed in ("n\n", "")] == [NOT_DONE, USAGE]
-    assert f"fence {name} [" in run("fence", name, "--help")[1]
-    assert run("fence", "status", name)[0] == 0 and not backend.submitted
-    out = run("fence", name, "--reason", "n2", "--yes", "--json")[1]
-    assert valid(out) == "hamail/fence-node/1"
-    assert run("fence", "off", "n2", "--yes")[0] == 0 and fenced(backend) == [name, "n2"]
+    run("fence", name, "--yes")
+    assert not backend.submitted
+    assert run("fence", "off", name, "--yes")[0] == 0 and fenced(backend) == [name]

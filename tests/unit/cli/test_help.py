@@ -41,8 +41,6 @@ def test_only_far_lists_the_commands_of_the_far_copy(run, offered):
     moved = {"add", "merge", "remove"}
     assert not moved & {*listed(run("copies", "--help")[1]), *offered("copies "), *offered("help copies ")}
     assert set(listed(run("far", "--help")[1])) == set(offered("far ")) == {*moved, "takeover"}
-    for name in moved:
-        assert run("help", "copies", name)[1] == run("help", "far", name)[1].replace(" far ", " copies ", 1)
 
 
 def test_words_of_other_tools_lead_to_ours(run):

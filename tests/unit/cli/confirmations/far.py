@@ -54,10 +54,8 @@ def far_server(stage):
 QUESTIONS = {
     "far add": (without_a_far_copy, "far add oslo --public-address 192.0.2.9", "own_folder"),
     "far merge": (with_a_far_copy, "far merge", "survey"),
-    "far merge: the former spelling": (with_a_far_copy, "copies merge", "survey"),
     "far remove": (with_a_far_copy, "far remove", "_remove_resource"),
     "far remove: a far server": (far_server, "far remove", "leave"),
     "far takeover": (far_server, "far takeover", "_begin"),
     "drill: a far takeover": (ready_for_a_drill, "drill far-takeover", "_find_recipients"),
-    "takeover: a far server": (far_server, "takeover", "_begin"),
 }
