@@ -13,6 +13,7 @@ import base64
 import contextlib
 import hashlib
 import io
+import json
 import os
 import platform
 import re
@@ -34,7 +35,7 @@ from hamail.api.client import ControlClient, ControlError
 from hamail.system import programs
 from hamail.system.errors import HamailError
 from hamail.system.text import files as text_files
-from hamail.system.text.files import TextError, decode, encoding_of, read_text
+from hamail.system.text.files import TextError, decode, read_text
 from hamail.system.text.names import looks_secret
 
 # The redaction patterns below must run in linear time, because outsiders control part of what a mail server logs. So
@@ -331,7 +332,7 @@ def _decode_leniently(data: bytes) -> str:
     try:
         return decode(data)
     except TextError:
-        return data.decode(encoding_of(data), "replace")
+        return data.decode(json.detect_encoding(data), "replace")
 
 
 def _secret_files(etc: Path) -> list[Path]:

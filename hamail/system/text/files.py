@@ -1,8 +1,8 @@
 """Reads the text, password and TOML files that people write, whichever editor or system has saved them."""
 
-import codecs
 import errno
 import io
+import json
 import re
 import tomllib
 from collections.abc import Generator
@@ -13,14 +13,6 @@ from hamail.system.text.names import describe_character
 
 BYTES_MAX = 16 << 20
 SECRET_BYTES_MAX = 4096
-# The byte-order marks and their encodings. UTF-32 must come first, because its little-endian mark begins with the
-# little-endian mark of UTF-16.
-_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 # Matches the line endings CRLF and CR, and also CR CR LF, which a file converted for Windows twice has.
 _LINE_END = r"\r\r?\n|\r"
 # Matches byte-order marks at the start of any line, because files that were joined with cat can have them there.
@@ -37,33 +29,18 @@ class TextError(ValueError):
         self.reason = reason
 
 
-def encoding_of(data: bytes) -> str:
-    """Detect the encoding from a byte-order mark or from UTF-16's zero bytes. The default is UTF-8."""
-    for mark, encoding in _MARKS:
-        if data.startswith(mark):
-            return encoding
-    # In UTF-16, each ASCII character has one zero byte: the second in little-endian, and the first in big-endian.
-    even = data[:64:2]
-    odd = data[1:64:2]
-    if odd.count(0) * 2 > len(odd) and 0 not in even:
-        return "utf-16-le"
-    if even.count(0) * 2 > len(even) and odd and 0 not in odd:
-        return "utf-16-be"
-    return "utf-8"
-
-
 def decode(data: bytes, *, secret: bool = False) -> str:
     """Return the text without byte-order marks, and with line feeds as line endings. Raises TextError.
 
     Code pages are not guessed. With `secret`, the error message shows nothing of the content.
     """
-    encoding = encoding_of(data)
+    encoding = json.detect_encoding(data)
     try:
         text = _normalise(data.decode(encoding))
     except UnicodeDecodeError as error:
-        where = _position(_normalise(data[: error.start].decode(encoding)))
-        what = "an invalid byte" if secret or encoding != "utf-8" else _describe_byte(data[error.start])
-        name = encoding.upper().removesuffix("-LE").removesuffix("-BE")
+        where = _position(_normalise(error.object[: error.start].decode(encoding)))
+        name = error.encoding.upper().removesuffix("-LE").removesuffix("-BE")
+        what = "an invalid byte" if secret or name != "UTF-8" else _describe_byte(error.object[error.start])
         raise TextError(f"is not {name} text: {where} has {what}; save the file as UTF-8") from None
     if "\0" in text:
         where = _position(text[: text.index("\0")])
@@ -100,8 +77,11 @@ def read_lines(path: Path) -> Generator[bytes, None, None]:
     This is meant for JSON lines. Invalid UTF-8 is passed on, so that the caller can refuse only the affected line.
     """
     with path.open("rb") as stream:
-        encoding = encoding_of(stream.peek(64))
-        with io.TextIOWrapper(stream, encoding, "surrogateescape" if encoding == "utf-8" else "replace") as lines:
+        # A crash or a log rotation can leave a run of zero bytes at the start, which is a damaged line and not UTF-32.
+        head = stream.peek(4)[:4]
+        encoding = json.detect_encoding(head if any(head) else b"")
+        errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
+        with io.TextIOWrapper(stream, encoding, errors) as lines:
             for number, line in enumerate(iter(lambda: lines.readline(BYTES_MAX + 1), ""), start=1):
                 if len(line) > BYTES_MAX:
                     raise OSError(errno.EFBIG, f"line {number} is longer than {BYTES_MAX} characters", str(path))
@@ -131,14 +111,17 @@ def _describe_byte(value: int) -> str:
     return f"the byte 0x{value:02X}" + (f" ({character!r} in Windows-1252)" if character else "")
 
 
-# The most dots that one line of a TOML file may contain. The limit is needed because tomllib's memory use grows
+# The most dots that a dotted key in a TOML file may contain. The limit is needed because tomllib's memory use grows
 # quadratically with the length of a dotted key: a key of 32 kB takes a gigabyte.
-LINE_DOTS_MAX = 128
+KEY_DOTS_MAX = 128
+# Matches one part of a dotted key: a bare name, or a name in double or single quotes.
+_KEY_PART = r"""(?:[A-Za-z0-9_-]+|"[^"\\]*(?:\\.[^"\\]*)*"|'[^']*')"""
+_TOO_MANY_DOTS = rf"\.(?:[ \t]*{_KEY_PART}[ \t]*\.){{{KEY_DOTS_MAX}}}"
 
 
 class TooManyDots(ValueError):
     def __init__(self, line: int) -> None:
-        super().__init__(f"has more than {LINE_DOTS_MAX} dots in one line")
+        super().__init__(f"has a dotted name with more than {KEY_DOTS_MAX} dots")
         self.line = line
 
 
@@ -148,8 +131,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     Raises ValueError for any invalid input, including huge numbers and values that are nested too deeply.
     """
     for number, line in enumerate(text.split("\n"), start=1):
-        # Pairs of dots are not counted, because they cannot be part of a dotted key.
-        if line.replace("..", "").count(".") > LINE_DOTS_MAX:
+        if line.count(".") > KEY_DOTS_MAX and re.search(_TOO_MANY_DOTS, line):
             raise TooManyDots(number)
     try:
         return tomllib.loads(text)

@@ -62,6 +62,24 @@ def test_every_kind_of_file_is_read_however_it_was_saved(tmp_path, encoding, end
     assert list(result_records.read(read_lines(saved(f"{line}\n\n{line}")), "")) == [end, end]
 
 
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("text", ["", "a", "ä", "a\n", "a€", "abc"])
+def test_short_and_empty_files_are_read(text, encoding, mark):
+    assert decode((mark + text).encode(encoding)) == text
+
+
+def test_zero_bytes_at_the_start_of_a_log_damage_only_its_first_line(tmp_path):
+    (tmp_path / "log").write_bytes(bytes(4096) + b"{}\n[1]\n")
+    assert list(read_lines(tmp_path / "log"))[1:] == [b"[1]\n"]
+
+
+def test_a_byte_order_mark_does_not_shift_the_position_of_an_invalid_byte(expect_message):
+    with pytest.raises(TextError) as raised:
+        decode(b"\xef\xbb\xbfname = J\xf6rg")
+    expect_message(raised.value, "9", "0xF6")
+
+
 def test_a_code_page_is_refused_with_the_position_but_a_password_is_not_shown(tmp_path, expect_message):
     with pytest.raises(TextError) as raised:
         decode(GOOD.encode("cp1252"))
