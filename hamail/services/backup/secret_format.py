@@ -21,6 +21,8 @@ PASSWORD_SOURCES = (PASSWORD, f"{PASSWORD}_FILE", f"{PASSWORD}_COMMAND")
 # This matches a comment, a word with its quotations, or a stray character.
 _TOKEN = re.compile(r"""#[^\n]*|(?P<word>(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s'"\\])+)|\S""", re.DOTALL)
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")  # Matches the beginning of a word such as NAME='VALUE'.
+# Matches the parts of a word: a text in single quotes, one in double quotes, or a character, which may be escaped.
+_WORD_PART = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\\?.""", re.DOTALL)
 
 
 class BadSecret(HamailError):
@@ -38,9 +40,14 @@ def read(file: Path) -> dict[str, str]:
         matched_text = token.group()
         if matched_text == "export" or matched_text.startswith("#"):
             continue
+        line = text.count("\n", 0, token.start()) + 1
         if not _ASSIGNMENT.match(token["word"] or ""):
-            line = text.count("\n", 0, token.start()) + 1
             raise BadSecret(f"line {line} of the secret {file} is not NAME='VALUE'")
+        if any(_needs_a_shell(part) for part in _WORD_PART.findall(token["word"])):
+            raise BadSecret(
+                f"line {line} of the secret {file} has a $, a backtick, a semicolon or a continued line, "
+                "which a shell would interpret; write the value itself in single quotes, as NAME='VALUE'"
+            )
         name, _, value = shlex.split(token["word"])[0].partition("=")
         secret[name] = value
     if not secret.get(ADDRESS):
@@ -48,6 +55,13 @@ def read(file: Path) -> dict[str, str]:
     if not any(secret.get(name) for name in PASSWORD_SOURCES):
         raise BadSecret(f"the secret {file} has no {PASSWORD}")
     return secret
+
+
+def _needs_a_shell(part: str) -> bool:
+    """True if a shell would give this part of a word another meaning than `shlex` does."""
+    if part.startswith('"'):
+        return any(special in part for special in ("$", "`", "\\\n"))
+    return part in ("$", "`", ";", "\\\n")
 
 
 def digest(assignments: Iterable[str]) -> str:

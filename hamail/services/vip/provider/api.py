@@ -191,6 +191,9 @@ OPTIONAL_CREDENTIALS = ("url", "ca_file")
 SECRET_CHARS_MIN = 6  # Shorter values are not hidden in messages.
 # Matches name = value, with optional quotes.
 _LINE = re.compile(r"""\s*(\w+)\s*=\s*(?:"(.*)"|'(.*)'|(.*?))\s*""")
+# Matches a line with text after the closing quote of its value. A value may itself contain quotes, so this is either a
+# line that does not end with its kind of quote, or one with a comment after such a quote.
+_TEXT_AFTER_QUOTE = re.compile(r"""\s*\w+\s*=\s*(["'])(?:(?!.*\1\s*$).*\1|.*\1\s+[#;])""")
 
 
 def read_credentials(path: str) -> str:
@@ -213,6 +216,10 @@ def parse_credentials(
         if name not in known:
             raise ProviderMisconfigured(
                 f"{path}:{number}: expected NAME = VALUE, where NAME is one of {', '.join(known)}"
+            )
+        if _TEXT_AFTER_QUOTE.match(line):
+            raise ProviderMisconfigured(
+                f"{path}:{number}: {name} has text after its closing quote; put a comment on a line of its own"
             )
         if name in values:
             raise ProviderMisconfigured(f"{path}:{number}: {name} is given twice")
