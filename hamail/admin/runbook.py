@@ -310,8 +310,8 @@ def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
             yield from _procedure(
                 f"Scenario: the main site is lost, and {server} has a far copy of {group.name}",
                 Paragraph("Nothing moves automatically. The newest mail is missing there until the site returns."),
-                ProcedureStep(f"As root on {server}, see what may be missing", "hamailctl takeover --dry-run"),
-                ProcedureStep(f"If you cannot wait, start mail on {server}", "hamailctl takeover", "it asks first"),
+                ProcedureStep(f"As root on {server}, see what may be missing", "hamailctl far takeover --dry-run"),
+                ProcedureStep(f"If you cannot wait, start mail on {server}", "hamailctl far takeover", "it asks first"),
                 _names_step([group], server),
                 ProcedureStep(
                     "When the main site is back, merge both sides and bring mail home. As root on its active node",

@@ -18,10 +18,11 @@ RPO_MS = 300_000  # The limit for the lag, unless `rpo` in [objectives] is a dur
 UNTESTED_MS = 600_000  # A far server that has not been tested for this long raises an alert.
 # The name of `far merge` in records of unfinished work and in JSON. Earlier releases write it, and programs read it.
 MERGE = "copies merge"
+MERGE_AS_TYPED = "far merge"
 
 
 def merge_command(group: str) -> str:
-    return f"hamailctl far merge --group {group}"
+    return f"hamailctl {MERGE_AS_TYPED} --group {group}"
 
 
 def unfinished_merges(status: Status) -> Iterator[UnfinishedWork]:

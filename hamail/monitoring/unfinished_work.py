@@ -103,14 +103,16 @@ def work_alerts(status: Status) -> Iterator[Alert]:
     for subject in dict.fromkeys(work.group or work.node for work in status.unfinished):
         work = next(work for work in status.unfinished if subject == (work.group or work.node))
         is_held = any(held and held.procedure == work.procedure for held in map(held_for, status.groups))
-        impact = f"hamailctl {work.procedure} is {'running' if work.running else 'UNFINISHED'}"
+        words = far_copies.MERGE_AS_TYPED if work.procedure == far_copies.MERGE else work.procedure
+        impact = f"hamailctl {words} is {'running' if work.running else 'UNFINISHED'}"
         if work.node:
             impact += f" on {work.node}"
         if is_held:
             impact += ", so mail is DOWN"
         why = "the command has more steps to do" if work.running else "the command was interrupted, or has failed"
         plan = "hamail waits for the command to end" if work.running else ""
-        alert = make_alert(ALERT, subject, why, as_reason(work), impact=impact, plan=plan, step=next_step(work, status))
+        cause = as_reason(replace(work, procedure=words))
+        alert = make_alert(ALERT, subject, why, cause, impact=impact, plan=plan, step=next_step(work, status))
         yield replace(alert, severity=Severity.WARNING) if work.running and not is_held else alert
 
 

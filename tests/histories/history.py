@@ -332,7 +332,7 @@ class History:
         for user in USERS:
             self._require_restored(done, user, self.ledger.owed(backup, user))
         if not keeps_hidden:
-            self._require_success(self.admin.run("copies", "add", SERVER, "--yes"))
+            self._require_success(self.admin.run("far", "add", SERVER, "--yes"))
         for user in USERS:  # The far server may have the only copy of the newest mail.
             self.ledger.note_merge(user)
         self.copy(None)
@@ -345,14 +345,14 @@ class History:
 
     def _take_over(self, kill_at: Interruption) -> None:
         self.world.kill_copier()
-        done = self.admin.run_to_end("takeover", "--yes", site=FAR, kill_at=kill_at)
+        done = self.admin.run_to_end("far", "takeover", "--yes", site=FAR, kill_at=kill_at)
         self._require_success(done, may_refuse=self._has_damage)
         if self.world.far_serves():
             self.events["takeovers"] += 1
             self.users.look_at_all(FAR)
 
     def _merge(self, kill_at: Interruption) -> None:
-        self._require_success(self.admin.run_with_room("copies", "merge", "--yes", kill_at=kill_at, sending=True))
+        self._require_success(self.admin.run_with_room("far", "merge", "--yes", kill_at=kill_at, sending=True))
         self._note_merge(USERS)
 
     def _note_merge(self, merged_users: Collection[str]) -> None:
@@ -375,7 +375,7 @@ class History:
         self.users.send(FAR, user, "INBOX")
         self.users.look_at_all(MAIN)
         with damage.closed(self.world.home(MAIN, user) / "mail"):
-            self.admin.run("far", "merge", "--yes", "--give-up-unmerged" if give_up else "--force")
+            self.admin.run("far", "merge", "--yes", *(["--give-up-unmerged"] if give_up else []))
         if not give_up:
             self._merge(None)
             return

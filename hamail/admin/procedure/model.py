@@ -89,9 +89,14 @@ class Procedure(ABC, Generic[Result]):
         self.resources = ExitStack()  # Further locks and connections. The runner closes them at the end.
 
     @property
+    def title(self) -> str:
+        """What messages call this procedure. It differs from `name` if records keep a name that nobody types."""
+        return self.name
+
+    @property
     def command(self) -> str:
         """The command line that finishes this work after an interruption. It must not contain a secret."""
-        return f"hamailctl {self.name}"
+        return f"hamailctl {self.title}"
 
     @property
     def lock_name(self) -> str:

@@ -168,7 +168,7 @@ def _unfinished(procedure: Procedure[Any], step_name: str, error: BaseException)
     detail = ". ".join(filter(None, (f"{step_name}: {cause.reason}", cause.hint)))
     return CommandFailed(
         ExitCode.FAILED,
-        f"{procedure.name} is unfinished",
+        f"{procedure.title} is unfinished",
         hint=f"To finish it: {procedure.command}",
         reasons=(detail, *getattr(cause, "reasons", ())),
         causes=getattr(cause, "causes", ()),

@@ -209,7 +209,7 @@ class Follower(Generic[Result]):
 
     def _goes_on(self) -> CommandFailed:
         self._procedure.console.progress("")
-        reason = f"{self._procedure.name} goes on in the background"
+        reason = f"{self._procedure.title} goes on in the background"
         return CommandFailed(ExitCode.UNKNOWN, reason, f"To follow it: {self._procedure.command}")
 
     def _print_until_end(self) -> Entry:
@@ -227,7 +227,7 @@ class Follower(Generic[Result]):
             time.sleep(POLL_S)
 
     def _killed(self) -> Entry:
-        name = self._procedure.name
+        name = self._procedure.title
         if not self._has_begun:
             return Entry(kind="failure", text=f"{name} was killed before it had changed anything")
         reasons = ("its process was killed, as happens when its group stops on this node",)

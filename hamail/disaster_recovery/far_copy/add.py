@@ -29,7 +29,7 @@ def resolved_addresses(server: str) -> str:
 class AddFarCopy(Procedure[FarDocument]):
     """The procedure `far add`. It runs at the terminal, because ssh may ask for a password."""
 
-    name = "copies add"
+    name = "far add"
 
     def __init__(self, context: Context, group: str, server: str, public_addresses: str) -> None:
         super().__init__(context)
@@ -41,7 +41,7 @@ class AddFarCopy(Procedure[FarDocument]):
 
     @property
     def command(self) -> str:
-        words = ["hamailctl", "copies", "add", self._server, "--group", self._group_name]
+        words = ["hamailctl", "far", "add", self._server, "--group", self._group_name]
         for address in self._given_addresses.split():
             words += ["--public-address", address]
         return shlex.join(words)
@@ -57,6 +57,7 @@ class AddFarCopy(Procedure[FarDocument]):
             raise SetupError("a far copy needs SSH on each mail server", "Install it: apt install openssh-client")
         self._far_plan = make_plan(self._store, server, self._addresses)
         self._session = self.resources.enter_context(link.connect_with_own_login(server))
+        link.require_supported(self._session)
         has_taken_over = self._session.ask(protocol.CHECK, self._far_plan)
         steps = [Step(f"Setting up {server}", self._enrol)]
         actions = []
@@ -107,7 +108,7 @@ class AddFarCopy(Procedure[FarDocument]):
         try:
             self._warnings += accounts.first_refresh(self.cluster, self._store, self._far_plan)
         except HamailError as error:
-            hint = "Fix that first. To give up, run there: hamailctl copies remove"
+            hint = "Fix that first. To give up, run there: hamailctl far remove"
             raise SetupError(f"nothing is copied yet: {error}", hint) from None
 
     def _add_resource(self) -> None:

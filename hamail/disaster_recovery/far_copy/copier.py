@@ -90,24 +90,19 @@ class Copier:
         self._new_since_s = 0.0  # A user who is not known yet had no mail at this time.
 
     def connect(self, session: Session) -> None:
-        self._note_answer(session, session.ask(protocol.BEGIN))
-        self.watch.greet(session)
+        self._note_answer(session.ask(protocol.BEGIN))  # A takeover must be noticed even if the server is refused.
+        link.greet(session)
         self.to_copy.send_again()
         self._dsync = dsync.connect(self.store, session.server, "copy", self.copies.workers)
 
-    def _note_answer(self, session: Session, answer: StoreRecord) -> None:
+    def _note_answer(self, answer: StoreRecord) -> None:
         """Note the offset of the far server's clock, and its mode, such as whether it has taken over.
 
         The answer has taken a while to arrive. So a time that is converted with this offset is a little too early,
         and the copy never seems newer than it is.
         """
         self._far_offset_ms = answer.heard_ms - round(boottime_s() * 1000)
-        mode = answer.facts
-        # hamail 0.3.0 does not report whether it is closed, so ask. A merge is what reopens a closed server.
-        if mode.taken_over and mode.closed is None:
-            is_closed = not session.ask(protocol.IS_SERVING)
-            mode = replace(mode, closed=is_closed, merge_unfinished=is_closed)
-        self.facts = self.facts.with_mode_of(mode)
+        self.facts = self.facts.with_mode_of(answer.facts)
 
     def turn(self, session: Session) -> None:
         """Do one round of the steps that the docstring of this module lists."""
@@ -126,11 +121,11 @@ class Copier:
         if drop is None:
             copies.release_held()
         copies.follow_acceptances()
-        user_changes = copies.find_changes({*left_alone, *self.to_copy.out_of_reach})
+        user_changes = copies.find_changes(left_alone)
         facts = self._describe(user_changes, queues.resting, left_alone, drop)
         # The far server counts the reports in `turn`, and the record has its last count. So a normal answer is higher.
         answer = session.ask(protocol.REPORT, self._in_far_time(facts), copies.record.turn)
-        self._note_answer(session, answer)
+        self._note_answer(answer)
         # After a takeover, nothing is copied. Everything is made due for the time when the server is a copy again.
         if answer.facts.taken_over:
             self.facts = replace(self.facts, error="", failing=[])
@@ -231,7 +226,7 @@ class Copier:
         if self.to_copy.is_certain:
             self._new_since_s = settled_s
         awaiting = copies.follow_restore(note, left_alone)
-        if note is not None and not awaiting and (overview or self.watch.is_old):
+        if note is not None and not awaiting and overview:
             copies.save()
             restores.forget_restore(self.store, note)
 
@@ -294,8 +289,6 @@ class Copier:
     def _describe_uncopied_mail(self, left_alone: Collection[str]) -> Iterator[str]:
         if left_alone:
             yield f"new mail of {some_of(left_alone)}, who must first be merged with hamailctl far merge"
-        if changed := self.copies.changed_among(self.to_copy.out_of_reach):
-            yield f"new mail of the suspended {some_of(changed)}, until hamail is upgraded on the far server"
         yield from self.to_copy.lacking()
         if suspended := self._suspended_with_unreadable_mail():
             yield (

@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from hamail.admin.ssh.session import SessionRequest, UnknownRequest
+from hamail.admin.ssh.session import SessionRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.services.dovecot import versions
@@ -27,18 +27,12 @@ def own_version() -> str:
 
 
 def far_version(session: FarSession) -> str:
-    """Return the version of the far server's Dovecot, or "" if its hamail is too old to report it."""
-    try:
-        return harmless(session.ask(protocol.DOVECOT_VERSION), VERSION_CHARACTERS)
-    except UnknownRequest:
-        return ""
+    """Return the far server's `own_version`."""
+    return harmless(session.ask(protocol.DOVECOT_VERSION), VERSION_CHARACTERS)
 
 
 def require_known(far: str, consequence: str) -> None:
-    """Raise UnknownVersion unless both are known. `far` is the result of `far_version`.
-
-    A far server that reports nothing had the main site's version when it was set up, and is assumed to still have it.
-    """
+    """Raise UnknownVersion unless both are known. `far` is the result of `far_version`."""
     versions.require_known(consequence)
     if far and not versions.is_known(far):
         cause = f"{versions.describe_unknown(far)}, which the far server has"

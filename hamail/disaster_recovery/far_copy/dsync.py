@@ -42,12 +42,11 @@ LOCK_S = "60"  # How long dsync waits for its lock on a user.
 # and a client may just have deleted a folder.
 PROBES = 2
 CHANGED_MEANWHILE = 2  # An exit code of dsync.
-REFUSED = 75  # The exit code with which the far server's gate refuses a request.
 ERROR_CHARACTERS = 250
 # `their_size_limit` doubles a size from the first of these values up to the second.
 SMALL_BYTES = 8 << 10
 LARGEST_BYTES = 1 << 40
-# doveadm's arguments for the gate's requests `folders` and `list`.
+# doveadm's arguments for the gate's requests `folders` and `list`. A main site with 0.5.0 sends the second.
 FOLDERS = ("guid", "*")
 LISTING = (MAIL_FIELDS, "all")
 
@@ -185,10 +184,7 @@ class UserSync:
         self.leave_out(_closed_for(status, search))
 
     def leave_out_closed_there(self) -> frozenset[str]:
-        """Add the folders that the far server cannot open to `closed`, and return them.
-
-        A far server with 0.3.0 refuses the first two requests, and shows only bad names.
-        """
+        """Add the folders that the far server cannot open to `closed`, and return them."""
         status = [*self.far, "status", "\n".join([self.name, *self.user.folder_patterns()])]
         search = [*self.far, "mails", "\n".join([self.name, *closed_folders.NO_MAIL])]
         closed = _closed_for(status, search, [*self.far, "folders", self.name])
@@ -266,17 +262,14 @@ class UserSync:
         return parse_mails(run(words), self.user)
 
     def their_mails(self) -> set[ListedMail]:
-        """List the user's own mails on the far server. The gate of 0.3.0 takes no search, and lists all mail."""
-        done = _try([*self.far, "mails", "\n".join([self.name, *self.search_own()])])
-        if done.code == REFUSED:
-            unsearched = _try([*self.far, "list", self.name])
-            done = done if unsearched.code else unsearched
-        return parse_mails(output_of(done), self.user, self.closed)
+        """List the user's own mails on the far server."""
+        table = run([*self.far, "mails", "\n".join([self.name, *self.search_own()])])
+        return parse_mails(table, self.user, self.closed)
 
     def their_size_limit(self, folder_name: str, folder_guid: str, uids: Collection[int]) -> int:
         """Return an upper bound for the total size of these far mails.
 
-        The gate reports no sizes, but since 0.4.0 it can search by them.
+        The gate reports no sizes, but it can search by them.
         """
         larger = set(uids)
         limit = SMALL_BYTES

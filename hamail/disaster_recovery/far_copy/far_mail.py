@@ -18,7 +18,6 @@ from hamail.disaster_recovery.far_copy.mirror.comparison import Folders
 from hamail.disaster_recovery.far_copy.mirror.deletions import account_for_surplus
 from hamail.disaster_recovery.far_copy.mirror.last_copies import LastCopies, Terms
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
-from hamail.disaster_recovery.far_copy.mirror.watch import FarWatch
 from hamail.disaster_recovery.mailbox.missing_mail import MissingMail
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import ListedMail
@@ -43,16 +42,13 @@ class FarConnection:
         self.store = store
         self._syncer: dsync.Dsync | None = None
         self._error = ""
-        self._is_old = False  # True if the far server runs hamail 0.3.0.
 
     def _connect(self) -> dsync.Dsync:
         server = link.far_server_of(self.store)
-        watch = FarWatch(self.store, server)
         with link.connect(self.store, server) as session:
             if session.ask(protocol.IS_SERVING):
                 raise SetupError(f"{server} has taken over, so its mail comes home with hamailctl far merge")
-            watch.greet(session)
-        self._is_old = watch.is_old
+            link.greet(session)
         return dsync.connect(self.store, server, "restore", 1)
 
     @contextmanager
@@ -66,7 +62,7 @@ class FarConnection:
         if self._syncer is None:
             raise SetupError(self._error)
         with self._syncer.user_sync(name, user) as sync:
-            yield Sides(sync, link.far_server_of(self.store), is_old=self._is_old)
+            yield Sides(sync, link.far_server_of(self.store))
 
 
 class FarMail:

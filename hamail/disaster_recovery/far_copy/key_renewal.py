@@ -10,7 +10,7 @@ from pathlib import Path
 from hamail.admin import revoked_nodes
 from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh import keys
-from hamail.admin.ssh.session import Session, SessionRequest, UnknownRequest
+from hamail.admin.ssh.session import Session, SessionRequest
 from hamail.api.client import ControlClient, ControlError
 from hamail.disaster_recovery.far_copy import link
 from hamail.disaster_recovery.far_copy.enrolment import KEY_COMMENT, KEY_PATTERN
@@ -21,7 +21,7 @@ from hamail.system.errors import SetupError
 from hamail.system.host import Host
 from hamail.system.processes import boottime_s
 
-# The far server accepts exactly these public keys from now on. 0.4.0 does not know this request.
+# The far server accepts exactly these public keys from now on.
 ACCEPT_KEYS = SessionRequest[[list[str]], None]("accept_keys", answer_bytes_max=SHORT_BYTES)
 CHECK_S = 60.0  # How often the copier checks for a revocation.
 NEXT_KEY = "key.next"  # The file of the new key until it replaces the old one.
@@ -87,11 +87,5 @@ class KeyWatch:
             return  # Mail is copied even while hamaild restarts.
         if not revoked_nodes.is_older(self._key, revocation):
             return
-        try:
-            renew_key(self._key, session, revocation)
-        except UnknownRequest:
-            self._due_s = float("inf")
-            command = f"hamailctl far add {session.server}"
-            sys.stderr.write(f"A former node may have the key for the far server. To replace it, run: {command}\n")
-        else:
-            sys.stderr.write("The key for the far server was replaced, because a former node may have had it.\n")
+        renew_key(self._key, session, revocation)
+        sys.stderr.write("The key for the far server was replaced, because a former node may have had it.\n")

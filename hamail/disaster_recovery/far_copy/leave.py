@@ -73,7 +73,7 @@ def _remove_state(state: FarState) -> None:
 class LeaveFarCopy(Procedure[FarDocument]):
     """The procedure `far remove`, as it runs on the far server itself."""
 
-    name = "copies remove"
+    name = "far remove"
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

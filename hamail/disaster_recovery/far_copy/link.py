@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh import commands, keys
-from hamail.admin.ssh.session import Session
+from hamail.admin.ssh.session import Refusal, Session, UnknownRequest
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.services.base.records import RECORDS, make_private_folder
@@ -62,6 +62,25 @@ def ssh_command(store: Store, server: str, *options: str) -> list[str]:
 def connect(store: Store, server: str) -> Session:
     """Open a session with the cluster's key."""
     return Session(server, [*ssh_command(store, server), protocol.ASK], prefix=protocol.PREFIX)
+
+
+def require_supported(session: Session) -> None:
+    """Refuse a far server whose hamail is older than 0.5.0. It lacks the requests that protect last copies of mail."""
+    try:
+        session.ask(protocol.DOVECOT_VERSION)
+    except UnknownRequest:
+        raise Refusal(f"hamail on {session.server} is older than 0.5.0, so you must upgrade it there") from None
+    except Refusal:
+        return  # It knows the request. A fault of its Dovecot is reported where that matters.
+
+
+def greet(session: Session) -> None:
+    """Prepare the far server for work on its mail. This must come before any mail is copied, fetched or merged.
+
+    Its gate is written again, because it may date from before an upgrade.
+    """
+    require_supported(session)
+    session.ask(protocol.RENEW_GATE)
 
 
 def connect_with_own_login(server: str) -> Session:

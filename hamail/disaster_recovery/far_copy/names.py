@@ -58,7 +58,7 @@ def require_usable_addresses(plan: FarPlan) -> None:
         if not plan.addresses:
             raise SetupError(
                 "its public address is not known",
-                f"Name it: hamailctl copies add {plan.server} --public-address ADDRESS",
+                f"Name it: hamailctl far add {plan.server} --public-address ADDRESS",
             )
         for records in zone.read(settings).values():
             _refuse_private(plan.server, plan.addresses, records.addresses)

@@ -3,7 +3,7 @@
 `SessionRequest[[arguments], answer]` gives the types. Released names and types must not change.
 
 A far server is a distant machine with a copy of the mail. Its gate is the script that sshd runs for the cluster's key.
-Numbers such as 0.3.0 are older releases of hamail, which a far server may still run.
+A far server must run hamail 0.5.0 or newer, which `link.greet` checks.
 """
 
 from typing import Annotated, NamedTuple
@@ -27,7 +27,7 @@ ASK = "ask"  # The SSH command that makes the far server's gate run MODULE.
 REPAIR_MODULE = "hamail.admin.far.mirror.repairs"
 REPAIR = "repair"  # The SSH command for REPAIR_MODULE. Only a server that is a copy accepts it.
 GUARDED_MODULE = "hamail.admin.far.merging.guarded_sync"
-GUARDED = "guarded"  # The SSH command for GUARDED_MODULE, only in a merge. The gate of 0.3.0 knows only "merge".
+GUARDED = "guarded"  # The SSH command for GUARDED_MODULE, only in a merge.
 CHUNK_BYTES = 4 << 20  # Dumps and queued mails are sent in pieces of about this size.
 SHORT_BYTES = 1 << 20  # The size limit for answers that should be small.
 LONG_S = 6 * 3600.0  # For requests that read the whole store, or load or dump a database.
@@ -130,7 +130,7 @@ SYNC = SessionRequest[[bytes], bytes]("sync")
 STAND_BY = SessionRequest[[], None]("stand_by", answer_bytes_max=SHORT_BYTES)
 LEAVE = SessionRequest[[], None]("leave", answer_bytes_max=SHORT_BYTES)
 
-# These check the far server's files. 0.3.0 knows none of them.
+# These check the far server's files.
 RENEW_GATE = SessionRequest[[], None]("renew_gate", answer_bytes_max=SHORT_BYTES)
 INSPECT = SessionRequest[[dict[str, User]], dict[str, Inspection]](
     "inspect", limit_s=3600.0, answer_bytes_max=SHORT_BYTES
@@ -138,7 +138,7 @@ INSPECT = SessionRequest[[dict[str, User]], dict[str, Inspection]](
 READ_AGAIN = SessionRequest[[], None]("read_again", limit_s=3600.0, answer_bytes_max=SHORT_BYTES)
 OVERVIEW = SessionRequest[[bool], Overview]("overview", limit_s=LONG_S)
 
-# This tells the far server of the accounts, so that it can open the suspended ones. It is unknown to 0.4.0.
+# This tells the far server of the accounts, so that it can open the suspended ones.
 ACCOUNTS = SessionRequest[[dict[str, User], bool], None]("accounts", answer_bytes_max=SHORT_BYTES)
 
 # REPAIR_MODULE answers these. Each begins with a user's name.
@@ -150,20 +150,18 @@ DISCARD_DAMAGED = SessionRequest[[str], None]("discard_damaged", limit_s=LONG_S,
 MARK_WANTED = SessionRequest[[str, Folder, list[int]], list[int]]("mark_wanted", limit_s=LONG_S)
 RAISE_MODSEQS = SessionRequest[[str, dict[str, int]], None]("raise_modseqs", answer_bytes_max=SHORT_BYTES)
 REPLACE_SCRIPTS = SessionRequest[[str, dict[str, Script]], None]("replace_scripts", answer_bytes_max=SHORT_BYTES)
-
-# REPAIR_MODULE answers these too. They are unknown to 0.4.0.
 REBUILD_INDEXES = SessionRequest[[str], None]("rebuild_indexes", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 KEEP_LOST = SessionRequest[[str, Folder, list[int], str], None](
     "keep_lost", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES
 )
 
-# This is unknown to 0.4.0.
+# This is new in 0.5.0, so it also shows whether the far server's hamail is supported.
 DOVECOT_VERSION = SessionRequest[[], str]("dovecot_version", answer_bytes_max=SHORT_BYTES)
 
-# This tests whether the far server would serve. It is unknown to 0.3.0.
+# This tests whether the far server would serve.
 TEST = SessionRequest[[Expectation], Readiness]("test", answer_bytes_max=16 * SHORT_BYTES)
 
-# A merge sends these in this order. ABANDON_MERGE ends one that has merged nothing yet, and is unknown to 0.3.0.
+# A merge sends these in this order. ABANDON_MERGE ends one that has merged nothing yet.
 SURVEY = SessionRequest[[], dict[str, SurveyedUser]]("survey", limit_s=LONG_S)
 ABANDON_MERGE = SessionRequest[[], None]("abandon_merge", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 FORGET_DELETED_FOLDERS = SessionRequest[[User], None]("forget_deleted_folders", answer_bytes_max=SHORT_BYTES)
@@ -172,7 +170,7 @@ GIVE_QUEUE = SessionRequest[[], dict[str, bytes]]("give_queue", answer_bytes_max
 DROP_QUEUE = SessionRequest[[list[str]], None]("drop_queue", answer_bytes_max=SHORT_BYTES)
 RESUME = SessionRequest[[], None]("resume", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
-# A merge sends these for one user at a time. 0.3.0 knows none of them. The first four change nothing.
+# A merge sends these for one user at a time. The first four change nothing.
 LIST_USERS = SessionRequest[[], list[str]]("list_users", limit_s=LONG_S)
 LIST_FOLDERS = SessionRequest[[str], dict[str, str]]("list_folders", limit_s=LONG_S)
 DELETIONS = SessionRequest[[str, list[MailId], bool], FarDeletions]("deletions", limit_s=LONG_S)
@@ -185,9 +183,9 @@ TAG = SessionRequest[[str, list[MailId]], None]("tag", limit_s=LONG_S, answer_by
 PARK_UNREADABLE = SessionRequest[[str, list[MailId]], list[MailId]]("park_unreadable", limit_s=LONG_S)
 UNPARK = SessionRequest[[str], None]("unpark", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
-# These serve a merge, and change nothing. 0.4.0 knows neither.
+# These serve a merge, and change nothing.
 CHANGES = SessionRequest[[], FarChanges]("changes", limit_s=LONG_S)
 SPACE = SessionRequest[[str, list[MailId]], Space]("space", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
-# This takes the main site's scripts and ACLs of a user, and returns what to remove of them. 0.4.0 does not know it.
+# This takes the main site's scripts and ACLs of a user, and returns what to remove of them.
 FOLLOW_REMOVALS = SessionRequest[[str, dict[str, str], bool], list[tuple[str, str]]]("follow_removals")

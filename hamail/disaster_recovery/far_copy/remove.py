@@ -15,14 +15,14 @@ from hamail.system.errors import SetupError
 from hamail.system.programs import read_head
 
 REMOVING = "removing"  # This file beside the key names the far server, once the configuration no longer does.
-RUN_THERE = "Run there: hamailctl copies remove"
+RUN_THERE = "Run there: hamailctl far remove"
 NAMED = 5  # The most losses that the plan warns of.
 
 
 class RemoveFarCopy(Procedure[FarDocument]):
     """The procedure `far remove`, as it runs on the active node."""
 
-    name = "copies remove"
+    name = "far remove"
 
     def __init__(self, context: Context, group: str) -> None:
         super().__init__(context)
@@ -31,7 +31,7 @@ class RemoveFarCopy(Procedure[FarDocument]):
 
     @property
     def command(self) -> str:
-        return f"hamailctl copies remove --group {self._group_name}"
+        return f"hamailctl far remove --group {self._group_name}"
 
     def check(self) -> Plan:
         self._store = join_store(self.cluster, self._group_name)

@@ -71,8 +71,8 @@ def warn_of_replaced_settings(group: GroupSpec) -> list[str]:
         return []
     return [
         f"Only mail comes back from the far copy. If {resource.parameters['server']} has newer Sieve scripts, ACLs, "
-        "IMAP metadata or subscriptions, the restored ones replace them. Unless it runs hamail 0.4.0 or older, it "
-        f"keeps the replaced scripts in {FAR_PLAN.parent / script_versions.FOLDER}."
+        "IMAP metadata or subscriptions, the restored ones replace them. "
+        f"It keeps the replaced scripts in {FAR_PLAN.parent / script_versions.FOLDER}."
     ]
 
 

@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.admin.ssh.session import Handler, serve
-from hamail.admin.ssh.wire import Broken, Wire
+from hamail.admin.ssh.wire import Wire
 from hamail.disaster_recovery.far_copy import dovecot_versions, key_renewal, known_accounts, leave, protocol
 from hamail.disaster_recovery.far_copy.enrolment import Enrolment
 from hamail.disaster_recovery.far_copy.merging.merge_session import MergeSession
@@ -94,13 +94,8 @@ class WatchedWire(Wire):
         self._merge = merge
 
     def read_line(self) -> bytes | None:
-        while True:
-            self.limit(self._merge.silence_s())
-            try:
-                return super().read_line()
-            except Broken:
-                if not self._merge.is_main_site_syncing():
-                    raise
+        self.limit(self._merge.silence_s())
+        return super().read_line()
 
     def write(self, data: bytes) -> None:
         """Write an answer in parts, each with its own time limit, because a large one may take long on a slow link."""

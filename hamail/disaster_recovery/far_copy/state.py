@@ -131,9 +131,9 @@ class FarState:
 
     def _store_is_gone(self) -> SetupError:
         plan = self.plan
-        hint = f"Mount it there, or copy everything again: hamailctl copies add {plan.server}"
+        hint = f"Mount it there, or copy everything again: hamailctl far add {plan.server}"
         if self.mode is not Mode.COPY:
-            hint = "Mount it there. If its mail is permanently lost, end the far copy: hamailctl copies remove"
+            hint = "Mount it there. If its mail is permanently lost, end the far copy: hamailctl far remove"
         return SetupError(f"its store {' or '.join(plan.mounts)} is empty or not mounted", hint)
 
     def _with_mode(self, facts: FarFacts) -> FarFacts:

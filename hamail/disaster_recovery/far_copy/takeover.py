@@ -45,8 +45,12 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
         self._warnings: list[str] = []
 
     @property
+    def title(self) -> str:
+        return "far takeover"
+
+    @property
     def command(self) -> str:
-        return "hamailctl takeover --force" if self._force else "hamailctl takeover"
+        return "hamailctl far takeover --force" if self._force else "hamailctl far takeover"
 
     def check(self) -> Plan:
         self._plan = self._state.plan

@@ -11,7 +11,6 @@ from msgspec import Struct
 from hamail.admin.drills.report import FAILED, PASSED
 from hamail.admin.mail_store.store import choose_group, join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.api.client import ControlError
 from hamail.core.model.api_requests import DrillRecordRequest
 from hamail.core.model.drills import TEXT_CHARS_MAX, DrillRecord
@@ -93,8 +92,6 @@ class FarDrill(Procedure[FarDrillDocument]):
         report = self._report
         try:
             readiness = periodic_test.ask_far_server(self._store, report.server, self._expected)
-        except UnknownRequest:
-            raise
         except HamailError as error:  # A far server that is down or has lost its store fails the drill.
             report.problems.append(error.reason)
             return

@@ -58,7 +58,7 @@ def log(text: str) -> None:
 
 
 class CopiedUser(Struct, array_like=True):
-    """What the copier stores about one user. New fields go to the end, where 0.3.0 ignores them."""
+    """What the copier stores about one user. New fields go to the end, where earlier releases ignore them."""
 
     digests: FileDigests = FileDigests()  # The user's files just before the last good sync.
     mails: int = 0
@@ -305,9 +305,6 @@ class UserCopies:
         files.look_again(changed)  # The digest of a very recent folder changes without an event.
         return Changes(changed, unchanged)
 
-    def changed_among(self, names: Collection[str]) -> list[str]:
-        return [name for name in names if changes.digests_of(self.users[name]) != self._copied(name).digests]
-
     def _brings_home(self, name: str) -> bool:
         """True if this user's far mail is still to be fetched into the mailbox, after a full restore."""
         return self._restore is not None and not self._restore.exact and name in self._awaiting_restore
@@ -356,7 +353,7 @@ class UserCopies:
         return self.inspects_each_sync or boottime_s() > self._memories[name].inspect_at_s
 
     def _is_inspection_due(self, name: str) -> bool:
-        return not self._watch.is_old and not self._copied(name).far_stamp and self._has_rested(name)
+        return not self._copied(name).far_stamp and self._has_rested(name)
 
     def _comparison_time(self, name: str, now: float) -> float:
         """Return the Unix time from which a user's next full comparison is due."""
@@ -441,7 +438,7 @@ class UserCopies:
         digests = changes.digests_of(user)
         task = task._replace(have_scripts_changed=digests.sieve != self._copied(name).digests.sieve)
         with syncer.user_sync(name, user) as sync:
-            sides = Sides(sync, self._server, is_old=self._watch.is_old)
+            sides = Sides(sync, self._server)
             outcome = UserMirror(self._store, sides, memory, task).run()
         if outcome.is_idle:
             digests = changes.with_present_logs(user, digests)

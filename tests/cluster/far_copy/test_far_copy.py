@@ -28,9 +28,9 @@ def sites() -> Iterator[Sites]:
 
 def test_a_node_and_a_server_with_other_mail_are_refused(sites: Sites) -> None:
     assert sites.active.name == "n1"
-    command(sites.active, f"copies add {sites.lab.addresses.v4('n1')} --yes", REFUSED)
+    command(sites.active, f"far add {sites.lab.addresses.v4('n1')} --yes", REFUSED)
     sites.far.run("mkdir -p /home/ann/Maildir/cur; echo Subject: x >/home/ann/Maildir/cur/1")
-    command(sites.active, f"copies add {sites.far_address} --yes", REFUSED)
+    command(sites.active, f"far add {sites.far_address} --yes", REFUSED)
     sites.far.run("test ! -e /var/lib/hamail-far; rm -r /home/ann")
 
 
@@ -41,7 +41,7 @@ def test_one_command_sets_it_up_and_the_far_server_serves_nobody(sites: Sites) -
     sites.active.run(f"cd {BOX}; for n in $(seq {IDLE}); do cp -a {USERS[0]} idle$n@example.test; done", timeout_s=300)
     sites.active.run("postconf message_size_limit=7654321")
     began_s = time.time()
-    command(sites.active, f"copies add {sites.far_address} --yes")
+    command(sites.active, f"far add {sites.far_address} --yes")
     while IDLE and not sites.facts().good_ms:
         assert time.time() - began_s < IDLE
         time.sleep(5)
@@ -131,9 +131,9 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
         lab.cut(name)
     lab.heal()
 
-    known = json.loads(command(sites.far, "takeover --dry-run --json"))["far"]
+    known = json.loads(command(sites.far, "far takeover --dry-run --json"))["far"]
     assert 0 < known["good_ms"] / 1000 <= sites.acknowledged[stranded[0]][1] and not sites.is_open(25)
-    command(sites.far, "takeover --yes")
+    command(sites.far, "far takeover --yes")
     assert sites.names.addresses() == {far}
     lab.cut("n4")
     lab.on("n4")
@@ -149,14 +149,14 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     command(sites.active, "status", 1)
     assert sites.names.addresses() == {far} and not sites.on_far_disk({}) & {*stranded}
     command(sites.lab.nodes["n3"], f"dissolve --keep {sites.active.name} --yes", REFUSED)
-    merging = sites.active.run("hamailctl copies merge --yes >/dev/null 2>&1 & echo $!").stdout.strip()
+    merging = sites.active.run("hamailctl far merge --yes >/dev/null 2>&1 & echo $!").stdout.strip()
     until(lambda: not sites.is_open(25), "the merge has closed the far server")
     sites.active.run(f"kill -KILL $(cat /proc/{merging}/task/{merging}/children)")  # This is its worker.
     until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has reopened")
     until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
     with sites.sending(USERS[:12], 5, main, far):
         began_s = time.time()
-        command(sites.active, "copies merge --yes")
+        command(sites.active, "far merge --yes")
         print(f"the merge took {time.time() - began_s:.0f} s")
     assert sites.names.addresses() == {lab.addresses.v4(sites.active.name)}
     assert not sites.is_open(25) and not sites.is_open(143)
@@ -172,15 +172,15 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
 def test_an_emptied_far_store_is_noticed_and_filled_again(sites: Sites) -> None:
     sites.far.run("find /srv/mail -mindepth 1 -delete")
     until(lambda: sites.facts().error and not sites.facts().good_ms, "the copier has noticed it")
-    command(sites.far, "takeover --yes", REFUSED)
+    command(sites.far, "far takeover --yes", REFUSED)
     sites.active.run(ACCESS)
-    command(sites.active, f"copies add {sites.far_address} --yes")
+    command(sites.active, f"far add {sites.far_address} --yes")
     sites.until_copied()
     assert sites.on_far_disk({}) >= sites.acknowledged.keys() <= sites.read_all(sites.main_address).keys()
 
 
 def test_removing_it_leaves_the_mail_and_no_access(sites: Sites) -> None:
-    command(sites.active, "copies remove --yes")
+    command(sites.active, "far remove --yes")
     until(lambda: not witness(sites.lab).status().jobs, "the resource is gone")
     sites.far.run("! grep hamail-far /root/.ssh/authorized_keys && test ! -e /var/lib/hamail-far")
     assert sites.on_far_disk({}) and not sites.is_open(25) and not sites.is_open(143)

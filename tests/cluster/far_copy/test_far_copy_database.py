@@ -42,7 +42,7 @@ def test_a_new_user_in_the_database_can_log_in_after_a_takeover(lab: Lab) -> Non
     ordinary.fill(main, OLD)
     n1.run(ACCESS)
     far.run(f"{ACCESS}; {SQL} 'DROP TABLE users'")
-    command(n1, f"copies add {address} --yes")
+    command(n1, f"far add {address} --yes")
     until(lambda: any(job.far.good_ms for job in witness(lab).status().jobs), "everything is copied")
 
     n1.run(f"""{SQL} "INSERT INTO users VALUES ('{NEW}', 'example.test', 'carol', '{{PLAIN}}secret')" """)
@@ -52,7 +52,7 @@ def test_a_new_user_in_the_database_can_log_in_after_a_takeover(lab: Lab) -> Non
     for node in ("n3", "n2", "n1"):
         lab.cut(node)
 
-    command(far, "takeover --yes")
+    command(far, "far takeover --yes")
     for user, folders in before.items():
         after = there.folders(user)
         assert {n: f._replace(uidnext=0) for n, f in after.items()} == {

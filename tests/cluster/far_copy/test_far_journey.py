@@ -66,7 +66,7 @@ def hang_up(node: Node, pid: str) -> None:
 
 def test_the_mail_is_copied(sites: Sites) -> None:
     send_to_all(sites, sites.main_address)
-    command(sites.active, f"copies add {sites.far_address} --yes")
+    command(sites.active, f"far add {sites.far_address} --yes")
     sites.until_copied()
     assert sites.on_far_disk({}) == sites.acknowledged.keys()
     assert sites.active.run("grep -ls 'fanotify sdev' /proc/[0-9]*/fdinfo/*", check=False).stdout, "nothing is watched"
@@ -75,7 +75,7 @@ def test_the_mail_is_copied(sites: Sites) -> None:
 
 
 def test_a_takeover_goes_on_after_a_hang_up(sites: Sites) -> None:
-    with paused_in(sites, sites.far, "takeover") as pid:
+    with paused_in(sites, sites.far, "far takeover") as pid:
         hang_up(sites.far, pid)
     assert_taken_over(sites)
 
@@ -83,7 +83,7 @@ def test_a_takeover_goes_on_after_a_hang_up(sites: Sites) -> None:
 def test_a_merge_goes_on_after_a_hang_up_and_brings_the_queue_home(sites: Sites) -> None:
     sites.far.run(f"echo Subject: waits | sendmail 'somebody@[{sites.lab.addresses.v4('pdu')}]'")
     until(lambda: '"deferred"' in sites.far.run("postqueue -j").stdout, "the mail is deferred")
-    with paused_in(sites, sites.active, "copies merge") as pid:
+    with paused_in(sites, sites.active, "far merge") as pid:
         hang_up(sites.active, pid)
     assert_merged(sites)
     queued = [json.loads(line) for line in sites.active.run("postqueue -j").stdout.splitlines()]
@@ -91,7 +91,7 @@ def test_a_merge_goes_on_after_a_hang_up_and_brings_the_queue_home(sites: Sites)
 
 
 def test_a_takeover_is_finished_after_a_power_cut(sites: Sites) -> None:
-    with paused_in(sites, sites.far, "takeover"):
+    with paused_in(sites, sites.far, "far takeover"):
         sites.lab.cut("n4")
     sites.lab.on("n4")
     assert_taken_over(sites)
@@ -99,7 +99,7 @@ def test_a_takeover_is_finished_after_a_power_cut(sites: Sites) -> None:
 
 def test_after_a_power_cut_in_a_merge_the_far_server_reopens_and_status_leads_home(sites: Sites) -> None:
     first = sites.active
-    with paused_in(sites, first, "copies merge"):
+    with paused_in(sites, first, "far merge"):
         until(lambda: sites.facts().merge_unfinished, "the merge is reported")
         sites.lab.cut(first.name)
     until((sites.far.root / FAR_STATE / "serving").exists, "the silence is noticed")
@@ -130,17 +130,17 @@ def test_a_lost_site_returns_and_gets_only_the_deletion_that_a_client_has_made(s
             lab.cut(name)
     for subject in lost:
         sites.far.run(f"rm $(grep -lE '^Subject: {subject}\\s*$' {BOX}/{user}/[nc][eu][wr]/*)")
-    command(sites.far, "takeover --yes")
+    command(sites.far, "far takeover --yes")
     with sites.sending(FEW_USERS, 3, sites.far_address):
         assert not set(lost) & set(sites.read(sites.far_address, user))
         delete_as_client(sites, sites.far_address, user, deleted)
         lab.all_on()
         until(lambda: lab.status("n3") and "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
         until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
-        plan = json.loads(sites.active.run("hamailctl copies merge --dry-run --json").stdout)["mails"]
+        plan = json.loads(sites.active.run("hamailctl far merge --dry-run --json").stdout)["mails"]
         assert (plan["deleted"], plan["added_there"]) == (1, len(lost)) and plan["added"] > 0
         with sites.sending(FEW_USERS, 3, sites.main_address):
-            command(sites.active, "copies merge --yes")
+            command(sites.active, "far merge --yes")
     acknowledgement = sites.acknowledged.pop(deleted)
     assert_merged(sites)
     entries = (sites.active.run("cat /srv/mail/.hamail-set-aside/*/entry.json").stdout).replace("}{", "},{")

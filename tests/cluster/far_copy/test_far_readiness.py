@@ -57,12 +57,12 @@ def test_a_domain_that_derives_from_the_host_name_is_named_and_no_takeover_begin
     for user in FEW_USERS:
         sites.send(sites.main_address, user)
     until(lambda: not sites.active.run("postqueue -j").stdout, "the queue is empty")
-    command(sites.active, f"copies add {sites.far_address} --yes")
+    command(sites.active, f"far add {sites.far_address} --yes")
     until(lambda: "far-copy-unfit" in sites.alerts(), "status names it")
     assert "mydomain=example.test" in sites.facts().unfit
     command(sites.active, "status --strict", 1)
     assert '"copies-far"' in sites.active.run("hamailctl doctor --json", check=False).stdout
-    command(sites.far, "takeover --yes", REFUSED)
+    command(sites.far, "far takeover --yes", REFUSED)
     assert_only_a_copy(sites)
 
 
@@ -96,7 +96,7 @@ def test_a_drill_uses_the_table_on_the_storage_and_splits_no_mail(sites: Sites) 
 def test_the_main_site_leaves_a_name_alone_that_was_changed_by_hand(sites: Sites) -> None:
     lab = sites.lab
     lab.partition("n4", ["ns1"])
-    command(sites.far, "takeover --yes", 1)
+    command(sites.far, "far takeover --yes", 1)
     assert sites.read_all(sites.far_address, FEW_USERS).keys() == sites.acknowledged.keys()
     subject = sites.send(sites.far_address, ALIAS)
     until(lambda: subject in sites.read(sites.far_address, USERS[0]), "the alias works there")
@@ -120,6 +120,6 @@ def test_the_far_server_keeps_trying_the_primary(sites: Sites) -> None:
     assert "far" not in sites.names.guard()
     sites.lab.heal()
     until(lambda: sites.names.guard().get("far") == sites.far_address, "the far server holds the name")
-    report = json.loads(sites.far.run("hamailctl takeover --yes --json", timeout_s=300).stdout)
+    report = json.loads(sites.far.run("hamailctl far takeover --yes --json", timeout_s=300).stdout)
     assert report["delivered_to"] in FEW_USERS and not report["name_servers_behind"]
     assert sites.on_far_disk({}) == sites.acknowledged.keys()

@@ -1,9 +1,11 @@
 """`status` names unfinished work first, and gives no advice that leads past it."""
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from hamail.api.client import ControlClient, DaemonDown, RequestRefused
+from hamail.cli.main import cli
 from hamail.core.model.api_requests import BanRequest, ScopedMaintenanceRequest, UnbanRequest
 from hamail.core.model.jobs import FarFacts, JobView
 from hamail.core.model.manual_takeover import MAINTENANCE_REASON, UNREADY_CODE
@@ -186,6 +188,21 @@ def test_without_hamaild_every_command_names_the_work(monkeypatch, tmp_path):
     with pytest.raises(DaemonDown) as down:
         ControlClient(str(tmp_path / "none")).status()
     assert DATABASE.command in down.value.reason
+
+
+@pytest.mark.parametrize("is_recorded_by_node", [False, True])
+def test_a_merge_that_is_stored_under_its_former_name_is_shown_with_a_command_that_exists(is_recorded_by_node):
+    record = UnfinishedWork(
+        procedure="copies merge", command="hamailctl far merge --group mail", node="n1", group="mail", running=True
+    )
+    job = JobView(group="mail", resource="far", far=FarFacts(server="oslo", merge_unfinished=True))
+    now = replace(status(), jobs=(job,))
+    all_work = unfinished_work.find_all(now, first_state(), [record] if is_recorded_by_node else [])
+    (alert,) = unfinished_work.work_alerts(replace(now, unfinished=all_work))
+    assert len(all_work) == 1
+    for text in (alert.text, alert.next_step):
+        words = text.partition("hamailctl ")[2].split()[:2]
+        assert CliRunner().invoke(cli, [*words, "--help"]).exit_code == 0
 
 
 def test_a_merge_is_named_but_hides_no_other_advice():

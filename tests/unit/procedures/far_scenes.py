@@ -138,7 +138,7 @@ class FarTakeoverThatIsRepeated(FarScene):
         is_done = sites.far.serves() and sites.zone.addresses == [FAR_ADDRESS]
         if sites.state.mode is not Mode.COPY and not is_done:
             assert sites.facts().takeover_unfinished and not sites.facts().merge_unfinished
-            assert [work.command for work in work_records.read_all()] == ["hamailctl takeover"]
+            assert [work.command for work in work_records.read_all()] == ["hamailctl far takeover"]
 
     def verify(self):
         sites = self.sites

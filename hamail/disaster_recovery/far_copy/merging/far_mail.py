@@ -1,14 +1,13 @@
 """Fetches chosen mails from the far server during a merge, before they are deleted there.
 
-They first go into an empty mailbox of their own. From a far server with hamail 0.3.0, their whole folders have to come.
+They first go into an empty mailbox of their own.
 """
 
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import groupby
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.disaster_recovery.far_copy import dsync, protocol
 from hamail.disaster_recovery.far_copy.merging.heartbeat import SharedSession
@@ -19,7 +18,7 @@ from hamail.disaster_recovery.set_aside.keeping import receiving
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.system.errors import HamailError
 
-REASON = "copies merge"  # The reason that the set-aside mail records.
+REASON = "far merge"  # The reason that the set-aside mail records.
 
 
 def by_folder(mails: Collection[MailId]) -> Iterator[list[MailId]]:
@@ -74,12 +73,9 @@ class FarMail:
     def _fetched(self, mails: list[MailId]) -> Iterator[Mailbox]:
         """Provide a mailbox with exactly these mails of one folder. What it holds at the end is set aside."""
         # The far server marks the wanted mails with the keyword TAG, and `-O TAG` makes dsync fetch only those.
-        only_tagged: tuple[str, ...] = ()
-        with suppress(UnknownRequest):
-            self._session.ask(protocol.TAG, self._live.name, sorted(mails))
-            only_tagged = ("-O", TAG)
+        self._session.ask(protocol.TAG, self._live.name, sorted(mails))
         with receiving(self._store, self._live.name, self._live.user, REASON, self._live.progress) as box:
-            self._sides.fetch_folder("merge", box, mails[0].folder_guid, *only_tagged)
+            self._sides.fetch_folder("merge", box, mails[0].folder_guid, "-O", TAG)
             pulled = {}
             for mail, guid in box.guids().items():
                 pulled[MailId(mail.folder_guid, mail.uid, guid.decode(errors="replace"))] = mail

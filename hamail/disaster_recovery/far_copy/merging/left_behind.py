@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.ssh.session import Refusal, UnknownRequest
+from hamail.admin.ssh.session import Refusal
 from hamail.admin.ssh.wire import harmless
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.disaster_recovery.far_copy.dumps import BACKUPS
@@ -56,12 +56,8 @@ class LeftBehind:
         self._changes = FarChanges()
         self._failure = ""
         self._asked_s = time.time()
-        self.is_far_server_old = False  # True if it runs hamail 0.4.0 or older.
         try:
             self._changes = session.ask(protocol.CHANGES)
-        except UnknownRequest:
-            self.is_far_server_old = True
-            self._failure = "its hamail is too old"
         except Refusal as refusal:
             self._failure = str(refusal)
 

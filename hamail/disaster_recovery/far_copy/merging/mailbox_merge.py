@@ -12,7 +12,7 @@ from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
 from hamail.admin.mail_store.store import Progress, Store
-from hamail.admin.ssh.session import Refusal, UnknownRequest
+from hamail.admin.ssh.session import Refusal
 from hamail.admin.ssh.wire import harmless
 from hamail.disaster_recovery.far_copy import changes, dsync, protocol
 from hamail.disaster_recovery.far_copy.merging import two_way
@@ -41,7 +41,6 @@ class Forecast(NamedTuple):
 
     tallies: dict[str, two_way.Tally]
     problems: dict[str, str]  # The users who cannot be compared, with the reason.
-    is_far_server_old: bool  # hamail 0.3.0 cannot tell who has deleted a mail.
     failure: str = ""  # Why nothing could be counted.
 
 
@@ -168,14 +167,10 @@ class MailboxMerge:
 
     def forecast(self) -> Forecast:
         """Compare both sides without beginning the merge."""
-        is_far_server_old = False
         try:
             names = self._session.ask(protocol.LIST_USERS)
-        except UnknownRequest:
-            is_far_server_old = True
-            names = list(self.local_users)
         except Refusal as refusal:  # Its Dovecot may be stopped until the merge begins.
-            return Forecast({}, {}, is_far_server_old, failure=str(refusal))
+            return Forecast({}, {}, failure=str(refusal))
         problems = self._look_up(names)
         tallies = {}
         known = [name for name in names if name in self.local_users]
@@ -187,7 +182,7 @@ class MailboxMerge:
                 continue
             if tallies[name].uncounted:
                 problems[name] = f"one side cannot open {_some_of(list(tallies[name].uncounted))}"
-        return Forecast(tallies, problems, is_far_server_old)
+        return Forecast(tallies, problems)
 
     def count_far_only(self, names: Collection[str]) -> dict[str, int]:
         """Return how many mails of each user only the far server has. A user whose mail cannot be counted is absent."""

@@ -24,7 +24,6 @@ from hamail.admin import local_node
 from hamail.admin.mail_store import room
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.core.model.unfinished_work import work_in_log
 from hamail.core.wording.render import format_bytes
 from hamail.disaster_recovery.far_copy import dovecot_versions, link, names, protocol, restores
@@ -38,7 +37,7 @@ from hamail.disaster_recovery.far_copy.merging.queue_transfer import QueueTransf
 from hamail.disaster_recovery.far_copy.mirror.users_to_copy import some_of
 from hamail.disaster_recovery.far_copy.unmerged import save_unmerged_users, unmerged_users
 from hamail.disaster_recovery.set_aside.entries import KEPT_DAYS
-from hamail.monitoring.far_copies import MERGE, merge_command
+from hamail.monitoring.far_copies import MERGE, MERGE_AS_TYPED, merge_command
 from hamail.services.dovecot import uid_raise
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.users import find_user
@@ -72,6 +71,10 @@ class MergeFarCopy(Procedure[MergeResult]):
         self._losses_of_unmerged_users: dict[str, Loss] = {}
 
     @property
+    def title(self) -> str:
+        return MERGE_AS_TYPED
+
+    @property
     def command(self) -> str:
         return merge_command(self.group)
 
@@ -87,8 +90,10 @@ class MergeFarCopy(Procedure[MergeResult]):
             hint = f"Finish it first: {other_work.command}"
             raise SetupError(f"{other_work.procedure} is unfinished on {self.group}", hint)
         names.check_access(self._store.group)
-        self._session = self.resources.enter_context(SharedSession(link.connect(self._store, server)))
-        self._session.ask(protocol.IS_SERVING)
+        session = link.connect(self._store, server)
+        self._session = self.resources.enter_context(SharedSession(session))
+        self._session.ask(protocol.IS_SERVING)  # This shows a far server with 0.5.0 that heartbeats will come.
+        link.greet(session)
         dovecot_versions.require_known(dovecot_versions.far_version(self._session), "nothing is merged")
         left_earlier = unmerged_users(self._store)
         self._mailboxes = MailboxMerge(self._store, self._session, self.console.progress, left_earlier)
@@ -136,13 +141,6 @@ class MergeFarCopy(Procedure[MergeResult]):
             )
         if self._forecast.failure:
             warnings.append(f"The mail cannot be counted: {self._forecast.failure}")
-        if self._forecast.is_far_server_old:
-            warnings.append(
-                f"The hamail on {server} is too old to tell a deleted mail from a lost one. "
-                "So mail that users have deleted there comes back."
-            )
-        if self._gives_up:
-            warnings += self._warn_of_users_not_copied()
         for name, reason in self._forecast.problems.items():
             warnings.append(f"The mail of {name} is not counted, and may be left on {server}: {reason}")
         needed = sum(tally.needed_bytes for tally in self._forecast.tallies.values())
@@ -155,14 +153,6 @@ class MergeFarCopy(Procedure[MergeResult]):
         if self._forecast.tallies:
             warnings += self._left_behind.conflicts(self._mailboxes.local_users.values())
         return [*warnings, *self._left_behind.warnings()]
-
-    def _warn_of_users_not_copied(self) -> list[str]:
-        if not self._left_behind.is_far_server_old:
-            return []
-        return [
-            f"The hamail on {self._session.server} is too old to move unmerged mail out of the way. So the new mail of "
-            "a user who cannot be merged may not be copied until you upgrade it, or restore or give up the far mail."
-        ]
 
     def _begin(self) -> None:
         self._session.start_heartbeat()
@@ -235,10 +225,7 @@ class MergeFarCopy(Procedure[MergeResult]):
     def undo(self) -> bool:
         if self._has_merged:
             return False
-        try:
-            self._session.ask(protocol.ABANDON_MERGE)
-        except UnknownRequest:
-            self._session.close()  # That is how 0.3.0 learns of it.
+        self._session.ask(protocol.ABANDON_MERGE)
         return True
 
     @property
@@ -266,8 +253,6 @@ class MergeFarCopy(Procedure[MergeResult]):
         problems += [
             f"Mail of {name} is unreadable or lost here: {mails}" for name, mails in mailboxes.unreadable.items()
         ]
-        if self._losses_of_unmerged_users:
-            problems += self._warn_of_users_not_copied()
         document = FarDocument(
             group=self.group,
             server=self._session.server,

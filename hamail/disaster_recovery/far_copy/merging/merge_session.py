@@ -40,9 +40,7 @@ from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.postfix.diagnose import queue_files
 from hamail.system import locks
 from hamail.system.errors import SetupError
-from hamail.system.waiting import wait_until
 
-NEXT_SYNC_S = 5.0  # The longest pause between the syncs of a merge.
 REPEAT = "Repeat: hamailctl far merge"
 
 
@@ -66,22 +64,14 @@ class MergeSession:
         self._descriptor: int | None = None  # The locked record, or None while this session has no merge.
         self._earlier: MergeRecord | None = None  # The record that an interrupted merge had left.
         self._was_serving = False
-        self._gets_heartbeats = False
         self._users: dict[str, User] = {}
 
     def is_serving(self) -> bool:
-        self._gets_heartbeats = True
         return self._state.mode is Mode.SERVING
 
     def silence_s(self) -> float:
         """Return how long the main site may be silent now."""
         return math.inf if self._descriptor is None else protocol.SILENCE_S
-
-    def is_main_site_syncing(self) -> bool:
-        """True if a main site that sends no heartbeats, as with 0.3.0, shows with a running sync that it is alive."""
-        if self._descriptor is None or self._gets_heartbeats:
-            return False
-        return wait_until(self._state.running_syncs, NEXT_SYNC_S)
 
     def list_users(self) -> list[str]:
         self._state.store_record()  # This raises if the store is gone.
@@ -186,10 +176,10 @@ class MergeSession:
     def _begin(self) -> None:
         state = self._state
         state.store_record()  # This raises if the store is gone. A merge without it would leave its mail behind.
-        versions.require_known("nothing is merged")  # A main site with 0.4.0 has not asked.
+        versions.require_known("nothing is merged")  # Dovecot may have been upgraded since the plan was made.
         if locks.is_locked(state.takeover_file):
             raise SetupError("a takeover is running there", "Wait until it has ended")
-        Enrolment(state).renew_gate()  # This server may have been upgraded after its takeover.
+        Enrolment(state).renew_gate()  # It may be from before an upgrade, and 0.5.0 does not ask for this.
         self._earlier = state.merge_record()
         self._was_serving = state.mode is not Mode.COPY
         if self._earlier and state.mode is Mode.CLOSED:

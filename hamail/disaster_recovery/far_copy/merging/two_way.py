@@ -12,14 +12,11 @@ mail, and merges flags, folders and Sieve scripts. Each attempt starts from what
 """
 
 import copy
-import sys
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.core.wording.render import format_bytes
 from hamail.disaster_recovery.far_copy import changes, dsync, protocol, restores
@@ -51,7 +48,6 @@ from hamail.services.dovecot.mailboxes.expunges import read_deletions
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.system.errors import HamailError
-from hamail.system.programs import ProgramError
 
 MERGE_TRIES = 8
 # From this attempt on, dsync's request for another run is ignored if both sides are equal. It never stops asking if a
@@ -59,7 +55,6 @@ MERGE_TRIES = 8
 COMPLAINTS_MAX = 3
 LISTING_TRIES = 3
 FOLDER_CHARACTERS = 100
-USUAL_MAIL_BYTES = 128 << 10  # The size that is assumed for a far mail whose size cannot be found.
 
 
 class Job(NamedTuple):
@@ -90,37 +85,14 @@ class Job(NamedTuple):
         )
 
     def far_spare_bytes(self) -> int:
-        """Return the far server's spare room. hamail 0.4.0 cannot report it, and then it counts as unlimited."""
-        try:
-            return self.session.ask(protocol.SPACE, self.name, []).spare
-        except UnknownRequest:
-            return sys.maxsize
+        return self.session.ask(protocol.SPACE, self.name, []).spare
 
-    def space_needed(self, sides: dsync.UserSync, decision: Decision) -> int:
+    def space_needed(self, decision: Decision) -> int:
         """Return the bytes that the merge writes here. Mail in a gap is first fetched, and then added."""
         needed = Side(self.live).space_for(decision.to_set_aside)
         for mails in filter(None, (decision.to_fetch | decision.to_set_aside_there, decision.in_gaps)):
-            try:
-                needed += self.session.ask(protocol.SPACE, self.name, sorted(mails)).needed
-            except UnknownRequest:
-                needed += _far_size_limit(sides, mails, decision.there)
+            needed += self.session.ask(protocol.SPACE, self.name, sorted(mails)).needed
         return needed
-
-
-def _far_size_limit(sides: dsync.UserSync, mails: Collection[MailId], there: Listing) -> int:
-    """Return an upper bound or an estimate for the size of these far mails.
-
-    hamail 0.4.0 can only search by size. That fails with 0.3.0, and in a folder with a damaged mail.
-    """
-    names = {guid: name for name, guid in there.folders.items()}
-    total = 0
-    for in_folder in far_mail.by_folder(mails):
-        guid = in_folder[0].folder_guid
-        try:
-            total += sides.their_size_limit(names[guid], guid, [mail.uid for mail in in_folder])
-        except ProgramError:
-            total += len(in_folder) * USUAL_MAIL_BYTES
-    return total
 
 
 class Tally(NamedTuple):
@@ -144,7 +116,7 @@ def count(job: Job) -> Tally:
         sides.leave_out_closed_here()
         sides.leave_out_closed_there()
         decision = dsync.with_retries(LISTING_TRIES, job.comparison(sides).decide)
-        return Tally(decision.counts, job.space_needed(sides, decision), _whole_folders(sides, sides.closed))
+        return Tally(decision.counts, job.space_needed(decision), _whole_folders(sides, sides.closed))
 
 
 def notice_lost_files(job: Job) -> None:
@@ -206,7 +178,6 @@ class UserMerge:
         self._has_begun = noted is not None
         self._comparison.to_be_sent = self._origins.here  # It grows with each attempt.
         self._attempts = 0
-        self._has_far_guard = True  # False once the far server has turned out to be too old for `expunge_guard`.
         self._is_first_listing = True
         self._before_sync: Listing | None = None
         self._lost: list[str] = []  # Descriptions of the mails that have vanished from both sides.
@@ -230,7 +201,7 @@ class UserMerge:
         decision = self._decide()
         self._note_losses(decision.here.mails | decision.there.mails)
         self._require_far_room(decision)
-        needed = self._job.space_needed(self._sides, decision)
+        needed = self._job.space_needed(decision)
         with self._job.space_claims.claim(self._here.place, needed, len(decision.to_fetch)):
             self._carry_out(decision)
 
@@ -257,7 +228,7 @@ class UserMerge:
         if decision.in_gaps:
             self._far_mail().bring_back(decision.in_gaps, decision.to_send)
             self._delete_on_far_server(decision.in_gaps, ())
-        self._renumber(decision)
+        self._here.renumber(decision.to_renumber)
         self._prepare_folders(decision)
         try:
             self._sync(decision)
@@ -297,7 +268,7 @@ class UserMerge:
         unreadable = self._here.park_unreadable(decision.to_send)
         comparison.has_parked_here |= bool(unreadable)
         is_in_doubt = self._attempts > 1 or bool(decision.moved)
-        if is_in_doubt and decision.to_fetch and not comparison.is_far_server_old:
+        if is_in_doubt and decision.to_fetch:
             there = self._job.session.ask(protocol.PARK_UNREADABLE, self._job.name, sorted(decision.to_fetch))
             comparison.has_parked_there |= bool(there)
             unreadable += there
@@ -328,9 +299,8 @@ class UserMerge:
         if is_same_mailbox and not merge_notes.is_restored_since_beginning(job.store):
             is_restored = restores.pending_restore(job.store) is not None
             own = removals.read_user(job.user)
-            with suppress(UnknownRequest):
-                self._removals = job.session.ask(protocol.FOLLOW_REMOVALS, job.name, own, is_restored)
-                removals.carry_out(job.user, self._removals)
+            self._removals = job.session.ask(protocol.FOLLOW_REMOVALS, job.name, own, is_restored)
+            removals.carry_out(job.user, self._removals)
 
     def _delete_here(self, decision: Decision) -> None:
         located = self._here.locate(decision.to_set_aside)
@@ -351,18 +321,8 @@ class UserMerge:
         self._delete_on_far_server(decision.to_delete_there, decision.deleted_folders_there)
 
     def _delete_on_far_server(self, mails: Collection[MailId], folders: Collection[str]) -> None:
-        """Delete these mails and folders on the far server. With hamail 0.3.0 there, this is left to dsync."""
-        if (mails or folders) and not self._comparison.is_far_server_old:
+        if mails or folders:
             self._job.session.ask(protocol.DELETE, self._job.name, sorted(mails), sorted(folders))
-
-    def _renumber(self, decision: Decision) -> None:
-        """Give new UIDs to the mails that the far server lacks.
-
-        A new UID can happen to be the mail's far one. dsync then takes the far mails below it for deleted.
-        """
-        self._here.renumber(decision.to_renumber)
-        if decision.to_renumber and not self._has_far_guard and self._comparison.decide().in_gaps - decision.in_gaps:
-            raise dsync.ChangedMeanwhile("the new UIDs have left gaps")
 
     def _far_mail(self) -> far_mail.FarMail:
         return far_mail.FarMail(self._job.store, self._job.session, self._sides, self._job.live)
@@ -390,7 +350,7 @@ class UserMerge:
         guarded.doveadm = [*self._sides.doveadm, *expunge_guard.options_for(self._job.live)]
         left_out = [word for pattern in self._sides.foreign_patterns() for word in ("-x", pattern)]
         try:
-            guarded.sync(protocol.GUARDED if self._has_far_guard else "merge", "-f", *left_out)
+            guarded.sync(protocol.GUARDED, "-f", *left_out)
         finally:
             self._put_back_here()
             kept_there = decision.there.mails - decision.to_delete_there - decision.in_gaps
@@ -407,11 +367,7 @@ class UserMerge:
         What no client has deleted here returns to its far folder, and the next attempt fetches it as new mail.
         """
         job = self._job
-        try:
-            caught = job.session.ask(protocol.CAUGHT, job.name)
-        except UnknownRequest:
-            self._has_far_guard = False
-            return
+        caught = job.session.ask(protocol.CAUGHT, job.name)
         if caught is None:
             return
         guids = set(caught)
@@ -425,10 +381,7 @@ class UserMerge:
         job.session.ask(protocol.EMPTY_NET, job.name, sorted(lost), before.folders, deleted_guids)
 
     def _note_losses(self, present: Collection[MailId]) -> None:
-        """Record the mails that have vanished from both sides during the sync.
-
-        A far server with 0.3.0 has no guard. If a file vanishes here just before dsync looks, its copy goes too.
-        """
+        """Record the mails that have vanished from both sides during the sync."""
         before = self._before_sync
         self._before_sync = None
         if before is None:

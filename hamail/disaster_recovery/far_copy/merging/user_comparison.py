@@ -10,7 +10,6 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.disaster_recovery.far_copy import dsync, protocol
 from hamail.disaster_recovery.far_copy.merging.differences import (
     Decision,
@@ -22,11 +21,11 @@ from hamail.disaster_recovery.far_copy.merging.differences import (
 )
 from hamail.disaster_recovery.far_copy.merging.heartbeat import SharedSession
 from hamail.disaster_recovery.far_copy.merging.merge_side import list_folders, parking_folders, working_prefix
-from hamail.disaster_recovery.far_copy.protocol import FarDeletions, MailId
+from hamail.disaster_recovery.far_copy.protocol import MailId
 from hamail.services.dovecot.mailboxes.expunges import read_deletions
 from hamail.services.dovecot.mailboxes.folders import FOLDER_GUID, guids_by_name
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
-from hamail.services.dovecot.mailboxes.mails import ListedMail, folders_with_mail
+from hamail.services.dovecot.mailboxes.mails import ListedMail
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot.uid_reuse_guard import UID_GAP
 from hamail.system.errors import HamailError
@@ -71,12 +70,11 @@ class UserComparison:
         self._follows_far_deletions = follows_far_deletions
         self._copied_s = math.inf  # The far server has had every folder from before this Unix time.
         self._far_namesakes: set[str] = set()  # These far folders have given out their UIDs independently of ours.
-        self.is_far_server_old = False  # True once it has turned out to have hamail 0.3.0.
         # True once that side has parking folders, in which `merge_side` hides unreadable mails from dsync.
         self.has_parked_here = False
         self.has_parked_there = False
         self.foreign_folders: set[str] = set()  # The GUIDs of the folders that are not merged, such as lazy_expunge's.
-        # The duplicates that the merge has removed. A far server with 0.3.0 still lists them until the next sync.
+        # The duplicates that the merge has removed. After a failed request, the far server may still list them.
         self.removed_doubles: set[MailId] = set()
         # The folder and GUID of each mail that an earlier attempt has decided to send.
         self.to_be_sent: set[tuple[str, str]] = set()
@@ -98,9 +96,6 @@ class UserComparison:
                 by_far = by_far._replace(is_doubtful=True)
             if self._has_lost_a_folder(here, there, by_main):
                 by_main = by_main._replace(is_doubtful=True)
-        if self.is_far_server_old:  # It cannot be asked to delete a folder.
-            expunged = {mail for mail in by_main.mails if mail.folder_guid not in by_main.folders}
-            by_main = by_main._replace(mails=expunged, folders=set())
         return decide(here, there, by_far, by_main, self.spared, self.to_be_sent)
 
     def _has_lost_a_folder(self, side: Listing, other: Listing, deleted: Deleted) -> bool:
@@ -122,17 +117,13 @@ class UserComparison:
         """Return the GUID of each far folder, by its name.
 
         The quick request `folders` misses the folders in a namespace with a prefix. For such a user, they are asked
-        for separately. A far server with hamail 0.3.0 can name only those of them that have mail.
+        for separately.
         """
         sides = self._sides
         folders = guids_by_name(dsync.run_status([*sides.far, "folders", sides.name], sides.closed))
         if not any(space.get("prefix") for space in sides.user.namespaces):
             return folders
-        try:
-            listed = self._session.ask(protocol.LIST_FOLDERS, sides.name)
-        except UnknownRequest:
-            table = dsync.run([*sides.far, "list", sides.name])
-            listed = {folder.name: folder.guid for folder in folders_with_mail(table)}
+        listed = self._session.ask(protocol.LIST_FOLDERS, sides.name)
         if not all(map(FOLDER_GUID.fullmatch, listed.values())):
             raise HamailError("a list of folders cannot be read")
         return folders | listed
@@ -151,12 +142,8 @@ class UserComparison:
     def _deleted_by_far(self, mails: set[MailId]) -> Deleted:
         # The far server knows a mail that was put back under its former ID.
         known_as = {self.former_ids.get((mail.folder_guid, mail.guid), mail): mail for mail in mails}
-        answer = FarDeletions()
         asked_s = time.time()  # A slow answer must not make the copy seem newer.
-        try:
-            answer = self._session.ask(protocol.DELETIONS, self._sides.name, list(known_as), self._was_left_for_later)
-        except UnknownRequest:
-            self.is_far_server_old = True
+        answer = self._session.ask(protocol.DELETIONS, self._sides.name, list(known_as), self._was_left_for_later)
         if not self._follows_far_deletions:
             return Deleted(set(), set())
         deleted = {known_as[mail] for mail in answer.mails if mail in known_as}

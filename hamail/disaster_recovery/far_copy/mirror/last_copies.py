@@ -103,7 +103,7 @@ class LastCopies:
         With mdbox, a folder that has lost its index only seems to be empty. `theirs` has all folders.
         """
         sides = self._sides
-        if sides.is_old or not (sides.has_mdbox and theirs.folders and self.on_neither_side(ours, theirs)):
+        if not (sides.has_mdbox and theirs.folders and self.on_neither_side(ours, theirs)):
             return False
         self._require_current()
         with suppress(Refusal):  # The next listing shows what has been achieved.

@@ -25,7 +25,6 @@ from hamail.services.dovecot.mailboxes.mails import ListedMail, Mail, queries_fo
 from hamail.system.errors import HamailError, SetupError
 
 REASON = "only the far copy still had it"  # The reason that the set-aside mail records.
-ASSUMED_BYTES = 1 << 20  # The assumed size of a mail on a far server with 0.3.0, which cannot be asked for sizes.
 
 
 class Fetched(NamedTuple):
@@ -48,8 +47,6 @@ def _by_folder(mails: Collection[ListedMail]) -> dict[str, list[ListedMail]]:
 
 def _size_limit(sides: Sides, folder: Folder, mails: Collection[ListedMail]) -> int:
     """Return an upper bound for the size of these far mails."""
-    if sides.is_old:
-        return len(mails) * ASSUMED_BYTES
     return sides.sync.their_size_limit(folder.name, folder.guid, [mail.uid for mail in mails])
 
 
@@ -60,9 +57,6 @@ def _marked(sides: Sides, mails: Collection[ListedMail], far_folders: Folders) -
     The keyword is removed at the end, because users would see it after a takeover.
     """
     unreadable: set[ListedMail] = set()
-    if sides.is_old:
-        yield unreadable
-        return
     removals = []
     try:
         for guid, chosen in _by_folder(mails).items():
@@ -92,7 +86,7 @@ def unreadable_there(sides: Sides, mails: Collection[ListedMail], far_folders: F
 
 @contextmanager
 def fetched(store: Store, sides: Sides, mails: Collection[ListedMail], far_folders: Folders) -> Iterator[Fetched]:
-    """Provide these far mails in a temporary mailbox. A far server with 0.3.0 has to send whole folders."""
+    """Provide these far mails in a temporary mailbox."""
     by_folder = _by_folder(mails)
     size = sum(_size_limit(sides, far_folders[guid], chosen) for guid, chosen in by_folder.items())
     size += min(size, BATCH_BYTES)  # Mails pass through a second mailbox on their way out.
@@ -102,8 +96,7 @@ def fetched(store: Store, sides: Sides, mails: Collection[ListedMail], far_folde
     ):
         with _marked(sides, mails, far_folders) as unreadable, sides.including_kept():
             for guid in by_folder:
-                only_marked_mails = () if sides.is_old else ("-O", WANTED)
-                sides.sync.fetch_folder("copy", box, guid, *only_marked_mails)
+                sides.sync.fetch_folder("copy", box, guid, "-O", WANTED)
         _return_to_old_folders(box, _keep_only(box, set(mails) - unreadable))
         yield Fetched(box, unreadable)
 

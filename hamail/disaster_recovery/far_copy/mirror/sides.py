@@ -22,7 +22,6 @@ from hamail.services.dovecot.mailboxes.mails import (
     MAIL_FIELDS,
     ListedMail,
     Mail,
-    folders_with_mail,
     mails_without_guid,
     parse_mails,
 )
@@ -38,16 +37,12 @@ def unused_uids(uids: Iterable[int], next_uid: int) -> str:
 
 
 class Sides:
-    """One user's mailbox on the main site and on the far server.
+    """One user's mailbox on the main site and on the far server. The methods raise HamailError."""
 
-    The methods raise HamailError. `is_old` means that the far server runs 0.3.0.
-    """
-
-    def __init__(self, sync: UserSync, server: str, *, is_old: bool) -> None:
+    def __init__(self, sync: UserSync, server: str) -> None:
         self.sync = sync
         self.name = sync.name
         self.user = sync.user
-        self.is_old = is_old
         self.kept: frozenset[str] = frozenset()  # The names of the far folders of lost mail. They count as closed.
         self._server = server
 
@@ -115,21 +110,9 @@ class Sides:
 
         Dovecot repairs a damaged index when it first stumbles over it, so a second attempt may succeed.
         """
-        if self.is_old:
-            return self._old_listing()
         table = dsync.with_retries(LISTING_TRIES, lambda: self._there("mails", *self.sync.search_own()))
         folders = self.their_folders()
         return Listing(folders, {mail for mail in parse_mails(table, self.user) if mail.folder_guid in folders})
-
-    def _old_listing(self) -> Listing:
-        """List the mail of a far server with 0.3.0, which shows only the folders that have mail."""
-        table = dsync.with_retries(LISTING_TRIES, lambda: self._there("list"))
-        mails = parse_mails(table, self.user)
-        folders: Folders = {}
-        for folder in folders_with_mail(table):
-            if self._is_own(folder.name):
-                folders.setdefault(folder.guid, folder)
-        return Listing(folders, {mail for mail in mails if mail.folder_guid in folders})
 
     def our_listing(self) -> Listing:
         mails, left_out = self._our_mails()

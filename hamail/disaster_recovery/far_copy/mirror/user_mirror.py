@@ -58,7 +58,6 @@ FAILURES_MAX = 3  # The comparison gives up after this many failed syncs.
 USUAL_SHARE = 0.1  # Deletions of up to this share of a user's mail are followed without counting the whole store.
 INSPECTION_PAUSE_FACTOR = 30  # A check of the far files is followed by a pause that is this many times as long.
 SKIPPED_NAMED = 10
-OLD_SERVER = "its hamail is too old to repair that"
 KEEPS_CHANGING = "the mailbox keeps changing while it is compared"
 UNLISTED_MDBOX = (
     "its far mailbox is damaged and cannot be listed, and may hold the last copy of lost mail; "
@@ -169,13 +168,9 @@ class UserMirror:
         return outcome
 
     def _sync(self, *options: str) -> str:
-        """Run a one-way dsync, and return its new state.
-
-        With 0.3.0 there, only dsync can remove a lost mail that has been fetched.
-        """
+        """Run a one-way dsync, and return its new state."""
         self._task.require_current()
-        holds_back = not (self._sides.is_old and self._needs_corrections)
-        return self._sides.sync.sync("copy", "-1", "-O", f"-{DAMAGED}", *options, holds_back_losses=holds_back)
+        return self._sides.sync.sync("copy", "-1", "-O", f"-{DAMAGED}", *options, holds_back_losses=True)
 
     def _copy_changes(self) -> Outcome | None:
         """Copy what has changed since the last sync. Return None if a full comparison is needed."""
@@ -209,7 +204,7 @@ class UserMirror:
         shrunk = [folder for guid, folder in known.items() if not comparison.has_only_grown(folder, ours.get(guid))]
         if not shrunk:
             return True
-        if self._sides.is_old or self._is_dropped():
+        if self._is_dropped():
             return False
         gone: set[ListedMail] = set()
         arrived = Counter({guid: folder.mails for guid, folder in ours.items()})
@@ -247,9 +242,6 @@ class UserMirror:
         """Remember both sides after a sync. Return False if they differ in a folder that has not changed meanwhile."""
         memory = self._memory
         memory.ours = ours
-        if self._sides.is_old:
-            memory.theirs = ours
-            return True
         memory.theirs = self._with_skipped(self._sides.their_folders())
         guids = ours.keys() | memory.theirs.keys()
         differing = [guid for guid in guids if not comparison.is_equal(memory.theirs.get(guid), ours.get(guid))]
@@ -270,8 +262,6 @@ class UserMirror:
             raise CountFirst("the mail store is being counted")
 
     def _inspect(self) -> Inspection:
-        if self._sides.is_old:
-            return Inspection(stamp="", scripts="", is_empty=False, is_damaged=False)
         began_s = boottime_s()
         inspection = self._task.inspect(self._sides.name, self._sides.user)
         self._memory.inspect_at_s = began_s + INSPECTION_PAUSE_FACTOR * (boottime_s() - began_s)
@@ -280,7 +270,7 @@ class UserMirror:
     def _finish(self) -> Inspection:
         """Mirror the scripts, and note the far files as they are then."""
         inspection = self._inspect()
-        if self._sides.is_old or self._is_dropped() or last_copies.is_mailbox_lost(self._store, self._sides.name):
+        if self._is_dropped() or last_copies.is_mailbox_lost(self._store, self._sides.name):
             return inspection
         ours = scripts.read_all(self._store, self._sides.user)
         if inspection.scripts == scripts.digest(ours):
@@ -438,7 +428,7 @@ class UserMirror:
                 continue
             before = ours
             error = self._repair(ours, theirs, differences)
-            needs_new_listing = error or sides.is_old or differences.all()
+            needs_new_listing = error or differences.all()
             if not needs_new_listing and _are_equal(sides.their_folders(), theirs.folders):
                 return self._conclude(ours, theirs, differences=0)
             theirs = sides.their_listing()
@@ -453,9 +443,7 @@ class UserMirror:
                     raise error
             else:
                 lasting = compare(before, theirs).all() & after.all()
-                if sides.is_old:
-                    lasting = {difference for difference in lasting if difference[0] != "folder"}
-                if not lasting or sides.is_old:
+                if not lasting:
                     break
                 self._needs_corrections = True
         if lasting is None:
@@ -511,8 +499,6 @@ class UserMirror:
 
     def _unreadable_here(self, ours: Listing, far_mails: set[ListedMail]) -> set[ListedMail]:
         """Return those of the far mails that could not be copied again."""
-        if self._sides.is_old:
-            return set()
         guids = {mail.guid for mail in far_mails}
         instances = {mail for mail in ours.mails if mail.guid in guids}
         readable = {mail.guid for mail in instances - self._sides.unreadable_here(instances, ours.folders)}
@@ -553,13 +539,11 @@ class UserMirror:
     def _keep(self, ours: Listing, theirs: Listing, lost: set[ListedMail]) -> None:
         """Give these far mails a copy that no repair touches. Raises _MustNotRemove if there is no place for it."""
         task = self._task
-        if self._sets_aside or self._sides.is_old:
+        if self._sets_aside:
             lost = self._set_aside(theirs, lost)
         if not lost:
             return
         self._last_copies.report(lost, theirs)
-        if self._sides.is_old:
-            raise _MustNotRemove
         try:
             self._last_copies.keep(lost, ours, theirs)
         except Refusal as error:
@@ -569,15 +553,11 @@ class UserMirror:
         task.log(f"mails that were lost here, and that the far server keeps: {len(lost)}")
 
     def _set_aside(self, theirs: Listing, lost: set[ListedMail]) -> set[ListedMail]:
-        """Set far mails aside on the main site, and return those for which that has failed.
-
-        A far server with 0.3.0 can neither move lost mail, nor leave it in place.
-        """
+        """Set far mails aside on the main site, and return those for which that has failed."""
         task = self._task
         task.require_current()
-        cause = "" if self._sets_aside else last_copies.VANISHED
         try:
-            done = rescue.set_aside(self._store, self._sides, lost, theirs.folders, cause)
+            done = rescue.set_aside(self._store, self._sides, lost, theirs.folders)
         except SetupError as error:
             task.log(f"the mail that only the far copy has cannot be set aside: {error}")
             return lost
@@ -589,9 +569,9 @@ class UserMirror:
     def _repair(self, ours: Listing, theirs: Listing, differences: Differences) -> HamailError | None:
         """Clear the diverged far folders, send the corrections, and sync. Return the error of the sync, if any."""
         sides = self._sides
-        if differences.diverged and not sides.is_old:
+        if differences.diverged:
             self._clear(ours, theirs, differences.diverged)
-        if self._needs_corrections and not sides.is_old:
+        if self._needs_corrections:
             corrections = corrections_for(ours, theirs, differences)
             if corrections.surplus or corrections.flags or corrections.new_names:
                 self._task.require_current()
@@ -670,11 +650,10 @@ class UserMirror:
         memory.damaged = frozenset(mail.guid for mail in damaged)
         memory.skipped = Counter(place.folder_guid for place in skipped)
         memory.ours = ours.folders
-        memory.theirs = ours.folders if self._sides.is_old else self._with_skipped(theirs.folders)
+        memory.theirs = self._with_skipped(theirs.folders)
         remark = ""
         if differences:
             remark = f"the far copy has all mail, but differs in {differences} of the UIDs, flags, deletions or folders"
-            remark += f"; {OLD_SERVER}" if self._sides.is_old else ""
             memory.state = ""
         else:
             memory.rescued.clear()
@@ -704,7 +683,7 @@ class UserMirror:
         theirs = sides.their_listing()
         ours = sides.our_listing()
         before = theirs
-        if _lacking(ours, theirs) and not sides.is_old:
+        if _lacking(ours, theirs):
             self._task.require_current()
             try:
                 copy_new_mail(sides, ours, theirs, compare(ours, theirs))
@@ -713,7 +692,7 @@ class UserMirror:
                 raise
             theirs = sides.their_listing()
         doubles = comparison.superseded(ours, before, theirs)
-        if doubles and not sides.is_old:
+        if doubles:
             self._task.require_current()
             sides.repair(protocol.CORRECT, sides.name, removal_of(doubles, theirs))
             theirs = theirs._replace(mails=theirs.mails - doubles)

@@ -13,7 +13,6 @@ from hamail.admin.mail_store import mail_walk
 from hamail.admin.mail_store.census import Census
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import account_beside
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.disaster_recovery.far_copy import changes, known_accounts, link, protocol
 from hamail.disaster_recovery.far_copy.merging.mailbox_merge import find_new_user
 from hamail.services.dovecot.mailboxes.users import ATTACHMENTS, Dovecot, User, mail_places, printable, public_folders
@@ -73,7 +72,6 @@ class UsersToCopy:
         self._sent: tuple[dict[str, User], bool] | None = None
         self._tried_as_suspended: set[str] = set()  # The returning users who were looked for as suspended accounts.
         self.ownerless: list[str] = []  # The folders on the storage with mail that belongs to no user.
-        self.out_of_reach: set[str] = set()  # The suspended accounts, if the far server is too old to open them.
         self.is_certain = False  # False if mail has appeared since the users were listed, and may be a new user's.
 
     @property
@@ -146,8 +144,6 @@ class UsersToCopy:
         self._signs = still_ownerless
         self._ownerless_digest = digest
         self._listed_s = boottime_s()
-        if self.out_of_reach:  # The far server may have been upgraded.
-            self.send_again()
         self.is_certain = set(still_ownerless) <= set(ownerless_before)
 
     def _note_what_is_left_out(self, everybody: dict[str, User], folders: list[str]) -> None:
@@ -196,12 +192,8 @@ class UsersToCopy:
         message = (self.users, keeps_others)
         if message == self._sent:
             return
-        self.out_of_reach = set()
-        try:
-            with link.connect(self._store, server) as session:
-                session.ask(protocol.ACCOUNTS, *message)
-        except UnknownRequest:
-            self.out_of_reach = {name for name, user in self.users.items() if user.is_suspended}
+        with link.connect(self._store, server) as session:
+            session.ask(protocol.ACCOUNTS, *message)
         self._sent = message
 
     def send_again(self) -> None:
@@ -210,7 +202,7 @@ class UsersToCopy:
     def without_known_mail(self, folders: Collection[str]) -> set[str]:
         """Return the folders that belong to none of these users.
 
-        A far server with 0.4.0 takes the folders of a suspended account, and virtual indexes, for left over.
+        The far server takes a user's folders for left over until it has learnt of the account.
         """
         users = self.users.values() if folders else ()
         known = {Path(path) for user in users for path in (*user.paths, *user.side_paths)}

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.ssh.session import Session, UnknownRequest
+from hamail.admin.ssh.session import Session
 from hamail.admin.ssh.wire import Broken
 from hamail.disaster_recovery.far_copy import link, protocol
 from hamail.disaster_recovery.far_copy.mirror.messages import Inspection, Overview
@@ -56,19 +56,9 @@ class FarWatch:
         self._began_s = 0.0
         self._next_overview_s = 0.0
         self.running: Future[Check] | None = None
-        self.is_old = False  # True if the far server runs 0.3.0, which can neither check nor repair.
         self.is_short = False  # True if the last check has found no room on the far server's disk.
         self.overview: Overview | None = None
         self.error = ""
-
-    def greet(self, session: Session) -> None:
-        """Find out what the far server can do. That also brings its gate up to date."""
-        try:
-            session.ask(protocol.RENEW_GATE)
-        except UnknownRequest:
-            self.is_old = True
-        else:
-            self.is_old = False
 
     def make_due(self) -> None:
         self._next_s = 0.0
@@ -117,11 +107,6 @@ class FarWatch:
             return session.ask(protocol.OVERVIEW, True).users
 
     def _check(self, users: dict[str, User], stamps: dict[str, str], wants_overview: bool) -> Check:
-        if self.is_old:
-            with link.connect(self._store, self._server) as session:
-                self.greet(session)  # It may have been upgraded.
-        if self.is_old:
-            return Check({}, {}, None)
         if wants_overview:
             with self._shared_session() as session:
                 session.ask(protocol.READ_AGAIN)

@@ -1,11 +1,10 @@
 """Tests whether a merge could bring a far server's mail home. It runs the merge's comparison, which changes no mail."""
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.disaster_recovery.far_copy import changes, dovecot_versions, dsync, link, names, protocol
 from hamail.disaster_recovery.far_copy.merging import two_way
 from hamail.disaster_recovery.far_copy.merging.heartbeat import SharedSession
@@ -32,7 +31,7 @@ def compare(store: Store, server: str, users: Mapping[str, User], budget_s: floa
         names.check_access(store.group)
         with SharedSession(link.connect(store, server)) as session:
             dovecot_versions.require_known(dovecot_versions.far_version(session), "nothing would be merged")
-            far_names = _far_names(session, users)
+            far_names = set(session.ask(protocol.LIST_USERS))
             syncer = dsync.connect(store, server, "test", 1)
             end_s = boottime_s() + budget_s
             for name, user in users.items():
@@ -44,14 +43,6 @@ def compare(store: Store, server: str, users: Mapping[str, User], budget_s: floa
     except (HamailError, OSError) as error:
         causes[EVERYBODY] = cause_of(error)
     return causes
-
-
-def _far_names(session: SharedSession, names_here: Iterable[str]) -> set[str]:
-    try:
-        listed = session.ask(protocol.LIST_USERS)
-    except UnknownRequest:
-        return set(names_here)
-    return set(listed)
 
 
 def _failure_of(job: two_way.Job) -> str:

@@ -10,7 +10,6 @@ from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - Ther
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Store
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.admin.ssh.wire import harmless
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.jobs import FarFacts
@@ -27,7 +26,6 @@ EVERY_S = 240
 RETRY_S = 45  # The shorter interval after a test that has failed or found problems.
 STALE_S = 510  # Without a result for this long, the far server is reported as untestable.
 PROBLEMS_MAX = 20  # The most failures, and the most flaws, that are taken from an answer.
-TOO_OLD = "it is not tested, because its hamail is too old"
 
 
 def ask_far_server(store: Store, server: str, expected: Expectation) -> Readiness:
@@ -91,17 +89,12 @@ class RegularTest:
         self._next_s = now_s + RETRY_S
         try:
             self._last = run.result()
-        except UnknownRequest:
-            self._last = Readiness(flaws=[TOO_OLD])
-            self._tested_ms = 0
-            self._next_s = now_s + EVERY_S
         except Exception as error:  # noqa: BLE001 - No fault of a test may end the copying.
             self._error = error.reason if isinstance(error, HamailError) else repr(error)
             return
-        else:
-            self._tested_ms = int(time.time() * 1000)
-            if not self._last.problems:
-                self._next_s = now_s + EVERY_S
+        self._tested_ms = int(time.time() * 1000)
+        if not self._last.problems:
+            self._next_s = now_s + EVERY_S
         self._error = ""
         self._stale_at_s = now_s + STALE_S
 

@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from hamail.services.dovecot.mailboxes.folders import FOLDER_GUID, Folder
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot_commands import table_rows
 from hamail.system.programs import ProgramError
@@ -14,7 +13,6 @@ UIDS_AT_ONCE = 2000  # This keeps a command line short enough.
 MAIL_FIELDS = "mailbox mailbox-guid guid uid flags"
 _UID = re.compile(r"[0-9]{1,10}")
 # Captures the first two columns of a table of MAIL_FIELDS: the folder's name and its GUID.
-_FOLDER_OF_MAIL = re.compile(rf"(?m)^([^\t\n]+)\t({FOLDER_GUID.pattern})\t")
 # Captures the folder and the UID in doveadm's error about a GUID that it cannot read.
 _NO_GUID = re.compile(r"fetch\(guid\) failed for box=(.*?) uid=(\d+)")
 
@@ -58,11 +56,6 @@ def parse_mails(table: str, user: User, closed: Collection[str] = ()) -> set[Lis
             lasting_flags = sorted(set(flags.split()) - {"\\Recent"})
             mails.add(ListedMail(folder_guid, guid, int(uid), " ".join(lasting_flags)))
     return mails
-
-
-def folders_with_mail(table: str) -> list[Folder]:
-    """Return the folders that a table of MAIL_FIELDS names."""
-    return [Folder(name=name, guid=guid) for name, guid in dict.fromkeys(_FOLDER_OF_MAIL.findall(table))]
 
 
 def mails_without_guid(errors: str) -> set[tuple[str, int]]:

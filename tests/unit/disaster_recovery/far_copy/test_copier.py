@@ -1,7 +1,6 @@
 """The copier with two real Dovecots. Setting them up takes seconds, so each story has several cases."""
 
 import os
-import re
 import shutil
 import subprocess
 from email.message import EmailMessage
@@ -11,7 +10,6 @@ import pytest
 
 from hamail.disaster_recovery.far_copy import dsync, protocol, restores
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
-from hamail.disaster_recovery.far_copy.mirror.watch import FarWatch
 from hamail.disaster_recovery.far_copy.unmerged import unmerged_users
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.dovecot.mailboxes import overrides
@@ -387,7 +385,7 @@ def closed_in_a_merge() -> None:
     sites.main.fill(10)
     raw_folder(sites.main.home("ann"), ".R&D", "raw")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for user, folder in (("ann", "INBOX"), ("bob", "INBOX"), ("bob", "Sent")):
         sites.save(user, f"near{folder}", folder)
         sites.far.run(
@@ -396,14 +394,14 @@ def closed_in_a_merge() -> None:
     raw_folder(sites.far.home("bob"), ".Entwürfe", "farraw")
     sent = folder_of(sites.main.home("bob"), "maildir", "Sent")
     sent.chmod(0)
-    done = sites.hamailctl("copies", "merge", "--yes")
+    done = sites.hamailctl("far", "merge", "--yes")
     assert done.code == 1 and all(name in done.text for name in ("R&D", "Sent", "Entwürfe")), done.text
     assert all({"nearINBOX", "farINBOX"} <= set(sites.main.tokens(user, "mailbox", "INBOX")) for user in users)
     assert set(unmerged_users(sites.main.store)) == {"bob"}
 
     sent.chmod(0o700)
     folder_of(sites.far.home("bob"), "maildir", "Entwürfe").rename(folder_of(sites.far.home("bob"), "maildir", "Good"))
-    sites.hamailctl("copies", "merge", "--yes")
+    sites.hamailctl("far", "merge", "--yes")
     assert {"nearSent", "farSent", "farraw"} <= set(sites.main.tokens("bob"))
     sites.expect_mirror("bob")
 
@@ -465,24 +463,6 @@ def not_copied() -> None:
 
 def test_what_is_not_copied_is_named() -> None:
     inside(not_copied)
-
-
-def old_far_server() -> None:
-    FarWatch.greet = lambda watch, _: setattr(watch, "is_old", True)
-    sites = Mirror()
-    gate = sites.far.path("/var/lib/hamail-far/gate")
-    gate.write_text(re.sub(r"(?m)^(status|mails|repair)/.*\n", "", gate.read_text()))
-    tokens = sites.main.fill(20, users=["ann"])["ann"]
-    sites.expect_mirror("ann")
-    sites.save("ann", "new")
-    sites.do("ann", "expunge", "mailbox", "Sent", "uid", "1")
-    lose_mail(sites, "ann", tokens[0])
-    assert sites.settle().good_ms > 0 and tokens[0] in sites.set_aside("ann")
-    assert set(sites.far.tokens("ann")) - {tokens[0]} == set(sites.main.tokens("ann"))
-
-
-def test_a_far_server_that_has_only_the_gate_of_0_3_0_gets_all_mail() -> None:
-    inside(old_far_server)
 
 
 def with_prefix() -> None:

@@ -244,7 +244,7 @@ def test_skipped_mail_is_named_even_by_the_next_copier(copying):
     assert "UID 7" in copying.turns(1).lacking
 
 
-def test_the_record_passes_between_this_version_and_0_3_0(copying):
+def test_the_record_of_0_3_0_is_read(copying):
     class Released(msgspec.Struct, array_like=True):
         digests: protocol.FileDigests
         mails: int
@@ -284,13 +284,6 @@ def test_nothing_is_copied_after_a_takeover_and_the_state_of_a_merge_is_reported
     sites.merge()
     facts = copying.turns()
     assert not (facts.taken_over or facts.merge_unfinished) and ("ann", False) in copying.copied
-
-
-@pytest.mark.parametrize("is_serving", [False, True])
-def test_a_closed_far_server_of_0_3_0_counts_as_an_unfinished_merge(copying, is_serving):
-    copying.sites.forged["report"] = lambda *_: StoreRecord(facts=FarFacts(taken_over=True))
-    copying.sites.forged["is_serving"] = lambda: is_serving
-    assert copying.turns(1).merge_unfinished != is_serving
 
 
 def test_the_far_server_cannot_make_the_copy_look_fresh(copying):

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from hamail.admin.mail_store import room
-from hamail.admin.ssh.session import UnknownRequest
+from hamail.admin.ssh.session import Refusal
 from hamail.disaster_recovery.far_copy import protocol, restores
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
 from hamail.disaster_recovery.restore.one_user.restore_user import RestoreSeveral
@@ -212,19 +212,19 @@ def test_the_far_server_keeps_the_scripts_of_a_lost_mailbox_until_the_alert_ends
     inside(filter_of_a_lost_mailbox)
 
 
-def given_up_with_0_4_0(is_restored: bool) -> None:
+def given_up_without_moving(is_restored: bool) -> None:
     repair = Sides.repair
 
     def without_keeping(sides: Sides, request, *arguments):
         if request is protocol.KEEP_LOST:
-            raise UnknownRequest("it is too old")
+            raise Refusal("it cannot move the mail")
         return repair(sides, request, *arguments)
 
     Sides.repair = without_keeping
     sites = Mirror("maildir", ["ann"])
     tokens = sites.main.fill(20)["ann"]
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     sites.settle()
     sites.save("ann", "here")
     sites.far.run(
@@ -244,8 +244,8 @@ def given_up_with_0_4_0(is_restored: bool) -> None:
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_what_a_merge_leaves_on_an_older_far_server_can_be_restored_or_given_up(is_restored) -> None:
-    inside(given_up_with_0_4_0, is_restored, disk_mb=32)
+def test_what_a_merge_leaves_in_its_far_folder_can_be_restored_or_given_up(is_restored) -> None:
+    inside(given_up_without_moving, is_restored, disk_mb=32)
 
 
 def back_in_another_folder() -> None:

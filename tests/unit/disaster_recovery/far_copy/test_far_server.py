@@ -30,14 +30,12 @@ from hamail.disaster_recovery.far_copy import (
     server,
 )
 from hamail.disaster_recovery.far_copy.leave import LeaveFarCopy
-from hamail.disaster_recovery.far_copy.merging import merge_session
 from hamail.disaster_recovery.far_copy.protocol import StoreRecord
 from hamail.disaster_recovery.far_copy.remove import RemoveFarCopy
 from hamail.disaster_recovery.far_copy.state import FarState, Mode
 from hamail.services.dovecot import versions
 from hamail.system import locks, work_records
 from hamail.system.errors import SetupError
-from hamail.system.waiting import wait_until
 from tests.unit.disaster_recovery.far_copy.sites import (
     DOVECOT,
     FAR_ADDRESS,
@@ -370,7 +368,6 @@ class PipedClient:
 @pytest.fixture
 def client(sites, monkeypatch):
     monkeypatch.setattr(protocol, "SILENCE_S", LIMIT_S)
-    monkeypatch.setattr(merge_session, "NEXT_SYNC_S", 0)
     sites.after_takeover()
     with ThreadPoolExecutor(1) as pool:
         client = PipedClient(sites, pool)
@@ -399,18 +396,6 @@ def test_the_far_server_reopens_when_nobody_reads_its_answer(sites, client, monk
     client.ask("close")
     monkeypatch.setattr(protocol, "SILENCE_S", 0.05)
     client.send("give_queue")
-    client.session.result(LIMIT_S)
-    assert sites.far.serves()
-
-
-def test_the_syncs_of_0_3_0_count_in_place_of_heartbeats(sites, client, monkeypatch):
-    checks = []
-    syncs = ["one"]
-    monkeypatch.setattr(FarState, "running_syncs", lambda _: checks.append(1) or syncs)
-    monkeypatch.setattr(FarState, "end_syncs", lambda _: None)
-    close_and_fall_silent(sites, client, monkeypatch)
-    assert wait_until(lambda: len(checks) >= 2, LIMIT_S, 0.01) and sites.far.serves_nobody()
-    syncs.clear()
     client.session.result(LIMIT_S)
     assert sites.far.serves()
 

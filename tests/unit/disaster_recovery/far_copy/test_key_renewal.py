@@ -7,7 +7,6 @@ from unittest.mock import Mock
 import pytest
 
 from hamail.admin.ssh import keys
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.disaster_recovery.far_copy import key_renewal, link
 from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
@@ -70,11 +69,8 @@ def test_a_lost_connection_locks_nobody_out_and_the_next_one_finishes(sites, ans
     assert sites.accepted_keys() == [sites.stored_key()] != [sites.first_key]
 
 
-def test_a_released_far_server_keeps_its_key_until_copies_add_brings_a_new_one(sites):
+def test_far_add_brings_a_new_key_after_a_revocation(sites):
     sites.retired["n2"] = int(time.time()) + 1
-    sites.ask = Mock(side_effect=UnknownRequest("too old"))
-    sites.check()
-    assert sites.stored_key() == sites.first_key
     new_key = key_renewal.key_to_enrol(sites.store, sites.retired["n2"])
     assert new_key != sites.first_key
     assert key_renewal.key_to_enrol(sites.store, sites.retired["n2"]) == new_key

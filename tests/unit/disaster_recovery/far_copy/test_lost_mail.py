@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from hamail.admin.mail_store import room
-from hamail.admin.ssh.session import UnknownRequest
+from hamail.admin.ssh.session import Refusal
 from hamail.disaster_recovery.far_copy import protocol, restores
 from hamail.disaster_recovery.far_copy.mirror.messages import WANTED
 from hamail.disaster_recovery.far_copy.mirror.sides import Sides
@@ -159,12 +159,12 @@ def test_an_administrator_can_declare_that_deletions_are_meant() -> None:
     inside(meant_deletions)
 
 
-def far_server_of_0_4_0() -> None:
+def far_server_that_cannot_move_mail() -> None:
     repair = Sides.repair
 
     def without_keeping(sides: Sides, request, *arguments):
         if request is protocol.KEEP_LOST:
-            raise UnknownRequest("it is too old")
+            raise Refusal("it cannot move the mail")
         return repair(sides, request, *arguments)
 
     Sides.repair = without_keeping
@@ -185,7 +185,7 @@ def far_server_of_0_4_0() -> None:
 
 
 def test_a_far_server_that_cannot_move_lost_mail_keeps_it_in_place() -> None:
-    inside(far_server_of_0_4_0)
+    inside(far_server_that_cannot_move_mail)
 
 
 def taken_over_with_lost_mail() -> None:
@@ -194,9 +194,9 @@ def taken_over_with_lost_mail() -> None:
     sites.settle()
     lose_mail(sites, "ann", tokens[0])
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     sites.settle()
-    sites.hamailctl("copies", "merge", "--yes").check()
+    sites.hamailctl("far", "merge", "--yes").check()
     facts = sites.settle()
     assert sites.main.tokens("ann") == sites.far.tokens("ann") == sorted(tokens) and not noted() and not facts.error
     (folder,) = sites.main.doveadm("mailbox", "list", "-s", "-u", "ann", "hamail-lost-*").splitlines()

@@ -14,7 +14,7 @@ from hamail.admin.ssh.session import Refusal
 from hamail.core.model.jobs import FarFacts
 from hamail.core.model.state import TimedSetting
 from hamail.core.model.unfinished_work import as_reason, work_on_group
-from hamail.disaster_recovery.far_copy import changes, dsync, link, protocol, recovery, restores
+from hamail.disaster_recovery.far_copy import changes, dsync, protocol, recovery, restores
 from hamail.disaster_recovery.far_copy.merging import mailbox_merge, merge_notes, takeover_marks, two_way
 from hamail.disaster_recovery.far_copy.merging.differences import Counts
 from hamail.disaster_recovery.far_copy.merging.heartbeat import SharedSession
@@ -31,7 +31,6 @@ from tests.unit.disaster_recovery.far_copy.sites import (
     FAR_ADDRESS,
     HOME_ADDRESS,
     POSTFIX,
-    DirectSession,
     exit_code,
     queue_file,
     user_at,
@@ -462,17 +461,6 @@ def test_a_server_that_0_3_0_has_left_closed_is_named_and_finished(apart, conten
         assert apart.main.queued() == [queue_file("waiting")]
     else:
         assert apart.far.serves()
-
-
-def test_a_refusal_is_still_a_refusal_with_a_far_server_of_0_3_0(apart, monkeypatch):
-    def connect_to_old_server(_server, command, prefix):
-        session = DirectSession(apart, command)
-        del session.table["abandon_merge"]
-        return session
-
-    monkeypatch.setattr(link, "Session", connect_to_old_server)
-    refuse_after_the_survey(apart, monkeypatch)
-    assert exit_code(apart.merge) == ExitCode.REFUSED
 
 
 def test_a_postfix_that_was_left_without_its_listeners_is_restarted(apart):

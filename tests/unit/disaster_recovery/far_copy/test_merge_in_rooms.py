@@ -1,4 +1,4 @@
-"""`copies merge` with two real Dovecots: only deletions by clients come home, and one flaw costs one mail."""
+"""`far merge` with two real Dovecots: only deletions by clients come home, and one flaw costs one mail."""
 
 import json
 import os
@@ -87,7 +87,7 @@ def set_aside(sites, user):
 
 
 def merge(sites, *options):
-    done = sites.hamailctl("copies", "merge", "--json", *options)
+    done = sites.hamailctl("far", "merge", "--json", *options)
     assert done.code in (0, 1) and done.output, done
     return done.code, json.loads(done.output)
 
@@ -101,18 +101,7 @@ def copied(form, users=("ann", "bob")):
     return sites, tokens
 
 
-def make_far_server_old(sites):
-    """Let it answer like 0.3.0, which does not know the requests for single users."""
-    python = sites.far.path("/usr/lib/hamail/bin/python")
-    program = """from hamail.disaster_recovery.far_copy import server as s; h = s.handlers
-new = 'list_users list_folders deletions caught empty_net delete tag park_unreadable unpark abandon_merge'.split()
-s.handlers = lambda *a: [one for one in h(*a) if one.request.name not in new]; s.main()"""
-    lines = python.read_text().splitlines()
-    old = lines[1].replace('"$@"', f'-c "{program}"')
-    python.write_text(f'{lines[0]}\ncase "$*" in *far.server*) {old} ;; esac\n{lines[1]}\n')
-
-
-def losses_and_deletions(form, is_old):
+def losses_and_deletions(form):
     sites, tokens = copied(form)
     main, far = sites.main, sites.far
     inbox, archive, projects, sent, trash = (tokens["ann"][number::5] for number in range(5))
@@ -123,7 +112,7 @@ def losses_and_deletions(form, is_old):
     save(sites, main, "ann", "stranded")
     save(sites, main, "ann", "unseen", "Sent")
     seen = names_of_uids(main, "ann")
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     expunge(far, "ann", inbox[1])
     far.doveadm("move", "-u", "ann", "Archive", "mailbox", "INBOX", *only(inbox[2]))
     far.doveadm("mailbox", "delete", "-u", "ann", "Projects", "Sent")
@@ -131,10 +120,8 @@ def losses_and_deletions(form, is_old):
         save(sites, far, user, f"new{user}")
     lose(main, "bob", bobs[2], tokens["bob"][1])
     seen_there = names_of_uids(far, "ann")
-    if is_old:
-        make_far_server_old(sites)
-    deleted_there = [] if is_old else [inbox[1], *projects, *sent]
-    deleted_here = [archive[1]] if is_old else [archive[1], *trash]
+    deleted_there = [inbox[1], *projects, *sent]
+    deleted_here = [archive[1], *trash]
 
     code, plan = merge(sites, "--dry-run")
     counts = plan["mails"]
@@ -149,19 +136,16 @@ def losses_and_deletions(form, is_old):
     assert inbox[2] in main.tokens("ann", "mailbox", "Archive")
     assert set_aside(sites, "ann") == sorted([*deleted_there, *deleted_here, inbox[2]])
     assert set_aside(sites, "bob") == []
-    kept_folders = ["Archive", "INBOX", "Projects", "Sent", "Trash"] if is_old else ["Archive", "INBOX", "Sent"]
-    assert folders(main, "ann") == folders(far, "ann") == kept_folders, folders(main, "ann")
+    assert folders(main, "ann") == folders(far, "ann") == ["Archive", "INBOX", "Sent"], folders(main, "ann")
     after = names_of_uids(main, "ann")
     assert all(after.get(uid, name) == name for known in (seen, seen_there) for uid, name in known.items())
     assert next(uid for uid, name in seen_there.items() if "newann" in name) in after
     assert not main.tokens("bob", "keyword", "HamailMerge")
 
 
-@pytest.mark.parametrize(
-    ("form", "is_old"), [("maildir", False), ("mdbox", False), ("sdbox", False), ("maildir", True)]
-)
-def test_only_deletions_by_clients_come_home(form, is_old):
-    inside(losses_and_deletions, form, is_old)
+@pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
+def test_only_deletions_by_clients_come_home(form):
+    inside(losses_and_deletions, form)
 
 
 def flaws():
@@ -170,7 +154,7 @@ def flaws():
     save(sites, main, "bob", "stuck")
     save(sites, main, "bob", "behind")
     files_with(main, "bob", "stuck")[0].chmod(0)
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     expunge(far, "ann", tokens["ann"][0])
     for token in ("closed", "short", "good"):
         save(sites, far, "ann", token)
@@ -218,7 +202,7 @@ def older_state(form):
     tokens["bob"].pop(20)
     save(sites, main, "ann", "newer")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     shutil.rmtree(main.home("ann"))
     (MOUNT / ".hamail-older").rename(main.home("ann"))
     for side, user in ((main, "bob"), (far, "cid")):
@@ -239,7 +223,7 @@ def moved_and_lost(form):
     """The log of the old folder shows only an expunge."""
     sites, tokens = copied(form, ("ann", "bob", "cid"))
     main, far = sites.main, sites.far
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for side, user in ((far, "ann"), (main, "bob"), (far, "cid")):
         side.doveadm("move", "-u", user, "Trash", "mailbox", "INBOX", *only(tokens[user][5]))
     for side, user in ((far, "ann"), (main, "bob")):
@@ -275,7 +259,7 @@ def around_the_sync_of_a_merge(before=lambda: None, after=lambda: None):
 def vanishing_meanwhile(form):
     sites, tokens = copied(form, ("ann",))
     inbox = tokens["ann"][::5]
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     once = MOUNT / ".hamail-once"
 
     def change_just_before_the_sync():
@@ -302,7 +286,7 @@ def test_mail_that_vanishes_on_the_far_server_during_the_sync_is_caught(form):
 
 def arriving_after_every_sync():
     sites, tokens = copied("maildir", ("ann",))
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     closed = sites.far.path(FAR_PLAN.with_name("closed"))
     arrived = MOUNT / ".hamail-arrived"
     arrived.touch()
@@ -329,7 +313,7 @@ def test_a_user_who_gets_mail_during_every_attempt_is_merged():
 def vanishing_at_home(form):
     sites, tokens = copied(form, ("ann",))
     inbox = tokens["ann"][::5]
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     save(sites, sites.far, "ann", "new")
     once = MOUNT / ".hamail-once"
 
@@ -369,7 +353,7 @@ def lose_indexes(side, user):
 def killed_while_renumbering():
     """Only the main site has one of the mails. Both sides have the other, under different UIDs."""
     sites, tokens = copied("maildir", ("ann",))
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     save(sites, sites.main, "ann", "stray")
     sites.main.doveadm("move", "-u", "ann", "INBOX", "mailbox", "INBOX", *only(tokens["ann"][0]))
     once = MOUNT / ".hamail-once"
@@ -385,7 +369,7 @@ def killed_while_renumbering():
         return os.kill(os.getpid(), signal.SIGKILL)
 
     two_way.Side.renumber = link_and_die
-    assert sites.hamailctl("copies", "merge", "--yes").code and once.exists()
+    assert sites.hamailctl("far", "merge", "--yes").code and once.exists()
     code, result = merge(sites, "--yes")
     assert code == 0, result
     assert sites.main.tokens("ann") == sites.far.tokens("ann") == sorted([*tokens["ann"], "stray"])
@@ -395,7 +379,7 @@ def test_a_kill_while_a_mail_gets_its_new_uid_does_not_double_it():
     inside(killed_while_renumbering)
 
 
-def same_uid_by_chance(is_old):
+def same_uid_by_chance():
     """The main site has lost its indexes and the first mail. So the second one's new UID is its far one."""
     sites = TwoRooms("maildir", ["ann"])
     main, far = sites.main, sites.far
@@ -406,18 +390,15 @@ def same_uid_by_chance(is_old):
     time.sleep(1)  # Dovecot takes the new UIDVALIDITY from the clock.
     lose(main, "ann", "lost")
     lose_indexes(main, "ann")
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     far.doveadm("flags", "add", "-u", "ann", "\\Seen", "mailbox", "Archive", *only("kept"))
-    if is_old:
-        make_far_server_old(sites)
     code, result = merge(sites, "--yes")
     assert code == 0, result
     assert main.tokens("ann") == far.tokens("ann") == ["kept", "lost"], (main.tokens("ann"), far.tokens("ann"))
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_new_uid_that_equals_the_far_one_neither_doubles_nor_loses_mail(is_old):
-    inside(same_uid_by_chance, is_old)
+def test_a_new_uid_that_equals_the_far_one_neither_doubles_nor_loses_mail():
+    inside(same_uid_by_chance)
 
 
 def vanished_from_new():
@@ -425,7 +406,7 @@ def vanished_from_new():
     for token in ("lost", "kept"):
         save(sites, sites.main, "ann", token)
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     lose_unnoticed(sites.main, "ann", "lost")
     code, result = merge(sites, "--yes")
     assert code == 0, result
@@ -446,7 +427,7 @@ def folders_in_conflict(form):
     save(sites, main, "bob", "first")
     time.sleep(1)
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     shutil.rmtree(far.home("bob"))
     save(sites, far, "bob", "second")
     far.doveadm("mailbox", "delete", "-u", "ann", "Again")
@@ -500,7 +481,7 @@ def encrypted_and_limited():
     for token in tokens:
         save(sites, main, "ann", token)
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     expunge(main, "ann", "old1")
     for token in ("stranded", "later"):
         save(sites, main, "ann", token)
@@ -531,7 +512,7 @@ def below_the_inbox():
     for token in ("lostthere", "losthere", "deleted", "kept"):
         save(sites, main, "ann", token, "INBOX.Work")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX.Work", *only("deleted"))
     lose(far, "ann", "lostthere")
     lose(main, "ann", "losthere")
@@ -556,7 +537,7 @@ def odd_names(form):
         for kind in kinds:
             save(sites, main, "ann", f"{kind}{number}", name)
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for number, name in enumerate(names):
         expunge(far, "ann", f"deleted{number}")
         save(sites, far, "ann", f"new{number}", name)

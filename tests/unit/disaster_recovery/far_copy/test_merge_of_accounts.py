@@ -1,4 +1,4 @@
-"""`copies merge` on a server with Dovecot's usual plugins: mail and all else that users have set up comes home."""
+"""`far merge` on a server with Dovecot's usual plugins: mail and all else that users have set up comes home."""
 
 import time
 
@@ -33,7 +33,7 @@ def mail_beside_plugins(form):
     time.sleep(1)  # Dovecot notes in whole seconds when a mail was saved.
     facts = sites.settle()
     assert not facts.error, facts
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for side, name in zip((main, far), SIDES, strict=True):
         side.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", *only(f"deleted{name}"))
         for user in old:
@@ -130,7 +130,7 @@ def changes_on_both_sides(form, far_is_first):
     set_up_account(sites)
     save(sites, main, "bob", "first")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for side, name in sorted(zip((main, far), SIDES, strict=True), key=lambda pair: pair[1], reverse=far_is_first):
         time.sleep(1)  # Dovecot notes the times of changes in whole seconds.
         change_account(sites, side, name)

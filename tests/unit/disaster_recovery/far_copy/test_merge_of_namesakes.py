@@ -1,4 +1,4 @@
-"""`copies merge` when the two sites have different folders of the same name."""
+"""`far merge` when the two sites have different folders of the same name."""
 
 import time
 
@@ -30,7 +30,7 @@ def created_on_both_sites(form):
     sites = TwoRooms(form, ["ann"], extra=folder_keys())
     deliver(sites, sites.main, "old", "INBOX")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for side, name in ((sites.main, "here"), (sites.far, "there")):
         side.doveadm("mailbox", "create", "-u", "ann", "Both")
         side.doveadm("mailbox", "metadata", "set", "-u", "ann", "Both", f"/private/{name}", "two\nlines")
@@ -62,7 +62,7 @@ def replaced_on_one_site(form):
         sites.main.doveadm("mailbox", "create", "-s", "-u", "ann", f"replaced{name}", f"gone{name}")
     deliver(sites, sites.main, "old", "INBOX")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     time.sleep(1)  # Dovecot notes the times of changes in whole seconds.
     for side, name in names.items():
         side.doveadm("mailbox", "delete", "-u", "ann", f"replaced{name}")

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.procedure.exit_codes import ExitCode
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy import names, recovery, takeover_test
 from hamail.disaster_recovery.far_copy.readiness import examination, expectation, periodic_test, reach, surroundings
@@ -172,12 +171,6 @@ def test_a_result_counts_for_less_than_ten_minutes(testing, error):
         testing.runs[1].set_exception(error)
     assert not testing.after(1).unfit
     assert testing.after(540 - periodic_test.EVERY_S).unfit
-
-
-def test_a_far_server_of_0_3_0_is_not_green(testing):
-    testing.runs[0].set_exception(UnknownRequest("too old"))
-    facts = testing.after(1)
-    assert facts.unfit and not facts.tested_ms
 
 
 @pytest.fixture

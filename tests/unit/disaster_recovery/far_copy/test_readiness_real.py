@@ -148,7 +148,7 @@ kill -KILL $(ps -o ppid= -p $(pgrep -of '^unshare .*readiness.rehearsal$'))
 
 def takeover(form):
     sites = PostfixRooms(form)
-    if form == "mdbox":  # A main site with 0.3.0 never tests its far server.
+    if form == "mdbox":  # In the other cases, the far server has never been tested.
         assert not sites.test().problems
 
     def has_only_its_mail():
@@ -157,19 +157,19 @@ def takeover(form):
 
     with changed(sites, MAIN_CF):
         sites.set_on_far_server("myhostname=vps.provider.invalid")
-        assert sites.far_hamailctl("takeover", "--yes").code == 3
+        assert sites.far_hamailctl("far", "takeover", "--yes").code == 3
         assert is_a_copy(sites)
-        forced = sites.far_hamailctl("takeover", "--yes", "--force", "--json")
+        forced = sites.far_hamailctl("far", "takeover", "--yes", "--force", "--json")
         assert forced.code == 1 and json.loads(forced.output)["failures"]
-        assert sites.far_hamailctl("takeover", "--yes").code == 1
+        assert sites.far_hamailctl("far", "takeover", "--yes").code == 1
     sites.far.run("postfix", "stop")
     until(lambda: ":25 " not in sites.far.run("ss", "-Hltn"))
 
     remove = takeover_test.Doveadm.remove
     takeover_test.Doveadm.remove = lambda *_: os._exit(9)
-    assert sites.far_hamailctl("takeover", "--yes").code and not has_only_its_mail()
+    assert sites.far_hamailctl("far", "takeover", "--yes").code and not has_only_its_mail()
     takeover_test.Doveadm.remove = remove
-    document = json.loads(sites.far_hamailctl("takeover", "--yes", "--json").check().output)
+    document = json.loads(sites.far_hamailctl("far", "takeover", "--yes", "--json").check().output)
     assert document["delivered_to"] in USERS and not document["failures"] and has_only_its_mail()
 
 

@@ -1,77 +1,106 @@
-"""A merge with a far server that runs the source of 0.4.0 keeps the reserve, and shows all that is not copied."""
+"""A far server runs the source of a release. The newest one does all its work, and an older one is refused."""
 
-import shutil
-import subprocess
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from hamail.admin.mail_store import room
+from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.core.model.jobs import INCOMPLETE
-from hamail.services.mail import losses
+from hamail.services.far.agent import FAR_PLAN
+from hamail.system.install_record import HOME
 from tests import ROOT
-from tests.unit.disaster_recovery.backup.room import MOUNT, inside
-from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror
+from tests.released.releases import NEWEST, RELEASES
+from tests.unit.disaster_recovery.backup.room import inside
+from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror, follow_advice, lose_mail, noted
+from tests.unit.disaster_recovery.far_copy.released_source import source_of
+from tests.unit.disaster_recovery.far_copy.two_rooms import SERVER
 from tests.unit.disaster_recovery.far_copy.usual_server import merge, save
 
 pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
-COMMIT = "653ef0bb"
-LARGE = ["large1", "large2", "large3"]
+UNSUPPORTED = [release for release in RELEASES if release.version in ("0.3.0", "0.4.0")]
+RELEASED_SERVER = f"{HOME}/bin/python -I -m hamail.admin.far.server"
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> str:
-    folder = tmp_path_factory.mktemp("released")
-    archive = ["git", "archive", COMMIT, "hamail"]
-    done = subprocess.run(archive, cwd=ROOT, capture_output=True, check=False) if shutil.which("git") else None
-    if done is None or done.returncode:
-        pytest.skip("this checkout does not have the commit of 0.4.0")
-    subprocess.run(["tar", "-xC", folder], input=done.stdout, check=True)
-    return str(folder / "hamail")
-
-
-def given_up_without_room(released: str, way_out: str) -> None:
-    """Bob's far mail would fit onto the disk, but only into the reserve."""
-    sites = Mirror("maildir")
-    main, far = sites.main, sites.far
-    for user in main.users:
-        sites.save(user, "old")
-    sites.settle()
+@contextmanager
+def far_server_with(sites: Mirror, source: str, *, has_taken_over: bool = False) -> Iterator[None]:
+    """Let the far server run this source during the block, behind the gate that this source writes and leaves."""
+    far = sites.far
     sites.kill_copier()
-    sites.far_hamailctl("takeover", "--yes").check()
-    far.run("mount", "--bind", released, ROOT / "hamail")
-    sites.settle()
-    save(sites, far, "ann", "small")
-    for token in LARGE:
-        save(sites, far, "bob", token, size=2 << 20)
-    filler = Path(MOUNT, ".hamail-filler")
-    subprocess.run(["fallocate", "-l", str(room.spare_bytes(MOUNT) - (3 << 20)), filler], check=True)
-
-    plain, giving_up = (merge(sites, "--dry-run", *options)[1]["warnings"] for options in ([], ["--give-up-unmerged"]))
-    (caveat,) = set(giving_up) - set(plain)
-    code, result = merge(sites, "--yes", "--give-up-unmerged")
-    assert caveat in result["warnings"]
-    assert (code, main.tokens("ann"), main.tokens("bob")) == (1, ["old", "small"], ["old"]), result
-    assert not room.is_short(MOUNT)
-    for user in main.users:
-        sites.save(user, "later")
-    facts = sites.settle()
-    assert (far.tokens("ann"), far.tokens("bob")) == (["later", "old", "small"], [*LARGE, "old"])
-    assert facts.good_ms == INCOMPLETE and [line.partition(":")[0] for line in facts.failing] == ["bob"], facts
-    (loss,) = losses.current(MOUNT)
-    assert (loss.user, loss.mails) == ("bob", len(LARGE))
-
-    if way_out == "upgrade":
-        sites.kill_copier()
-        far.run("umount", "--lazy", ROOT / "hamail")
-        sites.expect_mirror("bob")
-        assert sites.kept("bob") == LARGE
-    filler.unlink()
-    sites.hamailctl(*loss.remedy.split()[1:], "--yes").check()
-    sites.expect_mirror("bob")
-    assert main.tokens("bob") == [*LARGE, "later", "old"] and not losses.current(MOUNT)
+    far.run("mount", "--bind", source, ROOT / "hamail")
+    gate = far.path(FAR_PLAN.parent / "gate")
+    if has_taken_over:
+        gate.write_text(sites.released_gate)
+    else:
+        gate.unlink()
+        request = json.dumps(["prepare", [json.loads(far.path(FAR_PLAN).read_text())]])
+        far.run("sh", "-c", f"printf '%s\\n' {shlex.quote(request)} | {RELEASED_SERVER}")
+        sites.released_gate = gate.read_text()
+    yield
+    sites.kill_copier()
+    far.run("umount", "--lazy", ROOT / "hamail")
 
 
-@pytest.mark.parametrize("way_out", ["restore", "upgrade"])
-def test_giving_up_keeps_the_reserve_and_names_the_user_who_is_not_copied(released: str, way_out: str) -> None:
-    inside(given_up_without_room, released, way_out)
+def take_over_with_new_mail(sites: Mirror) -> None:
+    sites.far_hamailctl("far", "takeover", "--yes").check()
+    save(sites, sites.far, "ann", "there")
+    sites.save("ann", "here")
+
+
+def with_the_newest_release(source: str) -> None:
+    sites = Mirror("maildir", ["ann"])
+    tokens = sites.main.fill(20)["ann"]
+    with far_server_with(sites, source):
+        sites.expect_mirror("ann")
+        lose_mail(sites, "ann", tokens[0])
+        sites.expect_mirror("ann")
+        assert sites.kept("ann") == [tokens[0]]
+        follow_advice(sites)
+        sites.expect_mirror("ann")
+        assert not noted()
+    take_over_with_new_mail(sites)
+    sites.far.doveadm("expunge", "-u", "ann", "mailbox", "INBOX", "body", f"TOKEN-{tokens[0]}")
+    with far_server_with(sites, source, has_taken_over=True):
+        code, result = merge(sites, "--yes")
+        assert code == 0, result
+        assert sites.main.tokens("ann") == sorted([*tokens[1:], "here", "there"])
+        sites.expect_mirror("ann")
+
+
+def test_a_far_server_with_the_newest_release_copies_keeps_and_merges_mail(tmp_path: Path) -> None:
+    inside(with_the_newest_release, str(source_of(NEWEST, tmp_path)))
+
+
+def with_an_older_release(source: str) -> None:
+    sites = Mirror("maildir", ["ann"])
+    main, far = sites.main, sites.far
+    sites.save("ann", "old")
+    sites.expect_mirror("ann")
+    sites.save("ann", "new")
+    with far_server_with(sites, source):
+        facts = sites.settle()
+        assert facts.good_ms == INCOMPLETE and "0.5.0" in facts.error, facts
+        assert far.tokens("ann") == ["old"]
+        assert sites.hamailctl("far", "add", SERVER, "--yes").code == ExitCode.REFUSED
+    sites.expect_mirror("ann")
+
+    sites.kill_copier()
+    take_over_with_new_mail(sites)
+    with far_server_with(sites, source, has_taken_over=True):
+        assert sites.settle().taken_over
+        refused = sites.hamailctl("far", "merge", "--yes")
+        assert refused.code == ExitCode.REFUSED and "0.5.0" in refused.text, refused.text
+        assert (main.tokens("ann"), far.tokens("ann")) == (["here", "new", "old"], ["new", "old", "there"])
+    code, plan = merge(sites, "--dry-run")  # No copier has run since the upgrade, so the gate is still the old one.
+    assert (code, plan["unmerged"], plan["mails"]["added"]) == (0, {}, 1), plan
+    code, result = merge(sites, "--yes")
+    assert code == 0, result
+    assert main.tokens("ann") == far.tokens("ann") == ["here", "new", "old", "there"]
+
+
+@pytest.mark.parametrize("release", UNSUPPORTED, ids=str)
+def test_an_older_far_server_is_refused_and_works_after_its_upgrade(release, tmp_path: Path) -> None:
+    inside(with_an_older_release, str(source_of(release, tmp_path)))

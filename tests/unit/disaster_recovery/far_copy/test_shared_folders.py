@@ -37,7 +37,7 @@ def recreated(form: str) -> None:
     main.start()
     assert unread_by_bob() == ["unread"]
     shutil.rmtree(main.home("ann"))
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     save(sites, sites.far, "ann", "far", "Projects")
 
     assert merge(sites, "--yes")[0] == 0

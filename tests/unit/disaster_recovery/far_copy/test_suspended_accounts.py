@@ -11,7 +11,7 @@ import pytest
 from hamail.admin.mail_store.user_list import all_accounts, find_account
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.backup import run
-from hamail.disaster_recovery.far_copy import changes, protocol, restores
+from hamail.disaster_recovery.far_copy import changes, restores
 from hamail.disaster_recovery.far_copy.readiness import expectation
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.mail import drops
@@ -118,12 +118,12 @@ def merged(form: str) -> None:
     sites.settle()
     assert "dora" in sites.settle().left_over, "she was deleted"
 
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     for name in NAMES:
         save(name, f"far{name}", *on_far_server(sites))
     set_main_accounts(sites.main, "ann")
     set_far_accounts(sites, "bob")
-    sites.hamailctl("copies", "merge", "--yes").check()
+    sites.hamailctl("far", "merge", "--yes").check()
     for name in NAMES:
         assert tokens_on_disk(sites.main.home(name)) == sorted([*filled[name], f"far{name}"])
     assert not sites.main.home("dora").exists()
@@ -150,24 +150,6 @@ def only_on_the_far_server() -> None:
 
 def test_after_a_full_restore_the_far_mail_of_a_suspended_account_comes_home() -> None:
     inside(only_on_the_far_server)
-
-
-def with_an_old_far_server() -> None:
-    sites = TwoRooms("maildir", NAMES)
-    sites.main.fill(2)
-    protocol.ACCOUNTS.name = "unknown to it"
-    settle_quietly(sites, users=3)
-    set_accounts(sites, "ann", "bob")
-    facts = sites.settle()
-    assert facts.good_ms > 0 and not (facts.error or facts.lacking or facts.left_over), facts
-    save("bob", "last")
-    set_accounts(sites, "ann")
-    facts = sites.settle()
-    assert "bob" in facts.lacking and "cleo" not in facts.lacking and not facts.error, facts
-
-
-def test_an_old_far_server_is_said_to_lack_only_what_it_lacks() -> None:
-    inside(with_an_old_far_server)
 
 
 DATABASE = Path("/etc/dovecot/accounts.sqlite")

@@ -92,7 +92,7 @@ def merged() -> None:
     sites.settle()
     sites.save("bob", "last")
     set_accounts(sites, fields, "ann")
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     save(sites, sites.far, "ann", "far")
     code, result = merge(sites, "--yes")
     assert code == 1 and "ann" not in result["unmerged"] and sites.main.tokens("ann") == ["far", "old"], result

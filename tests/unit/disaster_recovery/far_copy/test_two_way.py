@@ -4,7 +4,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.admin.ssh.session import UnknownRequest
 from hamail.disaster_recovery.far_copy import dsync, protocol
 from hamail.disaster_recovery.far_copy.merging import expunge_guard, far_mail, folder_guids, two_way, user_comparison
 from hamail.disaster_recovery.far_copy.protocol import FarDeletions, MailId, Space
@@ -63,8 +62,6 @@ class World:
         return {ListedMail(folder_guid=mail.folder_guid, guid=mail.guid, uid=mail.uid, flags="") for mail in mails}
 
     def _ask(self, request, *arguments):
-        if self.deletions is None:
-            raise UnknownRequest("0.3.0")
         getattr(self.calls, request.name)(*arguments)
         answers = {
             protocol.DELETIONS.name: self.deletions,
@@ -153,12 +150,6 @@ def test_a_uid_alone_does_not_show_that_a_mail_of_another_folder_with_that_name_
     world.logs_guids = False
     world.calls.side.mailbox.change = world.calls.change
     assert world.order("far_mail.bring_back", "far_mail.set_aside") == ["far_mail.bring_back"]
-
-
-def test_nothing_is_deleted_here_for_a_far_server_of_0_3_0(world):
-    world.here = {A}
-    world.deletions = None
-    assert world.order("side.delete", "side.renumber") == ["side.renumber"]
 
 
 def test_nothing_is_deleted_here_if_a_restore_has_followed_an_earlier_attempt(world, monkeypatch):

@@ -46,10 +46,10 @@ def copy_and_merge(is_far_unknown: bool) -> None:
         assert (facts.dovecot == FUTURE) == is_far_unknown
         assert sites.far.tokens("ann") == [first, second, third]
         sites.kill_copier()
-        sites.far_hamailctl("takeover", "--yes").check()
+        sites.far_hamailctl("far", "takeover", "--yes").check()
         delete(sites.far, second)
         for options in ([], ["--give-up-unmerged"]):
-            refused = sites.hamailctl("copies", "merge", "--yes", *options)
+            refused = sites.hamailctl("far", "merge", "--yes", *options)
             assert refused.code and FUTURE in refused.errors
         assert sites.main.tokens("ann") == [second, third]
         assert sites.far.tokens("ann") == [first, third]

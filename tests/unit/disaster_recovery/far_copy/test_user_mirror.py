@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from hamail.admin.mail_store.room import NoRoom
-from hamail.admin.ssh.session import UnknownRequest
+from hamail.admin.ssh.session import Refusal
 from hamail.disaster_recovery.far_copy import dsync, protocol
 from hamail.disaster_recovery.far_copy.mirror import damaged_mail, rescue, scripts, user_mirror
 from hamail.disaster_recovery.far_copy.mirror.comparison import Listing
@@ -51,7 +51,6 @@ class Pair:
     name = "ann"
     user = user_at("/nonexistent")
     has_mdbox = False
-    is_old = False
 
     def __init__(self, patch, mount):
         self.mount = mount
@@ -141,7 +140,7 @@ class Pair:
             return
         if request is protocol.KEEP_LOST:
             if not self.can_keep:
-                raise UnknownRequest("it is too old")
+                raise Refusal("it cannot move the mail")
             self.events.append(("kept", *arguments[1]))
             return
         assert request is protocol.CLEAR_FOLDERS and self.memory.is_incomplete
@@ -385,13 +384,6 @@ def test_the_exit_code_is_not_believed(pair):
         pair.mirror()
 
 
-def test_a_far_server_of_0_3_0_is_never_cleared_and_its_differences_are_named(pair):
-    pair.is_old = True
-    pair.there.mails[3] = pair.there.mails[3]._replace(flags="\\Deleted")
-    del pair.here.mails[4]
-    assert pair.mirror().remark and pair.events == [("aside", 4), "sync"]
-
-
 def test_the_unused_uids_are_those_between_the_used_ones():
     assert unused_uids({2, 3, 7, 20}, 10) == "1:1,4:6,8:9" and not unused_uids({1, 2}, 3)
 
@@ -402,4 +394,4 @@ def test_a_wrong_list_of_far_folders_is_an_error_of_that_user(monkeypatch, row):
     user = user_at("/srv/ann")
     user.namespaces[0]["separator"] = "/"
     with pytest.raises(HamailError):
-        Sides(dsync.UserSync("dovecot.conf", ["ssh"], "ann", user), "oslo", is_old=False).their_folders()
+        Sides(dsync.UserSync("dovecot.conf", ["ssh"], "ann", user), "oslo").their_folders()

@@ -104,7 +104,7 @@ def taken_over(form="maildir", users=("ann", "bob")):
     for user in users:
         save(sites, sites.main, user, "old")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     sites.settle()  # The copier learns of the takeover, as it does when the main site returns.
     return sites
 
@@ -191,7 +191,7 @@ def uncounted():
         (sites.far.home(user) / "mail").chmod(0)
     _, plan = merge(sites, "--dry-run")
     assert plan["mails"] is None and sorted(plan["unmerged"]) == ["ann", "bob"], plan
-    assert " 0 " not in sites.hamailctl("copies", "merge", "--dry-run").output
+    assert " 0 " not in sites.hamailctl("far", "merge", "--dry-run").output
     (sites.far.home("bob") / "mail").chmod(0o700)
     code, result = merge(sites, "--yes")
     assert (code, list(result["unmerged"]), sites.main.tokens("bob")) == (1, ["ann"], ["new", "old"]), result
@@ -209,7 +209,7 @@ def beyond_the_mailboxes():
     script = main.home("ann") / "sieve/filter.sieve"
     doveadm_with_input(sites, main, b"keep;", "sieve", "put", "-u", "ann", script.stem)
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     save(sites, far, "ann", "new")
     assert merge(sites, "--dry-run")[1]["warnings"] == []
 
@@ -274,7 +274,7 @@ def second_names():
     sites = TwoRooms("maildir", ["ann"], extra=alias)
     save(sites, sites.main, "ann", "old")
     sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
     save(sites, sites.far, "ann", "new")
     code, result = merge(sites, "--yes")
     assert (code, result["mails"]["added"], sites.main.tokens("ann")) == (0, 1, ["new", "old"]), result

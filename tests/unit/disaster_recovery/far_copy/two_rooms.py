@@ -6,8 +6,8 @@ Postfix and no DNS. Use this within `room.inside`:
     sites = TwoRooms("mdbox")
     sites.main.fill(5)
     facts = sites.settle()
-    sites.far_hamailctl("takeover", "--yes").check()
-    sites.hamailctl("copies", "merge", "--yes").check()
+    sites.far_hamailctl("far", "takeover", "--yes").check()
+    sites.hamailctl("far", "merge", "--yes").check()
 """
 
 import imaplib
@@ -183,7 +183,7 @@ def lose_unnoticed(side: Room | FarServer, user: str, token: str) -> None:
 def _run_copier(store, orders) -> None:
     """Copy whenever the test asks for it, and answer with the facts. Between those times, the copier stands still."""
     changes.FRESH_NS = 0  # The test does not change a mailbox while it is being copied.
-    account_refresh.run_accounts = lambda _: ""  # `copies add` has sent the accounts, and `hamailctl sync` can.
+    account_refresh.run_accounts = lambda _: ""  # `far add` has sent the accounts, and `hamailctl sync` can.
     RegularTest.advance = lambda *_: None
     mirror = copier.Copier(store, SERVER, 2)
     session = None
@@ -202,7 +202,7 @@ def _run_copier(store, orders) -> None:
 
 
 class TwoRooms(RoomNode):
-    """`main` is an ordinary `Room`, which gets the arguments. `copies add` has been run, but no mail is copied yet."""
+    """`main` is an ordinary `Room`, which gets the arguments. `far add` has been run, but no mail is copied yet."""
 
     def __init__(self, *arguments, **options) -> None:
         self.main = Room(*arguments, **options)
@@ -211,7 +211,7 @@ class TwoRooms(RoomNode):
         self.spared_machine = str(Path(f"/proc/{self.far.pid}/ns/net").readlink())
         self._copier_pid = 0
         takeover_test.rehearse = takeover_test.test_live = lambda _: Readiness()  # There is no Postfix to test.
-        self.hamailctl("copies", "add", SERVER, "--yes").check()
+        self.hamailctl("far", "add", SERVER, "--yes").check()
 
     def far_hamailctl(self, *words: str, kill_at: Kill | None = None) -> Done:
         return self.hamailctl(*words, kill_at=kill_at, enter=self.far.enter)

@@ -167,7 +167,7 @@ def own_tokens(side, user):
 
 
 def merge(sites, *options):
-    done = sites.hamailctl("copies", "merge", "--json", *options)
+    done = sites.hamailctl("far", "merge", "--json", *options)
     assert done.code in (0, 1) and done.output, done
     return done.code, json.loads(done.output)
 

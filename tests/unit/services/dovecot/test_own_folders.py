@@ -52,7 +52,7 @@ def test_the_copier_and_the_count_ask_for_the_same_folders(doveadm):
     served_folders(SimpleNamespace(file="config"), {"ann": USER})
     assert set(doveadm.words[doveadm.words.index("--") + 2 :]) == patterns
     doveadm.row = f"INBOX\t1\t2\t3\t4\t{GUID}"
-    assert Sides(UserSync("config", ["ssh"], "ann", USER), "oslo", is_old=False).our_folders().keys() == {GUID}
+    assert Sides(UserSync("config", ["ssh"], "ann", USER), "oslo").our_folders().keys() == {GUID}
     assert set(doveadm.words[doveadm.words.index("--") + 2 :]) == patterns
 
 
