@@ -22,11 +22,11 @@ from hamail.disaster_recovery.backup.repositories import catalogue
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.connection import UPGRADE_OR_USE_RESTIC
 from hamail.disaster_recovery.backup.repositories.damage import Damage
+from hamail.disaster_recovery.backup.repositories.formats import DATA
 from hamail.disaster_recovery.backup.repositories.repository import PATHS_AT_ONCE, first_and_more
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.backup.salvage import restic_first
 from hamail.disaster_recovery.backup.salvage.backends import RemovalRefused
-from hamail.disaster_recovery.backup.salvage.formats import DATA
 from hamail.disaster_recovery.backup.salvage.live_files import LiveSearch
 from hamail.disaster_recovery.backup.salvage.mending import REMAINS, Mending
 from hamail.disaster_recovery.backup.salvage.survey import Survey

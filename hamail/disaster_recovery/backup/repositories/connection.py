@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import Any
 
 from hamail.admin.mail_store.store import Progress
-from hamail.disaster_recovery.backup.repositories import restic
+from hamail.disaster_recovery.backup.repositories import cached_trees, restic
 from hamail.disaster_recovery.backup.repositories.cache import CACHE
+from hamail.disaster_recovery.backup.repositories.cached_trees import CachedTrees
 from hamail.disaster_recovery.backup.repositories.restic_errors import (
     Outcome,
     RepositoryError,
     explain,
     without_password,
 )
-from hamail.disaster_recovery.backup.salvage import cached_trees, snapshot_files
+from hamail.disaster_recovery.backup.repositories.sealing import Key
+from hamail.disaster_recovery.backup.salvage import snapshot_files
 from hamail.disaster_recovery.backup.salvage.backends import Backend, open_backend
-from hamail.disaster_recovery.backup.salvage.cached_trees import CachedTrees
 from hamail.disaster_recovery.backup.salvage.reader import Reader, Source
-from hamail.disaster_recovery.backup.salvage.sealing import Key
 from hamail.services.backup import restic_versions, secret_format
 from hamail.system.programs import CLEAN_ENVIRONMENT
 

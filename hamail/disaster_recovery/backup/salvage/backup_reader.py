@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup, Catalogue
+from hamail.disaster_recovery.backup.repositories.formats import Blob, Node, id_of
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
-from hamail.disaster_recovery.backup.salvage.formats import Blob, Node, id_of
 from hamail.disaster_recovery.backup.salvage.reader import Reader, Span
 
 ROOT = Path("/")

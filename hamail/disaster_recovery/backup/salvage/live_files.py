@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamail.disaster_recovery.backup.manifest import FOLDER, TREE
-from hamail.disaster_recovery.backup.salvage.formats import Blob, id_of
+from hamail.disaster_recovery.backup.repositories.formats import Blob, id_of
 from hamail.disaster_recovery.backup.salvage.reader import Reader
 from hamail.disaster_recovery.backup.salvage.survey import Flaw
 from hamail.system import safe_walk

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from hamail.disaster_recovery.backup.repositories import catalogue
+from hamail.disaster_recovery.backup.repositories import catalogue, formats
+from hamail.disaster_recovery.backup.repositories.formats import DATA, TREE, Blob, Pack
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
-from hamail.disaster_recovery.backup.salvage import formats, snapshot_files
+from hamail.disaster_recovery.backup.salvage import snapshot_files
 from hamail.disaster_recovery.backup.salvage.backends import INDEXES, PACKS, SNAPSHOTS
 from hamail.disaster_recovery.backup.salvage.backup_reader import BackupReader
-from hamail.disaster_recovery.backup.salvage.formats import DATA, TREE, Blob, Pack
 from hamail.disaster_recovery.backup.salvage.live_files import LiveSearch
 from hamail.disaster_recovery.backup.salvage.survey import Flaw, Survey
 from hamail.disaster_recovery.backup.salvage.writer import Writer, now_text

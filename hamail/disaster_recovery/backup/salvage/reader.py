@@ -15,11 +15,12 @@ from typing import IO, Any, NamedTuple
 import msgspec
 
 from hamail.admin.mail_store.store import Progress
+from hamail.disaster_recovery.backup.repositories import formats
+from hamail.disaster_recovery.backup.repositories.formats import TREE, Blob, Entry, Index, Node
 from hamail.disaster_recovery.backup.repositories.restic_errors import MAY_BE_DAMAGE, RepositoryError
-from hamail.disaster_recovery.backup.salvage import formats, snapshot_files
+from hamail.disaster_recovery.backup.repositories.sealing import Key, decompress
+from hamail.disaster_recovery.backup.salvage import snapshot_files
 from hamail.disaster_recovery.backup.salvage.backends import Backend
-from hamail.disaster_recovery.backup.salvage.formats import TREE, Blob, Entry, Index, Node
-from hamail.disaster_recovery.backup.salvage.sealing import Key, decompress
 
 PACKS_IN_MEMORY = 4
 TREES_IN_MEMORY = 64

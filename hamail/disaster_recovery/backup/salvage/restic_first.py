@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hamail.disaster_recovery.backup.salvage import formats
-from hamail.disaster_recovery.backup.salvage.formats import DATA, Blob
+from hamail.disaster_recovery.backup.repositories import formats
+from hamail.disaster_recovery.backup.repositories.formats import DATA, Blob
 from hamail.disaster_recovery.backup.salvage.live_files import LiveSearch
 from hamail.disaster_recovery.backup.salvage.survey import Survey
 from hamail.services.backup.restic_versions import REPAIRS_PACKS

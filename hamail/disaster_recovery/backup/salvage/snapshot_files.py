@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
+from hamail.disaster_recovery.backup.repositories.sealing import Key, decompress_file
 from hamail.disaster_recovery.backup.salvage.backends import SNAPSHOTS, Backend
-from hamail.disaster_recovery.backup.salvage.sealing import Key, decompress_file
 from hamail.system.errors import HamailError
 
 

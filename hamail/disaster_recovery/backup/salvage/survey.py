@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup, Catalogue
 from hamail.disaster_recovery.backup.repositories.damage import Damage
+from hamail.disaster_recovery.backup.repositories.formats import TREE, Blob, Node
 from hamail.disaster_recovery.backup.salvage.backup_reader import ROOT, BackupReader
-from hamail.disaster_recovery.backup.salvage.formats import TREE, Blob, Node
 from hamail.disaster_recovery.backup.salvage.reader import Reader
 
 

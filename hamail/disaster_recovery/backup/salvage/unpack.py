@@ -7,8 +7,8 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from hamail.disaster_recovery.backup.repositories.formats import Node, id_of
 from hamail.disaster_recovery.backup.salvage.backup_reader import BackupReader, Item
-from hamail.disaster_recovery.backup.salvage.formats import Node, id_of
 
 # Maps the setuid, setgid and sticky bits of Go's file modes, which restic stores, to those of Unix.
 SPECIAL_BITS = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}

@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
+from hamail.disaster_recovery.backup.repositories import formats
+from hamail.disaster_recovery.backup.repositories.formats import KINDS, Blob, Entry, Index, Pack
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
-from hamail.disaster_recovery.backup.salvage import formats
+from hamail.disaster_recovery.backup.repositories.sealing import Key
 from hamail.disaster_recovery.backup.salvage.backends import INDEXES, LOCKS, PACKS, SNAPSHOTS, Backend
-from hamail.disaster_recovery.backup.salvage.formats import KINDS, Blob, Entry, Index, Pack
-from hamail.disaster_recovery.backup.salvage.sealing import Key
 
 # A pack is finished when it reaches this size or this number of blobs.
 PACK_BYTES = 16 << 20

@@ -24,11 +24,11 @@ from hamail.admin.mail_store.room import room_in, space_for
 from hamail.admin.mail_store.store import Progress
 from hamail.core.wording.render import format_bytes
 from hamail.disaster_recovery.backup.manifest import FOLDER
+from hamail.disaster_recovery.backup.repositories.cached_trees import NotCached
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
+from hamail.disaster_recovery.backup.repositories.formats import Node
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.repositories.restic_errors import MAY_BE_DAMAGE, RepositoryError
-from hamail.disaster_recovery.backup.salvage.cached_trees import NotCached
-from hamail.disaster_recovery.backup.salvage.formats import Node
 from hamail.system.errors import SetupError
 
 FIRST_BACKUPS = 8  # The first call lists this many backups, which shows how many files each one has.

@@ -5,9 +5,9 @@ import shutil
 from pathlib import Path
 
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
+from hamail.disaster_recovery.backup.repositories.formats import TREE, Blob
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.salvage.backup_reader import BackupReader
-from hamail.disaster_recovery.backup.salvage.formats import TREE, Blob
 
 
 def flip(file: Path, offset: int, length: int = 1) -> None:

@@ -9,9 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamail.disaster_recovery.backup.salvage import formats, mending, writer
+from hamail.disaster_recovery.backup.repositories import formats
+from hamail.disaster_recovery.backup.repositories.sealing import Key
+from hamail.disaster_recovery.backup.salvage import mending, writer
 from hamail.disaster_recovery.backup.salvage.backends import PACKS, Local
-from hamail.disaster_recovery.backup.salvage.sealing import Key
 from tests.unit.disaster_recovery.backup.pair import failure_of
 
 

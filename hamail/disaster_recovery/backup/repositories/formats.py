@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from hamail.disaster_recovery.backup.salvage.sealing import OVERHEAD, Key
+from hamail.disaster_recovery.backup.repositories.sealing import OVERHEAD, Key
 
 DATA = "data"
 TREE = "tree"

@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Raw, Struct
 
-from hamail.disaster_recovery.backup.salvage import formats
+from hamail.disaster_recovery.backup.repositories import formats
+from hamail.disaster_recovery.backup.repositories.formats import TREE, Entry, Node
+from hamail.disaster_recovery.backup.repositories.sealing import Key, decompress, decompress_file
 from hamail.disaster_recovery.backup.salvage.backends import INDEXES, PACKS, SNAPSHOTS
-from hamail.disaster_recovery.backup.salvage.formats import TREE, Entry, Node
-from hamail.disaster_recovery.backup.salvage.sealing import Key, decompress, decompress_file
 
 
 class NotCached(Exception):
