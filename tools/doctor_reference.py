@@ -2,7 +2,7 @@
 """The text of docs/reference/doctor.md, which `make reference` writes."""
 
 from hamail.admin.doctor.checklist import CHECKS
-from hamail.services.base.checks import AREA_TITLES
+from hamail.services.base.doctor_areas import AREA_TITLES
 
 HEAD = """\
 # Doctor

@@ -9,6 +9,8 @@ import re
 
 from msgspec import Struct
 
+from hamail.api.address import DEFAULT_SOCKET as DEFAULT_SOCKET  # noqa: PLC0414 - Others import it from here.
+from hamail.api.address import PREFIX as PREFIX  # noqa: PLC0414
 from hamail.core.model.base import GroupName, LogIndex, NodeName, RequestId
 from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.node_report import NodeReport
@@ -17,8 +19,6 @@ from hamail.core.model.reason import Reason
 from hamail.core.model.state import ConfigRevision, Event, Move, ScheduledMove
 
 API_SCHEMA = 1
-PREFIX = "/v1"
-DEFAULT_SOCKET = "/run/hamail/control.sock"
 # A placeholder for the file name in errors about a submitted configuration. hamailctl replaces the placeholder with the
 # real file name.
 GIVEN_CONFIG_LABEL = "the given configuration"

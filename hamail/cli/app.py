@@ -3,10 +3,8 @@
 import os
 import shlex
 import sys
-from collections import UserDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
@@ -18,6 +16,7 @@ from hamail.admin.procedure.exit_codes import CANCELLED, NOBODY_ANSWERED, exit_c
 from hamail.admin.procedure.exit_codes import ExitCode as ExitCode  # noqa: PLC0414 - Commands import it from here.
 from hamail.api.client import ControlClient, ControlError, OutcomeUnknown
 from hamail.cli import waiting
+from hamail.cli.usage.base import asks_for_nagios
 from hamail.cli.views import layout
 from hamail.cli.views.text_formatting import LocalTimeConverter
 from hamail.core.model.base import RequestId
@@ -27,12 +26,8 @@ from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import clean_one_line, did_you_mean
 
 JSON_SCHEMA = 1  # The schema version that --json output reports for a document that has no `schema` field.
-EXAMPLE_HEADING = "Example:"
-EXAMPLES_HEADING = "Examples:"
 # How long to wait for the cluster's state, which hamailctl needs to convert the times in messages to local time.
 STATE_TIMEOUT_MS = 2000
-
-Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 class ErrorDocument(Struct, frozen=True, kw_only=True):
@@ -225,11 +220,6 @@ class App:
             self.confirm(f"The cluster has no record of request {request}. {question}", yes)
 
 
-def asks_for_nagios(argv: Sequence[str]) -> bool:
-    """True if the command line has --nagios, even if it cannot be parsed."""
-    return any(word.partition("=")[0] == "--nagios" for word in argv)
-
-
 def ask_node_name(question: str = "Type its name to confirm that") -> str:
     """Ask the user to type a node's name to confirm that the node is off. Return "" if nobody answers."""
     try:
@@ -256,47 +246,6 @@ def _with_schema(document: Struct, name: str) -> dict[str, Any]:
     version = declared if isinstance(declared, int) else JSON_SCHEMA
     schema = declared if isinstance(declared, str) else f"hamail/{name or '-'.join(words)}/{version}"
     return {"schema": schema, **body}
-
-
-def stack_decorators(*decorators: Decorator) -> Decorator:
-    """Combine decorators into a single decorator. The first is the outermost, as in a stack of `@` lines."""
-
-    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
-        for decorator in reversed(decorators):
-            command = decorator(command)
-        return command
-
-    return decorate
-
-
-def _enable_json_output(context: click.Context, _: click.Parameter, value: bool) -> None:
-    if value:
-        context.ensure_object(App).json = True
-
-
-pass_app = click.make_pass_decorator(App)
-json_option = click.option(
-    "--json", is_flag=True, expose_value=False, callback=_enable_json_output, is_eager=True, help="For programs."
-)
-json_command = stack_decorators(json_option, pass_app)
-yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-
-
-class LazyCommands(UserDict[str, Any]):
-    """Maps command names to commands. Each value is stored as a string "MODULE:NAME", and imported on lookup."""
-
-    def __getitem__(self, name: str) -> Any:
-        entry = self.data[name]
-        if not isinstance(entry, str):
-            return entry
-        module, attribute = entry.split(":")
-        return getattr(import_module(module), attribute)
-
-
-def format_examples(*lines: str) -> str:
-    """Return example command lines for a help text. The backspace keeps click from wrapping them."""
-    heading = EXAMPLES_HEADING if len(lines) > 1 else EXAMPLE_HEADING
-    return "\b\n" + "\n".join([heading, *(f"  {line}" for line in lines)])
 
 
 def retry_command_line(app: App, request: str) -> str:

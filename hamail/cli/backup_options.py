@@ -1,21 +1,13 @@
-"""What the commands for backups and restores share: the choice of group and repository, and the progress line."""
+"""What the commands for backups and restores share: the mail store and the progress line."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import click
-
 from hamail.admin.mail_store.store import Progress, Store, join_store
-from hamail.cli.app import App, stack_decorators
+from hamail.cli.app import App
 from hamail.cli.procedures import Terminal
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.disaster_recovery.backup.choices import choose_group
-
-group_option = click.option("--group", default="", help="The group, if there are several.")
-group_and_repository_options = stack_decorators(
-    group_option,
-    click.option("--repository", "resource", metavar="NAME", default="", help="The repository, if there are several."),
-)
 
 
 @contextmanager

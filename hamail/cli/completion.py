@@ -4,15 +4,19 @@ A parameter's metavar (GROUP, NODE, RESOURCE, "GROUP|ID") decides which kind of 
 metavar, the parameter's own name decides.
 """
 
+from __future__ import annotations
+
 import re
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import click
 from click.shell_completion import BashComplete, CompletionItem, add_completion_class
 
-from hamail.api.client import ControlClient, ControlError
-from hamail.api.messages import DEFAULT_SOCKET
-from hamail.core.model.status import Status
+from hamail.api.address import DEFAULT_SOCKET
+
+if TYPE_CHECKING:
+    from hamail.cli.cluster_names import ClusterNames
 
 TIMEOUT_MS = 1000  # How long to wait for hamaild during tab completion. Short, because the shell hangs meanwhile.
 NAME_KINDS = ("group", "node", "resource")
@@ -25,9 +29,10 @@ class ClusterNameType(click.types.StringParamType):
         self._kind = kind
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        try:
-            status = ControlClient(ctx.find_root().params.get("socket") or DEFAULT_SOCKET, TIMEOUT_MS).status()
-        except ControlError:
+        from hamail.cli.cluster_names import fetch_names  # Most completions need no answer from hamaild.
+
+        status = fetch_names(ctx.find_root().params.get("socket") or DEFAULT_SOCKET, TIMEOUT_MS)
+        if status is None:
             return []
         has_group_argument = _has_argument(ctx.command, "group")
         names = dict.fromkeys(_name_candidates(self._kind, status, ctx.params.get("group"), has_group_argument))
@@ -83,7 +88,7 @@ def _name_kind(param: click.Parameter, parent: str) -> str:
     return next((kind for kind in NAME_KINDS if kind in words or f"{kind}s" in words), "")
 
 
-def _name_candidates(kind: str, status: Status, group: object, has_group_argument: bool) -> Iterator[str]:
+def _name_candidates(kind: str, status: ClusterNames, group: object, has_group_argument: bool) -> Iterator[str]:
     """Yield the names of the given kind. `group` is the group that the user has already typed, if any."""
     groups = [view for view in status.groups if view.name == group] or status.groups
     if kind == "group":
@@ -99,7 +104,7 @@ def _name_candidates(kind: str, status: Status, group: object, has_group_argumen
         yield from (node.name for node in status.nodes)
 
 
-def _plan_hypotheses(status: Status) -> Iterator[str]:
+def _plan_hypotheses(status: ClusterNames) -> Iterator[str]:
     """Yield the values that `plan --if` accepts."""
     for number, node in enumerate(status.nodes):
         yield from (f"node-down={node.name}", f"node-cut-off={node.name}")

@@ -12,96 +12,96 @@ import click
 from click.shell_completion import CompletionItem
 
 from hamail import __version__
-from hamail.api.messages import DEFAULT_SOCKET
-from hamail.cli.app import App, ExitCode, LazyCommands, asks_for_nagios, format_examples, redirect_to_devnull
+from hamail.api.address import DEFAULT_SOCKET
+from hamail.cli.usage.base import LazyCommands, asks_for_nagios, current_app, format_examples
 from hamail.system.errors import HamailError
 
 # The commands, grouped into the sections of `help --all` and the manual. Each section maps a command's name to
-# (location below hamail.cli, summary). The summaries are kept here so that `--help` and shell completion need not
+# (location in hamail.cli.usage, summary). The summaries are kept here so that `--help` and shell completion need not
 # import any command.
 SECTIONS = {
     "See what is going on": {
-        "status": ("commands.status:status", "Show whether mail is served, and what to do if not."),
-        "why": ("commands.history:why", "Explain where a group runs, or why an event happened."),
-        "events": ("commands.history:events", "Show what has happened, oldest first."),
-        "history": ("commands.history:history", "List all moves, or show the timeline of one."),
-        "plan": ("commands.plan:plan", "Show what hamail would do if something failed."),
-        "copies": ("commands.copies:copies", "Show all copies, or manage those of disks and databases."),
-        "scheduled": ("commands.moves:scheduled", "List the scheduled moves."),
-        "page": ("page.command:page", "Show the status in a browser."),
+        "status": ("status:status", "Show whether mail is served, and what to do if not."),
+        "why": ("history:why", "Explain where a group runs, or why an event happened."),
+        "events": ("history:events", "Show what has happened, oldest first."),
+        "history": ("history:history", "List all moves, or show the timeline of one."),
+        "plan": ("plan:plan", "Show what hamail would do if something failed."),
+        "copies": ("copies:copies", "Show all copies, or manage those of disks and databases."),
+        "scheduled": ("moves:scheduled", "List the scheduled moves."),
+        "page": ("page:page", "Show the status in a browser."),
     },
     "Move, stop and start": {
-        "switchover": ("commands.moves:switchover", "Move a group to another node."),
-        "failover": ("commands.moves:failover", "Force a group off a node that cannot stop it cleanly."),
-        "restart": ("commands.group_control:restart", "Restart one resource in place, or all of them."),
-        "stop": ("commands.group_control:stop", "Stop a group and keep it stopped."),
-        "start": ("commands.group_control:start", "Start a group that was stopped."),
-        "cancel": ("commands.moves:cancel", "Cancel a scheduled move, or turn back one that is under way."),
+        "switchover": ("moves:switchover", "Move a group to another node."),
+        "failover": ("moves:failover", "Force a group off a node that cannot stop it cleanly."),
+        "restart": ("group_control:restart", "Restart one resource in place, or all of them."),
+        "stop": ("group_control:stop", "Stop a group and keep it stopped."),
+        "start": ("group_control:start", "Start a group that was stopped."),
+        "cancel": ("moves:cancel", "Cancel a scheduled move, or turn back one that is under way."),
     },
     "Planned work": {
-        "standby": ("commands.restrictions:standby", "Move all groups off a node."),
-        "unstandby": ("commands.restrictions:unstandby", "Let a node take over again."),
-        "ban": ("commands.restrictions:ban", "Keep a group away from a node for a while."),
-        "unban": ("commands.restrictions:unban", "Lift a ban early."),
-        "maintenance": ("commands.restrictions:maintenance", "Keep hamail from starting, stopping or moving anything."),
+        "standby": ("restrictions:standby", "Move all groups off a node."),
+        "unstandby": ("restrictions:unstandby", "Let a node take over again."),
+        "ban": ("restrictions:ban", "Keep a group away from a node for a while."),
+        "unban": ("restrictions:unban", "Lift a ban early."),
+        "maintenance": ("restrictions:maintenance", "Keep hamail from starting, stopping or moving anything."),
     },
     "After a failure": {
-        "clear": ("commands.group_control:clear", "Reset the failures of a group and try again."),
-        "fence": ("commands.fence:fence", "Switch a node off, or confirm that it is off."),
-        "takeover": ("commands.takeover:takeover", "Run mail here when no majority is left."),
-        "claim-name": ("commands.claim_name:claim_name", "Take a name in the DNS back from another holder."),
-        "quarantine": ("commands.restrictions:quarantine", "Show unstable nodes, or take one out of quarantine."),
-        "incident": ("commands.incident:incident", "Keep the record of an incident."),
-        "report": ("commands.report_and_runbook:report", "Collect an archive for troubleshooting."),
+        "clear": ("group_control:clear", "Reset the failures of a group and try again."),
+        "fence": ("fence:fence", "Switch a node off, or confirm that it is off."),
+        "takeover": ("takeover:takeover", "Run mail here when no majority is left."),
+        "claim-name": ("claim_name:claim_name", "Take a name in the DNS back from another holder."),
+        "quarantine": ("restrictions:quarantine", "Show unstable nodes, or take one out of quarantine."),
+        "incident": ("incident:incident", "Keep the record of an incident."),
+        "report": ("report_and_runbook:report", "Collect an archive for troubleshooting."),
     },
     "Backups and jobs": {
-        "backup": ("commands.backup:backup", "Set up, make, list and test backups."),
-        "restore": ("commands.restore:restore", "Get a user's mail back from a backup, or all mail."),
-        "far": ("commands.far:far", "Keep a copy on a distant server, and take over there."),
-        "is-active": ("commands.is_active:is_active", "Test whether mail is on this node."),
+        "backup": ("backup:backup", "Set up, make, list and test backups."),
+        "restore": ("restore:restore", "Get a user's mail back from a backup, or all mail."),
+        "far": ("far:far", "Keep a copy on a distant server, and take over there."),
+        "is-active": ("is_active:is_active", "Test whether mail is on this node."),
     },
     "Check and practise": {
-        "doctor": ("commands.doctor:doctor", "Find what would go wrong later, and say how to fix it."),
-        "test": ("commands.mailtest:tests", "Test whether mail is delivered."),
-        "drill": ("commands.drill:drill", "Practise a failure, and measure the outage."),
-        "probe": ("commands.probe:probe", "Measure outages and lost mail from outside."),
-        "runbook": ("commands.report_and_runbook:runbook", "Write an emergency runbook to print."),
-        "timing": ("commands.timing_version_help:timing", "Show all durations that are derived from `detection`."),
+        "doctor": ("doctor:doctor", "Find what would go wrong later, and say how to fix it."),
+        "test": ("mailtest:tests", "Test whether mail is delivered."),
+        "drill": ("drill:drill", "Practise a failure, and measure the outage."),
+        "probe": ("probe:probe", "Measure outages and lost mail from outside."),
+        "runbook": ("report_and_runbook:runbook", "Write an emergency runbook to print."),
+        "timing": ("timing_version_help:timing", "Show all durations that are derived from `detection`."),
     },
     "Monitoring and records": {
-        "notify": ("commands.monitoring:notify", "Add and test channels for notifications."),
-        "readings": ("commands.monitoring:readings", "Show disk space, queue, load and other readings."),
-        "metrics": ("commands.monitoring:metrics", "Print the state of the cluster for Prometheus."),
+        "notify": ("monitoring:notify", "Add and test channels for notifications."),
+        "readings": ("monitoring:readings", "Show disk space, queue, load and other readings."),
+        "metrics": ("monitoring:metrics", "Print the state of the cluster for Prometheus."),
         "availability": (
-            "commands.availability:availability",
+            "availability:availability",
             "Compute the availability from the records of outside probes.",
         ),
-        "audit": ("commands.audit:audit", "Show who did what on this node."),
+        "audit": ("audit:audit", "Show who did what on this node."),
     },
     "Set up and change": {
-        "init": ("setup.commands:init", "Set up the first node of a new cluster."),
-        "join": ("setup.commands:join", "Make this machine a node of a cluster."),
-        "protect": ("commands.protect:protect", "Walk through the steps that a new pair still lacks."),
-        "token": ("commands.join_tokens:token", "Let another machine join."),
-        "config": ("commands.config:config", "Check, apply or show the configuration."),
-        "sync": ("commands.sync:sync", "Copy mail settings and accounts from the active node."),
-        "node": ("commands.nodes:node", "Add, remove, replace or renumber a node."),
-        "storage": ("commands.storage:storage", "Manage the mail storage."),
-        "database": ("commands.database:database", "Add a replicated database, or remove it."),
-        "system-mail": ("commands.local_machine:system_mail", "Let the spare node send its own mail."),
-        "pki": ("commands.pki:pki", "Show and renew certificates, or replace the CA."),
-        "import": ("commands.import_pacemaker:importer", "Import the configuration of another cluster manager."),
-        "dissolve": ("commands.local_machine:dissolve", "Go back to one server, without hamail."),
-        "install": ("commands.install:install", "Complete or upgrade an installation made with pip."),
-        "uninstall": ("commands.install:uninstall", "Remove what `install` has put on this machine."),
+        "init": ("setup:init", "Set up the first node of a new cluster."),
+        "join": ("setup:join", "Make this machine a node of a cluster."),
+        "protect": ("protect:protect", "Walk through the steps that a new pair still lacks."),
+        "token": ("join_tokens:token", "Let another machine join."),
+        "config": ("config:config", "Check, apply or show the configuration."),
+        "sync": ("sync:sync", "Copy mail settings and accounts from the active node."),
+        "node": ("nodes:node", "Add, remove, replace or renumber a node."),
+        "storage": ("storage:storage", "Manage the mail storage."),
+        "database": ("database:database", "Add a replicated database, or remove it."),
+        "system-mail": ("local_machine:system_mail", "Let the spare node send its own mail."),
+        "pki": ("pki:pki", "Show and renew certificates, or replace the CA."),
+        "import": ("import_pacemaker:importer", "Import the configuration of another cluster manager."),
+        "dissolve": ("local_machine:dissolve", "Go back to one server, without hamail."),
+        "install": ("install:install", "Complete or upgrade an installation made with pip."),
+        "uninstall": ("install:uninstall", "Remove what `install` has put on this machine."),
     },
     "About hamailctl": {
-        "help": ("commands.timing_version_help:show_help", "Show the help of a command, or list all commands."),
-        "version": ("commands.timing_version_help:version", "Show the versions of hamailctl and hamaild."),
+        "help": ("timing_version_help:show_help", "Show the help of a command, or list all commands."),
+        "version": ("timing_version_help:version", "Show the versions of hamailctl and hamaild."),
     },
 }
 _ENTRIES = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
-COMMANDS = {name: f"hamail.cli.{location}" for name, (location, _) in sorted(_ENTRIES.items())}
+COMMANDS = {name: f"hamail.cli.usage.{location}" for name, (location, _) in sorted(_ENTRIES.items())}
 SUMMARIES = {name: summary for name, (_, summary) in _ENTRIES.items()}
 EVERYDAY_COMMANDS = (
     "status", "why", "history", "doctor", "switchover", "restart", "clear", "standby", "unstandby", "maintenance",
@@ -213,9 +213,11 @@ class _RootGroup(click.Group):
         try:
             return super().invoke(ctx)
         except HamailError as error:
-            ctx.ensure_object(App).abort_with_error(error)
+            current_app(ctx).abort_with_error(error)
         except click.UsageError as error:
-            app = ctx.obj if isinstance(ctx.obj, App) else App("", ctx.obj or ())
+            from hamail.cli.app import ExitCode
+
+            app = current_app(ctx)
             if "--json" not in app.argv:
                 raise
             app.json = True  # Report the error as JSON, even if parsing failed before it reached --json.
@@ -224,6 +226,8 @@ class _RootGroup(click.Group):
         except KeyboardInterrupt:
             raise SystemExit(130) from None
         except BrokenPipeError:
+            from hamail.cli.app import ExitCode, redirect_to_devnull
+
             redirect_to_devnull(sys.stdout)
             redirect_to_devnull(sys.stderr)
             raise SystemExit(int(ExitCode.FAILED)) from None
@@ -240,14 +244,12 @@ class _RootGroup(click.Group):
     "--socket", metavar="PATH", envvar="HAMAIL_SOCKET", default=DEFAULT_SOCKET, show_default=True, show_envvar=True
 )
 @click.version_option(__version__, message="hamailctl %(version)s", help="Show the version of hamailctl and exit.")
-@click.pass_context
-def cli(ctx: click.Context, socket: str) -> None:
+def cli(socket: str) -> None:
     """Failover for pairs of mail servers: inspect the cluster and move its groups.
 
     Members of the group hamail can view the cluster; only root can change it. The package, or
     `hamailctl install` after pip, puts the manual in /usr/share/doc/hamail/docs.
     """
-    ctx.obj = App(socket, ctx.obj)
 
 
 def main() -> None:

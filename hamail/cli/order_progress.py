@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from hamail.api.client import BadAnswer, ControlClient, SurelyNotDone
 from hamail.api.messages import OrderResult
 from hamail.cli.app import App, ExitCode, retry_command_line
-from hamail.cli.options import OrderOptions
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.views import layout, moves
 from hamail.cli.views.layout import Table, Text
 from hamail.core.model.api_requests import AnyOrder

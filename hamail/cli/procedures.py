@@ -23,8 +23,6 @@ NOTHING_DONE = "Nothing was done (--dry-run)."
 
 SomeProcedure = TypeVar("SomeProcedure", bound=Procedure[Any])
 
-dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan, and change nothing.")
-
 
 class Terminal:
     """Prints a procedure's messages and progress, and asks its questions, when hamailctl runs it."""

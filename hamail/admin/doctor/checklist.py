@@ -23,7 +23,8 @@ from hamail.admin.doctor import (
 from hamail.admin.doctor.dns import host_records, mail_policies
 from hamail.services.backup import checks as backup_checks
 from hamail.services.backup import verdict_checks
-from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
+from hamail.services.base.checks import CheckResults, DoctorCheck, Findings, Line, check
+from hamail.services.base.doctor_areas import AREAS
 from hamail.services.companions import checks as companion_checks
 from hamail.services.containers import checks as container_checks
 from hamail.services.dns import checks as dns_checks

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamail.admin.drills.kinds import NETWORK_LOSS, NODE_LOSS, SERVICE_KILL, SITE_LOSS, STORAGE_LOSS, SWITCHOVER
 from hamail.admin.drills.report import Check, Expectation, limit_ms
 from hamail.core.forecast import sandbox
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, RequiredProof, Timings
@@ -20,13 +21,6 @@ from hamail.core.model.status import Status
 from hamail.core.state import placement_vetoes, proof_of_stop
 from hamail.core.wording import render_reason
 
-SWITCHOVER = "switchover"
-SERVICE_KILL = "service-kill"
-NODE_LOSS = "node-loss"
-NETWORK_LOSS = "network-loss"
-STORAGE_LOSS = "storage-loss"
-SITE_LOSS = "site-loss"
-DRILL_NAMES = (SWITCHOVER, SERVICE_KILL, NODE_LOSS, NETWORK_LOSS, STORAGE_LOSS, SITE_LOSS)
 # The fault that each drill injects. A switchover needs none.
 FAULTS = {
     SERVICE_KILL: Fault.SERVICE_KILL,

@@ -16,8 +16,9 @@ from math import inf
 from msgspec.structs import replace
 
 from hamail.admin.drills.abort import is_confirmed_off
+from hamail.admin.drills.kinds import NODE_LOSS, SERVICE_KILL, STORAGE_LOSS, SWITCHOVER
 from hamail.admin.drills.names import NameWatch
-from hamail.admin.drills.plan import FAULTS, NODE_LOSS, SERVICE_KILL, STORAGE_LOSS, SWITCHOVER, DrillPlan
+from hamail.admin.drills.plan import FAULTS, DrillPlan
 from hamail.admin.drills.probe import Probe, services_are_stable
 from hamail.admin.drills.report import Check, DrillReport, Gap, Mails, Told
 from hamail.admin.drills.report import Phase as Span

@@ -19,6 +19,7 @@ from msgspec.structs import asdict, replace
 
 from hamail.admin.drills import plan as planning
 from hamail.admin.drills import probe_setup, render
+from hamail.admin.drills.kinds import SITE_LOSS
 from hamail.admin.drills.plan import DrillPlan
 from hamail.admin.drills.probe import Probe, wait_steady
 from hamail.admin.drills.probe_setup import ProbeOptions, RunningProbe
@@ -144,7 +145,7 @@ class DrillSession:
         state = drill.state()
         status = self._client.status()
         checks = list(planning.precondition_checks(state, status, plan, here_only=not self._options.probe.command))
-        if plan.name == planning.SITE_LOSS:
+        if plan.name == SITE_LOSS:
             checks += planning.site_checks(state, status, plan, self._client.timings().timings)
         checks += drill.names.check()
         is_healthy = wait_steady(drill.probe, drill.services, BASELINE_S)

@@ -1,1 +1,1 @@
-"""Defines the commands of hamailctl."""
+"""Carries out the commands of hamailctl. `hamail.cli.usage` declares their options and their help."""

@@ -8,18 +8,11 @@ import click
 from msgspec import Struct
 
 from hamail.api.client import ControlError
-from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app
-from hamail.cli.options import output_option
+from hamail.cli.app import App, ExitCode
+from hamail.cli.usage.audit import DEFAULT_FILE
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.monitoring.audit_trail import DamagedTrail, Entry, encode_entry, existing_files, unverified_entries
 from hamail.monitoring.audit_trail import verify as check
-
-DEFAULT_FILE = "/var/lib/hamail/audit.jsonl"
-DEFAULT_ENTRY_COUNT = 50
-
-file_option = click.option(
-    "--file", type=click.Path(path_type=Path), default=DEFAULT_FILE, show_default=True, help="The trail."
-)
 
 
 class AuditShowDocument(Struct, frozen=True, kw_only=True):
@@ -33,29 +26,7 @@ class AuditVerifyDocument(Struct, frozen=True, kw_only=True):
     known_to: int
 
 
-@click.group(
-    epilog=format_examples("hamailctl audit show", "hamailctl audit verify", "hamailctl audit export -o audit.jsonl")
-)
-def audit() -> None:
-    """The audit trail of this node lists every command with its user, reason and result, and every decision applied
-    here.
-
-    Each entry contains the digest of the previous one, and the cluster records the length of the trail.
-    """
-
-
-@audit.command(epilog=format_examples("hamailctl audit show", "hamailctl audit show --last 200 --json"))
-@click.option(
-    "--last",
-    type=click.IntRange(1, 100_000),
-    default=DEFAULT_ENTRY_COUNT,
-    show_default=True,
-    help="Number of entries to show.",
-)
-@file_option
-@json_command
 def show(app: App, last: int, file: Path) -> None:
-    """Show the newest entries, oldest first."""
     newest_entries = deque(_read_entries(app, file), maxlen=last)
     app.print_json(AuditShowDocument(entries=tuple(newest_entries)))
     app.time_converter.exempt_user_texts(list(newest_entries))
@@ -68,14 +39,7 @@ def show(app: App, last: int, file: Path) -> None:
         )
 
 
-@audit.command(
-    epilog=format_examples("hamailctl audit export > audit.jsonl", "hamailctl audit export -o /root/audit.jsonl")
-)
-@output_option
-@file_option
-@pass_app
 def export(app: App, output: Path | None, file: Path) -> None:
-    """Write the whole trail as JSON lines. `verify --file` can check it on another machine."""
     with app.abort_on_file_error(output):
         stream = sys.stdout.buffer if output is None else output.open("xb")
     with stream:
@@ -83,14 +47,7 @@ def export(app: App, output: Path | None, file: Path) -> None:
             stream.write(encode_entry(entry))
 
 
-@audit.command(
-    epilog=format_examples("hamailctl audit verify", "hamailctl audit verify --file /mnt/backup/audit.jsonl")
-)
-@click.option("--node", help="The node that the trail comes from.  [default: this node]")
-@file_option
-@json_command
 def verify(app: App, file: Path, node: str | None) -> None:
-    """Check the trail for edits, deletions and a missing end. Exit code 1 if there are any."""
     sequence, digest, cluster_note = _last_entry_known_to_cluster(app, node)
     try:
         last = check(file, sequence, digest, live=file == Path(DEFAULT_FILE))

@@ -9,11 +9,10 @@ from collections.abc import Iterator
 from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
-import click
 from msgspec import Struct
 
 from hamail.api.client import ControlError
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.core.decide.outage_history import recorded_outages
 from hamail.core.model.reason import reason_code
@@ -69,23 +68,7 @@ class AvailabilityDocument(Struct, frozen=True, kw_only=True):
     note: str = ""
 
 
-@click.command(
-    epilog=format_examples(
-        "hamailctl availability probe.jsonl",
-        "hamailctl availability site-a.jsonl site-b.jsonl --objective 99.95% --json",
-    )
-)
-@click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option(
-    "--objective", help="The target, such as 99.999%.  [default: objectives.availability of the configuration]"
-)
-@json_command
 def availability(app: App, files: tuple[Path, ...], objective: str | None) -> None:
-    """Count outages in the records of `hamailctl probe --json FILE`.
-
-    Only time with a running probe counts. Where hamaild runs, outages during switchovers are shown as planned; the
-    budget counts both, and also the times in which hamail found that users were shut out.
-    """
     try:
         state = app.client.state()
         cluster_error = ""

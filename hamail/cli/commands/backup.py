@@ -10,9 +10,9 @@ import click
 from msgspec import Struct
 
 from hamail.admin.procedure.exit_codes import exit_code_of
-from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command
-from hamail.cli.backup_options import group_and_repository_options, group_option, progress_line, working_on_store
-from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App, ExitCode
+from hamail.cli.backup_options import progress_line, working_on_store
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.cli.views.layout import Table, Text
 from hamail.cli.views.text_formatting import format_local_time, pluralize
@@ -25,13 +25,6 @@ from hamail.disaster_recovery.backup.verification.verifier import REPAIR_ADVICE
 from hamail.services.backup.settings import BackupRecord
 from hamail.system.errors import HamailError
 
-# The subcommands that live in other modules, as "MODULE:NAME". Each is imported only when it is used.
-SUBCOMMANDS = {
-    "setup": "hamail.cli.commands.backup_setup:setup",
-    "repair": "hamail.cli.commands.backup_repair:repair",
-    "restic": "hamail.cli.commands.backup_repair:restic",
-    "done": "hamail.cli.commands.monitoring:done",
-}
 NAME_CHARACTERS_MAX = 100
 
 
@@ -55,11 +48,6 @@ class ListDocument(Struct, frozen=True, kw_only=True):
 class SnapshotDocument(Struct, frozen=True, kw_only=True):
     folders: list[str]
     warnings: list[str]
-
-
-@click.group(commands=LazyCommands(SUBCOMMANDS), epilog=format_examples("hamailctl backup run"))
-def backup() -> None:
-    """Set up, make, list, test and repair backups."""
 
 
 def _show_plan(app: App, kind: type[BackupRun], options: RunOptions) -> None:
@@ -108,20 +96,7 @@ def _print_saved(app: App, result: RunResult) -> None:
     app.print_json(RunDocument(backup=result.backup, warnings=result.warnings, record=result.record))
 
 
-@backup.command(
-    "run",
-    short_help="Make a backup now.",
-    epilog=format_examples("hamailctl backup run", 'hamailctl backup run --keep "before the upgrade"'),
-)
-@click.option("--keep", "name", metavar="NAME", help="Give the backup a name. A named backup never expires.")
-@click.option(
-    "--scheduled", is_flag=True, help="Also test and remove old backups if that is due, as the schedule does."
-)
-@group_and_repository_options
-@dry_run_option
-@json_command
 def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: str, dry_run: bool) -> None:
-    """Make a backup now. Run it as root on the active node. It fails unless every part and all mail were saved."""
     if name is not None and scheduled:
         app.abort(ExitCode.USAGE, "--keep and --scheduled cannot be combined")
     name = "" if name is None else app.require_one_line("--keep", name, NAME_CHARACTERS_MAX)
@@ -136,17 +111,7 @@ def run_now(app: App, name: str | None, scheduled: bool, group: str, resource: s
     _require_all_mail(app, result)
 
 
-@backup.command(
-    "test", short_help="Prove that a backup can be restored.", epilog=format_examples("hamailctl backup test")
-)
-@group_and_repository_options
-@dry_run_option
-@json_command
 def test_now(app: App, group: str, resource: str, dry_run: bool) -> None:
-    """Make a backup, and read some users' mail from it through Dovecot. Run it as root on the active node.
-
-    The test also reads a thirtieth of the repository. It changes no mailbox.
-    """
     options = RunOptions(group=group, resource=resource, shows_plan=dry_run)
     if dry_run:
         _show_plan(app, BackupTest, options)
@@ -162,11 +127,7 @@ def test_now(app: App, group: str, resource: str, dry_run: bool) -> None:
     _require_all_mail(app, result)
 
 
-@backup.command("list", short_help="Show the backups.", epilog=format_examples("hamailctl backup list"))
-@group_and_repository_options
-@json_command
 def list_backups(app: App, group: str, resource: str) -> None:
-    """Show the backups in a repository, oldest first. Run it as root on a mail server."""
     with running_as_root("backup list"), progress_line(app) as progress:
         state = app.client.state()
         spec = state.spec.groups[choose_group(state, group)]
@@ -207,24 +168,7 @@ def _state(saved: Backup) -> Text:
     return Text(", ".join(words), "yellow" if flaws else "")
 
 
-@backup.command(
-    "snapshot",
-    short_help="Take a snapshot for another backup tool.",
-    context_settings={"allow_interspersed_args": False},
-    epilog=format_examples(
-        "hamailctl backup snapshot",
-        "hamailctl backup snapshot -- rsync -a --delete /srv/mail/.hamail-backup/ nas:mail/",
-    ),
-)
-@click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@group_option
-@json_command
 def snapshot(app: App, command: tuple[str, ...], group: str) -> None:
-    """Take a consistent snapshot of the mail and the databases, and print its folders. It needs no repository.
-
-    With a COMMAND, run that while the snapshot stays unchanged, and end with its exit code. The command is killed if
-    the group stops. It is not run on the spare, or if a part of the snapshot has failed.
-    """
     with working_on_store(app, "backup snapshot", group) as (store, progress):
         snapshot_result = lend_snapshot(
             store, command, progress, warn=lambda warning: click.echo(f"! {warning}", err=True)

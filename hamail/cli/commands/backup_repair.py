@@ -2,12 +2,9 @@
 
 from pathlib import Path
 
-import click
-
 from hamail.admin.procedure.model import Context
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.backup_options import group_and_repository_options
-from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App, ExitCode
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.disaster_recovery.backup.direct_use import run_restic
 from hamail.disaster_recovery.backup.repair import BackupRepair, RepairOptions, RepairResult
 from hamail.disaster_recovery.backup.repositories.catalogue import ID_CHARACTERS
@@ -15,16 +12,7 @@ from hamail.disaster_recovery.backup.repositories.catalogue import ID_CHARACTERS
 IDS_SHOWN = 5
 
 
-@click.command(short_help="Repair a damaged repository.", epilog=format_examples("hamailctl backup repair"))
-@group_and_repository_options
-@dry_run_option
-@yes_option
-@json_command
 def repair(app: App, group: str, resource: str, dry_run: bool, yes: bool) -> None:
-    """Read the whole repository, and replace what is damaged. Run it as root on the active node. Mail keeps running.
-
-    Lost data is taken from the live mail. The command names what it finds nowhere, and then ends with 1.
-    """
 
     def make(context: Context) -> BackupRepair:
         return BackupRepair(context, RepairOptions(group=group, resource=resource))
@@ -70,28 +58,7 @@ def _print_verdict(app: App, result: RepairResult) -> None:
         raise SystemExit(ExitCode.FAILED)
 
 
-@click.command(
-    short_help="Run restic with the repository's secret.",
-    context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True},
-    epilog=format_examples(
-        "hamailctl backup restic forget 1a2b3c4d",
-        "hamailctl backup restic --repository offsite check",
-        "hamailctl backup restic --secret kept-secret snapshots",
-    ),
-)
-@click.argument("arguments", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--repository", "resource", metavar="NAME", default="", help="The repository, if there are several.")
-@click.option(
-    "--secret",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Use this copy of a secret, as on a machine that is not set up.",
-)
-@click.pass_obj
 def restic(app: App, arguments: tuple[str, ...], resource: str, secret: Path | None) -> None:
-    """Run restic with the repository's address, password, SSH key and certificate authority. Run it as root.
-
-    The ARGUMENTS go to restic, and its output and exit code are passed on. hamaild does not have to run.
-    """
     if resource and secret:
         app.abort(ExitCode.USAGE, "--repository and --secret cannot be combined")
     raise SystemExit(run_restic(arguments, resource, secret))

@@ -26,8 +26,8 @@ from hamail.admin.output_files import save_under_random_name
 from hamail.admin.procedure.exit_codes import CommandFailed
 from hamail.api.client import ControlError, RequestRefused, SurelyNotDone
 from hamail.api.messages import GIVEN_CONFIG_LABEL, ConfigCheck, OrderResult
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.options import OrderOptions, with_cluster_change_options
+from hamail.cli.app import App, ExitCode
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import (
     abort_still_running,
     placeholder_for_unsent_command,
@@ -56,9 +56,6 @@ from hamail.system.text.files import TextError, decode
 
 TIMEOUT_MS = 180_000  # How long to wait for a removed group to stop.
 EDITS_MAX = 20  # How often `config edit` opens the editor at most.
-interrupt_option = click.option(
-    "--interrupt", is_flag=True, help="Also restart changed resources and stop removed ones, without asking."
-)
 
 
 class ConfigCheckDocument(Struct, frozen=True, kw_only=True):
@@ -180,21 +177,7 @@ def _reporting_request(app: App, done: OrderResult) -> Iterator[None]:
         app.abort(error.code, error.reason, error.reasons, done.request, error.hint, error.causes)
 
 
-@click.group(epilog=format_examples("hamailctl config check /etc/hamail/cluster.toml"))
-def config() -> None:
-    """The configuration of the cluster: one TOML file, the same on every node."""
-
-
-@config.command(epilog=format_examples("hamailctl config check /etc/hamail/cluster.toml"))
-@click.argument("file", type=click.Path(path_type=Path))
-@json_command
 def check(app: App, file: Path) -> None:
-    """Check FILE; nothing is changed. Works without a running hamaild.
-
-    If hamaild runs, every mail server checks whether it could use FILE: its agents, its [allow], its interfaces, and
-    whether it could start what FILE changes. Nodes that do not answer in time are listed. Without hamaild, the
-    parameters of hamail's own agents are checked, but not whether their devices and files exist.
-    """
     source = app.read_file(file, FILE_BYTES_MAX)
     try:
         spec = parse_cluster(source, str(file))
@@ -230,15 +213,7 @@ def check(app: App, file: Path) -> None:
         _show_changes(app, cluster_check)
 
 
-@config.command(epilog=format_examples('hamailctl config apply /etc/hamail/cluster.toml --reason "longer timeouts"'))
-@click.argument("file", type=click.Path(path_type=Path))
-@with_cluster_change_options(yes_option, interrupt_option)
 def apply(app: App, options: OrderOptions, file: Path, interrupt: bool) -> None:
-    """Make FILE the configuration of the whole cluster, after showing the changes and their effects.
-
-    Changes that interrupt nothing take effect at once. For a restart or a stop you are asked separately; --yes does not
-    answer that question, --interrupt does.
-    """
     apply_config_text(app, options, app.read_file(file, FILE_BYTES_MAX), str(file), interrupt)
 
 
@@ -306,11 +281,7 @@ def _ask_to_interrupt(app: App, name: str, causes: tuple[Reason, ...], yes: bool
     return restart
 
 
-@config.command(epilog=format_examples("hamailctl config show > cluster.toml", "hamailctl config show --revision 3"))
-@click.option("--revision", "number", type=click.IntRange(min=1), help="Show this earlier revision.")
-@json_command
 def show(app: App, number: int | None) -> None:
-    """Print the applied configuration as it was written."""
     revision = app.client.config().config
     if number is not None:
         revisions = app.client.revisions().revisions
@@ -348,15 +319,7 @@ def _show_changes(app: App, cluster_check: ConfigCheck) -> None:
     app.warn(cluster_check.unknown)
 
 
-@config.command(epilog=format_examples("hamailctl config activate mail"))
-@click.argument("group")
-@with_cluster_change_options(yes_option)
 def activate(app: App, options: OrderOptions, group: str) -> None:
-    """Make GROUP run as configured: restart what has changed, stop what was removed, start what is missing.
-
-    Use it if you said no to a restart when you applied the configuration, or after fixing a resource that did not
-    start. Resources that have not changed keep running, unless they depend on storage that has.
-    """
     state = app.client.state()
     changes = state.group(group).changes
     if group in state.spec.groups and changes is None and not options.request:
@@ -377,22 +340,7 @@ def activate(app: App, options: OrderOptions, group: str) -> None:
     app.print(f"{group} runs as configured.", "bold green")
 
 
-@config.command(
-    epilog=format_examples(
-        "hamailctl config diff                     # what the last change was",
-        "hamailctl config diff cluster.toml        # what this file would change",
-        "hamailctl config diff 3 5",
-    )
-)
-@click.argument("old", required=False)
-@click.argument("new", required=False)
-@json_command
 def diff(app: App, old: str | None, new: str | None) -> None:
-    """Compare two revisions, or a file with the applied configuration.
-
-    OLD and NEW are revision numbers or files. Without arguments, it compares the current revision with the previous
-    one. A single number or file is compared with the current revision.
-    """
     revisions = app.client.revisions().revisions
     if old is None:
         if len(revisions) < 2:
@@ -425,10 +373,7 @@ def diff(app: App, old: str | None, new: str | None) -> None:
         app.print("Only comments and order differ: nothing would change.", "dim")
 
 
-@config.command(epilog=format_examples("hamailctl config history"))
-@json_command
 def history(app: App) -> None:
-    """List the kept revisions: when, by whom and why each was applied."""
     kept = app.client.revisions().revisions
     app.print_json(ConfigHistoryDocument(revisions=kept))
     table = Table("revision", "applied", "by", "reason", wrapped=(2, 3))
@@ -444,13 +389,7 @@ def history(app: App) -> None:
     app.print("To show one: hamailctl config show --revision N. To go back to it: hamailctl config rollback N", "dim")
 
 
-@config.command(
-    epilog=format_examples("hamailctl config rollback", 'hamailctl config rollback 3 --reason "wrong address"')
-)
-@click.argument("revision", required=False, type=click.IntRange(min=1))
-@with_cluster_change_options(yes_option, interrupt_option)
 def rollback(app: App, options: OrderOptions, revision: int | None, interrupt: bool) -> None:
-    """Apply an earlier revision again, as a new one. Without REVISION: the one before the last change."""
     kept = app.client.revisions().revisions
     if revision is None and len(kept) < 2:
         app.abort(
@@ -461,13 +400,7 @@ def rollback(app: App, options: OrderOptions, revision: int | None, interrupt: b
     apply_config_text(app, options, target_revision.source, f"revision {target_revision.revision}", interrupt)
 
 
-@config.command(epilog=format_examples("hamailctl config edit", "EDITOR=nano hamailctl config edit"))
-@with_cluster_change_options(yes_option, interrupt_option)
 def edit(app: App, options: OrderOptions, interrupt: bool) -> None:
-    """Open the applied configuration in $EDITOR, check it, show the changes and apply them.
-
-    If there are problems, you can edit the file again. It is applied completely or not at all.
-    """
     source = app.client.config().config.source
     saved = source.encode()
     for _ in range(EDITS_MAX):

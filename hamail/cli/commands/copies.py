@@ -6,12 +6,11 @@ node. A "far copy" is a copy of the mailboxes on a distant server that is not a 
 
 import time
 
-import click
 from msgspec import Struct
 
 from hamail.admin.replication import copy_commands
-from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command, stack_decorators, yes_option
-from hamail.cli.options import OrderOptions, timeout_option, wait_options, with_cluster_change_options
+from hamail.cli.app import App, ExitCode
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import abort_still_running, follow_events_until, print_order_json, send_order
 from hamail.cli.views import status as views_status
 from hamail.cli.views.layout import Text
@@ -26,8 +25,6 @@ from hamail.core.model.state import ClusterState
 from hamail.core.model.status import CopyView
 from hamail.monitoring.far_copies import far_details
 
-SEED_TIMEOUT_MS = 3_600_000
-
 
 class CopiesDocument(Struct, frozen=True, kw_only=True):
     groups: dict[GroupName, tuple[CopyView, ...]]
@@ -35,19 +32,7 @@ class CopiesDocument(Struct, frozen=True, kw_only=True):
     at_ms: int = 0  # When the document was made. The lag of a far copy is measured from this time.
 
 
-@click.group(
-    invoke_without_command=True,
-    commands=LazyCommands({"verify": "hamail.cli.commands.copies_verify:verify"}),
-    epilog=format_examples("hamailctl copies", "hamailctl copies seed mail n2"),
-)
-@json_command
 def copies(app: App) -> None:
-    """Show the role, state and lag of every copy. Only a current copy has all acknowledged writes.
-
-    The commands below act on the copies of disks and databases. Those for a far copy are under `hamailctl far`.
-    """
-    if click.get_current_context().invoked_subcommand is not None:
-        return
     if copy_commands.is_far_server():
         from hamail.cli.commands import far_copy  # Imported late, because it is slow to load.
 
@@ -69,19 +54,7 @@ def copies(app: App) -> None:
         app.print("No group has a replicated resource.")
 
 
-copy_arguments = stack_decorators(
-    click.argument("group"),
-    click.argument("node"),
-    click.argument("resource", default=""),
-    with_cluster_change_options(),
-)
-
-
-@copies.command(epilog=format_examples('hamailctl copies suspend mail n2 --reason "disk swap"'))
-@timeout_option()
-@copy_arguments
 def suspend(app: App, options: OrderOptions, group: str, node: str, resource: str) -> None:
-    """Stop the copies of GROUP on NODE, or only that of RESOURCE. NODE cannot take over until they are resumed."""
 
     def is_stopped(_: ClusterState) -> bool:
         return copy_commands.is_suspended(app.client.status(), group, node, resource)
@@ -93,26 +66,13 @@ def suspend(app: App, options: OrderOptions, group: str, node: str, resource: st
     app.print(f"The copy is suspended. To resume it: hamailctl copies resume {group} {node} {resource}".strip())
 
 
-@copies.command(epilog=format_examples("hamailctl copies resume mail n2"))
-@copy_arguments
 def resume(app: App, options: OrderOptions, group: str, node: str, resource: str) -> None:
-    """Let the suspended copies of GROUP on NODE catch up again."""
     done = send_order(app, options, CopyRequest(what="resume", group=group, node=node, resource=resource))
     print_order_json(app, done, "ordered")
     app.print("The copy is resumed and is catching up. To follow it: hamailctl copies")
 
 
-@copies.command(
-    epilog=format_examples("hamailctl copies seed mail n2", "hamailctl copies seed mail n2 database --no-wait")
-)
-@yes_option
-@wait_options(SEED_TIMEOUT_MS)
-@copy_arguments
 def seed(app: App, options: OrderOptions, group: str, node: str, resource: str) -> None:
-    """Replace the copies of GROUP on NODE, or only that of RESOURCE, with the primary's data.
-
-    The former data of a database is kept in a folder beside it. A DRBD disk is overwritten: first save what you need.
-    """
     spec = app.client.state().spec.groups.get(group)
     if spec is not None:
         _confirm_seed(app, spec, node, resource, yes=options.yes)
@@ -144,15 +104,7 @@ def _confirm_seed(app: App, group: GroupSpec, node: str, only: str, *, yes: bool
     app.confirm(f"Replace {join_with_and(names)} on {node} with the primary's data? {fate}.", yes)
 
 
-@copies.command(epilog=format_examples('hamailctl copies use mail n2 --reason "n1 has burnt down"'))
-@yes_option
-@copy_arguments
 def use(app: App, options: OrderOptions, group: str, node: str, resource: str) -> None:
-    """Start GROUP on NODE although its copy is old. ALL DATA THAT THE COPY LACKS IS LOST.
-
-    Use this only if the node with the current data will not be back in time. That node is fenced first. If it returns,
-    its data is left untouched until you seed it, so that you can still save the missing mail from it.
-    """
     status = app.client.status()
     for copy in copy_commands.copies_on(status, group, node, resource):
         app.print(_describe_loss(copy), "yellow")

@@ -1,13 +1,11 @@
 """`hamailctl copies verify` compares the disks that DRBD mirrors."""
 
-import click
 from msgspec import Struct
 
 from hamail.admin.procedure.model import Context
 from hamail.admin.replication.verify_disks import Comparison, VerifyDisks
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.options import no_wait_option
-from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App, ExitCode
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.core.model.base import GroupName
 from hamail.core.wording.render import format_bytes
 from hamail.services.drbd.state import DIFFERENCE_BYTES_MAX
@@ -26,21 +24,7 @@ class VerificationDocument(Struct, frozen=True, kw_only=True):
     disks: tuple[VerifiedDisk, ...]
 
 
-@click.command(
-    short_help="Compare the disks that DRBD mirrors.", epilog=format_examples("hamailctl copies verify mail")
-)
-@click.argument("group", default="")
-@click.option("--if-active", is_flag=True, help="Skip groups that are not active on this node. For a schedule.")
-@no_wait_option
-@dry_run_option
-@json_command
 def verify(app: App, group: str, if_active: bool, no_wait: bool, dry_run: bool) -> None:
-    """Compare the DRBD disks of GROUP, or of all groups, block by block. Run it as root on the active node.
-
-    Mail keeps running, and can still move. Up to 1 MiB of differences is normal after heavy use, and is repaired
-    automatically. With more, the spare cannot take over until you seed its copy, and the exit status is 1.
-    To verify every month, run on both servers: systemctl enable --now hamail-verify.timer
-    """
 
     def make(context: Context) -> VerifyDisks:
         return VerifyDisks(context, group, if_active=if_active, wait=not no_wait)

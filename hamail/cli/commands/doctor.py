@@ -16,7 +16,7 @@ from hamail.admin.doctor.dns import resolve
 from hamail.admin.doctor.dns.resolve import NoNameServer, Resolver, collect_facts
 from hamail.admin.doctor.local_facts import inspect_machine, try_connect
 from hamail.api.client import DaemonDown
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.cli.root_command_helpers import abort_on_bad_config
 from hamail.cli.views.layout import Table, Text
 from hamail.cli.views.text_formatting import pluralize
@@ -25,10 +25,9 @@ from hamail.config.machine_checks import local_interfaces, local_node_name
 from hamail.config.node_settings import DoctorConfig, load_node
 from hamail.config.problem import Problem
 from hamail.core.timing import timings_of
-from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, Line, Verdict
+from hamail.services.base.checks import DnsFacts, Findings, Line, Verdict
+from hamail.services.base.doctor_areas import AREA_TITLES, AREAS
 
-CLUSTER_FILE = Path("/etc/hamail/cluster.toml")
-NODE_FILE = Path("/etc/hamail/node.toml")
 # The categories of `doctor` checks that need DNS lookups, because they examine DNS names or service certificates.
 AREAS_NEEDING_DNS = ("dns", "same")
 
@@ -40,50 +39,10 @@ class DoctorDocument(Struct, frozen=True, kw_only=True):
     incomplete: dict[str, str] = {}  # For each node that could not be inspected completely, the reason.
 
 
-@click.command(
-    epilog=format_examples(
-        "hamailctl doctor",
-        "hamailctl doctor --all",
-        "hamailctl doctor --only fence --only storage",
-        "hamailctl doctor --before-start",
-        "hamailctl doctor --only dns --nameserver 192.0.2.53 --domain example.org",
-    )
-    + "\n\nExit code 1 if there is a failure, or if a node could not be inspected. Warnings are not failures."
-)
-@click.option("--only", "areas", multiple=True, type=click.Choice(AREAS), help="Check only this area; may be repeated.")
-@click.option(
-    "--before-start", is_flag=True, help="Check only this machine and the configuration file, without hamaild."
-)
-@click.option("--all", "show_all", is_flag=True, help="Also show the checks that are ok.")
-@click.option("--quiet", "-q", is_flag=True, help="Print no advice, and leave the checks that are ok out of --json.")
-@click.option(
-    "--nameserver", metavar="ADDRESS", default="", help="Name server to ask, such as 192.0.2.53 or 192.0.2.53#5353."
-)
-@click.option(
-    "--hostname", metavar="NAME", default="", help="Host name of the mail service.  [default: Postfix's myhostname]"
-)
-@click.option(
-    "--domain", "domains", metavar="NAME", multiple=True, help="A domain that receives mail here; may be repeated."
-)
-@click.option("--selector", "selectors", metavar="[DOMAIN:]NAME", multiple=True, help="The selector of a DKIM key.")
-@click.option("--no-dns", is_flag=True, help="Make no DNS queries.")
-@click.option(
-    "--config", "cluster_file", metavar="FILE", type=click.Path(path_type=Path), default=CLUSTER_FILE,
-    show_default=True, help="With --before-start.",
-)  # fmt: skip
-@click.option(
-    "--node-config", "node_file", metavar="FILE", type=click.Path(path_type=Path), default=NODE_FILE, show_default=True
-)
-@json_command
 def doctor(
     app: App, areas: tuple[str, ...], before_start: bool, show_all: bool, quiet: bool, nameserver: str, hostname: str,
     domains: tuple[str, ...], selectors: tuple[str, ...], no_dns: bool, cluster_file: Path, node_file: Path,
 ) -> None:  # fmt: skip
-    """Check nodes, fencing, storage, mail programs and DNS.
-
-    It prints what is wrong (warn, fail) and what could not be checked (unknown), with the reason and what to do.
-    It also gives advice if a different `detection` would suit the silences and pauses of the last weeks.
-    """
     if show_all and quiet:
         app.abort(ExitCode.USAGE, "--all and --quiet contradict each other; give only one")
     wanted_areas = areas or AREAS

@@ -2,7 +2,6 @@
 
 import sys
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
@@ -11,37 +10,21 @@ from msgspec import Struct
 
 from hamail.admin.drills import render
 from hamail.admin.drills.abort import abort_drill
-from hamail.admin.drills.plan import DRILL_NAMES
 from hamail.admin.drills.probe_setup import ProbeOptions
 from hamail.admin.drills.report import PASSED
 from hamail.admin.drills.session import DrillOptions, DrillResult, DrillSession
-from hamail.cli.app import App, ExitCode, format_examples, json_command, redirect_to_devnull, yes_option
-from hamail.cli.commands.probe import account_from_options, password_options
-from hamail.cli.options import DurationMs
+from hamail.cli.app import App, ExitCode, redirect_to_devnull
+from hamail.cli.commands.probe import account_from_options
 from hamail.cli.procedures import Terminal
+from hamail.cli.usage.drill import ALL_NAMES, FAR_TAKEOVER, RESTORE
 from hamail.core.model.base import NodeName
 from hamail.core.model.node_report import MailPort
 from hamail.monitoring.probe.connection import NEEDS_LOGIN
 from hamail.monitoring.probe.delivery_check import ProbeAccount
 
-RESTORE = "restore"
-FAR_TAKEOVER = "far-takeover"
-ALL_NAMES = (*DRILL_NAMES, RESTORE, FAR_TAKEOVER)
 # The drills that cause no fault have only these options.
 OWN_OPTIONS = {RESTORE: {"into", "repository", "dry_run"}, FAR_TAKEOVER: {"dry_run"}}
-EVERY_MS = 20  # The default time between two connections of the probe.
-MAIL_EVERY_MS = 200  # The default time between two of its mails.
 DURATION_MS_MAX = 120_000  # The limit of --duration.
-DRILLS_HELP = """\b
-  switchover    a planned move
-  service-kill  a mail service dies on the active node
-  node-loss     the power of the active node is cut through its fence device
-  network-loss  the active node loses its network
-  storage-loss  the active node loses its file system (ext4, xfs)
-  site-loss     the site of the active node is cut off, and no fence device is used
-  restore       a whole backup is unpacked and read, beside the live mail
-  far-takeover  the far server delivers and opens mail in private, and stays a copy
-"""
 
 
 class DrillAbortDocument(Struct, frozen=True, kw_only=True):
@@ -50,58 +33,6 @@ class DrillAbortDocument(Struct, frozen=True, kw_only=True):
     node: NodeName
 
 
-@click.command(
-    help=f"""Cause a failure on purpose, watch it from outside, and write a report.
-
-{DRILLS_HELP}
-Asks before it does anything. Ctrl-C or a lost session undoes what can be undone. All that break something need
-`drills = true` under [allow] in node.toml of the node that carries it out. Run it on the witness: a probe on a mail
-server does not see what clients see. Only restore and far-takeover are run on the active node, as root. The exit code
-is 1 if the drill does not pass.
-""",
-    epilog=format_examples(
-        "hamailctl drill switchover mail",
-        "hamailctl drill node-loss --user probe@example.org --password-file ~/.probe -o /root/drills",
-        "hamailctl drill service-kill --resource postfix --yes",
-        "hamailctl drill node-loss --prober 'ssh monitor hamailctl probe mail.example.org \\",
-        "    --detail --for 0ms --until-eof --json -'",
-        "hamailctl drill restore",
-        "hamailctl drill far-takeover",
-        "hamailctl drill --abort",
-    ),
-)
-@click.argument("name", required=False, type=click.Choice(ALL_NAMES), metavar="[NAME]")
-@click.argument("group", required=False)
-@click.option("--abort", is_flag=True, help="End the running drill, from any terminal.")
-@click.option(
-    "--target", metavar="HOST", help="Address to probe.  [default: the group's address, or its nodes' public ones]"
-)
-@click.option("--to", "recipient", metavar="ADDRESS", help="Mailbox for the probe's mails.  [default: --user]")
-@click.option("--user", default="", help="Login for reading that mailbox. Without it, mail loss is not measured.")
-@password_options
-@click.option("--tls-name", metavar="NAME", default="", help="Name to expect in the certificate.  [default: --target]")
-@click.option("--prober", metavar="COMMAND", help="Run the probe with this command, for example on another machine.")
-@click.option("--every", "every_ms", type=DurationMs(), default=f"{EVERY_MS}ms", show_default=True)
-@click.option("--mail-every", "mail_every_ms", type=DurationMs(), default=f"{MAIL_EVERY_MS}ms", show_default=True)
-@click.option(
-    "--duration",
-    "duration_ms",
-    type=DurationMs(),
-    default="30s",
-    show_default=True,
-    help="How long the network or the site is lost.",
-)
-@click.option("--resource", default="", help="The resource that service-kill kills.  [default: the last service]")
-@click.option("-o", "folder", type=click.Path(path_type=Path), default=Path(), help="Folder for the reports.")
-@click.option(
-    "--into",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Where restore unpacks the backup.  [default: this node's disk, or else the storage]",
-)
-@click.option("--repository", metavar="NAME", default="", help="The repository for restore, if there are several.")
-@click.option("--dry-run", is_flag=True, help="Show the plan of restore or far-takeover, and change nothing.")
-@yes_option
-@json_command
 def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given: Any) -> None:
     app.is_mutating = True
     if abort and given["dry_run"]:

@@ -6,14 +6,11 @@ This module also prints the output of `hamailctl copies` on that server.
 import time
 from functools import partial
 
-import click
-
 from hamail.admin.mail_store.store import choose_group
 from hamail.admin.procedure.context import context_of_this_machine, require_root
 from hamail.admin.procedure.model import Context
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.backup_options import group_option
-from hamail.cli.procedures import Terminal, dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App, ExitCode
+from hamail.cli.procedures import Terminal, run_procedure, show_plan
 from hamail.cli.views.text_formatting import join_with_and
 from hamail.config.rules.addresses import public_address_problem
 from hamail.core.model.jobs import FarFacts
@@ -42,21 +39,7 @@ def _chosen_group(app: App, command: str, group: str) -> str:
     return choose_group(app.client.state(), group)
 
 
-@click.command(
-    short_help="Keep a copy on a distant server.", epilog=format_examples("hamailctl far add far.example.org")
-)
-@click.argument("server")
-@click.option("--public-address", metavar="ADDRESS", multiple=True, help="For hamail:dns.  [default: that of SERVER]")
-@group_option
-@dry_run_option
-@yes_option
-@json_command
 def add(app: App, server: str, public_address: tuple[str, ...], group: str, dry_run: bool, yes: bool) -> None:
-    """Keep a far copy of the mailboxes on SERVER, which has the same mail packages and hamail, but is not a node.
-
-    Run it as root on the active node. It logs in there once, with your own SSH access as root. Mail is not interrupted.
-    Repeat it after the far server was reinstalled or emptied.
-    """
     addresses = " ".join(public_address)
     if problem := server_problem(server):
         app.abort(ExitCode.USAGE, f"SERVER: {problem}")
@@ -73,21 +56,7 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, dry_
     app.print(f"{server} is the far copy of {group}. To follow it: hamailctl copies", "bold green")
 
 
-@click.command(short_help="Bring mail home from a far copy.", epilog=format_examples("hamailctl far merge"))
-@group_option
-@click.option(GIVE_UP, is_flag=True, help="Finish without the far mail of users who cannot be merged.")
-@dry_run_option
-@yes_option
-@json_command
 def merge(app: App, group: str, give_up_unmerged: bool, dry_run: bool, yes: bool) -> None:
-    """Merge the mail of the far server with that here, move the names home, and make that server a copy again.
-
-    Run it as root on the active node, when the main site is back after a takeover. It goes on if you lose the terminal.
-    Repeat it to see its progress, or to finish it after a failure.
-
-    Only mail that a user has deleted is deleted here, and it is set aside first. A user whose mail cannot be merged is
-    named and left for a later merge, and the exit code is then 1.
-    """
     make = partial(MergeFarCopy, group=_chosen_group(app, "far merge", group), give_up_unmerged=give_up_unmerged)
     if dry_run:
         app.print_json(show_plan(app, make).document(), MERGE_SCHEMA)
@@ -114,16 +83,7 @@ def merge(app: App, group: str, give_up_unmerged: bool, dry_run: bool, yes: bool
         raise SystemExit(int(ExitCode.FAILED))
 
 
-@click.command(short_help="End a far copy.", epilog=format_examples("hamailctl far remove"))
-@group_option
-@dry_run_option
-@yes_option
-@json_command
 def remove(app: App, group: str, dry_run: bool, yes: bool) -> None:
-    """End the far copy. Run it as root on the active node. The mail on the far server is not deleted.
-
-    On the far server itself, it only removes the cluster's access. After a takeover, that server then goes on serving.
-    """
     is_far_server = FAR_PLAN.exists()
     if not is_far_server:
         group = _chosen_group(app, "far remove", group)

@@ -3,14 +3,13 @@
 To fence a node is to cut its power, or its access to the storage, so that another node can safely take over.
 """
 
-from copy import copy
-
 import click
 
-from hamail.cli.app import App, ExitCode, ask_node_name, format_examples, json_command, yes_option
+from hamail.cli.app import App, ExitCode, ask_node_name
 from hamail.cli.commands.nodes import print_nodes
-from hamail.cli.options import OrderOptions, wait_options, with_cluster_change_options
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import follow_events_until, print_accepted, print_order_json, send_order
+from hamail.cli.usage.doctor import doctor
 from hamail.cli.views.text_formatting import join_with_and
 from hamail.core.model.api_requests import FenceConfirmRequest, FenceRequest, PowerOnRequest, TrustFenceRequest
 from hamail.core.model.fence_kinds import only_isolate
@@ -18,20 +17,6 @@ from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState
 from hamail.core.model.status import NodeView, Status
 from hamail.core.wording import render_reason
-
-FENCE_TIMEOUT_MS = 180_000
-
-
-class _FenceCommandGroup(click.Group):
-    """This click group treats a word that is not a subcommand as a node, so that `fence NODE` works."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and args[0] not in (*self.commands, *ctx.help_option_names):
-            args = ["node", *args]
-        return super().parse_args(ctx, args)
-
-    def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        formatter.write_usage(ctx.command_path, "[off|on|confirm|trust|status|test] NODE [OPTIONS]")
 
 
 def _require_node(app: App, status: Status, node: str) -> NodeView:
@@ -41,26 +26,7 @@ def _require_node(app: App, status: Status, node: str) -> NodeView:
     return views[node]
 
 
-@click.group(
-    cls=_FenceCommandGroup,
-    epilog=format_examples(
-        'hamailctl fence off n2 --reason "does not stop"', "hamailctl fence confirm n2", "hamailctl fence status"
-    ),
-)
-def fence() -> None:
-    """Switch a node off, or confirm that it is off.
-
-    `fence off NODE`, or just `fence NODE`, cuts its power; then its groups start elsewhere. If no device can do that,
-    switch NODE off yourself and run `fence confirm NODE`. `fence on NODE` switches it on again. If a device reported
-    NODE as off while it was running, correct the device and run `fence trust NODE`.
-    """
-
-
-@fence.command("node", hidden=True, epilog=format_examples('hamailctl fence n2 --reason "does not stop"'))
-@click.argument("node")
-@with_cluster_change_options(yes_option, wait_options(FENCE_TIMEOUT_MS))
 def fence_node(app: App, options: OrderOptions, node: str) -> None:
-    """Cut the power of NODE with its fence devices. Its groups then start elsewhere."""
     client = app.client
     # `options.request` is set only if the user retries an earlier command.
     if not options.request:
@@ -100,54 +66,20 @@ def _fence_question(state: ClusterState, node: str) -> str:
     return f"Cut {node} off from its storage?" if only_isolate(state.spec, devices) else f"Cut the power of {node}?"
 
 
-# `fence off NODE` is the same command as the hidden one behind `fence NODE`, under a visible name.
-fence_off = copy(fence_node)
-fence_off.name = "off"
-fence_off.hidden = False
-fence_off.epilog = format_examples("hamailctl fence off n2")
-fence.add_command(fence_off)
-
-
-@fence.command("status", epilog=format_examples("hamailctl fence status"))
-@click.argument("node", required=False)
-@json_command
 def fence_status(app: App, node: str | None) -> None:
-    """Show the result of each device's last check."""
     status = app.client.status()
     mail_servers = [view for view in status.nodes if not view.witness]
     print_nodes(app, status, [_require_node(app, status, node)] if node else mail_servers)
 
 
-@fence.command("test", epilog=format_examples("hamailctl fence test n2"))
-@click.argument("node", required=False)
-@json_command
 def fence_test(app: App, node: str | None) -> None:
-    """Test the devices now, without cutting any power.
-
-    Like `doctor --only fence`, it tests those of the other nodes too, and exits with 1 if there is a failure.
-    """
-    from hamail.cli.commands.doctor import doctor  # Imported late, so that a fence starts quickly.
-
     if node:
         _require_node(app, app.client.status(), node)
     app.print("This test cuts no power, so it cannot show whether a plug feeds the right server.")
     doctor.invoke(doctor.make_context("test", ["--only", "fence"], click.get_current_context().parent))
 
 
-@fence.command(
-    "confirm",
-    short_help="Confirm that a node is off.",
-    epilog=format_examples(
-        "hamailctl fence confirm n2", "hamailctl fence confirm n2 --i-know-it-is-off n2 --reason unplugged"
-    ),
-)
-@click.argument("node")
-@click.option(
-    "--i-know-it-is-off", "typed", metavar="NODE", help="Repeat the node's name here instead of typing it when asked."
-)
-@with_cluster_change_options()
 def fence_confirm(app: App, options: OrderOptions, node: str, typed: str | None) -> None:
-    """Confirm that NODE is off. If it is not, two nodes write to the same mailboxes, and mail is destroyed."""
     if typed is None:
         view = _require_node(app, app.client.status(), node)
         if view.alive:
@@ -164,13 +96,7 @@ def fence_confirm(app: App, options: OrderOptions, node: str, typed: str | None)
     app.print(f"Noted: {node} is off. Its groups may now start elsewhere. Watch: hamailctl events -f")
 
 
-@fence.command(
-    "on", short_help="Switch a node on.", epilog=format_examples('hamailctl fence on n2 --reason "memory replaced"')
-)
-@click.argument("node")
-@with_cluster_change_options(wait_options(FENCE_TIMEOUT_MS))
 def fence_on(app: App, options: OrderOptions, node: str) -> None:
-    """Switch NODE on with its fence devices. It rejoins the cluster as a spare."""
     client = app.client
     done = send_order(app, options, PowerOnRequest(node=node))
     if options.no_wait:
@@ -193,18 +119,7 @@ def fence_on(app: App, options: OrderOptions, node: str) -> None:
     app.print(f"{node} has its power back. When it has joined: hamailctl status", "bold green")
 
 
-@fence.command(
-    "trust",
-    short_help="Rely on a fence device again after you have corrected it.",
-    epilog=format_examples('hamailctl fence trust n2 --reason "second power supply is configured now"'),
-)
-@click.argument("node")
-@with_cluster_change_options()
 def fence_trust(app: App, options: OrderOptions, node: str) -> None:
-    """Rely on the fence devices of NODE again, after you have made sure that they really cut its power.
-
-    If they do not, two nodes may write to the same mailboxes and destroy mail.
-    """
     done = send_order(app, options, TrustFenceRequest(node=node))
     print_order_json(app, done)
     app.print(f"Done: hamail relies on the fence devices of {node} again.")

@@ -6,17 +6,9 @@ Each command checks, asks, sends an "order" (a request that changes the cluster)
 
 from collections.abc import Sequence
 
-import click
-
-from hamail.cli.app import App, ExitCode, format_examples
+from hamail.cli.app import App, ExitCode
 from hamail.cli.held_groups import fail_if_held
-from hamail.cli.options import (
-    OrderOptions,
-    group_argument,
-    resolve_group_or_resource,
-    with_cluster_change_options,
-    with_preflight_options,
-)
+from hamail.cli.order_options import OrderOptions, resolve_group_or_resource
 from hamail.cli.order_progress import (
     ProgressLine,
     boottime_ms,
@@ -34,19 +26,10 @@ from hamail.core.model.preflight import PhaseBudget
 from hamail.core.model.state import ClusterState
 from hamail.core.wording import render_reason
 
-RESTART_TIMEOUT_MS = 180_000
 RESTART_END_EVENTS = ("restart done", "restart failed", "restart void")
 
 
-@click.command(epilog=format_examples('hamailctl stop mail --reason "file system check"', "hamailctl start mail"))
-@click.argument("group")
-@with_preflight_options()
 def stop(app: App, options: OrderOptions, group: str) -> None:
-    """Stop GROUP, and keep it stopped until `hamailctl start`, even after reboots and failures.
-
-    Exit code 0 means that the stop is verified: its services have ended and its storage is mounted nowhere. If GROUP is
-    stopped already, nothing changes.
-    """
     earlier_stop = app.client.state().group(group).stopped
     is_retry_or_dry_run = options.request or options.dry_run
     if earlier_stop is not None and not is_retry_or_dry_run:
@@ -68,15 +51,7 @@ def stop(app: App, options: OrderOptions, group: str) -> None:
     app.print(f"{group} is stopped. To start it again: hamailctl start {group}", "bold green")
 
 
-@click.command(epilog=format_examples("hamailctl start mail", "hamailctl start mail --to n2"))
-@group_argument
-@click.option("--to", metavar="NODE", help="Node to start it on. Default: where it last ran, if possible.")
-@with_preflight_options()
 def start(app: App, options: OrderOptions, group: str, to: str | None) -> None:
-    """Start GROUP after `hamailctl stop`. If it is running already, nothing changes.
-
-    Anything that you have mounted or started by hand for GROUP is stopped first, on all its nodes.
-    """
     group_state = app.client.state().group(group)
     is_running_as_requested = group_state.phase == "active" and to in (None, group_state.owner)
     is_retry_or_dry_run = options.request or options.dry_run
@@ -120,17 +95,7 @@ def _has_eligible_node(app: App, group: str) -> bool:
     )
 
 
-@click.command(
-    epilog=format_examples("hamailctl restart mail postfix", 'hamailctl restart mail --reason "new certificates"')
-)
-@group_argument
-@click.argument("resource", required=False, default="")
-@with_preflight_options(RESTART_TIMEOUT_MS)
 def restart(app: App, options: OrderOptions, group: str, resource: str) -> None:
-    """Restart RESOURCE of GROUP where it runs, with everything that depends on it. Without RESOURCE: all of them.
-
-    This does not count as a failure. If something does not start again, GROUP moves as after any failure.
-    """
     if not resource:
         group, resource = resolve_group_or_resource(app, group)
     fail_if_held(app, [group], ExitCode.REFUSED)
@@ -174,14 +139,7 @@ def restart(app: App, options: OrderOptions, group: str, resource: str) -> None:
     app.print(f"{what} was restarted on {end_event.node}", "bold green")
 
 
-@click.command(epilog=format_examples("hamailctl clear mail"))
-@group_argument
-@with_cluster_change_options()
 def clear(app: App, options: OrderOptions, group: str) -> None:
-    """Reset the failures and limits of GROUP and the failed fences of its active node, and try again.
-
-    This is what pcs calls cleanup. Bans are kept: lift one with `unban`.
-    """
     done = send_order(app, options, ClearRequest(group=group))
     print_order_json(app, done)
     app.print(f"The failures of {group} are cleared. Watch: hamailctl events -f")

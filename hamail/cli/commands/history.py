@@ -8,9 +8,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.api.client import BadAnswer, SurelyNotDone
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.options import TimestampMs, default_to_only_group
+from hamail.cli.app import App, ExitCode
 from hamail.cli.order_progress import MoveRecord, move_document
+from hamail.cli.usage.history import SEVERITIES
 from hamail.cli.views import layout
 from hamail.cli.views import moves as views_moves
 from hamail.cli.views.layout import Table, Text
@@ -23,7 +23,6 @@ FOLLOW_MS = 10_000  # The length of one long poll for new events.
 RETRY_S = 0.5
 # The width of the index and name columns in an event line. It is fixed so that lines printed one by one align.
 NAME_COLUMNS = 4
-SEVERITIES = ("info", "warning", "critical")
 SEVERITY_MARKS = {"warning": ("!", "yellow"), "critical": ("!!", "bold red")}
 # The kinds of event that are shown as remarks on a move: a service's problem ("trouble"), and a repair by a resource
 # agent ("note").
@@ -40,32 +39,9 @@ class MoveDocument(Struct, frozen=True, kw_only=True):
     move: MoveRecord
 
 
-@click.command(
-    epilog=format_examples(
-        "hamailctl events -n 20 -f",
-        "hamailctl events --since 2h --severity warning",
-        "hamailctl events --group mail --json | jq .sentence",
-    )
-)
-@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until Ctrl-C.")
-@click.option("--group", metavar="GROUP", help="Only events of this group.")
-@click.option("--node", metavar="NODE", help="Only events of this node.")
-@click.option(
-    "--severity",
-    type=click.Choice(SEVERITIES),
-    default="info",
-    show_default=True,
-    help="Only events of at least this severity.",
-)
-@click.option(
-    "--since", type=TimestampMs(future=False), help="Start time: 2h, 30min, 'yesterday 22:00', '2026-11-18 11:00 UTC'."
-)
-@click.option("--lines", "-n", "last", metavar="N", type=click.IntRange(0), help="Only the newest N, as with tail.")
-@json_command
 def events(
     app: App, follow: bool, group: str | None, node: str | None, severity: str, since: int | None, last: int | None
 ) -> None:
-    """Show events, oldest first, each with its number for `why`. With --json: one object per line."""
     client = app.client
     _require_known_names(app, group, node)
 
@@ -131,11 +107,7 @@ def _print_event(app: App, event: Event) -> None:
     app.print_blocks(Table(wrapped=(4,), gap=1).add_row(at, number, name, Text(f"{mark:2}", style), line))
 
 
-@click.command(epilog=format_examples("hamailctl history", "hamailctl history 1742", "hamailctl history --json"))
-@click.argument("move", metavar="[ID]", type=int, required=False)
-@json_command
 def history(app: App, move: int | None) -> None:
-    """List all moves of groups. With an ID, show one move, how long each step took, and the outage."""
     if move is None:
         moves = app.client.history().moves
         app.print_json(HistoryDocument(moves=tuple(map(move_document, moves))))
@@ -157,15 +129,7 @@ def history(app: App, move: int | None) -> None:
             _print_event(app, event)
 
 
-@click.command(epilog=format_examples("hamailctl why mail", "hamailctl why 1742"))
-@click.argument("what", metavar="[GROUP|ID]", required=False, callback=default_to_only_group)
-@json_command
 def why(app: App, what: str) -> None:
-    """Explain why GROUP runs where it does. With a number, explain that event or move.
-
-    Shows the trigger, the facts, the rule and the rejected alternatives. It comes from the log, so every node can
-    answer.
-    """
     answer = app.client.why(what)
     if app.json:
         app.print_json(answer)

@@ -12,7 +12,7 @@ from hamail.admin.pacemaker.cib_parser import decompress, detect_format, read_js
 from hamail.admin.pacemaker.config_draft import ClusterDraft, render_toml
 from hamail.admin.pacemaker.nodes import find_node, parse_corosync_addresses
 from hamail.admin.pacemaker.translate import translate
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.cli.views.text_formatting import pluralize
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
@@ -37,41 +37,9 @@ class ImportDocument(Struct, frozen=True, kw_only=True):
     file: str | None  # The path to which the configuration was written, if any.
 
 
-@click.group("import", epilog=format_examples("hamailctl import pacemaker cib.xml --out cluster.toml"))
-def importer() -> None:
-    """Convert the configuration of another cluster manager into one for hamail."""
-
-
-@importer.command(
-    short_help="Import a CIB from `pcs cluster cib` or `cibadmin --query`.",
-    epilog=format_examples(
-        "pcs cluster cib >cib.xml",
-        "hamailctl import pacemaker cib.xml --corosync /etc/corosync/corosync.conf --out cluster.toml",
-        "hamailctl import pacemaker cib.xml --address n1=10.0.0.11 --witness n3=10.0.0.13",
-    )
-    + "\n\nExit code 1 if something could not be carried over, 3 if the conversion is not possible.",
-)
-@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option(
-    "--out", metavar="FILE", type=click.Path(path_type=Path), help="Write to this file, which must not exist yet."
-)
-@click.option("--corosync", metavar="FILE", type=click.Path(path_type=Path), help="corosync.conf, for the addresses.")
-@click.option(
-    "--address", "given", metavar="NODE=ADDRESS", multiple=True, help="The address of a node; may be repeated."
-)
-@click.option(
-    "--witness", metavar="NAME=ADDRESS", default="", help="The third voter: a new machine, or one of three nodes."
-)
-@json_command
 def pacemaker(
     app: App, files: tuple[Path, ...], out: Path | None, corosync: Path | None, given: tuple[str, ...], witness: str
 ) -> None:
-    """Write a cluster.toml from FILE, and list what could not be carried over.
-
-    FILE is the CIB, as `pcs cluster cib` or `cibadmin --query` prints it; it may be compressed. The JSON of
-    `pcs resource config`, `pcs stonith config`, `pcs constraint config` and the like works too, one file each.
-    Nothing is changed on any cluster. The configuration goes to standard output, or to --out.
-    """
     witness_node = _parse_name_and_address(app, "--witness", witness) if witness else None
     try:
         cib = merge([_read_cib(app, file) for file in files])

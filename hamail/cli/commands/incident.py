@@ -8,8 +8,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
-from hamail.cli.app import JSON_SCHEMA, App, ExitCode, format_examples, json_command, pass_app
-from hamail.cli.options import output_option
+from hamail.cli.app import JSON_SCHEMA, App, ExitCode
 from hamail.cli.views.text_formatting import format_local_time, pluralize
 from hamail.core.model.api_requests import IncidentRequest
 from hamail.core.model.base import LogIndex
@@ -51,30 +50,11 @@ class IncidentListDocument(Struct, frozen=True, kw_only=True):
     incidents: tuple[Incident, ...]
 
 
-@click.group(
-    epilog=format_examples(
-        'hamailctl incident open "mail is slow"',
-        'hamailctl incident note "restarted the switch"',
-        "hamailctl incident close",
-        "hamailctl incident export -o incident.md",
-    )
-)
-def incident() -> None:
-    """An incident has a title, notes, and a timeline: the cluster's events, starting five minutes before it was opened.
-
-    Every node can show it. The cluster keeps the newest twenty; export those that you need for longer.
-    """
-
-
 def _validated_text(app: App, text: str) -> str:
     return app.require_one_line("the text", text, TEXT_CHARS_MAX)
 
 
-@incident.command("open", epilog=format_examples('hamailctl incident open "mail is slow since the update"'))
-@click.argument("title")
-@json_command
 def open_(app: App, title: str) -> None:
-    """Open an incident."""
     client = app.client
     text = _validated_text(app, title)
     state = client.state()
@@ -93,12 +73,7 @@ def _timeline_start_index(state: ClusterState, now_ms: int) -> int:
     return recent[0] if recent else state.applied + 1
 
 
-@incident.command(epilog=format_examples('hamailctl incident note "called the data centre"'))
-@click.argument("text")
-@click.option("--incident", "number", type=int, help="The incident.  [default: the open one]")
-@json_command
 def note(app: App, text: str, number: int | None) -> None:
-    """Add a line to the open incident."""
     open_incident = _find_incident(app, app.client.state(), number, still_open=True)
     done = app.client.send_order(
         IncidentRequest(what="note", incident=open_incident.id, text=_validated_text(app, text))
@@ -107,14 +82,7 @@ def note(app: App, text: str, number: int | None) -> None:
     app.print(f"Noted in incident {open_incident.id}.")
 
 
-@incident.command(
-    epilog=format_examples("hamailctl incident close", 'hamailctl incident close --text "a broken cable"')
-)
-@click.argument("number", metavar="[ID]", type=int, required=False)
-@click.option("--text", default="", help="A closing note, such as the cause.")
-@json_command
 def close(app: App, number: int | None, text: str) -> None:
-    """Close the open incident."""
     open_incident = _find_incident(app, app.client.state(), number, still_open=True)
     words = _validated_text(app, text) if text else ""
     app.client.send_order(IncidentRequest(what="close", incident=open_incident.id, text=words))
@@ -125,10 +93,7 @@ def close(app: App, number: int | None, text: str) -> None:
     )
 
 
-@incident.command("list", epilog=format_examples("hamailctl incident list"))
-@json_command
 def list_(app: App) -> None:
-    """List the incidents that the cluster still keeps."""
     state = app.client.state()
     app.print_json(IncidentListDocument(incidents=state.incidents))
     for item in state.incidents:
@@ -139,11 +104,7 @@ def list_(app: App) -> None:
         app.print("there are no incidents")
 
 
-@incident.command(epilog=format_examples("hamailctl incident show", "hamailctl incident show 1742"))
-@click.argument("number", metavar="[ID]", type=int, required=False)
-@json_command
 def show(app: App, number: int | None) -> None:
-    """Show an incident with its timeline. Without an ID, show the newest."""
     state = app.client.state()
     chosen_incident = _find_incident(app, state, number)
     if app.json:
@@ -152,15 +113,7 @@ def show(app: App, number: int | None) -> None:
     click.echo(incident_markdown(app, state, chosen_incident, escape=not sys.stdout.isatty()), nl=False)
 
 
-@incident.command(
-    epilog=format_examples("hamailctl incident export -o incident.md", "hamailctl incident export --format json")
-)
-@click.argument("number", metavar="[ID]", type=int, required=False)
-@click.option("--format", "form", type=click.Choice(["md", "json"]), default="md", show_default=True)
-@output_option
-@pass_app
 def export(app: App, number: int | None, form: str, output: Path | None) -> None:
-    """Write an incident to a file. The cluster only keeps the newest ones."""
     state = app.client.state()
     chosen_incident = _find_incident(app, state, number)
     if form == "md":

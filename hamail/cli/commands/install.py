@@ -10,11 +10,9 @@ from msgspec import Struct
 from hamail import __version__
 from hamail.admin.installation import installer, session
 from hamail.admin.installation.installer import FileChanges, Installer
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
+from hamail.cli.app import App, ExitCode
 from hamail.system import install_record
 from hamail.system.install_record import InstallError
-
-dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing.")
 
 
 class InstallDocument(Struct, frozen=True, kw_only=True):
@@ -28,17 +26,7 @@ class InstallDocument(Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...]  # Sentences that describe what is left to do.
 
 
-@click.command(epilog=format_examples("hamailctl install --dry-run", "hamailctl install"))
-@dry_run_option
-@yes_option
-@json_command
 def install(app: App, dry_run: bool, yes: bool) -> None:
-    """Give this machine what the Debian package would: users, folders, units, agents and the manual.
-
-    Run it after every pip or pipx install of hamail. It copies hamail and its libraries to /usr/lib/hamail, from where
-    the services run. A first installation starts nothing, and an upgrade keeps mail running. Configuration is never
-    overwritten, and after a failure the previous files are put back. It asks only before it installs an older version.
-    """
     with _locked_installer(app, needs_root=not dry_run) as here:
         source = session.environment_to_install(app.argv)
         newer = session.newer_installed_version()
@@ -50,22 +38,7 @@ def install(app: App, dry_run: bool, yes: bool) -> None:
     _print_changes(app, changes, dry_run, f"hamail {__version__} from {source.program.parent.parent} {state}.")
 
 
-@click.command(epilog=format_examples("hamailctl uninstall --dry-run", "hamailctl uninstall"))
-@click.option(
-    "--purge",
-    is_flag=True,
-    help="Also disable the services and remove the status page's settings. If the file /etc/hamail/forget-on-purge "
-    "exists, delete the configuration, keys and state too.",
-)
-@dry_run_option
-@yes_option
-@json_command
 def uninstall(app: App, purge: bool, dry_run: bool, yes: bool) -> None:
-    """Stop hamail on this machine and remove its files. Configuration, keys, state and pip's environment stay.
-
-    It refuses while this node runs a group, unless the whole cluster is in maintenance. In maintenance, mail keeps
-    running here, unmonitored.
-    """
     with _locked_installer(app, needs_root=True) as here:
         changes = here.plan_removal()
         if purge and not changes.removed:

@@ -2,11 +2,10 @@
 
 import os
 
-import click
 from msgspec import Struct
 
 from hamail.api.client import ControlError
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.monitoring.unfinished_work import blocking_work
@@ -33,20 +32,7 @@ def _why_not(state: ClusterState, name: str, node: str, mounts: list[str]) -> st
     return "" if all(mounted_at(os.path.realpath(mount)) for mount in mounts) else "not-mounted"
 
 
-@click.command(
-    "is-active",
-    short_help="Test whether mail is on this node.",
-    epilog=format_examples("hamailctl is-active mail && doveadm purge -A"),
-)
-@click.argument("group", required=False)
-@json_command
 def is_active(app: App, group: str | None) -> None:
-    """Test whether GROUP is active on this node, with its storage mounted, and not in maintenance or a restore.
-
-    Put this before a cron job's command, or into a unit's ExecCondition=. It prints nothing, and exits with 0 for yes
-    and 6 for no. If it cannot find out, it prints why and exits with 5. Users other than root must be in the group
-    hamail.
-    """
     try:
         status = app.client.status()
         state = app.client.state()

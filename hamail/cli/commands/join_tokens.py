@@ -9,7 +9,6 @@ import os
 import sys
 from pathlib import Path
 
-import click
 from msgspec import Struct
 
 from hamail.admin.procedure.context import context_of_this_machine
@@ -18,9 +17,8 @@ from hamail.admin.setup import ca_node
 from hamail.admin.setup.ca_node import CaNode, token_clock_ns
 from hamail.admin.setup.create_token import CreateToken
 from hamail.api.client import ControlClient
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.options import DurationMs
-from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App, ExitCode
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.setup.quiet_terminal import QuietTerminal
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
@@ -63,21 +61,7 @@ class TokensClosedDocument(Struct, frozen=True, kw_only=True):
     closed: tuple[str, ...]
 
 
-@click.group(epilog=format_examples("hamailctl token create", "hamailctl token list"))
-def token() -> None:
-    """Manage the tokens with which machines join. Each is valid for one machine, once, for a short time. Root only."""
-
-
-@token.command(epilog=format_examples("hamailctl token create", "hamailctl token create --node n2 --for 10m --wait"))
-@click.option("--witness", is_flag=True, help="For a witness.")
-@click.option("--node", metavar="NAME", default="", help="For this node only.")
-@click.option("--for", "for_ms", type=DurationMs(), default="30m", show_default=True, help="How long it is valid.")
-@click.option("--wait", is_flag=True, help="Wait until it is used, or expires.")
-@click.option("--no-build", is_flag=True, help="For a server prepared by hand: it gets no settings and no sync.")
-@dry_run_option
-@json_command
 def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, no_build: bool, dry_run: bool) -> None:
-    """Print a new token, and the command that uses it. A token for a node closes that node's other tokens."""
     if not VALIDITY_MS_MIN <= for_ms <= VALIDITY_MS_MAX:
         app.abort(ExitCode.USAGE, "--for: a token is valid for at least 1m and at most 24h")
     _require_root(app)
@@ -99,10 +83,7 @@ def create(app: App, witness: bool, node: str, for_ms: int, wait: bool, no_build
         _wait_until_token_used(app, created.text)
 
 
-@token.command(name="list", epilog=format_examples("hamailctl token list"))
-@json_command
 def list_command(app: App) -> None:
-    """List the valid tokens. Their secrets are not stored."""
     _require_root(app)
     now_ns = token_clock_ns()
     rows = [
@@ -124,12 +105,7 @@ def list_command(app: App) -> None:
         app.print("No token is open.")
 
 
-@token.command(epilog=format_examples("hamailctl token close 1f2e3d4c5b6a", "hamailctl token close --all"))
-@click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "every", is_flag=True, help="Close all tokens.")
-@json_command
 def close(app: App, ids: tuple[str, ...], every: bool) -> None:
-    """Revoke tokens before they expire. That also ends a build that one of them has begun."""
     _require_root(app)
     if not ids and not every:
         app.abort(ExitCode.USAGE, "which one? Give its id, or --all", hint="hamailctl token list")

@@ -11,8 +11,8 @@ from hamail.admin.leaving.dissolve import Dissolve, DissolveDocument
 from hamail.admin.leaving.erase import EraseNode
 from hamail.admin.procedure.model import Context, Procedure
 from hamail.admin.system_mail import DisableSystemMail, EnableSystemMail
-from hamail.cli.app import App, format_examples, json_command, yes_option
-from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.core.model.base import NodeName
 
 ON_BOTH_SERVERS = "Run the same command on the other mail server, if you have not yet."
@@ -23,18 +23,7 @@ class ThisNodeDocument(Struct, frozen=True, kw_only=True):
     node: NodeName
 
 
-@click.command(epilog=format_examples("hamailctl dissolve --keep n1", "hamailctl dissolve --keep n1 --gone n2"))
-@click.option("--keep", metavar="NODE", required=True, help="The server that stays. Mail must be running on it.")
-@click.option("--gone", metavar="NODE", multiple=True, help="Confirm that hamail will never run on this node again.")
-@dry_run_option
-@yes_option
-@json_command
 def dissolve(app: App, keep: str, gone: tuple[str, ...], dry_run: bool, yes: bool) -> None:
-    """Run this on each node: first on the spare server, then on the server that stays, then on the witness.
-
-    Mail keeps running. The server that stays keeps the disk and the floating address, and starts mail at boot.
-    If the command is interrupted, run it again.
-    """
     make = partial(Dissolve, keep=keep, gone=gone)
     if dry_run:
         app.print_json(show_plan(app, make).result())
@@ -57,17 +46,7 @@ def _describe_dissolve_result(done: DissolveDocument) -> str:
     )
 
 
-@click.command(epilog=format_examples("hamailctl node erase", "hamailctl node erase --force"))
-@click.option("--force", is_flag=True, help="Even if this machine does not know that it was removed or replaced.")
-@click.option("--before-init", is_flag=True, help="After dissolve: also undo how this server starts mail at boot.")
-@dry_run_option
-@yes_option
-@json_command
 def erase(app: App, force: bool, before_init: bool, dry_run: bool, yes: bool) -> None:
-    """Delete this machine's configuration, keys and fence passwords, after it has left the cluster.
-
-    It stops and disables hamail here. Mail and databases stay on the disks. The machine can then join as a new one.
-    """
     make = partial(EraseNode, force=force, before_init=before_init)
     if dry_run:
         app.print_json(ThisNodeDocument(result="possible", node=show_plan(app, make).result().node))
@@ -80,19 +59,7 @@ def erase(app: App, force: bool, before_init: bool, dry_run: bool, yes: bool) ->
     app.print(text, "bold green")
 
 
-@click.command(
-    epilog=format_examples("hamailctl node reset", "hamailctl node reset --adopt", "hamailctl node reset --new-cluster")
-)
-@click.option("--adopt", is_flag=True, help="After two nodes were reset or restored: go on with the log that is left.")
-@click.option("--new-cluster", is_flag=True, help="After a takeover: begin a new cluster, because the others are lost.")
-@dry_run_option
-@yes_option
-@json_command
 def reset(app: App, adopt: bool, new_cluster: bool, dry_run: bool, yes: bool) -> None:
-    """Give this node an empty state file, because its own is damaged or was restored from a backup.
-
-    The node votes again once it has caught up with the others. The former state file is kept beside the new one.
-    """
     if adopt and new_cluster:
         raise click.UsageError("--adopt keeps the cluster, and cannot be combined with --new-cluster")
 
@@ -113,27 +80,7 @@ def reset(app: App, adopt: bool, new_cluster: bool, dry_run: bool, yes: bool) ->
     app.print(f"{done.node} {text}", "bold green")
 
 
-@click.group("system-mail", epilog=format_examples("hamailctl system-mail enable"))
-def system_mail() -> None:
-    """Postfix's queue is on the active node, so sendmail fails on the spare, and cron and smartd reach nobody.
-
-    These commands change only the node they run on. Run them on both mail servers.
-    """
-
-
-@system_mail.command(
-    short_help="Pass this node's mail on to the active node.",
-    epilog=format_examples(
-        "hamailctl system-mail enable", "hamailctl system-mail enable --relay relay.example.org:2525"
-    ),
-)
-@click.option(
-    "--relay", metavar="HOST[:PORT]", help="Where to send it.  [default: the floating address, or the mail servers]"
-)
-@dry_run_option
-@json_command
 def enable(app: App, relay: str | None, dry_run: bool) -> None:
-    """Set up a small local Postfix instance, which sendmail uses whenever the shared queue is not on this node."""
     make = partial(EnableSystemMail, relay=relay)
     if dry_run:
         app.print_json(show_plan(app, make).result())
@@ -143,11 +90,7 @@ def enable(app: App, relay: str | None, dry_run: bool) -> None:
     app.print(f"While this node is the spare, its mail goes to {done.relay}. {ON_BOTH_SERVERS}")
 
 
-@system_mail.command(short_help="Undo `enable`.", epilog=format_examples("hamailctl system-mail disable"))
-@dry_run_option
-@json_command
 def disable(app: App, dry_run: bool) -> None:
-    """Remove the local instance and put Postfix's own sendmail back. Fails while mail is waiting in its queue."""
     if dry_run:
         app.print_json(show_plan(app, DisableSystemMail).result())
         return

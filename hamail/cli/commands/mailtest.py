@@ -1,13 +1,9 @@
 """`hamailctl test mail` sends a test mail, as `init` and `join` do at their end. `test spare` rehearses a takeover."""
 
-import re
-
-import click
-
 from hamail.admin import mail_test, spare_test
 from hamail.api.client import ControlError
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.core.model.mailtest import RECIPIENT_PATTERN, MailTest
+from hamail.cli.app import App, ExitCode
+from hamail.core.model.mailtest import MailTest
 from hamail.core.model.rehearsals import ExaminationRequest, Verdict
 
 # The minimum timeout when waiting for mail to be served. A newly started node needs a moment to reach its peers.
@@ -20,37 +16,7 @@ EXIT_CODE_BY_VERDICT = {
 }
 
 
-def validate_recipient(_context: click.Context, _option: click.Parameter, value: str) -> str:
-    """Check that an option's value is a mail address or a user name (a click callback)."""
-    if not re.match(RECIPIENT_PATTERN, value):
-        raise click.BadParameter(f"{value!r} is not a mail address like anna@example.org, nor a user name")
-    return value
-
-
-@click.group("test", epilog=format_examples("hamailctl test mail", "hamailctl test spare"))
-def tests() -> None:
-    """Test the service that the cluster provides."""
-
-
-@tests.command(
-    short_help="Send a test mail, read it back and remove it.",
-    epilog=format_examples("hamailctl test mail", "hamailctl test mail --to anna@example.org"),
-)
-@click.option(
-    "--to",
-    metavar="ADDRESS",
-    default="",
-    callback=validate_recipient,
-    help="A mailbox on this cluster.  [default: the postmaster's, or else the first user's]",
-)
-@click.option("--group", metavar="NAME", default="", help="The group to test.  [default: the first with a Postfix]")
-@json_command
 def mail(app: App, to: str, group: str) -> None:
-    """Send a test mail through Postfix and its filters, read it back through Dovecot, and remove it.
-
-    Run it as root on any node; the active node does the work. It needs no password and changes no other mail. The exit
-    code is 0 if the mail arrived, 1 if the test failed, and 4 if mail is not served or there is no suitable recipient.
-    """
     if group:
         app.require_known("group", group, [view.name for view in app.client.status().groups])
     test = mail_test.send_test_mail(app.socket, to, group)
@@ -59,17 +25,7 @@ def mail(app: App, to: str, group: str) -> None:
     raise SystemExit(int(EXIT_CODE_BY_RESULT[test.result]))
 
 
-@tests.command(short_help="Rehearse a takeover on a spare.", epilog=format_examples("hamailctl test spare"))
-@click.argument("node", default="")
-@click.option("--group", metavar="NAME", default="", help="The group to test.  [default: the first with a Postfix]")
-@json_command
 def spare(app: App, node: str, group: str) -> None:
-    """Start the group's services in a private copy of the spare NODE, log in, and send a mail through them.
-
-    Run it as root on any node. Nothing is sent out, and neither the storage nor any live data is touched. Each spare
-    also does this daily, and after it has changed. The exit code is 0 if the rehearsal has passed, 1 if it
-    has failed, and 4 if something could not be tested.
-    """
     status = app.client.status()
     if group:
         app.require_known("group", group, [view.name for view in status.groups])

@@ -6,8 +6,8 @@ import click
 
 from hamail.admin.metrics_file import write_metrics
 from hamail.api.client import ControlClient, ControlError
-from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command, pass_app
-from hamail.cli.options import OrderOptions, with_cluster_change_options
+from hamail.cli.app import App, ExitCode
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import print_order_json, send_order
 from hamail.cli.views.layout import Table, Text
 from hamail.core.model.api_requests import BackupRequest
@@ -24,30 +24,7 @@ DOUBTFUL_REPORT = (
 )
 
 
-@click.group(
-    commands=LazyCommands({"add": "hamail.cli.commands.notify_add:add"}),
-    epilog=format_examples("hamailctl notify add", "hamailctl notify test", "hamailctl notify status"),
-)
-def notify() -> None:
-    """hamail reports failovers and alerts by mail, to a webhook or through a program.
-
-    `notify add` sets up a channel on all nodes. To change or remove one, use `hamailctl config edit`.
-    """
-
-
-@notify.command(
-    short_help="Send a test message from every node.",
-    epilog=format_examples("hamailctl notify test", "hamailctl notify test chat --node n3"),
-)
-@click.argument("channel", default="")
-@click.option("--node", metavar="NAME", default="", help="Send from this node only.  [default: from every node]")
-@json_command
 def test(app: App, channel: str, node: str) -> None:
-    """Send a test message through CHANNEL, or through all channels.
-
-    Any node may be the only one left, so each of them sends one. Run it as root on any node. The exit code is 0 if all
-    messages were accepted, 1 if one failed, and 3 if there is no such channel.
-    """
     status = app.client.status()
     channels = [view.name for view in status.notify.channels] if status.notify else []
     if not channels:
@@ -73,14 +50,7 @@ def print_test_result(app: App, result: NotifyTest) -> None:
     app.print("Every message was accepted. Check that they have arrived.", "bold green")
 
 
-@notify.command(
-    "status",
-    short_help="Show whether each channel works from each node.",
-    epilog=format_examples("hamailctl notify status"),
-)
-@json_command
 def show(app: App) -> None:
-    """Show the last result of each channel on each node, and how many notifications are waiting. Sends nothing."""
     status = app.client.status()
     view = status.notify or NotifyView()
     app.print_json(view)
@@ -95,13 +65,7 @@ def show(app: App) -> None:
         app.print("Only a real message shows whether it arrives: hamailctl notify test", "dim")
 
 
-@click.command(epilog=format_examples("hamailctl readings", "hamailctl readings --json"))
-@json_command
 def readings(app: App) -> None:
-    """Show what hamail measures on all nodes, with the limits for a warning and for a critical alert.
-
-    The names are the keys of [thresholds] in cluster.toml.
-    """
     status = app.client.status()
     configured_limits = app.client.state().spec.thresholds
     all_readings = status.readings
@@ -135,17 +99,7 @@ def _cells(reading: Reading, limits: Threshold | None) -> list[Text]:
     return [Text(cell, style) for cell in cells]
 
 
-@click.command(
-    epilog=format_examples("hamailctl metrics | grep hamail_alert", "hamailctl metrics --file /run/hamail.prom")
-)
-@click.option("--file", type=click.Path(path_type=Path), help="Write to this file, replacing it atomically.")
-@pass_app
 def metrics(app: App, file: Path | None) -> None:
-    """Print the state of the cluster as this node sees it, in the text format of Prometheus.
-
-    hamaild has no metrics port. hamail-metrics.timer writes a file for the textfile collector of the node exporter:
-    systemctl enable --now hamail-metrics.timer. If hamaild does not answer, the file contains only hamail_up 0.
-    """
     if file is None:
         click.echo(app.client.metrics(), nl=False)
         return
@@ -162,20 +116,7 @@ def _replace_file(app: App, file: Path, text: str) -> None:
         write_metrics(file, text)
 
 
-@click.command(
-    short_help="Report that a backup has succeeded.",
-    epilog=format_examples("hamailctl backup done", 'hamailctl backup done --reason "nightly, to the NAS"'),
-)
-@with_cluster_change_options(
-    click.option("--from-spare", is_flag=True, help="This node has fetched the mail from the active node.")
-)
 def done(app: App, options: OrderOptions, from_spare: bool) -> None:
-    """Report that a backup by your own tools has just succeeded. Put this at the end of your backup script.
-
-    From then on, the alert backup-overdue is raised when the last report is older than backup_age in [thresholds],
-    by default two days. Run it on the active node. A backup on any other node may hold no mail, so its report raises
-    the alert backup-doubtful, unless you add --from-spare.
-    """
     node = app.client.status().node
     is_trusted = from_spare or has_mail(app.client.state(), node)
     print_order_json(app, send_order(app, options, BackupRequest(from_spare=from_spare)))

@@ -6,21 +6,11 @@ A switchover stops a group cleanly before it starts elsewhere, whereas a failove
 
 from collections.abc import Sequence
 
-import click
-
 from hamail.admin import spare_test
 from hamail.api.client import RequestRefused
 from hamail.api.messages import OrderResult
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.options import (
-    DurationMs,
-    OrderOptions,
-    TimestampMs,
-    group_argument,
-    timeout_option,
-    with_cluster_change_options,
-    with_preflight_options,
-)
+from hamail.cli.app import App, ExitCode
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import (
     abort_still_running,
     confirm_preflight,
@@ -42,36 +32,12 @@ from hamail.core.model.status import move_length_ms
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_elapsed, format_two_units
 
-FAILOVER_TIMEOUT_MS = 300_000  # The default wait for a failover. It is long because fence devices are slow.
 FAILURE_EVENTS_MAX = 10  # At most this many events are printed to explain a failed move.
-to_option = click.option("--to", metavar="NODE", help="Node to move it to. Default: the best one.")
 
 
-@click.command(
-    epilog=format_examples(
-        "hamailctl switchover mail",
-        'hamailctl switchover mail --to n2 --reason "kernel update of n1" --yes',
-        'hamailctl switchover mail --at "2026-11-24 03:00"',
-        "hamailctl switchover mail --dry-run",
-    )
-)
-@group_argument
-@to_option
-@click.option(
-    "--at",
-    "at_ms",
-    type=TimestampMs(future=True),
-    help='Move at this time: 03:00, "tomorrow 03:00", "2026-11-24 03:00 UTC".',
-)
-@click.option("--in", "in_ms", type=DurationMs(), help="Move after this long, such as 2h.")
-@with_preflight_options()
 def switchover(
     app: App, options: OrderOptions, group: str, to: str | None, at_ms: int | None, in_ms: int | None
 ) -> None:
-    """Stop GROUP cleanly and start it on another node. If it fails to serve clients there, it moves back.
-
-    With --at or --in the cluster moves it later. It repeats the checks at that time, and does nothing if they fail.
-    """
     if at_ms is not None or in_ms is not None:
         if at_ms is not None and in_ms is not None:
             app.abort(ExitCode.USAGE, "--at and --in cannot be combined")
@@ -110,16 +76,7 @@ def _compare_spares_again(app: App, group: str, to: str | None) -> None:
     spare_test.compare_again(app.socket, group, nodes)
 
 
-@click.command(epilog=format_examples("hamailctl failover mail", 'hamailctl failover mail --to n2 --reason "n1 hangs"'))
-@group_argument
-@to_option
-@with_preflight_options(FAILOVER_TIMEOUT_MS)
 def failover(app: App, options: OrderOptions, group: str, to: str | None) -> None:
-    """Start GROUP elsewhere when the active node cannot stop it cleanly.
-
-    GROUP only starts after proof that the active node has stopped: it is fenced, or its lease has certainly expired. If
-    the active node is healthy, use switchover.
-    """
     budget: Sequence[PhaseBudget] = ()
     if options.needs_preflight:
         preflight = app.client.preflight("failover", group, to)
@@ -159,10 +116,7 @@ def _schedule_move(app: App, options: OrderOptions, order: ScheduleRequest) -> N
     app.print(f"See: hamailctl scheduled    Cancel: hamailctl cancel {done.index}")
 
 
-@click.command(epilog=format_examples("hamailctl scheduled", "hamailctl scheduled --json"))
-@json_command
 def scheduled(app: App) -> None:
-    """List the scheduled moves. Each is checked again when it is due, and dropped if the checks fail."""
     answer = app.client.scheduled()
     if app.json:
         app.print_json(answer)
@@ -179,14 +133,7 @@ def scheduled(app: App) -> None:
         app.print_blocks(grid)
 
 
-@click.command(epilog=format_examples("hamailctl cancel 1742", "hamailctl scheduled", "hamailctl history"))
-@click.argument("number", type=click.IntRange(1, 2**53))
-@with_cluster_change_options(timeout_option())
 def cancel(app: App, options: OrderOptions, number: int) -> None:
-    """Cancel the scheduled move NUMBER, or turn back the move NUMBER that is under way.
-
-    A failover cannot be turned back, because the previously active node is being fenced.
-    """
     scheduled_move = next((move for move in app.client.scheduled().scheduled if move.id == number), None)
     done = send_order(app, options, CancelRequest(order=number))
     if scheduled_move is not None:

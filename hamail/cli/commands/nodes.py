@@ -10,17 +10,8 @@ from msgspec.structs import replace as changed
 
 from hamail.admin import node_changes
 from hamail.admin.node_changes import Links
-from hamail.cli.app import (
-    App,
-    ExitCode,
-    LazyCommands,
-    ask_node_name,
-    format_examples,
-    json_command,
-    stack_decorators,
-    yes_option,
-)
-from hamail.cli.options import OrderOptions, with_cluster_change_options
+from hamail.cli.app import App, ExitCode, ask_node_name
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.views.layout import Table
 from hamail.cli.views.status import nodes_table
 from hamail.config.toml_reader import FILE_BYTES_MAX
@@ -71,81 +62,7 @@ class NodeStatusDocument(Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeView, ...]
 
 
-def _parse_plugs(
-    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
-) -> dict[str, tuple[str, ...]]:
-    plugs_by_device: dict[str, tuple[str, ...]] = {}
-    for text in given:
-        device, _, plug = text.partition("=")
-        if not device or not plug:
-            raise click.BadParameter(f"{text!r} is not DEVICE=PLUG, as in pdu=3")
-        plugs_by_device[device] = (*plugs_by_device.get(device, ()), plug)
-    return plugs_by_device
-
-
-address_options = stack_decorators(
-    click.option("--address", metavar="IP", help="The address at which the other nodes reach it."),
-    click.option("--port", type=click.IntRange(1, 65_535), help="The port of its hamaild."),
-    click.option("--second-address", metavar="IP", help='Its address in a second network; "" for none.'),
-    click.option("--site", metavar="NAME", help='The name of its data centre; "" for none.'),
-    click.option("--public-address", metavar="IP", help='Where the Internet reaches it, or "IPV4 IPV6"; "" for none.'),
-)
-hardware_options = stack_decorators(
-    click.option(
-        "--plug",
-        "plugs",
-        metavar="DEVICE=PLUG",
-        multiple=True,
-        callback=_parse_plugs,
-        help="Its plug on a fence device. Repeat it for each device and each power supply.",
-    ),
-    click.option(
-        "--watchdog-device",
-        metavar="PATH",
-        help='Its watchdog device. Default: as on the existing servers; "" for none.',
-    ),
-    click.option(
-        "--virtual/--physical", default=None, help="Whether it is a virtual machine. Default: as the existing servers."
-    ),
-)
-node_change_options = stack_decorators(
-    click.option(
-        "--file",
-        type=click.Path(path_type=Path),
-        help="The whole configuration after the change, if the options cannot express it.",
-    ),
-    click.option("--dry-run", is_flag=True, help="Only show what would change."),
-    click.option("--force", is_flag=True, help="Go ahead despite warnings."),
-    with_cluster_change_options(yes_option),
-)
-
-
-@click.group(
-    commands=LazyCommands({name: f"hamail.cli.commands.local_machine:{name}" for name in ("erase", "reset")}),
-    epilog=format_examples("hamailctl node add n4 --address 10.0.0.14 --plug pdu=3", "hamailctl node remove n1"),
-)
-def node() -> None:
-    """Change the nodes while mail runs, one at a time. Run it on a mail server.
-
-    Each command shows what it would change and asks first. Fence devices and groups are updated in the same step.
-    Only `erase` and `reset` are different: they change the machine on which you run them.
-    """
-
-
-@node.command(
-    epilog=format_examples(
-        "hamailctl node add n4 --address 10.0.0.14 --plug pdu=3", "hamailctl node add w2 --address 10.0.0.20 --witness"
-    )
-)
-@click.argument("name")
-@address_options
-@click.option("--witness", is_flag=True, help="Add a witness, which only votes.")
-@click.option("--group", "groups", metavar="GROUP", multiple=True, help="A group that it may run. Default: all.")
-@click.option("--no-group", is_flag=True, help="Do not put it into any group yet.")
-@hardware_options
-@node_change_options
 def add(app: App, options: OrderOptions, groups: tuple[str, ...], no_group: bool, **given: Any) -> None:
-    """Add the machine NAME. It votes only after it has joined and caught up; `node remove` cancels that."""
     if not (given["address"] or given["file"]):
         raise click.UsageError("--address is needed: where do the other nodes reach it?")
     if groups and no_group:
@@ -154,48 +71,21 @@ def add(app: App, options: OrderOptions, groups: tuple[str, ...], no_group: bool
     _change_node(app, options, "add", groups=groups if is_chosen else None, **given)
 
 
-@node.command(epilog=format_examples('hamailctl node remove n1 --reason "end of its lease"'))
-@click.argument("name")
-@node_change_options
 def remove(app: App, options: OrderOptions, **given: Any) -> None:
-    """Remove the node NAME. It must not run a group. Its certificate and its key for sync stop working."""
     _change_node(app, options, "remove", **given)
 
 
-@node.command(epilog=format_examples("hamailctl node replace n2", "hamailctl node replace n3 --address 192.0.2.7"))
-@click.argument("name")
-@address_options
-@hardware_options
-@click.option(
-    "--i-know-it-is-off",
-    "typed",
-    metavar="NAME",
-    default="",
-    help="Repeat its name here to confirm that it is off, if it was not fenced.",
-)
-@node_change_options
 def replace(app: App, options: OrderOptions, **given: Any) -> None:
-    """Replace NAME, which must be off, with a new machine. The old certificate and key for sync stop working."""
     _change_node(app, options, "replace", **given)
 
 
-@node.command(
-    epilog=format_examples("hamailctl node renumber n2 --address 10.0.1.12", "hamailctl node renumber n2 --port 7500")
-)
-@click.argument("name")
-@address_options
-@node_change_options
 def renumber(app: App, options: OrderOptions, **given: Any) -> None:
-    """Give NAME other addresses, port or site. Add an address to the machine first, next to the old one."""
     if all(given[key] is None for key in ("address", "port", "second_address", "site", "public_address", "file")):
         raise click.UsageError("give --address, --port, --second-address, --site or --public-address")
     _change_node(app, options, "renumber", **given)
 
 
-@node.command(name="list", epilog=format_examples("hamailctl node list"))
-@json_command
 def list_command(app: App) -> None:
-    """List the nodes with their addresses, and show which of them vote."""
     spec = app.client.state().spec
     heard = {view.name: view.alive for view in app.client.status().nodes}
     rows = []
@@ -224,10 +114,7 @@ def list_command(app: App) -> None:
     )
 
 
-@node.command("status", epilog=format_examples("hamailctl node status"))
-@json_command
 def node_status(app: App) -> None:
-    """Show the role, state, watchdog and fence devices of each node."""
     status = app.client.status()
     print_nodes(app, status, list(status.nodes))
 

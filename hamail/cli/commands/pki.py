@@ -6,7 +6,6 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-import click
 from msgspec import UNSET, Struct, UnsetType
 
 from hamail.admin.certificates import status as certificates
@@ -19,11 +18,11 @@ from hamail.admin.node_provisioning import FileLayout
 from hamail.admin.procedure.context import require_root
 from hamail.admin.procedure.model import Context, Procedure, Result
 from hamail.admin.setup.ca_node import CaNode
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
+from hamail.cli.app import App, ExitCode
 from hamail.cli.commands.join_tokens import CA_FOLDER, CLUSTER_FILE, NODE_FILE, read_token_or_abort
-from hamail.cli.options import OrderOptions, preflight_options
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import confirm_preflight
-from hamail.cli.procedures import dry_run_option, run_procedure, show_plan
+from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.setup.quiet_terminal import QuietTerminal
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.core.model.base import NodeName
@@ -64,20 +63,7 @@ def _run(app: App, make: Callable[[Context], Procedure[Result]], *, yes: bool = 
     return run_procedure(app, make_quiet, yes=yes, needs_installation=False)
 
 
-@click.group(epilog=format_examples("hamailctl pki status", "hamailctl pki rotate --ca"))
-def pki() -> None:
-    """Manage the certificates with which nodes identify each other. They are renewed automatically. Root only."""
-
-
-@pki.command(epilog=format_examples("hamailctl pki create /root/pki"))
-@click.argument("folder", type=click.Path(path_type=Path))
-@dry_run_option
-@json_command
 def create(app: App, folder: Path, dry_run: bool) -> None:
-    """Create the CA and all certificates for a cluster.toml that init has not written, such as an imported one.
-
-    The CA stays on this machine. FOLDER must be new, and gets one folder for each node in /etc/hamail/cluster.toml.
-    """
     make = partial(CreateCertificates, ca=_this_node(), layout=FileLayout(), out=folder)
     if dry_run:
         planned = show_plan(app, make, needs_installation=False).result()
@@ -93,25 +79,7 @@ def create(app: App, folder: Path, dry_run: bool) -> None:
         app.print(f"  {path}")
 
 
-@pki.command(
-    epilog=format_examples(
-        'hamailctl pki revoke n2 --reason "the server was stolen"',
-        'hamailctl pki revoke n2 --reason "a test" --dry-run',
-    )
-)
-@click.argument("node")
-@click.option(
-    "--reason", metavar="TEXT", required=True, help="A reason, to be kept in the issuer's audit log and in pki status."
-)
-@preflight_options
-@yes_option
-@json_command
 def revoke(app: App, node: str, reason: str, force: bool, dry_run: bool, yes: bool) -> None:
-    """Revoke all certificates of NODE. That also closes its tokens, and ends its sync with every mail server.
-
-    NODE is cut off, and fenced if a group may still run on it. The command lists the secrets that you still have to
-    change. A new certificate, obtained with a token, is valid at once, but sync must then be set up again.
-    """
     app.is_mutating = True
     reason = app.require_one_line("--reason", " ".join(reason.split()), REASON_CHARS_MAX)
     require_root("pki revoke", needs_installation=False)
@@ -137,13 +105,7 @@ def revoke(app: App, node: str, reason: str, force: bool, dry_run: bool, yes: bo
     app.print("A mail server then also needs: hamailctl sync enable")
 
 
-@pki.command(epilog=format_examples("hamailctl pki status", "hamailctl pki status --json | jq .certificates"))
-@json_command
 def status(app: App) -> None:
-    """Show each certificate on this node with its expiry date and state.
-
-    The node with the certificate authority (CA) shows those of all nodes.
-    """
     require_root("pki status", needs_installation=False)
     settings = load_own_settings(NODE_FILE)
     rows = certificates.certificate_rows(settings.certificates, settings.state_dir)
@@ -191,21 +153,7 @@ def _format_stored_time(stored: str) -> str:
         return stored
 
 
-@pki.command(
-    epilog=format_examples("hamailctl pki renew", "hamailctl pki renew --force", "hamailctl pki renew --token -")
-)
-@click.option("--force", is_flag=True, help="Renew the key and certificate, even if the old one is not due yet.")
-@click.option(
-    "--token", metavar="TOKEN", help="Use a token, if the old certificate is revoked or expired; - for standard input."
-)
-@click.option("--quiet", is_flag=True, help="Print only changes.")
-@dry_run_option
-@json_command
 def renew(app: App, force: bool, token: str | None, quiet: bool, dry_run: bool) -> None:
-    """Ask the node with the CA for certificates that are due. hamail-renew.timer does this automatically.
-
-    hamaild uses the new ones without dropping a connection or a lease.
-    """
     is_automatic = quiet and not (force or token or app.json)
     given = read_token_or_abort(app, token) if token is not None else None
     make = partial(RenewCertificate, ca=_this_node(), force=force, token=given, needs_majority=is_automatic)
@@ -231,16 +179,7 @@ def _renew(app: App, make: Callable[[Context], RenewCertificate], *, quiet: bool
         app.print(f"Nothing is due; the certificate of {me} is valid until {done.expires[:10]}.")
 
 
-@pki.command(epilog=format_examples("hamailctl pki rotate", "hamailctl pki rotate --ca"))
-@click.option("--ca", is_flag=True, help="Replace the cluster's certificate authority (CA), without an interruption.")
-@dry_run_option
-@yes_option
-@json_command
 def rotate(app: App, ca: bool, dry_run: bool, yes: bool) -> None:
-    """Create a new key and certificate for this node.
-
-    With --ca, create a new certificate authority (CA) for all nodes. Run that on the node that has the old one.
-    """
     if not ca:
         _renew(app, partial(RenewCertificate, ca=_this_node(), force=True), quiet=False, dry_run=dry_run)
         return

@@ -7,10 +7,9 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
 import msgspec
 
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.cli.views.layout import Block, Table, Text
 from hamail.cli.views.text_formatting import format_local_time, pluralize
 from hamail.core.forecast.hypotheses import Hypothesis, UnknownScenarioNameError, parse
@@ -24,42 +23,8 @@ from hamail.system.text.names import did_you_mean
 FILE_BYTES_MAX = 16 * 1024 * 1024
 HYPOTHESES_MAX = 16
 
-HYPOTHESES_HELP = """\b
-Values for --if:
-  node-down=NODE                  it loses its power
-  node-cut-off=NODE               it keeps running, but is unreachable
-  site-down=SITE                  its nodes and their fence devices lose power
-  link-down=NODE-NODE             the two cannot reach each other
-  resource-failed=GROUP/RES[@N]   it keeps failing: where it runs, on N, or
-                                  everywhere (@*)
-  stop-fails=GROUP[@N]            it cannot be stopped: where it runs, or on N
-  fence-fails=DEVICE              the fence device cuts nothing
-  switchover=GROUP@NODE           you run that command
-  standby=NODE                    you run that command
-"""
 
-
-@click.command(
-    epilog=HYPOTHESES_HELP
-    + "\n\n"
-    + format_examples(
-        "hamailctl plan",
-        "hamailctl plan --if node-down=n1",
-        "hamailctl plan --if node-down=n1 --if fence-fails=pdu",
-        "hamailctl plan --save-state before.json",
-        "hamailctl plan --state before.json --if link-down=n1-n2",
-    )
-)
-@click.option("--if", "suppose", multiple=True, metavar="THIS", help="Assume that this happens; may be repeated.")
-@click.option("--state", "file", type=click.Path(path_type=Path), help="Start from a saved state.")
-@click.option("--save-state", "save", type=click.Path(path_type=Path), help="Save the state, for later plans.")
-@click.option("--facts", is_flag=True, help="Show the facts of each step, too.")
-@json_command
 def plan(app: App, suppose: tuple[str, ...], file: Path | None, save: Path | None, facts: bool) -> None:
-    """Show what hamail would do, step by step, with reasons for every node. Nothing is changed.
-
-    Without --if, show what it is about to do now. Exit code 0 if mail would still be served, 6 if not.
-    """
     situation = read_situation(app, file) if file is not None else app.client.situation()
     if not situation.state.config.revision:
         app.abort(

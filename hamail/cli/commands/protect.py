@@ -6,18 +6,11 @@ import click
 from msgspec import Struct
 
 from hamail.admin.protect import listing
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.cli.views.layout import Table, Text
 from hamail.core.model.api_requests import ProtectionRequest
-from hamail.core.model.protection import SAVING_STEPS, StepName, StepState, StepView
+from hamail.core.model.protection import StepName, StepState, StepView
 
-EXAMPLES = (
-    "hamailctl protect",
-    "hamailctl protect --list",
-    'hamailctl protect --decline sync --reason "Ansible copies the settings"',
-)
-# The steps that --decline and --reopen accept. Making the spare a twin of the active node cannot be declined.
-STEP = click.Choice([name.value for name in StepName if name is not StepName.TWIN])
 STYLES = {StepState.OPEN: "yellow", StepState.DONE: "green", StepState.DECLINED: "dim"}
 
 
@@ -27,27 +20,9 @@ class ProtectDocument(Struct, frozen=True, kw_only=True):
     quorum: bool  # False if the list may be outdated.
 
 
-@click.command(epilog=format_examples(*EXAMPLES))
-@click.option("--list", "only_list", is_flag=True, help="Only show the list. So does --json.")
-@click.option("--decline", type=STEP, metavar="STEP", help="Take a step off the list permanently.")
-@click.option("--reopen", type=STEP, metavar="STEP", help="Undo --decline, or forget a saved copy or a fence test.")
-@click.option(
-    "--confirm",
-    type=click.Choice([name.value for name in SAVING_STEPS]),
-    help="Record that you have saved this yourself.",
-)
-@click.option("--reason", metavar="TEXT", default="", help="A reason or a place, to be kept in the history.")
-@json_command
 def protect(
     app: App, only_list: bool, decline: str | None, reopen: str | None, confirm: str | None, reason: str
 ) -> None:
-    """Walk through the steps that a pair still lacks.
-
-    They are sync, twin, notifications, backups, saved-secret, saved-ca, switchover and fence-test.
-
-    Run it as root on the server where you ran `init`. It asks before each step, and again before it moves mail or cuts
-    power. You can stop at any time, and run it again later. The exit code is 1 if a step has failed.
-    """
     changes = [step for step in (decline, reopen, confirm) if step]
     if len(changes) + only_list > 1:
         raise click.UsageError("give only one of --list, --decline, --reopen and --confirm")

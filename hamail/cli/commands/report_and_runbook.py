@@ -13,8 +13,7 @@ from msgspec import Struct
 
 from hamail.admin import runbook as admin_runbook
 from hamail.admin.troubleshooting_archive import Redactor, archive_parts, known_secrets, write_archive
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.options import output_option
+from hamail.cli.app import App, ExitCode
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState
 from hamail.disaster_recovery.backup.repositories.repository import Repository, read_secret
@@ -22,7 +21,6 @@ from hamail.disaster_recovery.backup.repositories.restic_errors import Repositor
 from hamail.services.backup.settings import secret_file
 from hamail.system.text.times import format_time, parse_time
 
-DEFAULT_SINCE = "24h"
 # Matches the time formats that journalctl parses (systemd.time(7)) but hamail does not. Such times are passed to
 # journalctl unchanged, because scripts use these formats.
 # Examples: "@1700000000", "-2h", "3 days ago" and "Mon 2026-03-02 14:00".
@@ -45,23 +43,7 @@ class RunbookDocument(Struct, frozen=True, kw_only=True):
     text: str = ""  # The runbook itself, if no output file was given.
 
 
-@click.command(
-    epilog=format_examples("sudo hamailctl report", "sudo hamailctl report -o /tmp/report.tar.gz --since 2h")
-)
-@click.option(
-    "-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: hamail-report-TIME.tar.gz]"
-)
-@click.option(
-    "--since", metavar="TIME", default=DEFAULT_SINCE, show_default=True, help="How far back the logs go: 2h, yesterday."
-)
-@click.option("--with-addresses", is_flag=True, help="Leave the local parts of mail addresses as they are.")
-@json_command
 def report(app: App, output: Path | None, since: str, with_addresses: bool) -> None:
-    """Collect status, configuration, history, logs and facts about this machine into one file.
-
-    Passwords, keys and tokens are removed, and mail addresses are replaced by codes. Check the archive anyway
-    before you send it. Works without hamaild; CONTENTS.txt lists what is missing. Run it as root, on each node.
-    """
     file = output or Path(f"hamail-report-{time.strftime('%Y%m%d-%H%M%S')}.tar.gz")
     since = _journalctl_since(app, since)
     redactor = Redactor(known_secrets(), hide_addresses=not with_addresses)
@@ -88,18 +70,7 @@ def _journalctl_since(app: App, since: str) -> str:
         return since
 
 
-@click.command(
-    epilog=format_examples("hamailctl runbook --format html -o runbook.html", "hamailctl runbook > runbook.md")
-)
-@click.option("--format", "form", type=click.Choice(["md", "html"]), default="md", show_default=True)
-@output_option
-@json_command
 def runbook(app: App, form: str, output: Path | None) -> None:
-    """Write a runbook: topology, contacts, start order, scenarios, manual failover without hamail, and recent drills.
-
-    It is made from the applied configuration and contains its checksum, which shows whether a printed copy is still
-    valid. It names the files with secrets, but not their contents.
-    """
     client = app.client
     state = client.state()
     if not state.config.revision:

@@ -9,10 +9,8 @@ import click
 from click.core import ParameterSource
 
 from hamail.admin.procedure.model import Context
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
-from hamail.cli.backup_options import group_and_repository_options
-from hamail.cli.commands.restore_all import restore_all, restore_all_options
-from hamail.cli.options import PastTimeMs
+from hamail.cli.app import App, ExitCode
+from hamail.cli.commands.restore_all import restore_all
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.views import restored_mail
 from hamail.cli.views.text_formatting import pluralize
@@ -29,47 +27,7 @@ FOR_BOTH = ("group", "resource", "at_ms", "name", "dry_run", "yes")
 SEVERAL_SCHEMA = "restore-several"
 
 
-@click.command(
-    epilog=format_examples(
-        "hamailctl restore alice@example.com",
-        'hamailctl restore alice@example.com --folder Projects --since "last week"',
-        'hamailctl restore @example.com --at "yesterday 18:00" --in-place',
-        "hamailctl restore --all",
-    )
-)
-@click.argument("user", metavar="[USER|@DOMAIN]...", nargs=-1)
-@click.option("--public", is_flag=True, help="Restore the public folders.")
-@click.option(
-    "--at", "at_ms", type=PastTimeMs(end=True), help="Use the newest good backup up to this time, or up to a day's end."
-)
-@click.option(
-    "--since",
-    "since_ms",
-    type=PastTimeMs(end=False),
-    help="Search the backups and the set-aside mail for what has been lost since this time.",
-)
-@click.option("--backup", "name", metavar="NAME", default="", help="Use the backup with this name or ID.")
-@click.option("--folder", metavar="FOLDER", help="Only this folder, with its subfolders.")
-@click.option("--search", metavar="QUERY", help="Only mails that match a doveadm search, such as 'from bob'.")
-@click.option("--to", metavar="USER", help="Restore into this user's mailbox instead.")
-@click.option(
-    "--in-place/--no-in-place",
-    default=None,
-    help="Put the mail back into its own folders. This is the default only for a mailbox that was lost as a whole.",
-)
-@click.option("--all", "everything", is_flag=True, help="Replace all mail and databases with the backup's.")
-@restore_all_options
-@group_and_repository_options
-@click.option("--dry-run", is_flag=True, help="Only show what would be restored.")
-@yes_option
-@json_command
 def restore(app: App, /, everything: bool, **options: Any) -> None:
-    """Get lost mail back from the backups. Run it as root on the active node.
-
-    It shows what is missing, asks, and adds only those mails to the folder "Restored DATE". A mailbox that was lost as
-    a whole comes back in place, with its Sieve scripts. It never removes or duplicates mail. With --all, it restores
-    the whole store instead.
-    """
     if options["at_ms"] is not None and options["name"]:
         raise click.UsageError("give either --at or --backup")
     if everything:

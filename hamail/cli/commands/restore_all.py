@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from hamail.admin import local_node
 from hamail.admin.mail_store.store import choose_group
 from hamail.admin.procedure.model import Context
-from hamail.cli.app import App, ExitCode, stack_decorators
+from hamail.cli.app import App, ExitCode
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.views.text_formatting import pluralize
 from hamail.core.wording.render import format_elapsed
@@ -27,21 +27,6 @@ from hamail.disaster_recovery.restore.all_mail.request import RestoreAllDocument
 from hamail.disaster_recovery.set_aside.entries import KEPT_DAYS
 
 SCHEMA = "restore-all"
-
-restore_all_options = stack_decorators(
-    click.option("--queue", is_flag=True, help="With --all: put the backup's deferred and held mail on hold."),
-    click.option("--exact", is_flag=True, help="With --all: set newer mail aside instead of carrying it over."),
-    click.option("--overwrite", is_flag=True, help="With --all: delete present files if there is no room for both."),
-    click.option("--cancel", is_flag=True, help="With --all: give up an unfinished restore, and serve what is there."),
-    click.option(
-        "--secret",
-        type=click.Path(exists=True, dir_okay=False, path_type=Path),
-        help="With --all, on a machine that is not set up: the repository's secret.",
-    ),
-    click.option(
-        "--without-mail", is_flag=True, help="With --secret: only accounts and settings, for a second server."
-    ),
-)
 
 
 def restore_all(app: App, *, dry_run: bool, yes: bool, cancel: bool, **options: Any) -> None:

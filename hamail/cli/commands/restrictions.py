@@ -6,20 +6,12 @@ fails too often. The dead-man's switch stops a node's groups when it loses the m
 
 from collections.abc import Sequence
 
-import click
 from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.api.messages import DURATION_MS_MAX, OrderResult
-from hamail.cli.app import App, ExitCode, format_examples, yes_option
-from hamail.cli.options import (
-    DurationMs,
-    OrderOptions,
-    preflight_only_option,
-    timeout_option,
-    wait_options,
-    with_cluster_change_options,
-)
+from hamail.cli.app import App, ExitCode
+from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import (
     ProgressLine,
     boottime_ms,
@@ -29,6 +21,7 @@ from hamail.cli.order_progress import (
     send_order,
     wait_with_progress,
 )
+from hamail.cli.usage.restrictions import TIMEOUT_MS
 from hamail.cli.views.text_formatting import format_local_time, join_with_and, pluralize
 from hamail.core.model.api_requests import (
     BanRequest,
@@ -47,7 +40,6 @@ from hamail.core.wording.render import format_elapsed, format_two_units
 from hamail.monitoring.alerts.missing_spares import describe_duration_and_author
 from hamail.system.patience import stretched_limit_ms
 
-TIMEOUT_MS = 20_000  # How long to wait for the nodes to acknowledge a change of maintenance.
 UNSUCCESSFUL_RESULTS = ("rolled back", "cancelled", "failed")
 MAINTENANCE_ON_MESSAGES = {
     "group": "{name} is in maintenance: hamail watches its resources, but does not act. If its node fails, NOBODY "
@@ -55,13 +47,6 @@ MAINTENANCE_ON_MESSAGES = {
     "node": "{name} is in maintenance: it gets no groups and is not fenced. If it fails, NOBODY takes over the groups "
     "that it runs. Its dead-man's switch stays armed.",
 }
-for_option = click.option(
-    "--for",
-    "for_ms",
-    type=DurationMs(above_zero=True),
-    default=0,
-    help="End automatically after this long (at most 30d).",
-)
 
 
 class QuarantineLine(Struct, frozen=True, kw_only=True):
@@ -90,27 +75,7 @@ class LeavingDocument(Struct, frozen=True, kw_only=True):
     leaving: MaintenanceEndPreview
 
 
-@click.command(
-    epilog=format_examples(
-        'hamailctl maintenance on --for 2h --reason "switch firmware"',
-        "hamailctl maintenance on --group mail --for 30m",
-        "hamailctl maintenance on --node n2",
-        "hamailctl maintenance off",
-        "hamailctl maintenance status",
-    )
-)
-@click.argument("state", type=click.Choice(["on", "off", "status"]))
-@click.option("--group", metavar="GROUP", default="", help="Only this group: it is monitored, but not touched.")
-@click.option("--node", metavar="NODE", default="", help="Only this node: it gets no group and is not fenced.")
-@for_option
-@click.option("--dry-run", is_flag=True, help="With off: only show what would happen.")
-@with_cluster_change_options(yes_option, timeout_option(TIMEOUT_MS))
 def maintenance(app: App, options: OrderOptions, state: str, group: str, node: str, for_ms: int) -> None:
-    """While maintenance is on, hamail starts, stops, fences and moves nothing, whatever happens.
-
-    Maintenance of the whole cluster also suspends the dead-man's switches. With --group or --node they stay armed: a
-    node that loses the majority still stops its groups. `status` shows what is in maintenance.
-    """
     if state == "status":
         default_options = OrderOptions(timeout_ms=stretched_limit_ms(TIMEOUT_MS))
         if group or node or for_ms or options != default_options:
@@ -216,19 +181,7 @@ def _print_maintenance_state(app: App, on: bool, group: str, node: str) -> None:
     )
 
 
-@click.command(
-    epilog=format_examples('hamailctl standby n1 --for 2h --reason "disk swap"', "hamailctl standby n1 --no-wait")
-)
-@click.argument("node")
-@for_option
-@with_cluster_change_options(
-    preflight_only_option,
-    click.option("--force", is_flag=True, help="Even if a group has nowhere to go. It is then stopped!"),
-    yes_option,
-    wait_options(),
-)
 def standby(app: App, options: OrderOptions, node: str, for_ms: int) -> None:
-    """Move all groups off NODE. It takes no group until you run `unstandby` or the time of --for is up."""
     client = app.client
     state = client.state()
     owned = [name for name in sorted(state.groups) if state.group(name).owner == node]
@@ -252,11 +205,7 @@ def standby(app: App, options: OrderOptions, node: str, for_ms: int) -> None:
     print_order_json(app, done, moved=() if options.no_wait else tuple(owned))
 
 
-@click.command(epilog=format_examples("hamailctl unstandby n1"))
-@click.argument("node")
-@with_cluster_change_options()
 def unstandby(app: App, options: OrderOptions, node: str) -> None:
-    """Let NODE take over again. Only groups with `failback` move back automatically."""
     done = send_order(app, options, StandbyRequest(node=node, standby=False, force=False))
     print_order_json(app, done)
     app.print(f"{node} may take over again; {describe_failback(app)}.")
@@ -268,22 +217,7 @@ def describe_failback(app: App, only: str = "") -> str:
     return f"{', '.join(groups)} may move back, as `failback` says" if groups else "nothing moves back automatically"
 
 
-@click.command(
-    epilog=format_examples('hamailctl ban mail n1 --for 2h --reason "its disk is slow"', "hamailctl unban mail n1")
-)
-@click.argument("group")
-@click.argument("node")
-@click.option(
-    "--for", "for_ms", type=DurationMs(above_zero=True), default=0, help="How long, at most 30d. A ban always ends."
-)
-@preflight_only_option
-@click.option("--force", is_flag=True, help="Even if no other node may run the group. It is then stopped!")
-@with_cluster_change_options(yes_option, wait_options())
 def ban(app: App, options: OrderOptions, group: str, node: str, for_ms: int) -> None:
-    """Keep GROUP away from NODE for a while.
-
-    If NODE runs it, it is switched over to another node, and does not move back.
-    """
     if not for_ms:
         app.abort(ExitCode.USAGE, "a ban needs a duration, such as --for 2h")
     if for_ms > DURATION_MS_MAX:
@@ -309,28 +243,14 @@ def ban(app: App, options: OrderOptions, group: str, node: str, for_ms: int) -> 
     print_order_json(app, done, moved=(group,) if owner == node and not options.no_wait else ())
 
 
-@click.command(epilog=format_examples("hamailctl unban mail n1"))
-@click.argument("group")
-@click.argument("node")
-@with_cluster_change_options()
 def unban(app: App, options: OrderOptions, group: str, node: str) -> None:
-    """Let NODE run GROUP again. It moves back automatically only with `failback`."""
 
     done = send_order(app, options, UnbanRequest(group=group, node=node))
     print_order_json(app, done)
     app.print(f"{node} may run {group} again; {describe_failback(app, group)}.")
 
 
-@click.command(epilog=format_examples("hamailctl quarantine", 'hamailctl quarantine --clear n2 --reason "new cable"'))
-@click.option("--clear", "node", metavar="NODE", default="", help="Take NODE out of quarantine.")
-@with_cluster_change_options()
 def quarantine(app: App, options: OrderOptions, node: str) -> None:
-    """Show which nodes are in quarantine, or take a node out of it.
-
-    A node that is lost and comes back too often (`quarantine` in cluster.toml, "3 in 10m" by default) is in quarantine
-    for an hour: nothing moves to it, unless a group is down and no other node can run it. A node whose fence has
-    failed is in quarantine for a minute, because that fence may still switch it off.
-    """
 
     client = app.client
     if node:

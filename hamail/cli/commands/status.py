@@ -6,12 +6,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import click
 from msgspec.structs import replace
 
 from hamail.api.client import BadAnswer, ControlClient, SurelyNotDone
 from hamail.cli import nagios
-from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.cli.app import App, ExitCode
 from hamail.cli.views import layout
 from hamail.cli.views import status as views_status
 from hamail.cli.views.layout import Block, Text
@@ -32,37 +31,10 @@ RETRY_S = 0.5
 PROMPT_ROWS = 2  # The number of terminal rows left free below the output. Many shell prompts take two rows.
 
 
-@click.command(
-    epilog=format_examples(
-        "hamailctl status", "hamailctl status -v", "hamailctl status --watch", "hamailctl status --json | jq .alerts"
-    )
-)
-@click.argument("groups", metavar="[GROUP]...", nargs=-1)
-@click.option(
-    "--verbose",
-    "-v",
-    is_flag=True,
-    help="Also show resources, fence devices, policy and the effect of single failures.",
-)
-@click.option("--watch", "-w", is_flag=True, help="Keep the display up to date until q or Ctrl-C.")
-@click.option("--strict", is_flag=True, help="Exit with 1 for warnings, too.")
-@click.option("--nagios", "as_plugin", is_flag=True, help="Print one line for Nagios or Icinga, and exit with 0 to 3.")
-@click.option("--save", type=click.Path(path_type=Path), help="Save the state, for hamailctl plan --state.")
-@click.option("--html", metavar="FILE", type=click.Path(path_type=Path), help="Write it as a web page; - for stdout.")
-@json_command
 def status(
     app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict: bool, as_plugin: bool, save: Path | None,
     html: Path | None,
 ) -> None:  # fmt: skip
-    """Show where each group runs and which node could take over, then each problem.
-
-    An alert shows what users cannot do or what is at risk, why, what hamail will do, and the next step.
-    !! marks what is critical, ! a warning, and - a note, such as a standby that somebody has set. With GROUP,
-    other groups and their alerts are left out.
-
-    Exit code 1 while a critical alert is pending, for example because mail is not served; with --strict, also
-    while there is a warning. Otherwise 0. With --nagios: 0 OK, 1 warning or planned work, 2 critical, 3 unknown.
-    """
     view = StatusView(app, groups, verbose)
     if as_plugin:
         if verbose or watch or strict or save or html or app.json:

@@ -11,29 +11,15 @@ from msgspec.structs import replace
 
 from hamail.admin.emergency.hand_back import HandBack
 from hamail.admin.emergency.takeover import Takeover
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
+from hamail.cli.app import App, ExitCode
 from hamail.cli.held_groups import fail_if_held
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.services.far.agent import FAR_PLAN
 
 
-@click.command(epilog=format_examples("hamailctl takeover", "hamailctl takeover --end"))
-@click.argument("groups", metavar="[GROUP]...", nargs=-1)
-@click.option("--end", is_flag=True, help="Hand control back to the cluster, once it has a majority again.")
-@click.option(
-    "--i-know-it-is-off", "off", metavar="NODE", multiple=True, help="Confirm that this mail server is switched off."
-)
-@click.option("--force", is_flag=True, help="Promote copies even if they report that they lack writes.")
-@click.option("--dry-run", is_flag=True, help="Show the plan and the state of this server's data, and change nothing.")
-@yes_option
-@json_command
 def takeover(
     app: App, groups: tuple[str, ...], end: bool, off: tuple[str, ...], force: bool, dry_run: bool, yes: bool
 ) -> None:
-    """Start all groups, or each GROUP, on this server although it has no majority. The other mail server must be OFF.
-
-    Until you run this command with --end, nothing is restarted or moved automatically. After a reboot, run it again.
-    """
     if FAR_PLAN.exists():  # Only a far server, which keeps a copy of the mail at another site, has this file.
         hint = "To start mail on this server: hamailctl far takeover"
         if end:

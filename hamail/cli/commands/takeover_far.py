@@ -6,10 +6,8 @@ this command there when the main site is lost. The "names" are the DNS names und
 
 from functools import partial
 
-import click
-
 from hamail.admin.replication.copy_commands import is_far_server
-from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
+from hamail.cli.app import App, ExitCode
 from hamail.cli.commands import far_copy
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.cli.views.text_formatting import join_with_and
@@ -22,19 +20,7 @@ __all__ = ["FarTakeoverDocument", "takeover"]
 SCHEMA = "takeover-far"
 
 
-@click.command(
-    short_help="Start mail on the far server.",
-    epilog=format_examples("hamailctl far takeover --dry-run", "hamailctl far takeover"),
-)
-@click.option("--force", is_flag=True, help="Go on even if this server's test fails.")
-@click.option("--dry-run", is_flag=True, help="Show the plan and what this server may lack, and change nothing.")
-@yes_option
-@json_command
 def takeover(app: App, force: bool, dry_run: bool, yes: bool) -> None:
-    """Start mail on the far copy, and point the names at it. Run it as root on the far server if the main site is lost.
-
-    The newest mail is missing until the main site is back, and you have run `hamailctl far merge` there.
-    """
     if not is_far_server():
         hint = "Run it on the far server. To run mail on a mail server that has no majority: hamailctl takeover"
         app.abort(ExitCode.REFUSED, "this is not a far server", hint=hint)

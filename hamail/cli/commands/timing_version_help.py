@@ -1,13 +1,11 @@
-"""`hamailctl timing`, `version` and `help` print general information. They also work without hamaild."""
+"""`hamailctl timing` and `version` print general information. They also work without hamaild."""
 
-import click
 import msgspec
 from msgspec import Struct
 
 import hamail
 from hamail.api.client import ControlError, DaemonDown
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.options import DurationMs
+from hamail.cli.app import App, ExitCode
 from hamail.cli.views.layout import Table, Text
 from hamail.core.model.cluster_spec import Timings
 from hamail.core.timing import derive, setting_problems
@@ -49,13 +47,7 @@ class VersionDocument(Struct, frozen=True, kw_only=True):
     error: str
 
 
-@click.command(epilog=format_examples("hamailctl timing", "hamailctl timing --detection 300ms"))
-@click.option("--detection", type=DurationMs(), help="Compute the table for this value instead of the applied one.")
-@click.option("--watchdog", type=DurationMs(), help="Timeout of the watchdogs, with --detection.  [default: 5s]")
-@click.option("--copies", is_flag=True, help='Compute the table for requires = "copies", which has a shorter lease.')
-@json_command
 def timing(app: App, detection: int | None, watchdog: int | None, copies: bool) -> None:
-    """Show all durations that are derived from `detection`."""
     if detection is None and watchdog is None and not copies:
         table, source = _applied_timings(app)
     else:
@@ -91,10 +83,7 @@ def _derive_timings(app: App, detection_ms: int, watchdog_ms: int, short_lease: 
     return derive(detection_ms, watchdog_ms // 1000, short_lease=short_lease)
 
 
-@click.command(epilog=format_examples("hamailctl version"))
-@json_command
 def version(app: App) -> None:
-    """Show the versions of hamailctl and of the hamaild on this node."""
     running: str | None = None
     trouble = ""
     try:
@@ -104,27 +93,3 @@ def version(app: App) -> None:
     app.print_json(VersionDocument(hamailctl=hamail.__version__, hamaild=running, error=trouble))
     app.print(f"hamailctl {hamail.__version__}")
     app.print(f"hamaild   {running or f'unknown: {trouble}'}")
-
-
-def _complete_command_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    command: object = ctx.find_root().command
-    for word in ctx.params.get("words") or ():
-        command = getattr(command, "commands", {}).get(word)
-    return [name for name in getattr(command, "commands", ()) if name.startswith(incomplete)]
-
-
-@click.command("help", epilog=format_examples("hamailctl help --all", "hamailctl help config edit"))
-@click.argument("words", metavar="[COMMAND]...", nargs=-1, shell_complete=_complete_command_names)
-@click.option("--all", "-a", "show_all", is_flag=True, help="List all commands, not only the everyday ones.")
-@click.pass_context
-def show_help(ctx: click.Context, words: tuple[str, ...], show_all: bool) -> None:
-    """The same as `hamailctl COMMAND --help`."""
-    ctx = ctx.find_root()
-    ctx.meta["all_commands"] = show_all
-    for word in words:
-        if not isinstance(ctx.command, click.Group):
-            break  # The remaining words are arguments, as in `maintenance status`.
-        name, command, _ = ctx.command.resolve_command(ctx, [word])
-        assert command is not None
-        ctx = click.Context(command, info_name=name, parent=ctx)
-    click.echo(ctx.get_help())

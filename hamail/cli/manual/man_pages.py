@@ -15,9 +15,9 @@ import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
 from hamail import __version__
-from hamail.cli.app import EXAMPLE_HEADING, EXAMPLES_HEADING
 from hamail.cli.main import EXIT_CODES, cli
 from hamail.cli.manual.config_key_reference import PURPOSES, ConfigKey, documented_tables
+from hamail.cli.usage.base import EXAMPLE_HEADING, EXAMPLES_HEADING
 from hamail.daemon.command_line import main as hamaild
 from hamail.executor.command_line import main as hamail_executor
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from pathlib import Path
 
-import click
 from msgspec import UNSET, Struct, UnsetType
 
 from hamail.admin.page import settings, switch
@@ -12,8 +11,8 @@ from hamail.admin.page.settings import PageSettings
 from hamail.admin.page.switch import DisablePage, EnablePage
 from hamail.admin.procedure.context import context_of_this_machine
 from hamail.admin.procedure.model import Context
-from hamail.cli.app import App, ExitCode, format_examples, json_command
-from hamail.cli.procedures import Terminal, dry_run_option, run_procedure, show_plan
+from hamail.cli.app import App, ExitCode
+from hamail.cli.procedures import Terminal, run_procedure, show_plan
 
 
 class PageDocument(Struct, frozen=True, kw_only=True):
@@ -26,35 +25,6 @@ class PageDocument(Struct, frozen=True, kw_only=True):
     result: str | UnsetType = UNSET  # With --dry-run it is "planned", and the other fields show what would be.
 
 
-@click.group(epilog=format_examples("hamailctl page enable"))
-def page() -> None:
-    """A read-only status page for the browser, which updates itself. It is off until you enable it.
-
-    These commands change only the node they run on. The witness is a good place for the page, because it stays up
-    when a mail server fails.
-    """
-
-
-@page.command(
-    short_help="Switch the page on, or change its settings.",
-    epilog=format_examples(
-        "hamailctl page enable",
-        "hamailctl page enable --listen 192.0.2.13",
-        "hamailctl page enable --no-password --url https://admin.example.org/hamail/",
-        "hamailctl page enable --health-only --listen 192.0.2.11",
-    ),
-)
-@click.option("--listen", metavar="ADDRESS[:PORT]", help="Where to listen.  [default: 127.0.0.1:7463]")
-@click.option(
-    "--url", "urls", metavar="URL", multiple=True, help="Its URL at a reverse proxy or in DNS; may be repeated."
-)
-@click.option("--password-file", type=click.Path(path_type=Path), help="Use the password in this file.")
-@click.option("--new-password", is_flag=True, help="Generate another password.")
-@click.option("--no-password", is_flag=True, help="On loopback only, for a reverse proxy with its own login.")
-@click.option("--health/--no-health", default=None, help="Also serve /active/GROUP to load balancers.")
-@click.option("--health-only", is_flag=True, help="Serve that health check, but not the page.")
-@dry_run_option
-@json_command
 def enable(
     app: App,
     listen: str | None,
@@ -66,14 +36,6 @@ def enable(
     health_only: bool,
     dry_run: bool,
 ) -> None:
-    """Switch the page on, now and at every boot. The first time, it generates a password and prints it.
-
-    Settings that you leave out stay as they are. The page speaks plain HTTP: outside a trusted network, use an SSH
-    tunnel or a reverse proxy with TLS.
-
-    The health check needs no password, and returns only a status code: 200 on the node that serves the group, and 503
-    elsewhere. After --health-only, --health switches the page on as well.
-    """
     if [password_file is not None, new_password, no_password].count(True) > 1:
         app.abort(ExitCode.USAGE, "use only one of --password-file, --new-password and --no-password")
     choices = PageChoices(
@@ -88,18 +50,11 @@ def enable(
     _switch(app, lambda context: EnablePage(context, choices), dry_run=dry_run)
 
 
-@page.command(short_help="Switch the page off.", epilog=format_examples("hamailctl page disable"))
-@dry_run_option
-@json_command
 def disable(app: App, dry_run: bool) -> None:
-    """Switch the page off, and remove its settings and its password."""
     _switch(app, DisablePage, dry_run=dry_run)
 
 
-@page.command(short_help="Show whether the page is on, and where.", epilog=format_examples("hamailctl page show"))
-@json_command
 def show(app: App) -> None:
-    """Show whether the page is on, and under which URLs. The password cannot be shown again."""
     context = context_of_this_machine(app.client, Terminal(app), needs_installation=False)
     _print_state(app, switch.current_state(context.machine))
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.ocf.parameters import PREFIX, Kind, Parameter, absolute_path, parse
+from hamail.services.backup.names import FIRST as FIRST  # noqa: PLC0414 - Others import it from here.
 from hamail.services.base import records
 from hamail.services.job import intervals
 from hamail.system import locks
@@ -16,7 +17,6 @@ from hamail.system.disk import RealDisk, read_own_file, write_atomically
 from hamail.system.text.durations import parse_interval
 
 AGENT_NAME = "hamail:backup"
-FIRST = "backup"  # The name of the resource for the first repository.
 SECRETS = Path("/etc/hamail/secrets")
 # The default number of backups to keep for each period.
 TIERS = {"hourly": 48, "daily": 30, "weekly": 0, "monthly": 12, "yearly": 0}

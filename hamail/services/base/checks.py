@@ -7,7 +7,6 @@ from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from hamail import registry
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec, Timings
@@ -17,21 +16,6 @@ from hamail.core.model.node_report import NodeReport, public_addresses
 from hamail.core.model.plan import Situation
 from hamail.core.model.status import Status
 
-AREA_TITLES = {
-    "nodes": "Nodes and links",
-    "fence": "Fencing",
-    "watchdog": "Watchdog",
-    "storage": "Storage",
-    "copies": "Replicated data",
-    **{name: service.title for name, service in registry.MAIL_SERVERS.items()},
-    "containers": "Containers",
-    "same": "The same on both nodes",
-    "boot": "Boot, and competing programs",
-    "backup": "Backups and jobs",
-    "notify": "Notifications",
-    "dns": "DNS",
-}
-AREAS = tuple(AREA_TITLES)
 T = TypeVar("T")
 
 

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from hamail.api.client import HttpExchange
+from hamail.api.http_exchange import HttpExchange
 from tests.steady import PATIENCE_S
 
 

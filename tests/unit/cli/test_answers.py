@@ -13,7 +13,7 @@ from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.new_node import invitations
 from hamail.admin.setup.new_node.further_node import Join
 from hamail.cli.main import cli
-from hamail.cli.setup import commands
+from hamail.cli.usage import setup
 from hamail.config.cluster import parse_cluster
 from hamail.system.errors import SetupError
 from tests.screens import mentions
@@ -28,9 +28,7 @@ def test_the_template_has_a_key_for_every_option() -> None:
     printed = CliRunner().invoke(cli, ["init", "--print-answers"]).output
     keys = set(re.findall(r"(?m)^(?:# )?\[?(\w+)(?: =|\.|\])", printed))
     assert keys >= {*AnswerFile.__struct_fields__, *CONSENT_KEYS}
-    options = {
-        o.opts[0][2:].replace("-", "_") for c in (commands.init, commands.join) for o in c.params if "--" in o.opts[0]
-    }
+    options = {o.opts[0][2:].replace("-", "_") for c in (setup.init, setup.join) for o in c.params if "--" in o.opts[0]}
     only_options = {"fence", "no_start", "answers", "check", "print_answers", "cancel", "json", "yes", "new_cluster"}
     assert options - keys == only_options | {"dry_run", "build"}
 

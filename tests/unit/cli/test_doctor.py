@@ -15,7 +15,7 @@ from hamail.api.server.query_handlers import REPORT_REQUESTS_MAX
 from hamail.cli.main import cli
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.silences import GapKind
-from hamail.services.base.checks import AREA_TITLES
+from hamail.services.base.doctor_areas import AREA_TITLES
 from hamail.system.programs import TIMED_OUT
 from tests import ROOT
 from tests.screens import mentions

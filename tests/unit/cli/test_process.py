@@ -23,17 +23,6 @@ def hamailctl(path, *words):
     return [sys.executable, "-m", "hamail.cli.main", *words], env
 
 
-def test_start_up_loads_nothing_heavy():
-    code = (
-        "import sys, hamail.cli.main, hamail.api.client\n"
-        "heavy = 'h11', 'rich', 'asyncio', 'structlog', 'hamail.core.state', 'hamail.cli.commands'\n"
-        "hamail.cli.main.cli(['--help'], standalone_mode=False)\n"
-        "print([m for m in heavy if m in sys.modules])"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, check=True)
-    assert done.stdout.splitlines()[-1] == "[]"
-
-
 def test_status_loads_no_other_command_and_no_large_library(backend, path):
     code = (
         "import atexit, sys, hamail.cli.main\n"

@@ -19,11 +19,11 @@ def test_a_configuration_has_one_size_limit(run, tmp_path, command):
 
 @pytest.mark.parametrize(("number", "advises_sudo"), [(errno.EACCES, True), (errno.EIO, False)])
 def test_audit_verify_advises_sudo_only_for_missing_permission(run, tmp_path, monkeypatch, number, advises_sudo):
-    def fail(*_):
+    def fail(*_, **__):
         raise OSError(number, "unreadable")
 
     monkeypatch.setattr("hamail.cli.commands.audit.check", fail)
     file = tmp_path / "audit.jsonl"
     file.touch()
     code, _, err = run("audit", "verify", "--file", str(file))
-    assert (code, "sudo" in err) == (3, advises_sudo)
+    assert (code, "sudo" in err.replace(str(file), "")) == (3, advises_sudo)

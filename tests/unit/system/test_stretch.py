@@ -10,7 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hamail.cli.options import timeout_option
+from hamail.cli.usage.options import timeout_option
 from hamail.core import timing
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.daemon import limits

@@ -22,7 +22,8 @@ from hamail.core.model.machine_facts import (
 )
 from hamail.core.model.node_report import LinkFacts
 from hamail.core.model.resource_reports import CAUSE_STORAGE_HELD, Trouble
-from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, ServedCertificate, Verdict
+from hamail.services.base.checks import DnsFacts, Findings, ServedCertificate, Verdict
+from hamail.services.base.doctor_areas import AREA_TITLES, AREAS
 from hamail.services.companions import checks as companion_checks
 from hamail.system.mounts import parse_line
 from tests.unit.admin.doctor import backups, copies, losses

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hamail.admin.drills import plan, render
+from hamail.admin.drills import kinds, plan, render
 from hamail.admin.drills.probe import services_are_stable
 from hamail.admin.drills.render import draw_timeline
 from hamail.admin.drills.report import Gap, Mails, limit_ms
@@ -128,7 +128,7 @@ def test_papers_and_picture(screen) -> None:
     assert "<svg" not in render.render_html(replace(GOOD, fault_ms=None), "")
 
 
-@pytest.mark.parametrize("name", plan.DRILL_NAMES)
+@pytest.mark.parametrize("name", kinds.DRILL_NAMES)
 @pytest.mark.parametrize("requires", [RequiredProof.FENCING, RequiredProof.LEASE, RequiredProof.WATCHDOG])
 def test_every_drill_has_a_plan_that_says_what_will_happen(name: str, requires: RequiredProof, screen) -> None:
     spec = cluster(requires=requires)
@@ -215,4 +215,4 @@ def test_no_drill_without_a_hamaild(tmp_path: Path) -> None:
     assert result.exit_code == 4
     assert str(tmp_path / "no") in json.loads(result.output)["error"]
     result = CliRunner().invoke(cli, ["--socket", str(tmp_path / "no"), "drill"])
-    assert result.exit_code == 2 and mentions(result.output, *plan.DRILL_NAMES)
+    assert result.exit_code == 2 and mentions(result.output, *kinds.DRILL_NAMES)

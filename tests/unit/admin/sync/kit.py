@@ -27,6 +27,7 @@ from hamail.admin.sync.transfer import Pair, Transfer
 from hamail.cli import procedures
 from hamail.cli.app import App
 from hamail.cli.commands import sync as command
+from hamail.cli.usage.sync import sync as sync_command
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import HamailError, SetupError
@@ -201,7 +202,7 @@ class Cluster:
         self.app.print_json.reset_mock()
         words = ["--yes", *options] if yes else options
         try:
-            code = CliRunner().invoke(command.sync, words, obj=self.app, catch_exceptions=False).exit_code
+            code = CliRunner().invoke(sync_command, words, obj=self.app, catch_exceptions=False).exit_code
         except HamailError as error:
             return exit_code_of(error)
         self.result = self.app.print_json.call_args.args[0]

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from hamail.cli.app import App
-from hamail.cli.commands.backup_repair import restic
+from hamail.cli.usage.backup_repair import restic
 from hamail.disaster_recovery.backup import direct_use
 from hamail.disaster_recovery.backup.setting_up import secret as secret_files
 

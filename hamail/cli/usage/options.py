@@ -3,21 +3,22 @@
 An "order" is a command that changes the cluster. Its "preflight" is hamaild's check of whether it would work.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec import Struct
 
-from hamail.cli.app import App, Decorator, json_command, stack_decorators, yes_option
+from hamail.cli.usage.base import Decorator, current_app, json_command, stack_decorators
 from hamail.services.base import companion_table
-from hamail.system.patience import stretched_limit_ms
 from hamail.system.text.durations import parse_duration
-from hamail.system.text.past_times import parse_past
-from hamail.system.text.times import parse_time
+
+if TYPE_CHECKING:
+    from hamail.cli.app import App
 
 MOVE_TIMEOUT_MS = 120_000
 
@@ -37,6 +38,8 @@ class TimestampMs(click.ParamType):  # type: ignore[type-arg]  # ParamType is ge
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
+        from hamail.system.text.times import parse_time
+
         try:
             return round(parse_time(value, datetime.now(UTC), future=self._future).timestamp() * 1000)
         except ValueError as error:
@@ -57,6 +60,8 @@ class PastTimeMs(click.ParamType):  # type: ignore[type-arg]
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
+        from hamail.system.text.past_times import parse_past
+
         try:
             period = parse_past(value, datetime.now(UTC))
         except ValueError as error:
@@ -68,21 +73,10 @@ def default_to_only_group(ctx: click.Context, param: click.Parameter, value: str
     """Return the GROUP argument, or the cluster's only group if the argument was omitted (a click callback)."""
     if value is not None or ctx.resilient_parsing:
         return value
-    names = [group.name for group in ctx.ensure_object(App).client.status().groups]
+    names = [group.name for group in current_app(ctx).client.status().groups]
     if len(names) != 1:
         raise click.MissingParameter(f"Groups: {', '.join(names) or 'none'}.", ctx, param, param_hint="'GROUP'")
     return names[0]
-
-
-def resolve_group_or_resource(app: App, word: str) -> tuple[str, str]:
-    """Return (group, resource) for a single argument that can name either, as in `restart postfix`.
-
-    The argument names a resource only if the cluster has just one group, and that group has a different name.
-    """
-    groups = app.client.status().groups
-    if len(groups) == 1 and word != groups[0].name and word in groups[0].resources:
-        return groups[0].name, word
-    return word, ""
 
 
 class DurationMs(click.ParamType):  # type: ignore[type-arg]  # ParamType is generic only in newer click.
@@ -104,28 +98,9 @@ class DurationMs(click.ParamType):  # type: ignore[type-arg]  # ParamType is gen
         return duration_ms
 
 
-class OrderOptions(Struct, frozen=True, kw_only=True):
-    """The values of the options common to all commands that change the cluster. A command may offer only some."""
-
-    reason: str = ""
-    request: str = ""  # For a retry, the request id of the earlier attempt.
-    yes: bool = False
-    force: bool = False
-    dry_run: bool = False
-    no_wait: bool = False
-    timeout_ms: int = MOVE_TIMEOUT_MS
-
-    @property
-    def needs_preflight(self) -> bool:
-        """True if the preflight checks must run, which is the case for a dry run or a first attempt.
-
-        A retry skips the checks, because the first attempt may already have been carried out.
-        """
-        return self.dry_run or not self.request
-
-
 def _mark_as_mutating(context: click.Context, _: click.Parameter, value: str) -> str:
-    context.ensure_object(App).is_mutating = True
+    if not context.resilient_parsing:  # click sets this during shell completion.
+        current_app(context).is_mutating = True
     return value
 
 
@@ -134,6 +109,8 @@ def _bundle_order_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def call(app: App, /, **given: Any) -> None:
+        from hamail.cli.order_options import OrderOptions
+
         shared = {name: given.pop(name) for name in OrderOptions.__struct_fields__ if name in given}
         command(app, OrderOptions(**shared), **given)
 
@@ -177,13 +154,19 @@ def timeout_option(default_ms: int = MOVE_TIMEOUT_MS) -> Decorator:
 def _stretch_default(context: click.Context, option: click.Parameter, timeout_ms: int) -> int:
     """Lengthen the default timeout in a cluster with a long `detection`, but keep one that the user has given."""
     is_default = context.get_parameter_source(option.name or "") is click.core.ParameterSource.DEFAULT
-    return stretched_limit_ms(timeout_ms) if is_default else timeout_ms
+    if context.resilient_parsing or not is_default:
+        return timeout_ms
+    from hamail.system.patience import stretched_limit_ms
+
+    return stretched_limit_ms(timeout_ms)
 
 
 def wait_options(timeout_ms: int = MOVE_TIMEOUT_MS) -> Decorator:
     return stack_decorators(no_wait_option, timeout_option(timeout_ms))
 
 
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan, and change nothing.")
 no_wait_option = click.option("--no-wait", is_flag=True, help="Return as soon as the command is accepted.")
 preflight_only_option = click.option("--dry-run", is_flag=True, help="Only show the checks.")
 preflight_options = stack_decorators(
@@ -191,6 +174,11 @@ preflight_options = stack_decorators(
     preflight_only_option,
 )
 group_argument = click.argument("group", required=False, callback=default_to_only_group)
+group_option = click.option("--group", default="", help="The group, if there are several.")
+group_and_repository_options = stack_decorators(
+    group_option,
+    click.option("--repository", "resource", metavar="NAME", default="", help="The repository, if there are several."),
+)
 output_option = click.option(
     "-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: standard output]"
 )

@@ -1,14 +1,14 @@
-"""`hamailctl far` groups the commands of the far copy."""
+"""The options and the help of `hamailctl far`."""
 
 import click
 
-from hamail.cli.app import LazyCommands, format_examples
+from hamail.cli.usage.base import LazyCommands, format_examples
 
 SUBCOMMANDS = {
-    "add": "hamail.cli.commands.far_copy:add",
-    "merge": "hamail.cli.commands.far_copy:merge",
-    "remove": "hamail.cli.commands.far_copy:remove",
-    "takeover": "hamail.cli.commands.takeover_far:takeover",
+    "add": "hamail.cli.usage.far_copy:add",
+    "merge": "hamail.cli.usage.far_copy:merge",
+    "remove": "hamail.cli.usage.far_copy:remove",
+    "takeover": "hamail.cli.usage.takeover_far:takeover",
 }
 
 

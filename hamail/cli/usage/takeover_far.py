@@ -1,0 +1,31 @@
+"""The options and the help of `hamailctl far takeover`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hamail.cli.usage.base import format_examples, json_command
+from hamail.cli.usage.options import yes_option
+
+if TYPE_CHECKING:
+    from hamail.cli.app import App
+
+
+@click.command(
+    short_help="Start mail on the far server.",
+    epilog=format_examples("hamailctl far takeover --dry-run", "hamailctl far takeover"),
+)
+@click.option("--force", is_flag=True, help="Go on even if this server's test fails.")
+@click.option("--dry-run", is_flag=True, help="Show the plan and what this server may lack, and change nothing.")
+@yes_option
+@json_command
+def takeover(app: App, /, **given: Any) -> None:
+    """Start mail on the far copy, and point the names at it. Run it as root on the far server if the main site is lost.
+
+    The newest mail is missing until the main site is back, and you have run `hamailctl far merge` there.
+    """
+    from hamail.cli.commands import takeover_far as work
+
+    work.takeover(app, **given)

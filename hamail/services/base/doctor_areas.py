@@ -1,0 +1,19 @@
+"""The areas into which doctor sorts its checks. The help of `doctor --only` lists them."""
+
+from hamail import registry
+
+AREA_TITLES = {
+    "nodes": "Nodes and links",
+    "fence": "Fencing",
+    "watchdog": "Watchdog",
+    "storage": "Storage",
+    "copies": "Replicated data",
+    **{name: service.title for name, service in registry.MAIL_SERVERS.items()},
+    "containers": "Containers",
+    "same": "The same on both nodes",
+    "boot": "Boot, and competing programs",
+    "backup": "Backups and jobs",
+    "notify": "Notifications",
+    "dns": "DNS",
+}
+AREAS = tuple(AREA_TITLES)
