@@ -4,7 +4,6 @@ It runs on the restored storage while the mail services are stopped. `carry_over
 former store, which the restore has set aside.
 """
 
-import base64
 import hashlib
 import os
 import re
@@ -28,6 +27,7 @@ from hamail.disaster_recovery.restore.all_mail.storage import StorageSwap
 from hamail.services.companions import bind_mounts
 from hamail.services.dovecot import uid_raise
 from hamail.services.dovecot.mailbox_paths import PLACES
+from hamail.services.dovecot.mailboxes import utf_7
 from hamail.services.dovecot.mailboxes.mail_files import ATTACHMENT
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import Mail
@@ -219,12 +219,5 @@ def _folder_name(user: User, folder: Path) -> str:
             if parts in ([], ["INBOX"]):
                 return "INBOX"
             stored = space["separator"].join(parts)
-            return space.get("prefix", "") + re.sub(r"&([\w+,]*)-", _decode_utf_7, stored)
+            return space.get("prefix", "") + utf_7.decode(stored)
     return str(folder)
-
-
-def _decode_utf_7(encoded: re.Match[str]) -> str:
-    """Decode one escape in a folder's name, such as "&APw-" for "ü". An invalid escape stays as it is."""
-    with suppress(ValueError):
-        return base64.b64decode(encoded[1].replace(",", "/") + "==").decode("utf-16-be") or "&"
-    return encoded[0]

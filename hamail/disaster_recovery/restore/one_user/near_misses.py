@@ -1,12 +1,12 @@
 """Finds the user or the folder that an administrator has probably meant, for "did you mean" hints."""
 
-import base64
 import difflib
 import re
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
+from hamail.services.dovecot.mailboxes import utf_7
 from hamail.services.postfix.mailtest import PostfixTools, run_checked
 from hamail.system.errors import HamailError
 
@@ -78,7 +78,7 @@ def _look_up_alias(postfix: PostfixTools, address: str) -> str:
 def similar_folders(typed: str, known: Collection[str]) -> list[str]:
     """Return the known folders that fit best, whatever their case, accents, separator or parents."""
     others = [name for name in known if name != typed]
-    path = _folder_path(_from_imap(typed))
+    path = _folder_path(utf_7.decode(typed))
     name = path.rpartition("/")[2]
     last_parts = {other: _folder_path(other).rpartition("/")[2] for other in others}
     close = _typos(name, set(last_parts.values()))
@@ -97,17 +97,6 @@ def similar_folders(typed: str, known: Collection[str]) -> list[str]:
 def _folder_path(name: str) -> str:
     """Normalise a folder's name, with "/" in place of any usual separator."""
     return re.sub(r"\s*[./\\|>^]\s*", "/", _plain(name)).strip("/")
-
-
-def _from_imap(name: str) -> str:
-    """Decode a name as IMAP and a Maildir spell it, such as Entw&APw-rfe."""
-
-    def decode(match: re.Match[str]) -> str:
-        return base64.b64decode(match[1].replace(",", "/") + "===").decode("utf-16-be") or "&"
-
-    with suppress(ValueError):
-        return re.sub(r"&([A-Za-z0-9+,]*)-", decode, name)
-    return name
 
 
 def _plain(text: str) -> str:

@@ -4,11 +4,11 @@ Such a folder, called closed, has a bad name or wrong permissions. Any doveadm t
 by its name. A sync leaves it out on both servers.
 """
 
-import base64
 import re
 from collections.abc import Iterable
 from itertools import islice, product
 
+from hamail.services.dovecot.mailboxes import utf_7
 from hamail.system import programs
 
 # A search for this UID, which no mail has, opens every folder and reads no mail.
@@ -21,7 +21,6 @@ _FAILED = re.compile(
 )
 # Matches the errors after which doveadm has not gone on with the other folders.
 _GAVE_UP = re.compile(r"(Fatal|Panic): |Listing mailboxes failed")
-_ENCODED = re.compile(r"(&[A-Za-z0-9+,]*-)")  # A Base64 part of a name in modified UTF-7, such as "&AOQ-".
 _ESCAPED = re.compile(r"[^ -~]|[&%]")  # The characters that dsync writes as %XX.
 
 
@@ -54,15 +53,7 @@ def sync_without(names: Iterable[str], separator: str) -> list[str]:
 
 def _as_in_dsync(stored: str) -> str:
     """Return a name as dsync spells it: the valid parts decoded, and the bytes of the others escaped."""
-    parts = _ENCODED.split(stored)
-    return "".join(_decoded(part) if _ENCODED.fullmatch(part) else _escaped(part) for part in parts)
-
-
-def _decoded(part: str) -> str:
-    try:
-        return base64.b64decode(part[1:-1] + "==", altchars=b"+,").decode("utf-16-be") or "&"
-    except ValueError:
-        return _escaped(part)
+    return utf_7.decode(stored, _escaped)
 
 
 def _escaped(part: str) -> str:
