@@ -3,9 +3,7 @@
 In the methods below, `first` is True on the node that has the data, and False on a node that gets a copy.
 """
 
-import argparse
 import contextlib
-import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Protocol, TypeGuard, cast
@@ -28,7 +26,6 @@ from hamail.system.waiting import wait_until
 TITLES = {name: service.title for name, service in registry.DATABASES.items()}
 # The kinds of database whose new copy stays empty until hamail is told to "seed" it with the primary's data.
 NEED_A_SEED = tuple(name for name, service in registry.DATABASES.items() if service.needs_seed)
-SCRIPT_OPTIONS = {"postgresql": ("cluster",), "mariadb": ("socket", "datadir")}  # The options that `main` accepts.
 RELEASE_TIMEOUT_S = 120.0  # How long to wait until the executor has stopped a removed database.
 
 
@@ -222,37 +219,3 @@ def require_installed(machine: Machine, database: Database) -> None:
         raise SetupError(
             f"the cluster replicates {database.title}, which is not installed here", f"apt install {package}"
         )
-
-
-def main(kind: str) -> int:
-    """Implement the old command `python -m hamail.setup.replication.KIND`.
-
-    `hamailctl database add` has replaced that command, but existing scripts may still call it.
-    """
-    setup = preparation_for(kind)
-    parser = argparse.ArgumentParser(prog=f"python -m hamail.setup.replication.{kind}", description=setup.__doc__)
-    parser.add_argument("what", choices=("first", "further", "undo"), help="first: this node has the data")
-    parser.add_argument("nodes", nargs="*", metavar="NAME=ADDRESS", help="the group's nodes, beginning with this one")
-    for name in SCRIPT_OPTIONS[kind]:
-        parser.add_argument(f"--{name}", default="", help="as the agent's parameter of this name")
-    arguments = parser.parse_args()
-    parameters = {name: getattr(arguments, name) for name in SCRIPT_OPTIONS[kind]}
-    nodes = {name: address for name, _, address in (word.partition("=") for word in arguments.nodes)}
-    if arguments.what != "undo" and not (nodes and all(nodes) and all(nodes.values())):
-        parser.error("name this node and its address, as n1=192.0.2.1")
-    try:
-        if arguments.what == "undo":
-            setup.undo(parameters)
-        else:
-            provide_database_key()
-            setup.prepare(parameters, next(iter(nodes)), nodes, first=arguments.what == "first")
-    except SetupError as error:
-        sys.stderr.write(f"{error.reason}. {error.hint}".strip() + "\n")
-        return 1
-    return 0
-
-
-if __name__ == "__main__":
-    # This module is started under an old name, such as hamail.setup.replication.postgresql. hamail.moved_programs puts
-    # that name into STARTED_AS, and the last part of the name is the kind of database.
-    sys.exit(main(globals()["STARTED_AS"].rpartition(".")[2]))

@@ -20,7 +20,7 @@ from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, work_on_g
 from hamail.system import locks
 from hamail.system.disk import RealDisk, read_own_file, write_atomically
 
-FOLDER_NAME = "holds"  # An executor that can hold services creates this folder in its run folder.
+FOLDER_NAME = "holds"  # The executor creates this folder in its run folder.
 REQUEST_SUFFIX = ".request"
 MARK = ".hamail-hold"
 MARK_BYTES_MAX = 1 << 16

@@ -63,9 +63,3 @@ def _group_secrets(group: GroupSpec) -> Iterator[str]:
             "the backup repository's password and access key: withdraw the key on its server, "
             f"and move to a new repository with {setup_command(backup.name)} REPOSITORY --replace"
         )
-    if parts.far_copy:
-        server = parts.far_copy.parameters.get("server", "")
-        yield (
-            f"the key for the far server, if {server} still has hamail 0.4.0 or older (otherwise the copier replaces "
-            f"it): hamailctl far add {server} --group {group.name}"
-        )

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
@@ -73,11 +73,7 @@ class Store:
     @contextmanager
     def locked(self, progress: Progress) -> Iterator[None]:
         """Wait until no other restore changes the group's mail, and keep those out. Backups go on meanwhile."""
-        with wait_for_lock(self.change_lock, progress), ExitStack() as stack:
-            # A backup of hamail 0.3.0 holds the common lock exclusively. Do not wait for such a backup.
-            is_old_backup_running = locks.is_locked(self.common_lock) and backups_holding(self.common_lock)
-            if not is_old_backup_running:
-                stack.enter_context(wait_for_lock(self.common_lock, progress, shared=True))
+        with wait_for_lock(self.change_lock, progress), wait_for_lock(self.common_lock, progress, shared=True):
             yield
 
 
@@ -88,10 +84,7 @@ def run_file(name: str) -> Path:
 
 
 def common_lock_of(group: str) -> Path:
-    """Return the lock file that the group's backups and restores share.
-
-    A full restore takes it exclusively, as does each command of hamail 0.3.0.
-    """
+    """Return the lock file that the group's backups and restores share. A full restore takes it exclusively."""
     return run_file(f"{group}.lock")
 
 

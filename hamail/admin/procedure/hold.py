@@ -64,7 +64,6 @@ class GroupHold:
         Work that never marks the storage may give a short time, so that failovers soon work again if it is killed.
         """
         self._cluster = procedure.cluster
-        self._machine = procedure.machine
         self._console = procedure.console
         self._group = group
         self._me = local_node.own_name()
@@ -109,7 +108,9 @@ class GroupHold:
             raise SetupError(f"{self._me} cannot reach a majority of the cluster", hint)
         if rival := self._bans.rival():
             raise self._refusal_for(rival)
-        if self.is_mounted_here() and self._can_executor_hold():
+        if not request_folder().is_dir():  # The executor creates it when it starts.
+            raise SetupError("hamail-executor does not run", "See why: journalctl -u hamail-executor")
+        if self.is_mounted_here():
             return []  # The group runs here already, so only its services have to stop.
         state = self._state()
         owner = state.owner or ""
@@ -117,8 +118,6 @@ class GroupHold:
             raise SetupError(f"the mail is not on {self._me}: {self._group} is active on {owner}, so run this there")
         self._require_right_to_start()
         actions = []
-        if not self._can_executor_hold():
-            actions.append("restart hamail-executor, which still runs an older version")
         # `work_behind` returns the work for which a ban or maintenance was set, or None if an administrator set it.
         if state.maintenance and not work_behind(state.maintenance, self._group):
             actions.append(f"end the maintenance of {self._group}")
@@ -168,8 +167,6 @@ class GroupHold:
         Until `mark_storage` is called, the services start again as soon as this process ends.
         """
         self.announce()
-        if not self._can_executor_hold():
-            self._restart_executor()
         self._publish_request(Hold(work=self._work, keeps_running=keeps_running))
         if not wait_until(self._bring_here, WAIT_S, POLL_S):
             raise SetupError(f"{self._group} has not started on {self._me}", f"See why: hamailctl why {self._group}")
@@ -186,8 +183,6 @@ class GroupHold:
             return ()
         for mount in self._mounts():
             holds.remove_mark(mount)
-        if not self._can_executor_hold():
-            return ()
         self._publish_request(Hold(work=self._work, is_release=True))
         if not wait_until(self._answer, WAIT_S, POLL_S):
             raise SetupError("hamail-executor does not answer", "See why: journalctl -u hamail-executor")
@@ -218,20 +213,6 @@ class GroupHold:
     def _mounts(self) -> tuple[Path, ...]:
         parts = GroupParts(self._cluster.state().spec.groups[self._group])
         return tuple(sorted({Path(disk.directory) for disk in parts.file_systems}))
-
-    def _can_executor_hold(self) -> bool:
-        """True if the running executor is new enough to hold a group.
-
-        After an upgrade, the old executor keeps running for as long as it has a group.
-        """
-        return request_folder().is_dir()
-
-    def _restart_executor(self) -> None:
-        """Replace an old executor. The request is written first, so that the new one does not start the services."""
-        self._machine.systemd.stop("hamail-executor.service")
-        request_folder().mkdir(0o700, exist_ok=True)
-        self._publish_request(Hold(work=self._work))
-        self._machine.systemd.start("hamail-executor.service")
 
     def _bring_here(self) -> bool:
         """Remove what keeps the group from starting on this node. Return True once the executor has answered."""

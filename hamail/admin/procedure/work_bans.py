@@ -1,8 +1,8 @@
 """Keeps a group on the node where a procedure, such as a restore, works on it (ADR 61).
 
 A ban is an entry in the cluster's log that forbids a group to run on a node. The procedure bans the group from all
-other nodes, which even an older hamail obeys. Each of these bans also describes the unfinished work, so that `status`
-can show it. If two nodes begin at the same time, the one whose ban is first in the log wins.
+other nodes. Each of these bans also describes the unfinished work, so that `status` can show it. If two nodes begin at
+the same time, the one whose ban is first in the log wins.
 """
 
 import time

@@ -278,10 +278,6 @@ class JoinSession:
         try:
             return self._ask(GetMailFolders(credential=self._credential), MailFolders)
         except IssuerError as error:
-            # Treat a refusal as "no mail folders are linked to the storage". The refusal comes from an older hamail
-            # version, which does not know this request and creates no such links.
-            if error.refused:
-                return MailFolders()
             raise SetupError(error.reason, error.hint) from error
 
     def _validate_join_reply(self, welcome: JoinAccepted, key: str, node: NodeName) -> None:

@@ -44,7 +44,7 @@ def tidy(group: str, mounts: Sequence[Path]) -> None:
         try:
             stack.enter_context(locks.locked(common_lock_of(group), wait_s=0, shared=True))
         except locks.LockBusy:
-            return  # A full restore, or a command of hamail 0.3.0, has the storage for itself.
+            return  # A full restore has the storage for itself.
         with _going_on_after_failure():
             tidy_idle_folders(group, mounts)
     with _going_on_after_failure():

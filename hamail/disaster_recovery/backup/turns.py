@@ -53,7 +53,7 @@ def replacing_mail(store: Store, progress: Progress) -> Iterator[None]:
     """End the group's backups, and keep backups and other restores out during the block."""
     with wait_for_lock(store.change_lock, progress), wait_for_lock(_replacing_file(store), progress):
         if not wait_until(lambda: not locks.is_in_use(store.common_lock), GIVE_WAY_S, locks.POLL_S):
-            # This backup hangs in a step without progress, or is one of hamail 0.3.0, which knows no requests.
+            # This backup hangs in a step without progress.
             processes.send_signal(backups_holding(store.common_lock), signal.SIGINT)
         with wait_for_lock(store.common_lock, progress):
             yield

@@ -198,9 +198,6 @@ class Issuer:
         spec, source = self._spec()
         node = request.node or token.node or self._node_by_address(spec, request, token)
         self._require_token_fits_node(spec, token, node, request.witness)
-        # Raise any error in the description of the mail folders now. The client asks for that description later, and
-        # would mistake a refusal at that point for an issuer that is too old to know the request.
-        self._mail_folders(token)
         return JoinOffer(
             node=node, witness=spec.nodes[node].witness, configuration=source, rejoining=self._was_set_up_before(node)
         )

@@ -16,8 +16,6 @@ from hamail.core.model.base import CERTIFICATE_URI, ISSUER_URI, NAME_PATTERN, No
 LINE_BYTES_MAX = 8 << 20
 REQUEST_BYTES_MAX = 16 << 10
 DEFAULT_PORT = 7462
-# The issuer's reply to a request that it does not know. Clients compare this exact text to recognise an issuer of an
-# earlier version, so it must not be reworded.
 UNKNOWN_REQUEST = "unknown request; do both nodes run the same version of hamail?"
 # The file that describes the mail folders for joining mail servers. It is in the same folder as cluster.toml.
 MAIL_FOLDERS_FILE = "mail-folders.json"
@@ -96,7 +94,7 @@ class Renew(_Message, frozen=True, tag="renew"):
 
 
 class CertifyDatabase(_Message, frozen=True, tag="database"):
-    """Asks for a certificate for the databases of the authenticated node. Version 0.2.0 refuses this request."""
+    """Asks for a certificate for the databases of the authenticated node."""
 
     request: str  # The certificate signing request, as PEM.
 

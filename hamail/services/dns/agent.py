@@ -4,18 +4,15 @@ Only the monitor uses the network, so that no start or stop waits for a name ser
 group is up, and repeats it soon for as long as it reports a problem.
 """
 
-import signal
-
 from hamail.core.model.dns_names import ADDRESSES
 from hamail.core.model.hosting_provider import COMMAND, COMMANDS_FOLDER
 from hamail.core.model.resource_reports import CAUSE_NAME_MOVING, CAUSE_NAME_SERVER
-from hamail.ocf import saved_state
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code
 from hamail.ocf.parameters import Kind, Parameter
 from hamail.ocf.trouble import Trouble
 from hamail.services.dns import zone
-from hamail.services.dns.monitor import Monitor, forget_progress, note_name, settings_of
+from hamail.services.dns.monitor import Monitor, forget_progress, settings_of
 from hamail.services.dns.settings import TTL_S
 from hamail.services.vip.provider.api import ProviderError
 
@@ -23,15 +20,11 @@ from hamail.services.vip.provider.api import ProviderError
 def start(call: Call) -> None:
     """Forget the earlier checks, and report that the names may be outdated. The monitor then changes them."""
     forget_progress(call)
-    # The executor of hamail 0.2.0 does not pass `hamail_resources`. That executor accepts a start only if a process is
-    # left running, so start an idle one.
-    if not call.meta("hamail_resources"):
-        saved_state.start_background(note_name(call), signal.pause)
     raise Trouble(CAUSE_NAME_MOVING, f"{' and '.join(settings_of(call).names)} may still point elsewhere")
 
 
-def stop(call: Call) -> None:
-    saved_state.kill_background(note_name(call))
+def stop(_call: Call) -> None:
+    """The names stay as they are until the next active node changes them."""
 
 
 def monitor(call: Call) -> Code | None:

@@ -272,7 +272,7 @@ def _mailbox_results_from_survey(node: str, surveys: dict[str, DovecotSurvey]) -
 def _mailbox_results_from_settings(findings: Findings, node: str, values: dict[str, str]) -> CheckResults:
     """Check that the mailboxes are on the group's storage, judging only by Dovecot's settings.
 
-    This is the fallback for a node whose older hamail sends no DovecotSurvey (a report of its mail folders).
+    This is the fallback for a node that could not make its DovecotSurvey (a report of its mail folders).
     """
     roots = mail_roots(values)
     local_roots = [place for place in roots if not findings.is_on_storage(place.path)]

@@ -300,7 +300,7 @@ class DrbdResource:
             raise Failure(Code.GENERIC, f"cannot find the users of {device} ({error}), so it stays frozen") from None
         if users := [process for process in writers if process.pid not in spared]:
             send_signal(users, signal.SIGKILL)
-            self._warn(f"{device} is frozen and has to stop; killed its users: {describe_processes(users)}")
+            self.call.warn(f"{device} is frozen and has to stop; killed its users: {describe_processes(users)}")
 
     def _retry_while_device_open(self, *arguments: str) -> None:
         end_s = time.monotonic() + stretched_s(CLOSE_WAIT_S)
@@ -330,7 +330,7 @@ class DrbdResource:
         if state.connection == "StandAlone":
             done = self._run_unchecked("drbdadm", "connect", self.name)
             if done.code:
-                self._warn(f"DRBD resource {self.name} cannot connect: {done.output}")
+                self.call.warn(f"DRBD resource {self.name} cannot connect: {done.output}")
 
     def _unset_verify_algorithm(self) -> None:
         """Unset DRBD's verify-alg option if `hamailctl copies verify` has left it set in the kernel.
@@ -409,10 +409,6 @@ class DrbdResource:
         report = copy_report(state, self.terms, self.notes)
         code = replica.report(self.call, report)
         return Code.FAILED_PROMOTED if report.role is Role.FAILED else code
-
-    def _warn(self, line: str) -> None:
-        """Print a warning. hamail 0.2.0 fails a promote or demote that warns, so those actions print plain output."""
-        (self.call.say if self.call.action in {"promote", "demote"} else self.call.warn)(line)
 
     def _command_timeout_s(self) -> float:
         """Return the action's remaining time, but at least MIN_TIMEOUT_S, as an emergency stop has almost none left."""

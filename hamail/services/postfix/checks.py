@@ -62,7 +62,7 @@ def _instance_surveys(findings: Findings) -> list[tuple[str, str, PostfixSurvey]
 
 
 def _survey_from_main_cf(values: dict[str, str]) -> PostfixSurvey:
-    """Summarise Postfix's configuration from main.cf alone, for a node whose older hamail sends no summary."""
+    """Summarise Postfix's configuration from main.cf alone, for a node that could not make its own summary."""
     used = ip_versions(values.get("inet_protocols", "ipv4"))
     listening = values.get("inet_interfaces", "")
     bound = {family: values.get(BIND_SETTINGS[family], "").strip("[]") for family in sorted(used)}

@@ -26,5 +26,5 @@ def settings_among(paths: Iterable[str]) -> list[str]:
 
 
 def are_different(release: str, other: str) -> bool:
-    """True if both releases are known, and differ. Versions of hamail up to 0.4.0 do not report theirs."""
+    """True if both releases are known, and differ."""
     return bool(release and other) and release != other

@@ -1,4 +1,4 @@
-"""Only the active node is upgraded from 0.3.0, in the middle of a restore. The tests build on each other."""
+"""A cluster with 0.3.0 is stopped and upgraded in the middle of a restore."""
 
 from collections.abc import Iterator
 
@@ -7,13 +7,13 @@ import pytest
 from tests.cluster.backup.restored_pair import mail_processes
 from tests.cluster.installation.released_world import DPKG_S, ReleasedWorld, released_world
 from tests.cluster.world import HEALTHY_S
-from tests.lab.instruments import SERVICES, other
+from tests.lab.cluster import WITNESS
+from tests.lab.instruments import SERVICES
 from tests.released.lab import NEW_PACKAGE
 from tests.released.releases import WITH_BACKUPS
 
 RESTORE_S = 300
 OLD_PYTHON = "/opt/old/bin/python"
-NEW_PYTHON = "/usr/lib/hamail/bin/python"
 # This is hamailctl, except that it is killed when the mailboxes have been set aside and the backup is not in place.
 KILLED_HALFWAY = """
 import os, pathlib, signal
@@ -37,10 +37,22 @@ def mails(world: ReleasedWorld, node: str) -> list[str]:
     return sorted(line.split()[0] for line in world.nodes[node].run(script).stdout.splitlines())
 
 
-def kill_a_restore(world: ReleasedWorld, node: str, python: str) -> None:
-    words = [python, "-I", "-c", KILLED_HALFWAY, "restore", "--all", "--group", "mail", "--backup", "saved", "--yes"]
+def kill_a_restore(world: ReleasedWorld, node: str) -> None:
+    restore = ["restore", "--all", "--group", "mail", "--backup", "saved", "--yes"]
+    words = [OLD_PYTHON, "-I", "-c", KILLED_HALFWAY, *restore]
     done = world.nodes[node].run(words, check=False, timeout_s=RESTORE_S)
     assert not mails(world, node), done.stdout + done.stderr
+
+
+def upgrade_all_at_once(world: ReleasedWorld) -> None:
+    """The restore has put the group into maintenance, so nothing moves while the daemons are stopped."""
+    units = {name: "hamaild" if name == WITNESS else "hamaild hamail-executor" for name in world.nodes}
+    for name, node in world.nodes.items():
+        node.run(f"systemctl stop {units[name]}", timeout_s=DPKG_S)
+    for node in world.nodes.values():
+        node.run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
+    for name, node in world.nodes.items():
+        node.run(f"systemctl start {units[name]}", timeout_s=DPKG_S)
 
 
 def follow_the_first_advice(world: ReleasedWorld, node: str) -> None:
@@ -74,31 +86,9 @@ def world() -> Iterator[ReleasedWorld]:
 
 def test_the_new_version_finishes_the_restore_that_the_old_one_has_begun(world: ReleasedWorld) -> None:
     node = world.active
-    kill_a_restore(world, node, OLD_PYTHON)
-    world.nodes[node].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
+    kill_a_restore(world, node)
+    upgrade_all_at_once(world)
     assert mail_processes(world.nodes[node]) == []
     follow_the_first_advice(world, node)
     assert_all_mail_is_served(world, node)
     world.wait_healthy(HEALTHY_S)
-
-
-def test_an_old_spare_does_not_serve_a_half_replaced_store(world: ReleasedWorld) -> None:
-    node = world.active
-    spare = other(node)
-    kill_a_restore(world, node, NEW_PYTHON)
-    world.lab.cut(node)
-    world.until(lambda: not world.view(node, by=spare)["alive"], HEALTHY_S, "the loss is seen")
-    world.never(lambda: mail_processes(world.nodes[spare]), 15, "the spare serves mail")
-    if not world.nodes[node].powered:
-        world.lab.on(node)
-    follow_the_first_advice(world, node)
-    assert_all_mail_is_served(world, node)
-    world.wait_healthy(HEALTHY_S)
-
-
-def test_afterwards_the_old_spare_takes_over(world: ReleasedWorld) -> None:
-    node = world.active
-    world.until_seen_on(node)
-    world.lab.cut(node)
-    world.until_active(other(node), HEALTHY_S)
-    assert_all_mail_is_served(world, other(node))

@@ -1,25 +1,19 @@
-"""Ordinary work on a pair with both databases. It begins with version 0.2.0, and the tests build on each other."""
+"""Ordinary work on a pair with both databases. The tests build on each other."""
 
-import shutil
-from collections.abc import Iterator, Sequence
-from pathlib import Path
-from unittest import mock
+from collections.abc import Iterator
 
 import pytest
 
 from hamail.services.base.database_agent_helpers import ended_connections_warning
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.reasons import find
+from tests.cluster.replication import preparation
 from tests.cluster.world import BUILD, World, spares
 from tests.lab.cluster import MAIL_NODES, WITNESS
-from tests.lab.image import Images
 from tests.lab.instruments import other
-from tests.lab.lab import Lab, Missing, top_folder
+from tests.lab.lab import Lab, Missing
 from tests.manual import labs
-from tests.released.lab import NEW_PACKAGE, ReleasedImages, require_history
-from tests.released.releases import RELEASES
 
-(RELEASE,) = (release for release in RELEASES if release.version == "0.2.0")
 PATIENCE_S = 90
 COMMIT_S = 30
 KINDS = ("postgresql", "mariadb")
@@ -27,19 +21,12 @@ CLIENTS = {
     "postgresql": ["runuser", "-u", "postgres", "--", "psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c"],
     "mariadb": ["mariadb", "--password=secret", "-N", "mail", "-e"],
 }
-PREPARE = "/usr/lib/hamail/bin/python -m hamail.setup.replication"
 RESOURCE = '\n[groups.mail.resources.{0}]\nagent = "hamail:{0}"\n'
 TYPOS = {
     "postgresql": ("/etc/postgresql/*/main/postgresql.conf", "max_conections = 200"),
     "mariadb": ("/etc/mysql/mariadb.conf.d/50-server.cnf", "max_conections = 200"),
 }
 AGENT = "'hamail-agent'@localhost"
-
-
-class OldLab(Lab):
-    def build(self, profile=None, packages: Sequence[str] = ()) -> list[Path]:
-        require_history(RELEASE)
-        return ReleasedImages(RELEASE, top_folder() / "images", self.say).layers(profile, packages)
 
 
 class Pair(World):
@@ -73,11 +60,6 @@ class Pair(World):
         self.write()
         self.until(lambda: self.has_all(source), PATIENCE_S, "all rows have arrived")
 
-    def upgrade(self, node: str) -> None:
-        (package,) = Images(top_folder() / "images", self.lab.say).package().glob("*.deb")
-        shutil.copyfile(package, self.nodes[node].root / NEW_PACKAGE.lstrip("/"))
-        self.nodes[node].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=PATIENCE_S)
-
     def readers_of_the_key(self, node: str) -> set[str]:
         """The database users that can read the node's private key anywhere in the usual folders."""
         line = self.nodes[node].run("grep -A2 'BEGIN PRIVATE' /etc/hamail/pki/node.pem").stdout.split()[-1]
@@ -100,20 +82,19 @@ class Pair(World):
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[Pair]:
-    pair = Pair(OldLab(f"{NAME[:7]}t", **SAY))
+    pair = Pair(Lab(f"{NAME[:7]}t", **SAY))
     try:
-        with mock.patch.object(labs, "INIT", labs.INIT.replace(" kind=power-strip", "")):  # 0.2.0 has no such setting
-            labs.pair(pair.lab, "postgresql", "mariadb-server")
+        labs.pair(pair.lab, "postgresql", "mariadb-server")
         pair.nodes = pair.lab.nodes
         pair.lab.run(WITNESS, "systemctl stop mariadb postgresql")
         pair.lab.run("n1", "mariadb -e 'CREATE DATABASE mail'")
         for kind in KINDS:
             pair.sql(kind, "n1", "CREATE TABLE notes (id int PRIMARY KEY)")
         pair.ctl("n1", "stop mail --yes")
-        for node, what in zip(MAIL_NODES, ("first", "further"), strict=True):
-            own, peer = (f"{name}={pair.lab.addresses.v4(name)}" for name in (node, other(node)))
-            script = f"{PREPARE}.postgresql {what} {own} {peer} && {PREPARE}.mariadb {what} {own}"
-            pair.lab.run(node, script, timeout_s=PATIENCE_S)
+        addresses = {node: pair.lab.addresses.v4(node) for node in MAIL_NODES}
+        for node in MAIL_NODES:
+            for kind in KINDS:
+                pair.lab.run(node, preparation.prepare(kind, node, addresses, first=node == "n1"), timeout_s=PATIENCE_S)
         pair.apply(pair.source() + "".join(map(RESOURCE.format, KINDS)))
         pair.ctl("n1", "start mail --yes", timeout_s=PATIENCE_S)
         pair.ctl("n1", "copies seed mail n2 mariadb --yes", timeout_s=PATIENCE_S)
@@ -128,22 +109,6 @@ def pair() -> Iterator[Pair]:
                 pair.save_logs(BUILD / "cluster-logs/database-troubles.txt", mail=False)
         finally:
             pair.lab.down()
-
-
-def test_an_upgrade_takes_the_node_s_key_away_while_the_peer_still_runs_the_old_version(pair: Pair) -> None:
-    assert pair.readers_of_the_key("n1") == {"postgres", "mysql"}
-    for node in (WITNESS, "n1", "n2"):
-        pair.upgrade(node)
-        pair.until_whole()
-        if node != WITNESS:
-            assert pair.journal(node, "hamail-renew"), "the upgrade has not begun a renewal"
-            pair.lab.run(node, "systemctl start hamail-renew")  # waits for that one, or stands in for the timer
-            assert not pair.readers_of_the_key(node)
-            pair.switch()
-            pair.lab.run(node, "systemctl restart hamail-executor")
-            pair.until_whole()
-    pair.apply(pair.source().replace('agent = "fence_lab"', 'agent = "fence_lab"\nkind = "power-strip"'))
-    assert "power-strip" in pair.source()
 
 
 def test_replication_continues_under_a_new_certificate_authority(pair: Pair) -> None:

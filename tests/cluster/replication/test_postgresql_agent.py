@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.replication import preparation
 from tests.lab import waiting
 from tests.lab.lab import Lab, Missing
 
 pytestmark = pytest.mark.debian(13)
 
 AGENT = "/usr/lib/ocf/resource.d/hamail/postgresql"
-PREPARE = "/usr/lib/hamail/bin/python -m hamail.setup.replication.postgresql"
 PSQL = ["runuser", "-u", "postgres", "--", "psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c"]
 DATA = "/var/lib/postgresql/*/main"
 UNIT = "postgresql@$(ls /etc/postgresql)-main"
@@ -104,9 +104,8 @@ def started() -> Iterator[Trio]:
         assert trio.act("n1", "monitor", 7, nodes="")["role"] == "stopped", "it is not hamail's yet"
         trio.sql("n1", "CREATE TABLE notes (word text)")
         for name in trio.nodes:
-            nodes = " ".join(f"{other}={trio.nodes[other]}" for other in sorted(trio.nodes, key=lambda n: n != name))
             for _ in range(2):
-                lab.run(name, f"{PREPARE} {'first' if name == 'n1' else 'further'} {nodes}")
+                lab.run(name, preparation.prepare("postgresql", name, trio.nodes, first=name == "n1"))
         assert trio.act("n2", "monitor", 7)["data"] == "partial"
         for action in ("validate-all", "demote", "start"):
             trio.act("n1", action)
@@ -332,7 +331,7 @@ def test_doctor_and_the_way_back_to_one_server(trio: Trio) -> None:
     assert trio.lab.run("n1", look).stdout.split() == ["postgresql-commit"]
     trio.act("n1", "demote")
     for _ in range(2):
-        trio.lab.run("n1", f"{PREPARE} undo")
+        trio.lab.run("n1", preparation.undo("postgresql"))
     trio.write("by itself")
     trio.lab.cut("n1")
     trio.lab.on("n1")

@@ -11,7 +11,6 @@ from hamail.admin.certificate_renewal import CertificateFolder, renew, renew_wit
 from hamail.config.cluster import parse_cluster
 from hamail.daemon.transport.certificates import CertificateError, CertificateFiles, own_identity
 from hamail.pki.authority import create_authority, issue, new_request
-from hamail.pki.enrolment import messages, server
 from hamail.pki.enrolment.client import CertificateAndKey, IssuerClient, IssuerError
 from hamail.pki.enrolment.messages import CertifyDatabase, CheckCertificates, Joined, Renew
 from hamail.services.base.database_agent_helpers import key_and_certificate, key_mistakes
@@ -118,17 +117,6 @@ def test_a_change_of_the_ca_waits_for_it(room: Room, own: CertificateFolder, mon
                 renewed(room, own)
             assert room.keep.state.phase == "changing" and is_trusted(own)
     assert renewed(room, own).phase == "settled" and is_trusted(own)
-
-
-@pytest.mark.release
-def test_with_an_issuer_of_the_previous_version_replication_uses_the_node_s_key(room, own, monkeypatch) -> None:
-    renewed(room, own)
-    known = messages.GetAuthorities | messages.Joined | messages.CheckCertificates | messages.Renew
-    monkeypatch.setattr(server, "_REQUEST", msgspec.json.Decoder(known))
-    renewed(room, own)
-    assert own.database_key.exists(), "it is still good"
-    assert renewed(room, own, force=True).renewed
-    assert key_and_certificate(own.folder) == own.certificate.read_text()
 
 
 def test_certificates_that_are_issued_by_hand_include_one(tmp_path) -> None:

@@ -15,8 +15,7 @@ from hamail.core.model.resource_reports import Trouble
 from hamail.core.state.resource_changes import diff_resources
 from hamail.monitoring.alerts.pending import pending_alerts
 from hamail.monitoring.status_summary import Level, summarize
-from hamail.ocf import saved_state
-from hamail.services.dns import agent, checks, settings
+from hamail.services.dns import checks, settings
 from hamail.services.dns.settings import Settings
 from hamail.services.vip.provider.api import ProviderMisconfigured
 from tests.unit.admin.doctor.support import findings
@@ -134,18 +133,6 @@ def test_the_status_is_never_good_while_the_name_has_a_problem(cause, alerts, le
 
 def test_dissolve_leaves_the_name_alone():
     assert not plan_boot(SPEC.groups.values(), None, ReplicatedData()).units
-
-
-def test_an_executor_of_0_2_0_gets_a_process_from_start_to_stop(tmp_path, monkeypatch):
-    monkeypatch.setattr(saved_state, "RUN", tmp_path)
-    environment = {
-        "OCF_RESKEY_name": "a.example",
-        "OCF_RESOURCE_INSTANCE": "a",
-        "OCF_RESKEY_CRM_meta_hamail_group": "g",
-    }
-    for action, code in (("start", 190), ("stop", 0)):
-        assert agent.AGENT.main(["dns", action], environment) == code
-        assert bool(saved_state.find_background("dns-g-a")) == (action == "start")
 
 
 @pytest.fixture

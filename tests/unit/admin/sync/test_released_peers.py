@@ -1,6 +1,6 @@
-"""Sync works with a server that still runs 0.3.0.
+"""Sync works with a server that still runs 0.5.0.
 
-The JSON file has what two servers with 0.3.0 have sent each other while `a/table` went from n1 to n2, once with the
+The JSON file has what two servers with 0.5.0 have sent each other while `a/table` went from n1 to n2, once with the
 command on n1 and once on n2. The entries of the parent folders are left out. Each test replaces one side.
 """
 
@@ -17,9 +17,10 @@ import pytest
 from hamail.admin.ssh import peers as ssh_peers
 from hamail.admin.sync import files, system_users
 from hamail.admin.sync.messages import Account
+from hamail.system.packages import dpkg
 from tests.unit.admin.sync.kit import Cluster
 
-CONVERSATIONS = json.loads(Path(__file__).with_name("conversations_of_0_3_0.json").read_text())
+CONVERSATIONS = json.loads(Path(__file__).with_name("conversations_of_0_5_0.json").read_text())
 each_direction = pytest.mark.parametrize(("asking", "answering"), [("n1", "n2"), ("n2", "n1")])
 
 
@@ -37,6 +38,9 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "grp", SimpleNamespace(getgrgid=lambda _: ["mail"]))
     monkeypatch.setattr(files, "ids_of", lambda *_: (os.geteuid(), os.getegid()))
     monkeypatch.setattr(time, "time_ns", lambda: 5_000_000)
+    os_release = tmp_path / "os-release"
+    os_release.write_text('NAME="Debian GNU/Linux"\nVERSION_ID="12"\n')
+    monkeypatch.setattr(dpkg, "OS_RELEASE", str(os_release))
     return cluster
 
 
@@ -52,17 +56,17 @@ def as_recorded(cluster, data):
 
 
 @each_direction
-def test_it_answers_as_0_3_0_does(cluster, asking, answering):
+def test_it_answers_as_0_5_0_does(cluster, asking, answering):
     cluster.here = asking
     for turn in CONVERSATIONS[asking]:
         answer = cluster.send(answering, answering, as_sent(cluster, turn["request"]))
         fields = as_recorded(cluster, answer)
-        assert {name: fields[name] for name in turn["answer"]} == turn["answer"]  # 0.3.0 ignores further fields.
+        assert {name: fields[name] for name in turn["answer"]} == turn["answer"]  # 0.5.0 ignores further fields.
     assert cluster.path(answering, "a/table").read_text() == "new"
 
 
 @each_direction
-def test_it_asks_as_0_3_0_does(cluster, monkeypatch, asking, answering):
+def test_it_asks_as_0_5_0_does(cluster, monkeypatch, asking, answering):
     turns = list(CONVERSATIONS[asking])
 
     def answer_from_the_record(node, _address, request):

@@ -19,11 +19,11 @@ from hamail.system import locks, processes
 from tests.unit.disaster_recovery.backup.room import quiet
 from tests.unit.services.support import PATIENCE_S, until
 
-OLD_COMMAND = """
+HANGING_COMMAND = """
 import fcntl, signal, sys
 signal.signal(signal.SIGINT, signal.default_int_handler)
 with open(sys.argv[1], "w") as lock:
-    fcntl.flock(lock, fcntl.LOCK_EX)
+    fcntl.flock(lock, fcntl.LOCK_SH)
     print(flush=True)
     sys.stdin.read()
 """
@@ -46,9 +46,9 @@ def uploading(mail, resource="backup"):
 
 
 @contextmanager
-def old_command(mail, *words):
-    """Hold the lock as hamail 0.3.0 does."""
-    argv = [sys.executable, "-c", OLD_COMMAND, mail.common_lock, *words]
+def hanging_command(mail, *words):
+    """Hold the common lock, and ignore a request to give way."""
+    argv = [sys.executable, "-c", HANGING_COMMAND, mail.common_lock, *words]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as command:
         command.stdout.readline()
         yield command
@@ -122,10 +122,9 @@ def test_old_backups_are_not_removed_while_a_restore_reads(mail, monkeypatch):
 
 
 @pytest.mark.release
-def test_a_backup_of_the_last_release_holds_up_only_backups(mail, monkeypatch):
+def test_a_full_restore_interrupts_a_backup_that_hangs(mail, monkeypatch):
     monkeypatch.setattr(turns, "GIVE_WAY_S", 0)
-    with old_command(mail, "backup", "run") as command:
-        assert waits(uploading(mail))
+    with hanging_command(mail, "backup", "run") as command:
         assert not waits(mail.locked(quiet))
         assert command.poll() is None
         monkeypatch.setattr(store, "LOCK_WAIT_S", PATIENCE_S)
@@ -134,15 +133,14 @@ def test_a_backup_of_the_last_release_holds_up_only_backups(mail, monkeypatch):
 
 
 @pytest.mark.release
-def test_a_restore_of_the_last_release_is_waited_for(mail, monkeypatch):
+def test_a_full_restore_does_not_interrupt_another_restore(mail, monkeypatch):
     monkeypatch.setattr(turns, "GIVE_WAY_S", 0)
-    with old_command(mail, "restore", "--all", "--repository", "backup") as command:
-        assert waits(mail.locked(quiet))
+    with hanging_command(mail, "restore", "ann", "--repository", "backup") as command:
         assert waits(turns.replacing_mail(mail, quiet))
     assert command.returncode == 0
 
 
-def test_the_last_release_waits_for_a_backup_and_for_a_restore(mail):
+def test_a_backup_and_a_restore_each_hold_the_common_lock(mail):
     for block in (uploading(mail), mail.locked(quiet)):
         with block:
             assert waits(locks.locked(mail.common_lock, wait_s=0))

@@ -20,8 +20,7 @@ from hamail.disaster_recovery.restore.all_mail.storage import StorageSwap
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.mail import losses
 from hamail.system import holds
-from hamail.system.errors import HamailError
-from hamail.system.programs import Result
+from hamail.system.errors import HamailError, SetupError
 from tests.unit.disaster_recovery.restore.pair_kit import assert_refused, code_of
 from tests.unit.procedures import restore_scenes as scenes
 from tests.unit.procedures.kit import Console, Killed, files_in
@@ -608,23 +607,11 @@ def test_other_unfinished_work_comes_first(scene):
     assert_refused(scene)
 
 
-def test_an_old_executor_is_replaced_without_a_start_of_the_services(build):
+def test_without_an_executor_a_restore_is_refused(build):
     scene = build(scenes.LeftByTheLastRelease)
-    requests = scene.cluster.requests_of("n1")
-    requests.rmdir()
-    asked_at_start = []
-
-    def run(words):
-        if words[:2] == ["systemctl", "stop"]:
-            scene.cluster.stop_group()
-        elif words[:2] == ["systemctl", "start"]:
-            asked_at_start.append(holds.read_request(requests, "mail") is not None)
-        return Result(words[0], 0)
-
-    scene.machine.run = run
-    scene.run()
-    scene.verify()
-    assert asked_at_start == [True]
+    scene.cluster.requests_of("n1").rmdir()
+    with pytest.raises(SetupError, match="hamail-executor"):
+        scene.run()
 
 
 def test_there_is_nothing_to_cancel_on_a_healthy_group(scene):
