@@ -18,7 +18,8 @@ case $TARGET_PYTHON in
 3.13) version=$version+deb13 ;;
 *) version=$version+python$TARGET_PYTHON ;;
 esac
-SOURCE_DATE_EPOCH=$(date -d "$(sed -n 's/^ -- .*>  //p' packaging/deb/changelog | head -n 1)" +%s)
+changelog=$("$PYTHON" tools/debian_changelog.py "$version")
+SOURCE_DATE_EPOCH=$(date -d "$(printf '%s\n' "$changelog" | sed -n 's/^ -- .*>  //p' | head -n 1)" +%s)
 export SOURCE_DATE_EPOCH
 umask 022
 
@@ -30,7 +31,7 @@ tools/stage.sh "$root"
 
 documents=$root/usr/share/doc/hamail
 install -D -m 0644 packaging/deb/copyright "$documents/copyright"
-sed "1s/(.*)/($version)/" packaging/deb/changelog | gzip -9nc >"$documents/changelog.gz"
+printf '%s\n' "$changelog" | gzip -9nc >"$documents/changelog.gz"
 install -D -m 0644 packaging/deb/lintian-overrides "$root/usr/share/lintian/overrides/hamail"
 
 # A link is no conffile, so it goes when the program that it names is removed.

@@ -38,10 +38,13 @@ PACKAGED = (
     "packaging",
     "pyproject.toml",
     "README.md",
+    "CHANGELOG.md",
     "LICENSE",
     "requirements/run.txt",
 )
-BUILDERS = tuple(f"tools/{name}" for name in ("deb.sh", "stage.sh", "slim_bytecode.py", "wheel.sh"))
+BUILDERS = tuple(
+    f"tools/{name}" for name in ("deb.sh", "debian_changelog.py", "stage.sh", "slim_bytecode.py", "wheel.sh")
+)
 PACKAGE_PLACE = "/var/cache/hamail"  # on the nodes: the package that they were made with
 BUILD_TIMEOUT_S = 900
 MAIL_PACKAGES = ("postfix", "dovecot-core", "dovecot-imapd", "dovecot-lmtpd")

@@ -110,10 +110,10 @@ def test_commands_in_documents_exist(page):
             assert find_spec(module), f"{line}: no such module"
 
 
-def test_only_the_upgrade_page_has_notes_on_old_versions():
+def test_the_manual_leaves_notes_on_old_versions_to_the_changelog():
     manual = [page for folder in ("docs", "docs/guides", "docs/reference") for page in (ROOT / folder).glob("*.md")]
     with_versions = {page.name for page in manual if re.search(r"(?<![\w.])0\.[1-9]\.\d(?!\.?\d)", page.read_text())}
-    assert with_versions == {"upgrade.md", "reasons.md"}  # The latter quotes every message.
+    assert with_versions <= {"reasons.md"}  # That page quotes every message.
 
 
 def test_this_test_can_fail():

@@ -27,7 +27,7 @@ def share(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def shipped() -> Iterator[tuple[Path, str]]:
     for folder in ("hamail", "agents", "etc", "systemd", "packaging"):
         for file in sorted((ROOT / folder).rglob("*")):
-            if file.is_file() and "__pycache__" not in file.parts and file.name != "changelog":
+            if file.is_file() and "__pycache__" not in file.parts:
                 yield file.relative_to(ROOT), file.read_text()
 
 

@@ -16,6 +16,7 @@ import pytest
 from hamail import __version__
 from tests import ROOT
 from tests.lab.image import source_hash
+from tests.released.releases import RELEASES
 from tests.unit.project.installed_documents_kit import broken_links
 
 TARGET = "3.11"
@@ -171,7 +172,10 @@ def test_versions_agree(root: Path) -> None:
     assert release == "deb12"
     assert version == __version__.replace(".dev", "~dev")
     assert f'version = "{__version__}"' in (ROOT / "pyproject.toml").read_text()
-    assert (ROOT / "packaging/deb/changelog").read_text().startswith(f"hamail ({version}) ")
+    assert f"\n## {__version__.partition('.dev')[0]} (" in (ROOT / "CHANGELOG.md").read_text()
+    changelog = gzip.decompress((root / "usr/share/doc/hamail/changelog.gz").read_bytes()).decode()
+    listed = re.findall(r"(?m)^hamail \((.*)\) ", changelog)
+    assert listed == [field(root, "Version"), *(release.version for release in reversed(RELEASES))]
 
 
 def test_it_asks_for_what_it_needs(root: Path) -> None:
