@@ -32,6 +32,7 @@ import msgspec
 import hamail
 from hamail import registry
 from hamail.api.client import ControlClient, ControlError
+from hamail.entry_points import EntryPoint
 from hamail.system import programs
 from hamail.system.errors import HamailError
 from hamail.system.text import files as text_files
@@ -386,8 +387,7 @@ def _tail_lines(data: bytes, bound: int) -> str:
 
 
 def _hamailctl_output(*arguments: str) -> str:
-    # With -I, root does not import modules from the working directory, which other users may be able to write to.
-    return command_output(sys.executable, "-I", "-m", "hamail.cli.main", *arguments)
+    return command_output(*EntryPoint.CTL.child(*arguments))
 
 
 def _as_json(ask: Callable[[], object]) -> str:

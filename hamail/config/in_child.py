@@ -16,32 +16,33 @@ from hamail.config.problem import ConfigError, Problem
 from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.base import EDITION
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.entry_points import EntryPoint
 from hamail.system import memory_footprint
 
 SHORT_CHARS = 8192  # Texts up to this length are parsed directly, which is cheaper than starting a child.
 
 T = TypeVar("T")
-# Runs a module in a child process. The last result is cached, because one check parses the same text several times.
-_ask_child = lru_cache(maxsize=1)(memory_footprint.run_module_in_child)
+# Runs a program in a child process. The last result is cached, because one check parses the same text several times.
+_ask_child = lru_cache(maxsize=1)(memory_footprint.run_in_child)
 
 
 def parse_in_child(text: str, place: str, *, edition: int = EDITION) -> ClusterSpec:
     """Run `parse_cluster`, in a child if the text is long. This blocks, so call it in a thread."""
     if len(text) <= SHORT_CHARS:
         return parse_cluster(text, place, edition=edition)
-    return _run_child(__name__, (text, place, edition), ClusterSpec, place, "could not be read")
+    return _run_child(EntryPoint.PARSE_CONFIG, (text, place, edition), ClusterSpec, place, "could not be read")
 
 
 def edit_in_child(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
     """Run `edits.apply_node_request` in a child. This blocks, so call it in a thread."""
-    return _run_child("hamail.config.edits", (source, spec, order), str, "the configuration", "could not be edited")
+    return _run_child(EntryPoint.EDIT_CONFIG, (source, spec, order), str, "the configuration", "could not be edited")
 
 
-def _run_child(module: str, question: object, kind: type[T], place: str, failure: str) -> T:
+def _run_child(program: EntryPoint, question: object, kind: type[T], place: str, failure: str) -> T:
     """Return the child's answer. Raises ConfigError if it reports problems or fails."""
     expected: Any = kind | tuple[Problem, ...]
     try:
-        answer: T = msgspec.msgpack.decode(_ask_child(module, msgspec.msgpack.encode(question)), type=expected)
+        answer: T = msgspec.msgpack.decode(_ask_child(program, msgspec.msgpack.encode(question)), type=expected)
     except (OSError, msgspec.MsgspecError) as error:
         _ask_child.cache_clear()
         raise ConfigError((Problem(place, f"{failure}: {error}"),)) from error

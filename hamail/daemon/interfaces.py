@@ -6,12 +6,14 @@ import sys
 import msgspec
 
 from hamail.config import machine_checks
+from hamail.entry_points import EntryPoint
 from hamail.system import memory_footprint
 
 
 def local_interfaces() -> machine_checks.Interfaces:
     """Return the addresses of each interface. This call blocks. Raises OSError."""
-    addresses_by_name = msgspec.json.decode(memory_footprint.run_module_in_child(__name__), type=dict[str, list[str]])
+    answer = memory_footprint.run_in_child(EntryPoint.INTERFACES)
+    addresses_by_name = msgspec.json.decode(answer, type=dict[str, list[str]])
     return {name: tuple(map(ipaddress.ip_interface, addresses)) for name, addresses in addresses_by_name.items()}
 
 

@@ -3,7 +3,8 @@
 The program's arguments choose the hook:
 
     checking      Exit with 1 if this version would not start in place of the running one.
-    replacing V   Exit with 3 if version V could not read this node's log.
+    replacing V   Exit with 3 if version V must not replace this one. Otherwise prepare this node for it.
+    migrating     Make the files that an earlier release has written name entry points.
     upgraded      Restart what can be restarted safely, and print what is left to do.
     removing      Exit with 1 and a reason if the package must stay, or with 0 if its services may be stopped.
 
@@ -13,12 +14,14 @@ nothing is restarted, and the old version keeps running.
 """
 
 import grp
+import re
 import sys
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
+from hamail.admin.installation import written_commands
 from hamail.config.node_settings import NodeConfig, load_node
 from hamail.config.problem import ConfigError
 from hamail.core.engine import upgrade_compatibility
@@ -34,8 +37,8 @@ CONFIG = Path("/etc/hamail/node.toml")
 PROGRAM = Path(sys.prefix, "bin/hamaild")
 HAMAILD = "hamaild.service"
 EXECUTOR = "hamail-executor.service"
-# These normally start with the executor. An earlier version may not have had them, so an upgrade starts them.
-EXECUTOR_SOCKETS = ("hamail-mailtest.socket", "hamail-examine.socket")
+# Matches the versions that name Python modules in their files, and have no entry points.
+WITHOUT_ENTRY_POINTS = re.compile(r"0\.[1-5]\.")
 # This placeholder stands for the executor's groups when it may run some, but their names are unknown.
 UNKNOWN_GROUPS = "groups that its ledger does not list"
 # The exit code for a refused downgrade. It differs from a Python crash (1), which must not block the installation.
@@ -57,9 +60,8 @@ class RunningDaemons(Struct, frozen=True, kw_only=True):
 
 
 class HookPlan(Struct, frozen=True, kw_only=True):
-    """What a hook does: the units to start and restart, the lines to print, and whether it refuses."""
+    """What a hook does: the units to restart, the lines to print, and whether it refuses."""
 
-    start: tuple[str, ...] = ()  # The systemd units to start. The upgrade succeeds even if these units fail to start.
     restart: tuple[str, ...] = ()
     words: tuple[str, ...] = ()  # The lines to print.
     refused: bool = False
@@ -115,7 +117,6 @@ def plan_upgrade(daemons: RunningDaemons) -> HookPlan:
         standby, _restart_both, unstandby = standby_steps
         standby_steps = (standby, "  systemctl restart hamail-executor", unstandby)
         return HookPlan(
-            start=EXECUTOR_SOCKETS,
             restart=tuple(unit for unit in units if unit != EXECUTOR),
             words=(
                 f"The executor still runs the previous version: it holds {', '.join(daemons.held)}, "
@@ -167,6 +168,43 @@ def check_downgrade(version: str) -> int:
         "which older versions cannot read. Nothing was changed. See /usr/share/doc/hamail/docs/upgrade.md",
     )
     return EXIT_TOO_OLD
+
+
+def prepare_replacement(version: str) -> int:
+    """Prepare this node for hamail `version` and return 0, or return EXIT_TOO_OLD to refuse that version."""
+    if check_downgrade(version):
+        return EXIT_TOO_OLD
+    if not WITHOUT_ENTRY_POINTS.match(version):
+        return 0
+    if _is_active(EXECUTOR):
+        daemons = inspect_daemons(load_node(CONFIG))
+        if daemons.held and not daemons.maintenance:
+            print_lines(
+                f"Version {version} is not installed: this node holds {', '.join(daemons.held)}, and its executor",
+                "cannot keep running on the files of that version. Nothing was changed. First run:",
+                f"  hamailctl standby {daemons.node}",
+            )
+            return EXIT_TOO_OLD
+    if not migrate_commands(back=True):
+        print_lines(f"Version {version} is not installed, because it could not run the commands in that file.")
+        return EXIT_TOO_OLD
+    return 0
+
+
+def migrate_commands(*, back: bool = False) -> bool:
+    """Make hamail's files name entry points, or with `back` modules. Return False if one could not be changed."""
+    is_complete = True
+    has_changed_a_unit = False
+    for path in written_commands.WRITTEN:
+        try:
+            if written_commands.migrate(install_record.ROOT, path, back=back) and path.startswith("/etc/systemd/"):
+                has_changed_a_unit = True
+        except OSError as error:
+            print_lines(f"The commands of hamail in {path} cannot be updated: {error.strerror}.")
+            is_complete = False
+    if has_changed_a_unit:
+        Systemctl.within(CHECK_TIMEOUT_S).reload_unit_files(check=False)
+    return is_complete
 
 
 def inspect_daemons(config: NodeConfig) -> RunningDaemons:
@@ -225,7 +263,7 @@ def require_hamaild_startable() -> None:
 
 
 def carry_out(plan: HookPlan, *, starts: bool) -> int:
-    """Restart and start the units in `plan`. Return the hook's exit code, where 1 reports a failure.
+    """Restart the units in `plan`. Return the hook's exit code, where 1 reports a failure.
 
     Set `starts` if the new hamaild will run on this node, now or later. In that case, the units are restarted only if
     the new hamaild passes `hamaild --check`.
@@ -247,8 +285,6 @@ def carry_out(plan: HookPlan, *, starts: bool) -> int:
                 "For details: journalctl -u hamaild -u hamail-executor",
             )
             return 1
-    if plan.start:
-        sys.stderr.write(Systemctl.within(RESTART_TIMEOUT_S).start(*plan.start, check=False).stderr)
     print_lines(*plan.words)
     return int(plan.refused)
 
@@ -286,4 +322,13 @@ def _is_active(unit: str) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(check_downgrade(sys.argv[2]) if sys.argv[1] == "replacing" else main(sys.argv[1]))
+    match sys.argv[1:]:
+        case ["replacing", new_version]:
+            sys.exit(prepare_replacement(new_version))
+        case ["migrating"]:
+            if not migrate_commands():
+                print_lines("They work with this version, but not with the next. Correct that, and install it again.")
+        case [hook]:
+            sys.exit(main(hook))
+        case _:
+            sys.exit(__doc__)

@@ -29,6 +29,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
+from hamail.entry_points import EntryPoint
 from hamail.executor.runner import agent_server_protocol
 from hamail.system import memory_footprint
 from hamail.system.packages import package_manager
@@ -97,8 +98,7 @@ def server_command(descriptor: int, agent_dirs: tuple[Path, ...]) -> list[str]:
     The arguments must stay the same in all versions, because after an upgrade the old code uses this command line to
     start the new server.
     """
-    python = [*memory_footprint.PYTHON, "-X", "no_debug_ranges"]
-    return [*python, "-m", "hamail.executor.agent_server", str(descriptor), *map(str, agent_dirs)]
+    return EntryPoint.AGENT_SERVER.child(str(descriptor), *map(str, agent_dirs))
 
 
 def exec_fresh_server(descriptor: int, agent_dirs: tuple[Path, ...]) -> NoReturn:

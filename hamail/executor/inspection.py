@@ -9,7 +9,6 @@ import contextlib
 import logging
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterable
 
@@ -18,6 +17,7 @@ import msgspec
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.executor_messages import FactsGathered
 from hamail.core.model.machine_facts import FACTS_BYTES_MAX, MachineFacts
+from hamail.entry_points import EntryPoint
 from hamail.executor.allowlist import Policy
 from hamail.executor.runner.overtime import granting_overtime
 from hamail.system import patience
@@ -28,7 +28,7 @@ TIMEOUT_S = patience.HANG_S
 TOO_SLOW = "its inspection has not ended in time, because a disk or a program hangs or the load is extreme"
 FRESH_S = 2.0  # The gathered facts are reused for requests that arrive within this time.
 # The command that inspects this machine. -I makes Python ignore the working directory and the PYTHON* variables.
-COMMAND = (sys.executable, "-I", "-m", "hamail.machine", "--all")
+COMMAND = tuple(EntryPoint.INSPECT.child("--all"))
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "HOME": "/"}
 
 log = logging.getLogger("hamail.executor.gather")

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from hamail.core.model.base import NodeName
+from hamail.entry_points import EntryPoint
 from hamail.system import memory_footprint
 
 # The file in hamaild's own folder where it stores certificate revocations, because it cannot write to `ca.pem`.
@@ -23,8 +24,8 @@ def verify(texts: Sequence[str], cluster: str, authorities: str) -> VerifiedStat
 
     Return None if `authorities` cannot be parsed. The call blocks. Raises OSError if the child process does not answer.
     """
-    answer = memory_footprint.run_module_in_child(
-        "hamail.pki.revocations", msgspec.json.encode((texts, cluster, authorities))
+    answer = memory_footprint.run_in_child(
+        EntryPoint.VERIFY_REVOCATIONS, msgspec.json.encode((texts, cluster, authorities))
     )
     statements: VerifiedStatements | None = msgspec.json.decode(answer, type=VerifiedStatements | None)
     return statements

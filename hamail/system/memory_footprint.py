@@ -11,14 +11,13 @@ from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 from typing import Any
 
+from hamail.entry_points import EntryPoint
 from hamail.system import programs
 
 # The compression modules that shutil would import, and that the daemons block to save memory.
 ARCHIVES = ("bz2", "lzma")
 # Modules that are worth loading only at their first use.
 RARELY_USED = ("calendar", "difflib", "gzip", "pprint", "tempfile")
-# The command that starts another Python. Both -I and -P keep the working directory out of sys.path.
-PYTHON = (sys.executable, "-I" if sys.flags.isolated else "-P")
 CHILD_TIMEOUT_S = 30.0
 
 
@@ -91,18 +90,18 @@ def defer_package_init(name: str) -> None:
     sys.modules[name] = package
 
 
-def run_module_in_child(module: str, question: bytes = b"") -> bytes:
-    """Run a module in a new interpreter and return its output. The call blocks. Raises OSError.
+def run_in_child(program: EntryPoint, question: bytes = b"") -> bytes:
+    """Run a program in a new interpreter and return its output. The call blocks. Raises OSError.
 
     Use this for rare work that needs a large library. Importing the library late in the running process could mix old
     and new code after an upgrade, which a new interpreter never does.
     """
     try:
-        done = programs.run([*PYTHON, "-m", module], CHILD_TIMEOUT_S, stdin=question)
+        done = programs.run(program.child(), CHILD_TIMEOUT_S, stdin=question)
         sys.stderr.write(done.stderr)  # Pass on the child's error output, so that a traceback reaches the journal.
         return done.check().data
     except programs.ProgramError as error:
-        raise OSError(f"{module}: {error.reason}") from error
+        raise OSError(f"{program.word}: {error.reason}") from error
 
 
 def compact() -> None:

@@ -1,4 +1,4 @@
-"""Lets the far server run hamail's modules in copies of a process that has already imported them.
+"""Lets the far server run hamail's entry points in copies of a process that has already imported them.
 
 Each of its sessions would otherwise spend most of its time on imports, and a history has dozens of sessions.
 """
@@ -6,7 +6,6 @@ Each of its sessions would otherwise spend most of its time on imports, and a hi
 import ast
 import fcntl
 import os
-import runpy
 import signal
 import socket
 import sys
@@ -14,22 +13,22 @@ import warnings
 from functools import partial
 from pathlib import Path
 
+from hamail import entry_points
 from hamail.disaster_recovery.far_copy.state import SYNC_DESCRIPTOR
-from hamail.system.install_record import HOME
 from tests.unit.disaster_recovery.backup.room_commands import fork
 from tests.unit.disaster_recovery.far_copy.two_rooms import FarServer
 from tests.unit.services.support import until
 
 SOCKET = "/run/quick-python"
 MESSAGE_BYTES = 1 << 16
-# This takes the place of the interpreter, and is called with the arguments -I -m MODULE.
+# This takes the place of the launcher.
 CLIENT = f"""#!{sys.executable} -IS
 import _socket, array, os, sys
 numbers = [number for number in (0, 1, 2, {SYNC_DESCRIPTOR}) if os.path.exists(f"/proc/self/fd/{{number}}")]
 link = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
 link.connect("{SOCKET}")
 rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, array.array("i", numbers))
-link.sendmsg([repr((numbers, sys.argv[3:], dict(os.environ))).encode()], [rights])
+link.sendmsg([repr((numbers, sys.argv, dict(os.environ))).encode()], [rights])
 sys.exit(int(link.recv(16) or 137))
 """
 
@@ -48,7 +47,7 @@ def _run_module(link: socket.socket) -> None:
         os.environ.clear()
         os.environ.update(environment)
         warnings.simplefilter("ignore", RuntimeWarning)  # runpy warns that the module is imported already.
-        runpy.run_module(sys.argv[0], run_name="__main__")
+        entry_points.main()
 
     pid = fork(work)
     for descriptor in descriptors:
@@ -62,7 +61,7 @@ def _serve(far: FarServer) -> None:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(SOCKET)
     listener.listen()
-    Path(HOME, "bin/python").write_text(CLIENT)
+    Path(entry_points.LAUNCHER).write_text(CLIENT)
     while True:
         link, _ = listener.accept()
         with link:
@@ -71,4 +70,4 @@ def _serve(far: FarServer) -> None:
 
 def start(far: FarServer) -> None:
     fork(partial(_serve, far))
-    until(lambda: far.path(Path(HOME, "bin/python")).read_text() == CLIENT)
+    until(lambda: far.path(Path(entry_points.LAUNCHER)).read_text() == CLIENT)

@@ -2,7 +2,6 @@
 
 import errno
 import socket
-import sys
 import time
 
 import msgspec
@@ -10,6 +9,7 @@ import msgspec
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.machine_facts import FACTS_BYTES_MAX, MachineFacts
 from hamail.core.model.node_report import NodeReport
+from hamail.entry_points import EntryPoint
 from hamail.system import patience
 from hamail.system.programs import ProgramError, run
 
@@ -23,9 +23,7 @@ def inspect_machine(spec: ClusterSpec) -> NodeReport:
     facts = None
     problem = ""
     try:
-        done = run(
-            [sys.executable, "-I", "-m", "hamail.admin.inspection", "--all"], INSPECTION_TIMEOUT_S, stdin=request
-        )
+        done = run(EntryPoint.INSPECT.child("--all"), INSPECTION_TIMEOUT_S, stdin=request)
         facts = msgspec.msgpack.decode(done.check().data[:FACTS_BYTES_MAX], type=MachineFacts)
     except (ProgramError, msgspec.MsgspecError) as error:
         problem = f"this machine cannot be inspected: {error}"

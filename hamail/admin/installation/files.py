@@ -12,7 +12,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamail.system import memory_footprint, programs
+from hamail import entry_points
+from hamail.system import programs
 from hamail.system.install_record import HOME, InstallError, under_root
 
 # Maps each program to the module in hamail that has its `main` function.
@@ -54,11 +55,9 @@ def _program_files(data: Path, interpreter: Path, version: str) -> Iterator[tupl
     yield f"{HOME}/pyvenv.cfg", InstalledFile(settings.encode())
     yield f"{HOME}/bin/python", InstalledFile(link=str(interpreter))
     for name, module in PROGRAMS.items():
-        # -I ignores the caller's environment variables and working directory. no_debug_ranges saves memory by leaving
-        # column numbers out of tracebacks.
-        script = f"#!{HOME}/bin/python -IXno_debug_ranges\nfrom hamail.{module} import main\n\nmain()\n"
-        yield f"{HOME}/bin/{name}", InstalledFile(script.encode(), 0o755)
+        yield f"{HOME}/bin/{name}", _script_for(module)
         yield f"/usr/bin/{name}", InstalledFile(link=f"../lib/hamail/bin/{name}")
+    yield entry_points.LAUNCHER, _script_for("entry_points")
     yield f"{HOME}/bin/hamail-drbd-fence-peer", InstalledFile((data / "packaging/drbd-fence-peer").read_bytes(), 0o755)
     yield f"{HOME}/bin/hamail-examine", InstalledFile((data / "packaging/examine").read_bytes(), 0o755)
     # Replace each agent's shebang line with the path of hamail's own Python, so that the agents also work when another
@@ -66,6 +65,13 @@ def _program_files(data: Path, interpreter: Path, version: str) -> Iterator[tupl
     for agent in _files_in(data / "agents"):
         code = agent.read_bytes().partition(b"\n")[2]
         yield f"{AGENTS}/{agent.name}", InstalledFile(f"#!{HOME}/bin/python -I\n".encode() + code, 0o755)
+
+
+def _script_for(module: str) -> InstalledFile:
+    # -I ignores the caller's environment variables and working directory. no_debug_ranges saves memory by leaving
+    # column numbers out of tracebacks.
+    script = f"#!{HOME}/bin/python -IXno_debug_ranges\nfrom hamail.{module} import main\n\nmain()\n"
+    return InstalledFile(script.encode(), 0o755)
 
 
 def _configuration_files(data: Path) -> Iterator[tuple[str, InstalledFile]]:
@@ -84,7 +90,7 @@ def _manual_files(data: Path) -> Iterator[tuple[str, InstalledFile]]:
     A child process does the work, because generating the man pages imports every command and both daemons.
     """
     with tempfile.TemporaryDirectory() as share:
-        argv = [*memory_footprint.PYTHON, "-m", "hamail.cli.manual", str(data.absolute()), share]
+        argv = [*entry_points.PYTHON, "-m", "hamail.cli.manual", str(data.absolute()), share]
         # Run the child process in the temporary folder `share`, not in the current directory. The current directory may
         # be the installed manual's folder, which an upgrade replaces.
         try:

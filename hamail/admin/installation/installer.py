@@ -22,6 +22,7 @@ from hamail.admin.installation import files
 from hamail.admin.installation.environment import PythonEnvironment
 from hamail.admin.installation.files import OWN_FOLDERS, InstalledFile
 from hamail.admin.installation.swap import remove, remove_if_empty, staging_path, swapped
+from hamail.entry_points import LAUNCHER, EntryPoint
 from hamail.system import install_record, programs, work_records
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.install_record import HOME, InstallError, InstallRecord, under_root
@@ -50,7 +51,7 @@ def files_to_install(environment: PythonEnvironment) -> dict[str, InstalledFile]
     data = environment.data
     scripts = {
         f"{SCRIPTS}/{name}": InstalledFile((data / "packaging" / name).read_bytes())
-        for name in ("postinst", "prerm", "postrm")
+        for name in ("preinst", "postinst", "prerm", "postrm")
     }
     return files.list_files(data, environment.interpreter, environment.version) | environment.library_files() | scripts
 
@@ -83,8 +84,7 @@ class Installer:
         `program` is the hamailctl in pip's environment. If replacing the files fails, the old ones are put back.
         """
         old_record = install_record.read(self._root)
-        # This is an upgrade if hamail's folder exists. The list of installed files cannot serve as the test, because an
-        # older `make install` did not write that list.
+        # This is an upgrade if hamail's folder exists, even if the list of installed files is missing.
         is_upgrade = self._rooted(HOME).exists()
         edited_by_hand = tuple(
             path
@@ -207,15 +207,18 @@ class Installer:
         options = ("-q", "--invalidation-mode", "checked-hash", "-s", str(home), "-p", HOME)
         run(home / "bin/python", "-I", "-m", "compileall", *options, home / "lib")
         run(home / "bin/python", "-I", home / "bin/hamaild", "--help")
-        self._run_package_hook(home, "checking", "the running hamail cannot be upgraded; nothing was changed")
+        refusal = "the running hamail cannot be upgraded; nothing was changed"
+        old_record = install_record.read(self._root)
+        self._ask(refusal, "sh", home / "scripts/preinst", "upgrade", old_record.version if old_record else "")
+        self._ask(refusal, home / "bin/python", "-I", home / "bin/hamail-run", EntryPoint.PACKAGE_HOOK.word, "checking")
         run("sync", "--file-system", home)
 
-    def _run_package_hook(self, home: Path, occasion: str, refusal: str) -> tuple[str, ...]:
+    def _ask(self, refusal: str, *check: str | Path) -> tuple[str, ...]:
+        """Run a check of the running daemons, and return its output. Raise `refusal` if it objects."""
         if not self._rooted("/run/systemd/system").is_dir():
             return ()
         try:
-            # `home` may hold an older version than this hamailctl, so use the module's released name.
-            return run(home / "bin/python", "-I", "-m", "hamail.daemon.upkeep", occasion)
+            return run(*check)
         except InstallError as error:
             raise InstallError(refusal, error.hint) from None
 
@@ -230,9 +233,12 @@ class Installer:
                 reason = f"{HOME} has no list of its files; nothing was changed"
                 raise InstallError(reason, f"To write that list, first run: {install_record.install_command()}")
             return FileChanges()
-        notes = self._run_package_hook(
-            self._rooted(HOME), "removing", "this node still needs hamail; nothing was changed"
-        )
+        launcher = self._rooted(LAUNCHER)
+        if not launcher.exists() and record.version != __version__:
+            reason = f"the installed hamail {record.version} must remove itself; nothing was changed"
+            raise InstallError(reason, "Run: /usr/bin/hamailctl uninstall")
+        refusal = "this node still needs hamail; nothing was changed"
+        notes = self._ask(refusal, launcher, EntryPoint.PACKAGE_HOOK.word, "removing")
         kept = tuple(path for path in record.configuration if self._is_edited(path, record))
         return FileChanges(removed=tuple(path for path in record.items if path not in kept), kept=kept, notes=notes)
 

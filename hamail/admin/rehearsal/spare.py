@@ -17,6 +17,7 @@ from hamail.admin.rehearsal.plan import Plan, make_plan
 from hamail.admin.rehearsal.sequence import Sequence
 from hamail.core.model.rehearsals import Finding, Verdict
 from hamail.core.model.state import ClusterState
+from hamail.entry_points import EntryPoint
 from hamail.services.base.setup_host import Machine
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
@@ -29,7 +30,7 @@ def rehearse(machine: Machine, state: ClusterState, group: str) -> Finding:
     copies, lacks = databases.dump_all()
     plan = replace(plan, databases=copies, lacks=[*plan.lacks, *lacks])
     with subprocess.Popen(
-        [*sandbox.COMMAND, sys.executable, "-Im", __name__],
+        [*sandbox.COMMAND, *EntryPoint.REHEARSAL.child()],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         pass_fds=[copy.script for copy in copies],

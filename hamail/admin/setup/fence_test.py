@@ -1,7 +1,6 @@
 """Query a fence device about its plugs before relying on it, so that a wrong password or plug shows at once."""
 
 import json
-import sys
 from typing import Any
 
 from msgspec import Struct
@@ -9,13 +8,13 @@ from msgspec import Struct
 from hamail.admin.setup.answers import Answers, FenceAnswers
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.entry_points import EntryPoint
 from hamail.system import programs
 from hamail.system.errors import SetupError
 from hamail.system.text.files import TextError, read_secret
 
 TIMEOUT_S = 30
 SLACK_S = 20  # Extra time, on top of TIMEOUT_S, that the test process gets for reading the fence agent's meta-data.
-FENCING_COMMAND = (sys.executable, "-I", "-m", "hamail.executor.fencing")
 
 
 class FenceTestResult(Struct, frozen=True, kw_only=True):
@@ -46,7 +45,7 @@ def query_device(fence: FenceAnswers) -> FenceTestResult:
         "timeout_ms": TIMEOUT_S * 1000,
     }
     try:
-        done = programs.run(FENCING_COMMAND, TIMEOUT_S + SLACK_S, stdin=json.dumps(request).encode())
+        done = programs.run(EntryPoint.FENCE.child(), TIMEOUT_S + SLACK_S, stdin=json.dumps(request).encode())
         answer = json.loads(done.stdout)
     except programs.TimedOut:
         return FenceTestResult(why=f"no answer within {TIMEOUT_S + SLACK_S} s")

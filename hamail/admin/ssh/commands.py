@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hamail.system.install_record import HOME
+from hamail.entry_points import LAUNCHER
 
 # The options for a login with hamail's key. The rest of root's own SSH configuration still applies, so it can set a
 # port or a jump host.
@@ -25,9 +25,9 @@ KEY_OPTIONS = (
 )
 
 
-def module_command(module: str, *arguments: str) -> list[str]:
-    """Return the words that run one of hamail's modules on a server."""
-    return [f"{HOME}/bin/python", "-I", "-m", module, *arguments]
+def lacks_hamail(error_line: str) -> bool:
+    """True if this error of a server's shell shows that hamail is missing there, or is too old to have the launcher."""
+    return f"{LAUNCHER}: " in error_line
 
 
 def with_key(address: str, *, key: Path, known_hosts: Path, host_alias: str, options: Sequence[str] = ()) -> list[str]:

@@ -9,11 +9,10 @@ import re
 
 from hamail.admin.ssh import commands, single
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.entry_points import EntryPoint
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import SetupError
 from hamail.system.programs import read_head
-
-MODULE = "hamail.admin.sync"  # It answers the requests. Its argument is the name of the node that asks.
 
 
 def require_mail_server(spec: ClusterSpec, node: str) -> None:
@@ -45,15 +44,20 @@ def send(node: str, address: str, request: bytes, *, is_long: bool = False) -> b
 
 def send_with_own_login(own_name: str, address: str, request: bytes) -> bytes:
     """Like `send`, for a node with which sync is not set up. It has no time limit, because ssh may ask questions."""
-    command = commands.with_own_login(address, commands.module_command(MODULE, own_name))
-    return single.exchange(command, request, limit_s=None)
+    command = commands.with_own_login(address, EntryPoint.PEER.installed(own_name))
+    try:
+        return single.exchange(command, request, limit_s=None)
+    except SetupError as error:
+        if commands.lacks_hamail(error.reason):
+            raise SetupError("it needs this version of hamail") from None
+        raise
 
 
 def _explained(cause: str, address: str) -> str:
     """Return an error of ssh together with advice on how to fix it."""
     set_up_again = f"If it was reinstalled, or this node was revoked, run: hamailctl sync enable {address}"
-    if "No module named" in cause:
-        return "its hamail is too old for sync: upgrade it"
+    if commands.lacks_hamail(cause):
+        return "it needs this version of hamail"
     if "Permission denied" in cause:
         return f"{cause} Check PermitRootLogin there. {set_up_again}"
     if "Host key" in cause:

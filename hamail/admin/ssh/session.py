@@ -18,6 +18,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, get_args
 
 import msgspec
 
+from hamail.admin.ssh import commands
 from hamail.admin.ssh.wire import MESSAGE_BYTES_MAX, Broken, Wire, decode, harmless
 from hamail.system.errors import HamailError, SetupError
 
@@ -114,7 +115,7 @@ class Session:
                 return line.removeprefix(self._prefix)
         self._wire.limit(LAST_ERRORS_S)
         cause = self._wire.last_error_line()
-        if "No module named" in cause or "python: No such file" in cause:
+        if commands.lacks_hamail(cause):
             raise Broken("it needs this version of hamail")
         raise Broken(cause or "the connection has ended")
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.admin.revoked_nodes import NO_REVOCATIONS, Revocations, is_older, mark_as_newer
-from hamail.admin.ssh import commands, keys
-from hamail.admin.ssh import peers as ssh_peers
+from hamail.admin.ssh import keys
 from hamail.core.model.base import NAME_PATTERN
+from hamail.entry_points import EntryPoint
 from hamail.services.base.setup_host import Machine
 from hamail.services.shared_settings import shared_files
 from hamail.system.disk import RealDisk, write_atomically
@@ -152,7 +152,7 @@ def trust(machine: Machine, other: Introduction, revocations: Revocations = NO_R
     """Let another node sync with this one. Its earlier key is replaced, and so is an earlier name of its key."""
     _require_new_key(machine, other, revocations)
     machine.systemd.enable(FINISH)  # It must be there before the first file can arrive.
-    forced_command = " ".join(commands.module_command(ssh_peers.MODULE, other.node))
+    forced_command = " ".join(EntryPoint.PEER.installed(other.node))
     if other.node in revocations:
         forced_command = f"env {SINCE}={revocations[other.node]} {forced_command}"
     comment = f"hamail-sync:{other.node}"

@@ -1,6 +1,6 @@
 """Frees what backups and restores must not keep on a group's storage, and measures what they still hold.
 
-The storage's monitor starts this on the active node, as `python -m hamail.admin.backup.tidy GROUP MOUNT...`.
+The storage's monitor starts this on the active node, as `hamail-run tidy GROUP MOUNT...`.
 
 Set-aside mail is mail that a restore or a merge has removed, and that is kept for a while in case it is needed.
 """

@@ -3,13 +3,13 @@
 It runs regularly, after a change of the settings, and before a new user's mail is copied.
 """
 
-import sys
 from collections.abc import Collection
 from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
 from typing import NamedTuple
 
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import changes
+from hamail.entry_points import EntryPoint
 from hamail.services.shared_settings.shared_files import FILE_FINDERS
 from hamail.system import programs
 from hamail.system.processes import boottime_s
@@ -34,7 +34,7 @@ def run_accounts(group: str) -> str:
     It is a program of its own, because it forks, which a process with threads must not do.
     """
     try:
-        done = programs.run([sys.executable, "-Im", f"{__package__}.accounts", group], None)
+        done = programs.run(EntryPoint.FAR_ACCOUNTS.child(group), None)
     except programs.ProgramError as failure:
         return str(failure)
     return done.last_line if done.code else ""

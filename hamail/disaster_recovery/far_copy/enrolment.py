@@ -12,12 +12,13 @@ import msgspec
 
 from hamail.admin import local_node
 from hamail.admin.setup.migration import joining_server, symlinks
-from hamail.admin.ssh import commands, keys
+from hamail.admin.ssh import keys
 from hamail.admin.sync import files
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import dsync, known_accounts, protocol
 from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.disaster_recovery.far_copy.state import SYNC_DESCRIPTOR, FarState, Mode, write_file
+from hamail.entry_points import EntryPoint
 from hamail.services.dovecot import mailbox_paths, versions
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.dovecot import units as dovecot_units
@@ -32,7 +33,6 @@ from hamail.system.programs import read_head
 
 KEY_COMMENT = "hamail-far"
 KEY_PATTERN = f" {KEY_COMMENT}$"  # Matches the cluster's lines in authorized_keys.
-SUSPENDED_MODULE = "hamail.admin.far.suspended_doveadm"
 GATE_LOCK_S = 60.0
 USUAL_PLACES = ("/var/mail", "/var/vmail", "/home")  # These are searched for existing mail.
 SYNC_FINISH_UNIT = "hamail-sync-finish.service"
@@ -44,7 +44,7 @@ DROPPED_IN_UNITS = (postfix_commands.UNIT, postfix_commands.TEMPLATE_UNIT, dovec
 #
 # A request looks like "list ann@example.org": a verb, and then a user. `allowed` is "copy" while this server is a copy,
 # and "merge" after a takeover. Each branch of `case` matches VERB/ALLOWED. `doveadm_for` runs doveadm, through
-# SUSPENDED_MODULE if the account is suspended. Names in single braces are filled in by `str.format`.
+# `suspended_doveadm` if the account is suspended. Names in single braces are filled in by `str.format`.
 GATE = """verb=${{SSH_ORIGINAL_COMMAND%% *}} user=${{SSH_ORIGINAL_COMMAND#* }}
 [ "$verb" != {ask} ] || exec {server}
 refuse() {{ echo "$1" >&2; exit 75; }}
@@ -176,7 +176,7 @@ class Enrolment:
         state = self._state
         text = GATE.format(
             ask=protocol.ASK,
-            server=shlex.join(commands.module_command(protocol.MODULE)),
+            server=shlex.join(EntryPoint.FAR_SERVER.installed()),
             descriptor=SYNC_DESCRIPTOR,
             sessions=state.sessions_file,
             serving=state.serving_file,
@@ -184,15 +184,15 @@ class Enrolment:
             records=shlex.join(map(str, state.store_record_files(plan))),
             doveadm=shlex.join(quick_doveadm(state.store.configs("dovecot")[0])),
             suspended_names=state.folder / known_accounts.SUSPENDED_NAMES,
-            suspended_doveadm=shlex.join(commands.module_command(SUSPENDED_MODULE)),
+            suspended_doveadm=shlex.join(EntryPoint.FAR_SUSPENDED_DOVEADM.installed()),
             folders=shlex.join(dsync.FOLDERS),
             listing=shlex.join(dsync.LISTING),
             status_fields=shlex.quote(folders.STATUS_FIELDS),
             mail_fields=shlex.quote(mails.MAIL_FIELDS),
             repair=protocol.REPAIR,
-            repairs=shlex.join(commands.module_command(protocol.REPAIR_MODULE)),
+            repairs=shlex.join(EntryPoint.FAR_REPAIRS.installed()),
             guarded=protocol.GUARDED,
-            guarded_sync=shlex.join(commands.module_command(protocol.GUARDED_MODULE)),
+            guarded_sync=shlex.join(EntryPoint.FAR_GUARDED_SYNC.installed()),
             no_limits=shlex.join(overrides.NO_SIZE_LIMITS),
             stall=dsync.STALL_S,
         )

@@ -11,6 +11,7 @@ from hamail.admin.ssh import commands, keys
 from hamail.admin.ssh.session import Refusal, Session, UnknownRequest
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import protocol
+from hamail.entry_points import EntryPoint
 from hamail.services.base.records import RECORDS, make_private_folder
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -85,5 +86,5 @@ def greet(session: Session) -> None:
 
 def connect_with_own_login(server: str) -> Session:
     """Open a session with the administrator's own SSH login, as the set-up needs."""
-    command = commands.with_own_login(server, commands.module_command(protocol.MODULE))
+    command = commands.with_own_login(server, EntryPoint.FAR_SERVER.installed())
     return Session(server, command, prefix=protocol.PREFIX)

@@ -21,13 +21,10 @@ from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.dovecot.mailboxes.folders import Folder
 from hamail.services.dovecot.mailboxes.users import User
 
-MODULE = "hamail.admin.far.server"  # The module that answers the requests.
 PREFIX = b"hamail-far:"
-ASK = "ask"  # The SSH command that makes the far server's gate run MODULE.
-REPAIR_MODULE = "hamail.admin.far.mirror.repairs"
-REPAIR = "repair"  # The SSH command for REPAIR_MODULE. Only a server that is a copy accepts it.
-GUARDED_MODULE = "hamail.admin.far.merging.guarded_sync"
-GUARDED = "guarded"  # The SSH command for GUARDED_MODULE, only in a merge.
+ASK = "ask"  # The SSH command that makes the far server's gate run `server`.
+REPAIR = "repair"  # The SSH command for `mirror.repairs`. Only a server that is a copy accepts it.
+GUARDED = "guarded"  # The SSH command for `merging.guarded_sync`, only in a merge.
 CHUNK_BYTES = 4 << 20  # Dumps and queued mails are sent in pieces of about this size.
 SHORT_BYTES = 1 << 20  # The size limit for answers that should be small.
 LONG_S = 6 * 3600.0  # For requests that read the whole store, or load or dump a database.
@@ -141,7 +138,7 @@ OVERVIEW = SessionRequest[[bool], Overview]("overview", limit_s=LONG_S)
 # This tells the far server of the accounts, so that it can open the suspended ones.
 ACCOUNTS = SessionRequest[[dict[str, User], bool], None]("accounts", answer_bytes_max=SHORT_BYTES)
 
-# REPAIR_MODULE answers these. Each begins with a user's name.
+# `mirror.repairs` answers these. Each begins with a user's name.
 CLEAR_FOLDERS = SessionRequest[[str, list[str], Folder | None], None](
     "clear_folders", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES
 )

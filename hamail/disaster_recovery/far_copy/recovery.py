@@ -12,10 +12,10 @@ from contextlib import suppress
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.disaster_recovery.far_copy import modes, names, takeover_test
 from hamail.disaster_recovery.far_copy.state import FarState, remove_file, write_file
+from hamail.entry_points import EntryPoint
 from hamail.system import locks, programs, work_records
 from hamail.system.disk import RealDisk
 from hamail.system.errors import HamailError
-from hamail.system.install_record import HOME
 
 TAKEOVER = "takeover"  # The name of the procedure.
 UNIT = "hamail-far-recovery.service"
@@ -30,7 +30,7 @@ ConditionPathExists=|{merge}
 After=local-fs.target network-online.target postgresql.service mariadb.service
 
 [Service]
-ExecStart={home}/bin/python -I -m hamail.admin.far.recovery
+ExecStart={command}
 Restart=on-failure
 RestartSec=10
 LimitCORE=0
@@ -43,7 +43,8 @@ WantedBy=multi-user.target
 def start(state: FarState) -> None:
     """Start the unit, and have it started at boot. The caller has the lock, so the unit is not at work just now."""
     machine = state.machine
-    text = UNIT_TEXT.format(takeover=state.takeover_file, merge=state.merge_file, home=HOME)
+    command = " ".join(EntryPoint.FAR_RECOVERY.installed())
+    text = UNIT_TEXT.format(takeover=state.takeover_file, merge=state.merge_file, command=command)
     write_file(machine.path(UNITS) / UNIT, text.encode(), 0o644)
     machine.systemd.enable(UNIT)
     with suppress(FileNotFoundError):

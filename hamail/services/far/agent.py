@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 import hamail
 from hamail.core.model.jobs import FarFacts
+from hamail.entry_points import EntryPoint
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
@@ -91,7 +92,7 @@ def _keep_running(job: Job) -> None:
     note = scheduler.note(job, "installation")
     if not units.processes(job.group, job.name):
         saved_state.write_note(note, installation)
-        scheduler.launch(job, "hamail.admin.far.copier")
+        scheduler.launch(job, EntryPoint.FAR_COPIER)
     elif saved_state.read_note(note) != installation and not package_manager.is_dpkg_making_progress():
         units.end_children_first(job.group, job.name, CHILDREN_S)
 

@@ -6,11 +6,11 @@ exist in groups that have no backup resource.
 """
 
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hamail.entry_points import EntryPoint
 from hamail.ocf import commands, saved_state, systemd_units
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Failure
@@ -22,7 +22,6 @@ from hamail.system.processes import boottime_s, printable
 from hamail.system.systemd import transient
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
-PROGRAM = "hamail.admin.backup.tidy"
 SET_ASIDE = (".hamail-set-aside", ".hamail-restore")  # The folders that hold mail which a restore has replaced.
 URGENT_S = 15.0  # The time between runs if there are leftover files, or snapshots on a nearly full disk.
 USUAL_S = 900.0  # The time between runs otherwise.
@@ -106,7 +105,7 @@ def _launch(group: str, mounts: Sequence[str]) -> None:
         units.slice_name(group),
         f"hamail tidying of the storage of {group}",
         (*units.LOW_PRIORITY, "KillSignal=SIGKILL", "LogLevelMax=notice", "SyslogLevel=notice"),
-        [sys.executable, "-Im", PROGRAM, group, *mounts],
+        EntryPoint.TIDY.child(group, *mounts),
         wait=False,
     )
     commands.run(command, LIMIT_S)

@@ -9,7 +9,6 @@ last run. A note is a small state file in /run.
 """
 
 import os
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from hamail.entry_points import EntryPoint
 from hamail.ocf import commands, saved_state, systemd_units
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
@@ -200,7 +200,7 @@ def _launch_if_due(job: Job, record: Record, now: float) -> None:
     launch(job)
 
 
-def launch(job: Job, module: str = f"{__package__}.runner") -> None:
+def launch(job: Job, program: EntryPoint = EntryPoint.JOB) -> None:
     """Start the runner. It writes the record to the mail disk, and runs the job if an attempt is noted there."""
     note_file(job, "settings").write_bytes(msgspec.json.encode(job))
     saved_state.write_note(note(job, "launched"))
@@ -209,7 +209,7 @@ def launch(job: Job, module: str = f"{__package__}.runner") -> None:
         units.slice_name(job.group, job.name),
         f"hamail job {job.name} of {job.group}",
         (*units.LOW_PRIORITY, "KillSignal=SIGKILL"),
-        [sys.executable, "-Im", module, str(note_file(job, "settings"))],
+        program.child(str(note_file(job, "settings"))),
     )
     done = commands.run(command, 5)
     if done.code:

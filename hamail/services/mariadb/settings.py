@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from hamail.entry_points import EntryPoint
 from hamail.ocf import commands, systemd_units
 from hamail.services.base.database_agent_helpers import replace_file
 from hamail.services.mariadb import DATADIR, SOCKET
@@ -108,7 +109,6 @@ CERTIFICATES = Path("/etc/mysql/hamail")
 CA = CERTIFICATES / "ca.pem"
 CERTIFICATE = KEY = CERTIFICATES / "node.pem"  # Key and certificate share a file, so they are renewed together.
 RENEWAL_DROP_IN = Path("/etc/systemd/system/hamail-renew.service.d/mariadb.conf")
-PYTHON = "/usr/lib/hamail/bin/python -I -m"
 # An environment file that passes command-line options to MariaDB's unit. It exists only while the agent is starting
 # MariaDB.
 START_OPTIONS = Path("/run/hamail-agents/mariadb-start")
@@ -224,7 +224,7 @@ def option_file_text(node: str, listen: str, binlog: str, *, set_expiry: bool = 
 
 
 def drop_in_text(paths: MariadbPaths) -> str:
-    ask = f"{PYTHON} hamail.ocf.mariadb_stop {paths.socket} {paths.datadir}"
+    ask = " ".join(EntryPoint.MARIADB_STOP.installed(str(paths.socket), str(paths.datadir)))
     primary_mark = paths.datadir / DataMark.PRIMARY
     return f"""\
 # Written by hamailctl.
@@ -248,7 +248,8 @@ ExecStopPost=+/bin/rm -f {START_OPTIONS}
 
 
 def renewal_drop_in_text(paths: MariadbPaths) -> str:
-    return f"# Written by hamailctl.\n[Service]\nExecStartPost=-+{PYTHON} hamail.ocf.mariadb_peer {paths.socket}\n"
+    command = " ".join(EntryPoint.MARIADB_PEER.installed(str(paths.socket)))
+    return f"# Written by hamailctl.\n[Service]\nExecStartPost=-+{command}\n"
 
 
 def setting_differences(session: Session, wanted: dict[str, str]) -> list[str]:

@@ -1,104 +1,107 @@
-"""The package of a released version is installed again, over this one."""
+"""An upgrade makes the release's files name entry points, and going back to the release restores them."""
 
-import asyncio
+import re
 from types import SimpleNamespace
+from unittest.mock import Mock
 
-import jsonschema
-import msgspec
 import pytest
 
-from hamail import __version__
-from hamail.core.engine import upgrade_compatibility
-from hamail.core.model import executor_messages as a
-from hamail.core.model.base import EDITION, Incarnation
-from hamail.core.model.machine_facts import MachineFacts
-from hamail.core.model.resource_reports import Trouble
+from hamail.admin.installation import written_commands
+from hamail.core.model.base import EDITION
 from hamail.daemon import package_hooks, protocol_versions
-from hamail.executor import message_encoding
-from hamail.executor.server import ExecutorServer
-from tests.released.releases import FIRST, RELEASES
+from hamail.daemon.package_hooks import EXIT_TOO_OLD, RunningDaemons
+from hamail.entry_points import EntryPoint
+from hamail.system import install_record
+from tests.released.releases import NEWEST, RELEASES, WITH_BACKUPS
 
-WELCOME = a.Welcome(
-    incarnation=Incarnation("boot", "executor"),
-    groups={"mail": a.GroupStatus(epoch=1, state="up", troubles={"vip": Trouble(text="gone")})},
-    watchdog=a.WatchdogStatus(starved=True),
-    clean=True,
-    outlets=True,
+KEYS = "root/.ssh/authorized_keys"
+OWN_LINES = (
+    b"# B\xfcro\r\nssh-ed25519 AAAA anna\r\n" + b'command="/usr/lib/hamail/bin/python -I -m hamail.admin.sync2" k\n'
 )
-NOTICES = (
-    a.ResourceFailed(group="mail", epoch=1, resource="vip", detail="gone", cause="link", shared=True),
-    a.HistoryNotice(group="mail", epoch=1, resource="vip", text="hello"),
-    a.FenceChecked(device="pdu", ok=True, detail="", off={"n2": ()}),
-    a.FenceResult(order=1, target="n2", ok=True, detail="", took_ms=1, was_off=True),
-    a.FactsGathered(facts=MachineFacts(hoster="aws")),
-)
+DROP_IN = "etc/systemd/system/mariadb.service.d/hamail.conf"
+STOP = "ExecStop=+/bin/sh -c 'test ! -e /a || {} /run/mysqld.sock /var/lib/mysql || kill -KILL $$MAINPID'\n"
 
 
-@pytest.mark.root
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-async def test_the_executor_answers_in_the_format_of_the_caller(release, tmp_path):
-    server = ExecutorServer(SimpleNamespace(set_listener=lambda _: None, welcome=lambda: WELCOME), tmp_path / "socket")
-    await server.open()
-    reader, writer = await asyncio.open_unix_connection(tmp_path / "socket")
-    writer.write(message_encoding.encode(a.Hello(id=0, version=release.version)))
-    frames = [await message_encoding._read_frame(reader)]
-    for notice in NOTICES:
-        server.send_notice(notice)
-    frames += [await message_encoding._read_frame(reader) for _ in range(len(NOTICES) - (release is FIRST))]
-    writer.close()
-    await server.close()
-    schema = jsonschema.Draft202012Validator({**release.reads(), "$ref": "#/$defs/notice"})
-    for frame in frames:
-        schema.validate(msgspec.msgpack.decode(frame))
-    assert msgspec.msgpack.decode(frames[0])["groups"]["mail"]["state"] == "up"
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """A node in standby, with the keys and the drop-in of the newest release."""
+    node = SimpleNamespace(root=tmp_path / "root", systemctl=Mock(), held=(), maintenance=False)
+    NEWEST.unpack(tmp_path)
+    for name in (KEYS, DROP_IN):
+        (node.root / name).parent.mkdir(parents=True)
+    (node.root / KEYS).write_bytes(OWN_LINES + (tmp_path / "n1/ssh/authorized_keys").read_bytes())
+    (node.root / KEYS).chmod(0o600)
+    (node.root / DROP_IN).write_text(STOP.format("/usr/lib/hamail/bin/python -I -m hamail.ocf.mariadb_stop"))
+    protocol_versions.record_protocol(tmp_path, EDITION)
 
+    def inspect_daemons(_config):
+        return RunningDaemons(node="n1", hamaild=True, executor=True, held=node.held, maintenance=node.maintenance)
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_a_release_gets_exactly_the_notices_that_it_knows(release):
-    known = set(release.reads()["$defs"])
-    for kind in a.AnyNotice.__args__:
-        empty = kind(**dict.fromkeys(kind.__struct_fields__))
-        assert (message_encoding.notice_for_version(release.version, empty) is not None) is (kind.__name__ in known), (
-            kind
-        )
-
-
-def test_0_1_0_gets_exactly_the_fields_that_it_knows():
-    for kind, names in message_encoding._FIELDS_OF_0_1_0.items():
-        assert {*names.split()} == FIRST.reads()["$defs"][kind.__name__]["properties"].keys() - {"notice"}
-
-
-@pytest.mark.parametrize(
-    ("version", "edition"), [("0.1.0", 0), ("0.1.7", 0), ("0.2.0-1", 1), ("0.3.0~dev0", 2), ("10.0", EDITION)]
-)
-def test_the_edition_of_a_version(version, edition):
-    assert upgrade_compatibility.edition_of_version(version) == edition
-
-
-async def test_the_engine_learns_which_files_are_installed(tmp_path, monkeypatch):
-    state = SimpleNamespace(edition=0, config=SimpleNamespace(revision=1))
-    engine = SimpleNamespace(
-        local=SimpleNamespace(older_version=""), request_tick=lambda: None, state=state, caught_up=False
-    )
-    watch = protocol_versions.InstalledVersionWatch(engine, tmp_path, tmp_path)
-    text = protocol_versions.VERSION_FILE.read_text()
-    monkeypatch.setattr(protocol_versions, "VERSION_FILE", tmp_path / "version.py")
-    for installed, older in (("0.1.0", "0.1.0"), (__version__, "")):
-        protocol_versions.VERSION_FILE.write_text(text.replace(__version__, installed))
-        await watch.check()
-        assert engine.local.older_version == older
-    assert not protocol_versions.read_daemon_protocol_file(tmp_path), "the log may still be replayed"
-    engine.caught_up = True
-    await watch.check()
-    assert protocol_versions.read_daemon_protocol_file(tmp_path) == protocol_versions.PROTOCOL_OF_EDITION[0]
-
-
-@pytest.mark.parametrize(
-    ("in_force", "version", "refused"),
-    [(None, "0.1.0", False), (0, "0.1.0", False), (1, "0.1.0", True), (1, "0.2.0", False), (2, "0.2.0", True)],
-)
-def test_the_package_refuses_a_version_that_cannot_read_the_log(tmp_path, monkeypatch, in_force, version, refused):
+    monkeypatch.setattr(install_record, "ROOT", node.root)
     monkeypatch.setattr(package_hooks, "load_node", lambda _: SimpleNamespace(state_dir=tmp_path))
-    if in_force is not None:
-        protocol_versions.record_protocol(tmp_path, in_force)
-    assert package_hooks.check_downgrade(version) == (package_hooks.EXIT_TOO_OLD if refused else 0)
+    monkeypatch.setattr(package_hooks, "inspect_daemons", inspect_daemons)
+    monkeypatch.setattr(package_hooks, "_is_active", lambda _: True)
+    monkeypatch.setattr(package_hooks.Systemctl, "within", lambda _: node.systemctl)
+    return node
+
+
+def files(node):
+    return {file: (file.read_bytes(), file.stat().st_mode) for file in node.root.rglob("*") if file.is_file()}
+
+
+def test_the_upgrade_changes_only_hamails_commands_and_does_so_once(node):
+    assert package_hooks.migrate_commands()
+    assert (node.root / DROP_IN).read_text() == STOP.format("/usr/lib/hamail/bin/hamail-run mariadb-stop")
+    keys = (node.root / KEYS).read_bytes()
+    assert keys.startswith(OWN_LINES) and b'/usr/lib/hamail/bin/hamail-run peer n2"' in keys
+    migrated = files(node)
+    assert package_hooks.migrate_commands()
+    assert files(node) == migrated
+    assert node.systemctl.reload_unit_files.call_count == 1
+
+
+@pytest.mark.parametrize("release", WITH_BACKUPS, ids=str)
+def test_the_keys_of_every_release_name_entry_points_afterwards(release, tmp_path):
+    release.unpack(tmp_path)
+    (tmp_path / "root").mkdir()
+    (tmp_path / "root/.ssh").symlink_to(tmp_path / "n1/ssh")
+    assert written_commands.migrate(tmp_path, f"/{KEYS}")
+    keys = (tmp_path / "n1/ssh/authorized_keys").read_text()
+    assert " -m " not in keys
+    assert EntryPoint.PEER.word in re.findall(r"hamail-run (\S+)", keys)
+
+
+def test_going_back_restores_every_byte(node):
+    released = files(node)
+    package_hooks.migrate_commands()
+    assert files(node) != released
+    assert package_hooks.prepare_replacement(f"{NEWEST}+deb12") == 0
+    assert files(node) == released
+
+
+@pytest.mark.parametrize(
+    ("version", "held", "maintenance", "code", "restores"),
+    [
+        (str(NEWEST), ("mail",), False, EXIT_TOO_OLD, False),
+        (str(NEWEST), ("mail",), True, 0, True),
+        (str(RELEASES[-2]), (), False, EXIT_TOO_OLD, False),
+        ("0.6.1", ("mail",), False, 0, False),
+    ],
+)
+def test_a_version_is_refused_if_it_cannot_read_the_log_or_serve_the_executor(
+    node, version, held, maintenance, code, restores
+):
+    package_hooks.migrate_commands()
+    migrated = files(node)
+    node.held = held
+    node.maintenance = maintenance
+    assert package_hooks.prepare_replacement(version) == code
+    assert (files(node) != migrated) is restores
+
+
+def test_a_file_that_cannot_be_changed_prevents_going_back_but_not_the_other_changes(node):
+    (node.root / KEYS).unlink()
+    (node.root / KEYS).mkdir()
+    assert not package_hooks.migrate_commands()
+    assert "hamail-run" in (node.root / DROP_IN).read_text()
+    assert package_hooks.prepare_replacement(str(NEWEST)) == EXIT_TOO_OLD

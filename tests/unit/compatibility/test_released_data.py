@@ -38,7 +38,7 @@ pytestmark = pytest.mark.parametrize("release", RELEASES, ids=str)
 NOT_IN_A_SITUATION = {"revisions", "events", "requests"}
 # The fields of a status that follow from the stored data, and not from the machines or the moment.
 IN_STATUS = {
-    "nodes": "name witness joined standby returns fence cut power_on quarantine",
+    "nodes": "name witness joined standby fence cut power_on quarantine",
     "groups": "name phase owner epoch since_ms trigger actor requires addresses moved_from nodes stopped",
 }
 
@@ -185,8 +185,8 @@ async def test_a_cluster_goes_on_where_it_was(release: Release, upgraded: World)
         assert differences(expected, as_json(daemon.backend.status())) == []
         kept = {key: situation[key] for key in ("spec", "groups", "moves")}
         assert differences(kept, as_json(daemon.engine.state)) == []
-        assert {name: node.joined_at for name, node in daemon.engine.state.nodes.items()} == {
-            name: node["joined_at"] for name, node in situation["nodes"].items()
+        assert {name: (node.joined_at, [*node.returns]) for name, node in daemon.engine.state.nodes.items()} == {
+            name: (node["joined_at"], node["returns"]) for name, node in situation["nodes"].items()
         }
         assert set(daemon.revocations.revoked_below) == set(stored.revoked)
     assert {name: executor.held for name, executor in upgraded.executors.items()} == held

@@ -1,6 +1,5 @@
 """What a release has stored for jobs, backups and sync is read whole. Most readers take a damaged file for none."""
 
-import importlib.util
 import json
 import re
 
@@ -66,12 +65,3 @@ def test_the_rules_of_sync_are_read(data, monkeypatch):
     assert rules.skip == re.findall(r"(?m)^skip (.*)", shared_files.RULES.read_text())
     assert "/etc/postfix/local-*" in rules.skip
     assert "relayhost" in rules.keep
-
-
-def test_the_programs_in_authorized_keys_still_exist(data):
-    modules = re.findall(r" -m ([\w.]+)", (data / "n1/ssh/authorized_keys").read_text())
-    assert modules
-    for module in modules:
-        found = importlib.util.find_spec(module)
-        is_package = found.submodule_search_locations is not None
-        assert not is_package or importlib.util.find_spec(f"{module}.__main__")

@@ -14,6 +14,7 @@ from hamail.admin.sync import peers, server
 from hamail.admin.sync.files import Entry
 from hamail.admin.twin import accounts, installing
 from hamail.admin.twin.accounts import Account, Accounts
+from hamail.entry_points import EntryPoint
 from hamail.pki.enrolment.tokens import Token, decode_token
 from hamail.system.errors import SetupError
 from hamail.system.packages import dpkg
@@ -99,7 +100,9 @@ class BareServer(SecondServer):
     def sshd(self, _machine, token, address, request):
         kill_point()
         key = re.escape(keys.public_key_of(keys.private_key_from(token.ssh_seed)))
-        line = re.search(rf'from="{address}",.*{access.MODULE} (.*)" {key}', self.admitted_keys(self.first))
+        line = re.search(
+            rf'from="{address}",.*{EntryPoint.BUILD_SERVER.word} (.*)" {key}', self.admitted_keys(self.first)
+        )
         if line is None:
             raise access.NotAdmitted("Permission denied")
         token_id, kind, *nodes = line[1].split()

@@ -120,7 +120,7 @@ class EnableOverSsh(SetupScene):
         return EnableSync(context, "10.0.0.12", manual=False)
 
     def verify(self):
-        command = "/usr/lib/hamail/bin/python -I -m hamail.admin.sync n2"
+        command = "/usr/lib/hamail/bin/hamail-run peer n2"
         line = f'restrict,command="{command}" ssh-ed25519 {OTHER.key} hamail-sync:n2\n'
         assert self.authorized_keys.read_text() == OWN_LINE + line
         assert (self.state / "known_hosts").read_text() == f"hamail-n2 ssh-ed25519 {OTHER.host_key} mx2\n"

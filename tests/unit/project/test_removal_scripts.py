@@ -1,37 +1,9 @@
-"""The package's removal scripts, with all their paths moved into a temporary folder."""
-
-import re
-import subprocess
+"""The package's removal scripts."""
 
 import pytest
 
 from hamail.daemon import package_hooks
-from tests import ROOT
-
-STATE = ("var/lib/hamail/log/journal", "var/lib/hamail-issuer/state.json", "etc/hamail/pki/node.pem")
-MAIL = "srv/mail/box/anna/cur/1"
-
-
-class System:
-    def __init__(self, root):
-        self.root = root
-        for name in (*STATE, MAIL, "run/systemd/system/unit"):
-            self.write(name, "kept")
-        self.write("bin/systemctl", f'#!/bin/sh\necho "$1" >>"{root}/systemctl.log"\n')
-
-    def write(self, name, text):
-        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
-        (self.root / name).write_text(text)
-        (self.root / name).chmod(0o755)
-
-    def run(self, script, action):
-        text = (ROOT / "packaging/deb" / script).read_text()
-        text = re.sub(r"""(?<=[\s="'>])/(?!dev/null)(?=\w)""", f"{self.root}/", text)
-        environment = {"PATH": f"{self.root}/bin:/usr/bin:/bin", "DPKG_ADMINDIR": f"{self.root}/dpkg"}
-        return subprocess.run(["sh", "-c", text, script, action], env=environment, check=False).returncode
-
-    def left(self):
-        return [name for name in (*STATE, MAIL) if (self.root / name).exists()]
+from tests.unit.project.package_scripts import MAIL, STATE, System
 
 
 @pytest.fixture
@@ -59,7 +31,7 @@ def test_journal_and_keys_are_deleted_only_by_a_purge_with_the_marker(system, ac
     ("action", "verdict", "stops"), [("remove", 0, True), ("remove", 1, False), ("upgrade", 0, False)]
 )
 def test_hamail_is_stopped_only_for_a_removal_that_mail_survives(system, action, verdict, stops):
-    system.write("usr/lib/hamail/bin/python", f"#!/bin/sh\nexit {verdict}\n")
+    system.write("usr/lib/hamail/bin/hamail-run", f"#!/bin/sh\nexit {verdict}\n")
     assert system.run("prerm", action) == verdict
     assert (system.root / "systemctl.log").exists() is stops
 
@@ -67,7 +39,7 @@ def test_hamail_is_stopped_only_for_a_removal_that_mail_survives(system, action,
 @pytest.mark.parametrize(("verdict", "refused"), [(0, False), (1, False), (package_hooks.EXIT_TOO_OLD, True)])
 def test_only_a_version_that_is_too_old_is_kept_out(system, verdict, refused):
     """A broken installation must not prevent its own replacement."""
-    system.write("usr/lib/hamail/bin/python", f"#!/bin/sh\nexit {verdict}\n")
+    system.write("usr/lib/hamail/bin/hamail-run", f"#!/bin/sh\nexit {verdict}\n")
     system.write("dpkg/tmp.ci/prerm", "")
     assert bool(system.run("prerm", "upgrade")) is refused
     assert (system.root / "dpkg/tmp.ci/prerm").exists() is not refused
@@ -75,6 +47,6 @@ def test_only_a_version_that_is_too_old_is_kept_out(system, verdict, refused):
 
 @pytest.mark.parametrize(("status", "expected"), [(5, 0), (1, 1)])
 def test_a_missing_unit_does_not_block_the_removal_but_a_failed_stop_does(system, status, expected):
-    system.write("usr/lib/hamail/bin/python", "#!/bin/sh\n")
+    system.write("usr/lib/hamail/bin/hamail-run", "#!/bin/sh\n")
     system.write("bin/systemctl", f"#!/bin/sh\nexit {status}\n")
     assert system.run("prerm", "remove") == expected

@@ -19,13 +19,13 @@ from hamail.admin.ssh import commands, keys, single
 from hamail.admin.sync import peers
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.cluster_spec import NodeSpec
+from hamail.entry_points import EntryPoint
 from hamail.pki.enrolment.tokens import SSH_SEED_BYTES, OpenToken, Token
 from hamail.services.base.setup_host import Machine
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.programs import NotInstalled
 
-MODULE = "hamail.admin.setup.building"
 COMMENT = peers.JOIN_COMMENT
 HOST_ALIAS = "hamail-first"
 # The two kinds of token. A printed one may have been seen by others, and is exchanged for a private one.
@@ -46,7 +46,7 @@ def admit(machine: Machine, token: Token, kind: str, nodes: Sequence[NodeSpec], 
     if not addresses or not machine.path(str(keys.HOST_KEY)).exists():
         return token
     seed = secrets.token_bytes(SSH_SEED_BYTES)
-    command = commands.module_command(MODULE, token.id.hex(), kind, *(node.name for node in nodes))
+    command = EntryPoint.BUILD_SERVER.installed(token.id.hex(), kind, *(node.name for node in nodes))
     public_key = keys.public_key_of(keys.private_key_from(seed))
     line = keys.authorized_line(public_key, command=" ".join(command), comment=COMMENT + token.id.hex())
     end = datetime.now(UTC) + timedelta(milliseconds=valid_ms)

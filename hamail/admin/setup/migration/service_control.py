@@ -9,10 +9,10 @@ This module also stops hamail if its first attempt to start the mail services fa
 import contextlib
 import os
 import stat
-import sys
 from pathlib import Path
 
 from hamail.admin import own_units
+from hamail.entry_points import EntryPoint
 from hamail.services.base.setup_host import Machine
 from hamail.services.docker import engine
 from hamail.services.dovecot import units as dovecot_units
@@ -73,7 +73,7 @@ After=network-online.target remote-fs.target
 
 [Service]
 Type=exec
-ExecStart={python} -I -m hamail.cli.setup_guard
+ExecStart={command}
 """
 
 
@@ -86,7 +86,8 @@ def install_mail_recovery_unit(machine: Machine) -> None:
         return
     wants_link = machine.path(WANTS_LINK)
     wants_link.parent.mkdir(parents=True, exist_ok=True)
-    write_atomically(RealDisk(), machine.path(FILE), UNIT_TEXT.format(python=sys.executable).encode(), mode=0o644)
+    text = UNIT_TEXT.format(command=" ".join(EntryPoint.SETUP_GUARD.installed()))
+    write_atomically(RealDisk(), machine.path(FILE), text.encode(), mode=0o644)
     wants_link.unlink(missing_ok=True)
     wants_link.symlink_to(FILE)
     RealDisk().sync_directory(wants_link.parent)

@@ -23,6 +23,7 @@ from hamail.disaster_recovery.far_copy.readiness.expectation import postfix_inst
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
 from hamail.disaster_recovery.far_copy.readiness.service_test import ServiceTest, run_agent
 from hamail.disaster_recovery.far_copy.state import FarState
+from hamail.entry_points import EntryPoint
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot import uid_reuse_guard
 from hamail.services.dovecot.mailboxes.users import Dovecot, mail_places
@@ -52,7 +53,7 @@ def rehearse(expected: Expectation) -> Readiness:
     Raises HamailError if the rehearsal has no result. The caller has the lock of the far server's state.
     """
     task = Task(expected=expected, sockets=forwarded_ports.sockets())
-    command = [*sandbox.COMMAND, sys.executable, "-Im", __name__]
+    command = [*sandbox.COMMAND, *EntryPoint.FAR_REHEARSAL.child()]
     limit_s = DRILL_LIMIT_S if expected.is_drill else LIMIT_S
     try:
         done = programs.run(command, limit_s, stdin=msgspec.json.encode(task), env=programs.CLEAN_ENVIRONMENT, cwd="/")

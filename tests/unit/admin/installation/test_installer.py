@@ -47,10 +47,10 @@ class Server:
 
     def run(self, *words):
         names = [Path(word).name for word in words]
-        for start in ("postinst", "prerm", "postrm", "hamail.daemon.upkeep", "compileall"):
+        for start in ("preinst", "postinst", "prerm", "postrm", "package-hook", "compileall"):
             if start in names:
                 rest = names[names.index(start) + 1 :]
-                step = {"compileall": [start], "hamail.daemon.upkeep": rest}.get(start, [start, rest[0]])
+                step = {"compileall": [start], "package-hook": rest}.get(start, [start, rest[0]])
                 self.steps.append("postinst upgrade" if start == "postinst" and rest[1:] else " ".join(step))
                 if self.steps[-1] == self.failing:
                     raise InstallError("it failed", "its own words", refused=False)
@@ -109,14 +109,19 @@ def test_a_dry_run_names_the_changes_and_makes_none(server):
     assert (server.tree(), server.steps) == (before, ["removing"])
 
 
-def test_a_newer_hamailctl_can_remove_an_older_installation(installed, monkeypatch):
-    def older_version(*words):
-        if "-m" in words and words[words.index("-m") + 1] != "hamail.daemon.upkeep":
-            raise InstallError("it failed", "No module named that", refused=False)
-        return installed.run(*words)
+def test_an_older_installation_without_the_launcher_is_left_to_its_own_hamailctl(installed, monkeypatch):
+    monkeypatch.setattr(installer, "__version__", "9.0")
+    before = installed.tree()
+    installed.ctl("uninstall", "--yes", code=3)
+    assert installed.tree() == before
 
-    monkeypatch.setattr(installer, "run", older_version)
-    assert UNIT in installed.ctl("uninstall", "--dry-run")["removed"]
+
+def test_an_upgrade_that_the_package_would_refuse_changes_nothing(installed):
+    before = installed.tree()
+    installed.files = version(2)
+    installed.failing = "preinst upgrade"
+    installed.ctl("install", code=3)
+    assert installed.tree() == before
 
 
 def test_a_second_run_changes_and_restarts_nothing(installed):
@@ -142,7 +147,7 @@ def test_an_upgrade_removes_only_the_files_of_the_old_version(installed, monkeyp
     assert installed.ctl("install")["removed"] == [f"{AGENTS}/only1"]
     assert installed.has(version(2)) and installed.at(f"{AGENTS}/custom").exists()
     assert [path for path in installed.tree() if Path(path).name.startswith((".", "only1"))] == []
-    assert installed.steps == ["compileall", "checking", "postinst upgrade"]
+    assert installed.steps == ["compileall", "preinst upgrade", "checking", "postinst upgrade"]
 
 
 def test_it_replaces_an_older_make_install(server):

@@ -14,7 +14,6 @@ from hamail.disaster_recovery.backup.snapshots import held_snapshot, held_space,
 from hamail.disaster_recovery.backup.turns import Turn
 from hamail.disaster_recovery.mailbox import scratch
 from hamail.disaster_recovery.set_aside import entries
-from hamail.moved_programs import MOVED
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.ocf.disk_space import FreeSpace
@@ -192,4 +191,4 @@ def test_the_monitor_launches_it_when_there_is_something_to_do(storage, monkeypa
     leave_scratch_folder(mount)
     monitor(600, ROOMY)
     assert launched == [200, 400, 600]
-    assert (tidy.__name__, entries.FOLDER) == (MOVED[tidying.PROGRAM], tidying.SET_ASIDE[0])
+    assert entries.FOLDER == tidying.SET_ASIDE[0]

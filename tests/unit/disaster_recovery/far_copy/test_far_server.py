@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -33,6 +32,7 @@ from hamail.disaster_recovery.far_copy.leave import LeaveFarCopy
 from hamail.disaster_recovery.far_copy.protocol import StoreRecord
 from hamail.disaster_recovery.far_copy.remove import RemoveFarCopy
 from hamail.disaster_recovery.far_copy.state import FarState, Mode
+from hamail.entry_points import EntryPoint
 from hamail.services.dovecot import versions
 from hamail.system import locks, work_records
 from hamail.system.errors import SetupError
@@ -144,9 +144,9 @@ def through_gate(sites, words):
 
 
 def test_the_gate_lets_in_copies_until_a_takeover_and_only_merges_afterwards(sites, monkeypatch):
-    monkeypatch.setattr("hamail.admin.ssh.commands.module_command", lambda module: ["doveadm", module])
+    monkeypatch.setattr("hamail.entry_points.LAUNCHER", "doveadm")
     sites.as_copy()
-    assert through_gate(sites, "repair") == [protocol.REPAIR_MODULE]
+    assert through_gate(sites, "repair") == [EntryPoint.FAR_REPAIRS.word]
     assert through_gate(sites, "copy a b; id dsync-server")[-5:] == ["dsync-server", "-T", "120", "-u", "a b; id"]
     asked = through_gate(sites, "status a b\n/*\n$(id) -A")
     assert asked[4:7] == ["-u", "a b", "--"] and asked[-2:] == ["/*", "$(id) -A"]
@@ -408,7 +408,7 @@ def test_only_a_merge_has_a_time_limit(sites):
 
 
 def test_the_program_answers_on_its_standard_output():
-    command = [sys.executable, "-I", "-m", protocol.MODULE]
+    command = EntryPoint.FAR_SERVER.child()
     done = subprocess.run(command, input=b'["no such request",[]]\n', capture_output=True, check=True)
     assert done.stdout.startswith(b"\n" + protocol.PREFIX)
 
@@ -438,7 +438,7 @@ def test_the_recovery_starts_at_boot_and_leaves_a_running_takeover_and_a_copy_al
     assert recovery.recover(sites.state) and sites.far.serves_nobody()
     recovery.start(sites.state)
     unit = (sites.far.path(recovery.UNITS) / recovery.UNIT).read_text()
-    for part in (f"|{sites.state.takeover_file}\n", f"|{sites.state.merge_file}\n", " -m hamail.admin.far.recovery\n"):
+    for part in (f"|{sites.state.takeover_file}\n", f"|{sites.state.merge_file}\n", "/hamail-run far-recovery\n"):
         assert part in unit
 
 

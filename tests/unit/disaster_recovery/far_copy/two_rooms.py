@@ -57,8 +57,8 @@ done
 mount --bind /run/dovecot-programs /usr/lib/dovecot
 for folder in {home} /root/.ssh; do mkdir -p $folder; mount -t tmpfs -o mode=755 none $folder; done
 mkdir {home}/bin
-printf '#!/bin/sh\\nexec {python} "$@"\\n' >{home}/bin/python
-chmod +x {home}/bin/python
+printf '#!/bin/sh\\nexec {python} -I -m hamail "$@"\\n' >{home}/bin/hamail-run
+chmod +x {home}/bin/hamail-run
 mount --bind {disk}/systemctl /usr/bin/systemctl
 touch {disk}/ready
 exec sleep infinity

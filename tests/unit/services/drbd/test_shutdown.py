@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from hamail.entry_points import LAUNCHER, EntryPoint
 from hamail.services.drbd import settings, shutdown
 from hamail.system import programs
 from hamail.system.programs import Result
@@ -56,7 +57,7 @@ def test_everything_else_is_left_alone(monkeypatch, case):
 @pytest.mark.parametrize("system", ["stopping", "running", "degraded", ""])
 def test_the_unit_runs_it_only_at_a_shutdown(system):
     lines = (ROOT / "systemd/hamail-agents.service").read_text().splitlines()
-    (command,) = [line.removeprefix("ExecStopPost=-") for line in lines if shutdown.__name__ in line]
-    shell, option, script = shlex.split(command.replace("/usr/lib/hamail/bin/python", "echo"))
+    (command,) = [line.removeprefix("ExecStopPost=-") for line in lines if LAUNCHER in line]
+    shell, option, script = shlex.split(command.replace(LAUNCHER, "echo"))
     printed = subprocess.check_output([shell, option, f"systemctl() {{ echo {system}; }}; {script}"], text=True)
-    assert (shutdown.__name__ in printed) == (system == "stopping")
+    assert (EntryPoint(shutdown.__name__).word in printed) == (system == "stopping")
