@@ -92,12 +92,15 @@ class FreshReleasedLab(Lab):
             raise Missing(features.sentence(lacks))
         (self._new_package,) = Images(top_folder() / "images", self.say).package().glob("*.deb")
         images = ReleasedImages(self.release, top_folder() / "images", self.say)
-        (self._old_package,) = images.package().glob("*.deb")
         return images.layers(profile, packages)
+
+    def copy_package(self, release: Release, node: Node, path: str) -> None:
+        (package,) = ReleasedImages(release, top_folder() / "images", self.say).package().glob("*.deb")
+        shutil.copyfile(package, node.root / path.lstrip("/"))
 
     def copy_packages(self, node: Node) -> None:
         shutil.copyfile(self._new_package, node.root / NEW_PACKAGE.lstrip("/"))
-        shutil.copyfile(self._old_package, node.root / OLD_PACKAGE.lstrip("/"))
+        self.copy_package(self.release, node, OLD_PACKAGE)
 
 
 class ReleasedLab(FreshReleasedLab):

@@ -96,15 +96,17 @@ def _keys_in_folders_of_services(store: Store) -> list[str]:
 
 
 def _folders_to_create(store: Store, users: dict[str, User], links: MailFolders) -> set[Path]:
-    """Return the folders whose owner differs from their parent's, and those above them.
+    """Return the targets of links, the folders whose owner differs from their parent's, and those above them.
 
     Dovecot can create a folder only inside one that the user owns, and the first mail may be yet to come.
+    It cannot create the target of a link.
     """
     places = {path for user in users.values() for path in user.paths}
     places.update(link.target for link in links.links.values())
     for mount in store.mounts:
         places.update(str(path) for path in mount.glob("[!.]*") if path.name != "lost+found")
     needed_paths = {str(mount) for mount in store.mounts}
+    needed_paths.update(link.target for link in links.links.values() if Path(link.target).is_dir())
     for folder in map(Path, _with_parents(store, places)):
         if folder.is_dir() and folder.stat().st_uid != folder.parent.stat().st_uid:
             needed_paths.add(str(folder))

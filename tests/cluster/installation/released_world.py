@@ -1,7 +1,7 @@
 """A cluster that runs a released version, for the tests that upgrade it."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,7 +17,7 @@ DPKG_S = 180.0
 
 
 class ReleasedWorld(World):
-    """A released version serves mail, with the data that it had stored. Its own hamailctl stays in use throughout."""
+    """A released version serves mail, with the data that it had stored. Its hamailctl outlives the upgrade."""
 
     lab: ReleasedLab
 
@@ -36,7 +36,7 @@ class ReleasedWorld(World):
         return self.client(WITNESS).situation().state.edition
 
     def until_seen_on(self, node: str) -> None:
-        """Until then, its "off" proves nothing. An executor of 0.1.0 does not report this; a new one does at once."""
+        """Until then, its "off" proves nothing."""
 
         def seen_on() -> bool:
             return any(said["on"] for said in self.ask("situation")["state"]["nodes"][node]["said"].values())
@@ -68,17 +68,19 @@ class ReleasedWorld(World):
         self.old_ctl(WITNESS, "maintenance off --yes")
         self.wait_healthy(HEALTHY_S)
 
-    def remembered(self, node: str) -> dict[str, Any]:
-        """What the cluster has stored, as the old hamailctl shows it."""
-        shown = {key: json.loads(self.old_ctl(node, f"{words} --json"))[key] for key, words in LISTS.items()}
+    def remembered(self, node: str, hamailctl: Callable[[str, str], str]) -> dict[str, Any]:
+        """What the cluster has stored, as this hamailctl shows it."""
+        shown = {key: json.loads(hamailctl(node, f"{words} --json"))[key] for key, words in LISTS.items()}
         groups = self.ask("situation", node)["state"]["groups"]
         bans = {(name, banned): ban["until_ms"] for name, g in groups.items() for banned, ban in g["bans"].items()}
         return shown | {"bans": bans, "stopped": [name for name, group in groups.items() if group.get("stopped")]}
 
 
 @contextmanager
-def released_world(release: Release, log_name: str) -> Iterator[ReleasedWorld]:
-    world = ReleasedWorld(ReleasedLab(release, BARE_NAME, **SAY))
+def released_world(
+    release: Release, log_name: str, kind: type[ReleasedWorld] = ReleasedWorld
+) -> Iterator[ReleasedWorld]:
+    world = kind(ReleasedLab(release, BARE_NAME, **SAY))
     try:
         world.start()
         yield world

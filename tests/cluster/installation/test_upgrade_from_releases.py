@@ -1,4 +1,7 @@
-"""Each released version is upgraded to this one, node by node, while mail flows. Then the active node loses power."""
+"""Each release is upgraded with its stored data while mail flows. Then the active node loses power.
+
+The newest release is upgraded node by node. The package refuses that for the others, which are upgraded all at once.
+"""
 
 import json
 import time
@@ -14,7 +17,7 @@ from tests.cluster.world import HEALTHY_S
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import SERVICES, other
 from tests.released.lab import NEW_PACKAGE
-from tests.released.releases import RELEASES, WITH_BACKUPS, Release
+from tests.released.releases import NEWEST, RELEASES, WITH_BACKUPS, Release
 
 pytestmark = pytest.mark.timed  # A released executor gives up the inspection of its machine after 8 s.
 
@@ -44,7 +47,7 @@ def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
     active, epoch, stored = world.active, world.epoch(), release.reported("situation")["state"]
     executor = world.main_pid(active, "hamail-executor")
     world.old_ctl(active, "switchover mail --in 24h --yes --force --reason tomorrow")
-    before, events = world.remembered(active), [(e["index"], e["kind"]) for e in world.events()]
+    before, events = world.remembered(active, world.old_ctl), [(e["index"], e["kind"]) for e in world.events()]
     assert len(before["revisions"]) == stored["config"]["revision"] and len(before["scheduled"]) == 1
     for kind in ("moves", "incidents"):
         assert {each["id"] for each in stored[kind]} <= {each["id"] for each in before[kind]}
@@ -57,7 +60,6 @@ def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
     world.keep_smtp_servers_running()
     with world.probing(f"upgrade-from-{release}") as probe:
         for node in (WITNESS, other(active), active):
-            assert world.edition() == release.edition
             done = world.nodes[node].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
             versions[node] = __version__
             world.until(lambda: seen_versions() == versions, HEALTHY_S, f"the versions are {versions}")
@@ -68,7 +70,7 @@ def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
         world.until(lambda: world.edition() == EDITION, HEALTHY_S, "the newest edition")
         assert [(e["index"], e["kind"]) for e in world.events()][: len(events)] == events
         for node in NODES:
-            assert world.remembered(node) == before
+            assert world.remembered(node, world.old_ctl) == before
         ask_questions(world, active, stored)
         time.sleep(max(0, monitored_s - time.monotonic()))  # until the old executor has run each of the new agents
         attempts = probe.stop()
@@ -109,8 +111,8 @@ def continue_the_backups(world: ReleasedWorld, release: Release) -> None:
     assert after.keys() - before.keys() and "released" in after.values()
 
 
-def replace_the_old_executor(world: ReleasedWorld, release: Release) -> None:
-    """First it gets a changed resource, which it either applies or leaves for the next start."""
+def replace_the_old_executor(world: ReleasedWorld) -> None:
+    """First it gets a changed resource, which it applies without a restart."""
     active, epoch, vip = world.active, world.epoch(), f"{world.lab.addresses.vip}/24"
     added = vip.replace(".100/", ".177/")
 
@@ -118,11 +120,7 @@ def replace_the_old_executor(world: ReleasedWorld, release: Release) -> None:
         return added in world.nodes[node].run("ip -o addr").stdout
 
     world.apply(world.source().replace(vip, f"{vip} {added}"))
-    if release.changes_running_groups:
-        world.until(lambda: has_address(active), HEALTHY_S, "the added address")
-    else:
-        world.until(lambda: "change.old_executor" in str(world.group()["changes_cause"]), HEALTHY_S, "it is put off")
-        assert not has_address(active)
+    world.until(lambda: has_address(active), HEALTHY_S, "the added address")
     assert world.epoch() == epoch
 
     world.old_ctl(active, f"standby {active} --yes --reason upgrade")
@@ -136,7 +134,7 @@ def replace_the_old_executor(world: ReleasedWorld, release: Release) -> None:
 def start_stopped_groups(world: ReleasedWorld) -> None:
     for name, group in world.groups().items():
         if group["stopped"]:
-            world.old_ctl(WITNESS, f"start {name} --yes")
+            world.ctl(WITNESS, f"start {name} --yes")
             started = world.groups()[name]
             assert started["phase"] == "active" and started["owner"] not in group["bans"]
 
@@ -148,26 +146,51 @@ def fail_over(world: ReleasedWorld, release: Release) -> None:
     world.until_active(other(active), HEALTHY_S)
     with world.probing(f"failover-from-{release}") as probe:
         assert probe.wait_until_up(SERVICES, HEALTHY_S)
-    history = json.loads(world.old_ctl(WITNESS, "history --json"))["moves"]
+    history = world.ctl_json(WITNESS, "history")["moves"]
     move = max((move for move in history if move["group"] == "mail"), key=lambda move: move["id"])
     assert (move["source"], move["target"], move["evidence"]) == (active, other(active), "fenced")
 
 
-CASES = [pytest.param(release, marks=pytest.mark.xdist_group(f"upgrade from {release}")) for release in RELEASES]
+def assert_refused(world: ReleasedWorld, node: str) -> None:
+    """The package leaves the node's files, its processes and dpkg's record as they were."""
+    machine = world.nodes[node]
+    facts = "dpkg-query -W -f '${db:Status-Abbrev}${Version}' hamail; dpkg --verify hamail; pidof -x hamaild"
+    before = machine.run(facts, check=False).stdout
+    refused = machine.run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", check=False, timeout_s=DPKG_S)
+    print(refused.stderr)
+    assert refused.returncode and NEWEST.version in refused.stderr
+    assert before.startswith("ii") and machine.run(facts, check=False).stdout == before
 
 
-@pytest.mark.parametrize("release", CASES, ids=str)
-def test_upgrade_node_by_node(released: ReleasedWorld, release: Release) -> None:
-    world = released
-    generations = {node: world.nodes[node].generation for node in NODES}
-    if release in WITH_BACKUPS:
-        let_the_backup_catch_up(world)
-    connections = upgrade_unnoticed(world, release)
-    if release in WITH_BACKUPS:
-        continue_the_backups(world, release)
-    if "power-strip" not in world.source():
-        world.apply(world.source().replace('"fence_lab"', '"fence_lab"\nkind = "power-strip"'))
-    replace_the_old_executor(world, release)
+def upgrade_all_at_once(world: ReleasedWorld, release: Release) -> None:
+    """As the manual says. Mail keeps running until maintenance ends."""
+    active = world.active
+    before = world.remembered(active, world.old_ctl)
+    events = [(event["index"], event["kind"]) for event in world.events()]
+    world.keep_smtp_servers_running()
+    world.old_ctl(active, "maintenance on --yes")
+    units = {node: "hamaild" if node == WITNESS else "hamaild hamail-executor" for node in NODES}
+    with world.probing(f"all-at-once-from-{release}") as probe:
+        for node in NODES:
+            world.nodes[node].run(f"systemctl stop {units[node]}", timeout_s=DPKG_S)
+        for node in NODES:
+            world.nodes[node].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
+        for node in NODES:
+            world.nodes[node].run(f"systemctl start {units[node]}", timeout_s=DPKG_S)
+        world.until(lambda: all(world.view(node).get("alive") for node in NODES), HEALTHY_S, "all nodes are shown")
+        world.until(lambda: world.edition() == EDITION, HEALTHY_S, "the newest edition")
+        attempts = probe.stop()
+    assert attempts and [attempt for attempt in attempts if not attempt.ok] == []
+    assert [(event["index"], event["kind"]) for event in world.events()][: len(events)] == events
+    after = world.remembered(active, lambda node, words: world.ctl(node, words).stdout)
+    for kind in ("revisions", "scheduled", "incidents", "moves"):
+        assert len(after[kind]) == len(before[kind])
+    assert (after["bans"], after["stopped"]) == (before["bans"], before["stopped"])
+    world.ctl(active, "maintenance off --yes", timeout_s=DPKG_S)
+    world.wait_healthy(HEALTHY_S)
+
+
+def lose_the_active_node(world: ReleasedWorld, release: Release, generations: dict[str, int]) -> None:
     start_stopped_groups(world)
     assert generations == {node: world.nodes[node].generation for node in NODES}, "a node was fenced"
     assert world.status()["dead_paths"] == []
@@ -179,4 +202,64 @@ def test_upgrade_node_by_node(released: ReleasedWorld, release: Release) -> None
     verdict = world.verdict()
     assert verdict.passed and verdict.acknowledged, verdict
     world.check_evidence(0)
-    print(f"{connections} connections, none failed; {verdict.acknowledged} messages acknowledged, none lost")
+    print(f"{verdict.acknowledged} messages acknowledged, none lost")
+
+
+def case(release: Release, group: str) -> Any:
+    return pytest.param(release, marks=pytest.mark.xdist_group(f"{group} {release}"), id=str(release))
+
+
+@pytest.mark.parametrize("release", [case(NEWEST, "upgrade from")])
+def test_upgrade_node_by_node(released: ReleasedWorld, release: Release) -> None:
+    world = released
+    generations = {node: world.nodes[node].generation for node in NODES}
+    let_the_backup_catch_up(world)
+    connections = upgrade_unnoticed(world, release)
+    print(f"{connections} connections, none failed")
+    continue_the_backups(world, release)
+    replace_the_old_executor(world)
+    lose_the_active_node(world, release, generations)
+
+
+@pytest.mark.parametrize("release", [case(release, "stored data of") for release in RELEASES[:-1]])
+def test_an_older_release_is_refused_while_it_runs_and_is_upgraded_all_at_once(
+    released: ReleasedWorld, release: Release
+) -> None:
+    world = released
+    generations = {node: world.nodes[node].generation for node in NODES}
+    if release in WITH_BACKUPS:
+        let_the_backup_catch_up(world)
+    assert_refused(world, WITNESS)
+    assert_refused(world, world.active)
+    upgrade_all_at_once(world, release)
+    if release in WITH_BACKUPS:
+        continue_the_backups(world, release)
+    if "power-strip" not in world.source():
+        world.apply(world.source().replace('"fence_lab"', '"fence_lab"\nkind = "power-strip"'))
+    lose_the_active_node(world, release, generations)
+
+
+@pytest.mark.parametrize("release", [case(RELEASES[-2], "upgrade in two steps from")])
+def test_the_package_waits_until_every_node_and_the_executor_run_the_newest_release(released: ReleasedWorld) -> None:
+    world = released
+    let_the_backup_catch_up(world)
+    active = world.active
+
+    def install_the_newest_release(node: str) -> None:
+        world.lab.copy_package(NEWEST, world.nodes[node], "/root/newest.deb")
+        world.nodes[node].run("dpkg --force-unsafe-io -i /root/newest.deb", timeout_s=DPKG_S)
+        world.until(lambda: world.view(node).get("version") == NEWEST.version, HEALTHY_S, f"{node} is upgraded")
+        world.wait_healthy(HEALTHY_S)
+
+    install_the_newest_release(WITNESS)
+    install_the_newest_release(other(active))
+    assert_refused(world, WITNESS)
+    install_the_newest_release(active)
+    recorded = f"grep -qx 'edition {NEWEST.edition}' /var/lib/hamail/protocol"
+    world.until(lambda: not world.nodes[active].run(recorded, check=False).returncode, HEALTHY_S, "the edition")
+    assert_refused(world, active)
+    world.ctl(active, f"standby {active} --yes --force", timeout_s=DPKG_S)
+    world.until_active(other(active), HEALTHY_S)
+    world.nodes[active].run("systemctl restart hamail-executor", timeout_s=DPKG_S)
+    world.nodes[active].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
+    world.until(lambda: world.view(active).get("version") == __version__, HEALTHY_S, f"{active} is upgraded")

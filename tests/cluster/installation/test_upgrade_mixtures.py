@@ -1,4 +1,4 @@
-"""One lab for each release walks through its mixtures with this version, and the active node loses power in each.
+"""A lab walks through the mixtures of the newest release with this version, and the active node loses power in each.
 
 On the way, nodes go back to the release, and a dead witness is replaced before the upgrade is complete.
 """
@@ -11,19 +11,14 @@ from collections.abc import Iterator
 import pytest
 
 from hamail import __version__
-from hamail.core.model.base import EDITION
-from tests.cluster.conftest import BARE_NAME, SAY, missing
-from tests.cluster.installation.released_world import DPKG_S, ReleasedWorld
-from tests.cluster.reasons import says
-from tests.cluster.world import BUILD, HEALTHY_S, REFUSED
+from tests.cluster.installation.released_world import DPKG_S, ReleasedWorld, released_world
+from tests.cluster.world import HEALTHY_S
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import SERVICES, other
-from tests.lab.lab import Missing
 from tests.released.lab import NEW_PACKAGE, OLD_PACKAGE, ReleasedLab
-from tests.released.releases import FIRST, RELEASES, Release
+from tests.released.releases import NEWEST
 
 OLD, NEW = "old", "new"
-WATCHED_S = 4.0  # the coordinator adopts an edition within a heartbeat
 
 
 class MixedWorld(ReleasedWorld):
@@ -37,12 +32,7 @@ class MixedWorld(ReleasedWorld):
         self.load.stop()
         source = re.sub(r"(?m)^(quarantine|failovers) = .*$", "", self.source())
         source = source.replace("[groups.mail]\n", '[groups.mail]\nfailovers = "off"\n')
-        settings = 'detection = "3s"\nquarantine = "off"'
-        if self.lab.release is not FIRST:  # 0.2.0 goes by the name of the agent alone, and knows other names than we do
-            settings += "\npower_on_after_fence = false"
-            source = source.replace('"fence_lab"', '"fence_apc_lab"')
-            for node in MAIL_NODES:
-                self.nodes[node].run("cp -p /usr/sbin/fence_lab /usr/sbin/fence_apc_lab")
+        settings = 'detection = "3s"\nquarantine = "off"\npower_on_after_fence = false'
         self.apply(re.sub(r"(?m)^detection = .*$", settings, source))
 
     def install(self, node: str, version: str, *, healthy: bool = True) -> None:
@@ -74,15 +64,13 @@ class MixedWorld(ReleasedWorld):
         active, spare = self.active, other(self.active)
         coordinator = spare if spare_coordinates else WITNESS
         self.coordinate_on(coordinator)
-        if self.lab.release is not FIRST:
-            self.until_seen_on(active)
+        self.until_seen_on(active)
         self.cuts.append(tuple(self.installed[node] for node in (active, spare, WITNESS, coordinator)))
         self.lab.cut(active)
         took_s = self.until_active(spare, HEALTHY_S)
         with self.probing(f"mixed-with-{self.lab.release}") as probe:
             assert probe.wait_until_up(SERVICES, HEALTHY_S)
         print(f"active, spare, witness, coordinator {self.cuts[-1]}: active again after {took_s:.1f} s")
-        assert self.edition() == self.lab.release.edition
         self.lab.on(active)
         self.wait_healthy(2 * HEALTHY_S)
 
@@ -91,20 +79,9 @@ class MixedWorld(ReleasedWorld):
 
 
 @pytest.fixture
-def mixed(release: Release) -> Iterator[MixedWorld]:
-    world = MixedWorld(ReleasedLab(release, BARE_NAME, **SAY))
-    try:
-        world.start()
+def mixed() -> Iterator[MixedWorld]:
+    with released_world(NEWEST, "mixed-with", MixedWorld) as world:
         yield world
-    except Missing as error:
-        missing(error)
-    finally:
-        try:
-            if world.nodes:
-                world.save_logs(BUILD / "cluster-logs" / f"mixed-with-{release}.txt", mail=False)
-        finally:
-            world.stop()
-            world.lab.down()
 
 
 def cut_with_one_old_mail_server(world: MixedWorld) -> None:
@@ -131,29 +108,27 @@ def cut_with_an_old_executor(world: MixedWorld) -> None:
 
 
 def go_back_on_the_active_node(world: MixedWorld) -> None:
-    """The old package is simply installed, and the other nodes are upgraded. The new executor keeps running."""
-    node, epoch, boots = world.active, world.epoch(), world.boots()
-    executor = world.main_pid(node, "hamail-executor")
-    with world.probing(f"back-to-{world.lab.release}") as probe:
-        world.install(node, OLD)
-        world.install(WITNESS, NEW)
-        world.never(lambda: world.edition() != world.lab.release.edition, WATCHED_S, "a newer edition was adopted")
-        world.nodes[node].run("systemctl restart hamaild")
-        world.wait_healthy(HEALTHY_S)
-        assert world.status(node)["version"] == world.lab.release.version
-        assert [attempt for attempt in probe.stop() if not attempt.ok] == []
-    assert world.epoch() == epoch
+    """The package refuses that until the node is in standby."""
+    node, boots = world.active, world.boots()
+    assert world.installed[node] == NEW
+    refused = world.nodes[node].run(f"dpkg --force-unsafe-io -i {OLD_PACKAGE}", check=False, timeout_s=DPKG_S)
+    assert refused.returncode and f"hamailctl standby {node}" in refused.stderr
+    assert world.nodes[node].run("dpkg-query -W -f '${db:Status-Abbrev}' hamail").stdout.startswith("ii")
+    world.ctl(node, f"standby {node} --yes --force", timeout_s=DPKG_S)
+    world.until_active(other(node), HEALTHY_S)
+    world.install(node, OLD, healthy=False)
+    world.ctl(node, f"unstandby {node}")
+    world.wait_healthy(HEALTHY_S)
     world.switch_over()
-    assert (world.boots(), world.main_pid(node, "hamail-executor")) == (boots, executor)
-    world.cut_active(spare_coordinates=False)
+    world.install(WITNESS, NEW)
+    assert (world.active, world.boots()) == (node, boots)
 
 
 def ask_an_old_peer(world: MixedWorld) -> None:
-    """The active node runs the release."""
+    assert world.installed[world.active] == OLD
     spare = other(world.active)
-    assert (world.active in world.client(spare).reports().reports) is (world.lab.release is not FIRST)
-    result = world.ctl_json(spare, "test mail --to anna@example.test", code=None, timeout_s=120)["result"]
-    assert result == ("skipped" if world.lab.release is FIRST else "passed")
+    assert world.active in world.client(spare).reports().reports
+    assert world.ctl_json(spare, "test mail --to anna@example.test", timeout_s=120)["result"] == "passed"
 
 
 def replace_the_dead_witness(world: MixedWorld) -> None:
@@ -169,46 +144,25 @@ def replace_the_dead_witness(world: MixedWorld) -> None:
     world.nodes[spare].run("systemctl start hamail-issuer.socket")
     witness.run("systemctl stop hamaild; cd /etc/hamail; rm -rf /var/lib/hamail/* *.toml pki/* secrets/*")
     world.until(lambda: not world.view(WITNESS, by=spare)["alive"], HEALTHY_S, "the witness is missed")
-    if world.lab.release is FIRST:
-        assert says(world.ctl(spare, replace, REFUSED).stderr, "nodes.upgrade_first", node=WITNESS)
     world.install(active, NEW, healthy=False)
     world.until(lambda: world.view(active, by=spare)["ready"] and world.status(spare)["quorum"], HEALTHY_S, "a quorum")
     (join,) = world.ctl_json(spare, replace)["next"]
     witness.run(f"ip -4 address flush dev eth0; ip address add {address}/24 dev eth0; {join} --yes", timeout_s=DPKG_S)
     world.wait_healthy(HEALTHY_S)
     world.until(lambda: not world.client(spare).state().spec.joining, HEALTHY_S, "the new witness votes")
-    world.until(lambda: world.edition() == EDITION, HEALTHY_S, "the newest edition")
     assert (world.epoch(), world.boots()) == (epoch, boots)
 
 
-def going_back_is_refused(world: MixedWorld) -> None:
-    """Even where hamaild does not run."""
-    witness = world.nodes[WITNESS]
-    recorded = f"grep -qx 'edition {EDITION}' /var/lib/hamail/protocol"
-    world.until(lambda: not witness.run(recorded, check=False).returncode, HEALTHY_S, "the edition is recorded")
-    witness.run("systemctl stop hamaild")
-    refused = witness.run(f"dpkg -i {OLD_PACKAGE}", check=False, timeout_s=DPKG_S)
-    print(refused.stderr)
-    assert refused.returncode and "upgrade.md" in refused.stderr
-    assert witness.run("dpkg-query -W -f '${db:Status-Abbrev}' hamail").stdout.startswith("ii")
-    witness.run("systemctl start hamaild")
-    world.wait_healthy(HEALTHY_S)
-    assert world.status(WITNESS)["version"] == __version__
-
-
-CASES = [pytest.param(release, marks=pytest.mark.xdist_group(f"mixtures with {release}")) for release in RELEASES]
-
-
-@pytest.mark.parametrize("release", CASES, ids=str)
+@pytest.mark.xdist_group(f"mixtures with {NEWEST}")
 def test_every_mixture_fails_over(mixed: MixedWorld) -> None:
     mixed.prepare()
     cut_with_one_old_mail_server(mixed)
     cut_with_an_old_executor(mixed)
     go_back_on_the_active_node(mixed)
+    ask_an_old_peer(mixed)
+    mixed.cut_active(spare_coordinates=False)
     assert len({cut[:3] for cut in mixed.cuts}) == 6, "all but the two pure clusters"
     assert len({(cut[1], cut[3]) for cut in mixed.cuts}) == 4, "each version has ordered a fence from each"
-    ask_an_old_peer(mixed)
+    mixed.switch_over()
     replace_the_dead_witness(mixed)
-    if mixed.lab.release.edition < EDITION:
-        going_back_is_refused(mixed)
     mixed.check_evidence(0)
