@@ -17,7 +17,7 @@ from hamail.core.model.base import Milestone
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from hamail.core.model.plan import Situation
 from hamail.core.model.state import Trigger
-from tests.lab import footprint, instruments, moves, probe, waiting
+from tests.lab import bench_start, footprint, instruments, moves, probe, waiting
 from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError
 from tests.many_groups import multiplied
@@ -31,8 +31,11 @@ WARM_UP_S = 20.0  # The first checks after a boot are not part of the idle cost.
 REST_S = 2.0  # The nodes share two cores, so the end of one node's boot would slow the next move.
 MEMORY_SAMPLES = 7  # a monitor may be running during one of them
 COMMAND_RUNS = 11
+START_RUNS = 3
 GROUP_COUNTS = (1, 8, 16, 32, GROUPS_MAX)
 STATUS = "hamailctl status"
+# These have the most options or subcommands, or their Tab asks hamaild for names.
+SLOWEST_TO_START = ("init", "backup run", "notify add", "switchover", "fence")
 
 Figures = Iterator[tuple[str, float]]  # The name with its unit, and a value. A name comes once for each run.
 
@@ -167,7 +170,14 @@ def switchovers(meter: Meter) -> Figures:
 
 
 def commands(meter: Meter) -> Figures:
-    yield from meter.status(meter.lab.wait_healthy(PATIENCE_S), STATUS)
+    active = meter.lab.wait_healthy(PATIENCE_S)
+    yield from meter.status(active, STATUS)
+
+    def bash(script: str) -> str:
+        return meter.lab.run(active, ["bash", "-c", script], timeout_s=PATIENCE_S).stderr
+
+    measured = [bench_start.ratios(command, START_RUNS, bash) for command in SLOWEST_TO_START]
+    yield "slowest help or Tab / --version", max(max(ratios.values()) for ratios in measured)
 
 
 def restarts(meter: Meter) -> Figures:

@@ -104,6 +104,7 @@ GOALS = (
     Goal("default", "switchover, SMTP outage, ms", 0.7, RIVAL),
     Goal("default", "switchover, IMAP outage, ms", 1.5, RIVAL),
     Goal("default", "status command, ms", 150),
+    Goal("default", "slowest help or Tab / --version", 1.5),
     Goal("default", "switchover command ends after service is back, ms", 250),
     Goal("default", "restart of hamaild, longest gap, ms", 100),  # A shorter gap is only the probe's own jitter.
     Goal("default", "plan, time per group with 64 groups / with 8", 1.5),

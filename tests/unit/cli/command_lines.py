@@ -28,3 +28,10 @@ def wrong_hamailctl(line: str) -> str:
             command = found
     except click.UsageError as error:
         return error.format_message()
+
+
+def all_commands(command=cli, before=""):
+    """Yield the words that name each command and subcommand, with that command."""
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield f"{before}{name}", subcommand
+        yield from all_commands(subcommand, f"{before}{name} ")

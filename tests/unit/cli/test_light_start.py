@@ -6,9 +6,9 @@ import sys
 import click
 import pytest
 
-from hamail.cli.main import cli
 from tests import ROOT
 from tests.unit.api.fake import serving
+from tests.unit.cli.command_lines import all_commands
 
 # The declarations of the commands, and the constants that their options need.
 DECLARATIONS = (
@@ -58,13 +58,6 @@ print(*(name for name in loaded if name.split(".")[0] not in sys.stdlib_module_n
 """
 
 
-def command_lines(command=cli, line=""):
-    """Yield the words that name each command and subcommand, and that command."""
-    for name, subcommand in getattr(command, "commands", {}).items():
-        yield f"{line}{name}", subcommand
-        yield from command_lines(subcommand, f"{line}{name} ")
-
-
 def run_all(lines, **environment):
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM],
@@ -89,7 +82,7 @@ def outside(allowed, loaded):
 
 @pytest.mark.parametrize("form", ["{} --help", "help {}"])
 def test_the_help_of_every_command_loads_only_declarations(form):
-    lines = [form.format(line) for line, _ in command_lines()]
+    lines = [form.format(line) for line, _ in all_commands()]
     shown, loaded = run_all(lines)
     assert shown.count("Usage: hamailctl ") == len(lines)
     assert outside(DECLARATIONS, loaded) == []
@@ -97,7 +90,7 @@ def test_the_help_of_every_command_loads_only_declarations(form):
 
 def test_the_completion_of_every_command_loads_only_declarations_and_asks_for_names(backend, path):
     lines = []
-    for line, command in command_lines():
+    for line, command in all_commands():
         options = [option for option in command.params if isinstance(option, click.Option)]
         lines += [f"{line} ", f"{line} --", *(f"{line} {option.opts[0]} " for option in options)]
     with serving(backend, path):
