@@ -50,6 +50,7 @@ from hamail.system.text.markup import (
     svg,
     tag,
 )
+from hamail.system.text.shell import shell_words
 from hamail.system.text.times import format_time
 
 DRILLS_SHOWN = 5
@@ -256,7 +257,7 @@ def _names_step(groups: Iterable[GroupSpec], place: str) -> ProcedureStep:
     names = [name for resource in resources for name in split(resource.parameters["name"])]
     if not names:
         return ProcedureStep(f"Unless a floating address has moved, point the name that mail programs use at {place}")
-    command = f"dig +short {' '.join(names)}"
+    command = f"dig +short {shell_words(*names)}"
     return ProcedureStep("Check that the DNS has followed", command, f"the address of {place}, once the TTL has passed")
 
 
@@ -482,7 +483,7 @@ def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
         )
     elif unit := _systemd_unit(resource):
         yield ProcedureStep(
-            f"{name}: start", f"systemctl start {shlex.quote(unit)}", f"systemctl is-active {unit}: active"
+            f"{name}: start", f"systemctl start {shlex.quote(unit)}", f"systemctl is-active {shell_words(unit)}: active"
         )
     else:
         yield ProcedureStep(f"{name}: its agent", _agent_command(resource, "start"), "0")
@@ -541,7 +542,7 @@ def _stop_step(group: GroupSpec, resource: ResourceSpec) -> ProcedureStep:
         )
     if unit := _systemd_unit(resource):
         return ProcedureStep(
-            f"{name}: stop", f"systemctl stop {shlex.quote(unit)}", f"systemctl is-active {unit}: inactive"
+            f"{name}: stop", f"systemctl stop {shlex.quote(unit)}", f"systemctl is-active {shell_words(unit)}: inactive"
         )
     return ProcedureStep(f"{name}: its agent", _agent_command(resource, "stop"), "0")
 

@@ -56,6 +56,7 @@ from hamail.ocf.unmounted_paths import is_below
 from hamail.system import patience
 from hamail.system.patience import stretched_limit_ms, stretched_s
 from hamail.system.tasks import Supervisor
+from hamail.system.text.shell import shell_words
 
 # These requests start or stop resources, so they cancel a running test.
 PREEMPTING_REQUESTS = (
@@ -361,7 +362,8 @@ def why_unknown_to_kernel(fstype: str) -> str:
     """
     if fstype in KERNEL_FILE_SYSTEMS.read_text().split():
         return ""
-    return f"its agent may not load the kernel module {fstype}: run modprobe {fstype}, and add it to /etc/modules"
+    load = shell_words("modprobe", fstype)
+    return f"its agent may not load the kernel module {fstype}: run {load}, and add it to /etc/modules"
 
 
 def _describe_degraded(spec: ResourceSpec, ended: JobResult) -> SpareFault | SpareFlaw:

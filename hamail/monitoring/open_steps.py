@@ -31,6 +31,7 @@ from hamail.core.model.protection import (
 )
 from hamail.core.model.state import ClusterState, Severity
 from hamail.core.model.status import Status
+from hamail.system.text import lists
 
 # This stands in for the record of a node that has not reported its facts.
 UNREPORTED = MachineRecord(since=0, secrets=SecretFacts())
@@ -57,9 +58,7 @@ def _view(state: ClusterState, name: StepName, finding: Finding) -> StepView:
         return StepView(name=name, state=StepState.DONE, detail=finding.done)
     if name in state.protection.declined:
         return StepView(name=name, state=StepState.DECLINED, detail=f"by {state.protection.declined[name]}")
-    gaps = list(dict.fromkeys(finding.gaps))
-    if len(gaps) > GAPS_SHOWN_MAX:
-        gaps[GAPS_SHOWN_MAX:] = [f"and {len(gaps) - GAPS_SHOWN_MAX} more"]
+    gaps = lists.first_lines(list(dict.fromkeys(finding.gaps)), GAPS_SHOWN_MAX)
     return StepView(name=name, state=StepState.OPEN, detail="; ".join(gaps))
 
 

@@ -16,6 +16,7 @@ from hamail.system.processes import Process, boottime_s, find
 from hamail.system.programs import Result
 from hamail.system.systemd import journal
 from hamail.system.systemd.systemctl import command as systemctl_command
+from hamail.system.text.shell import shell_words
 
 BOOTED = Path("/run/systemd/system")  # This folder exists if systemd is the init system.
 INVOCATIONS = Path("/run/systemd/units")  # systemd keeps a link here for each running service.
@@ -139,7 +140,7 @@ def refuse_masked_unit(chosen: str, automatic: tuple[str, ...]) -> None:
     names = automatic if chosen == "auto" else (chosen,)
     for name in names:
         if query_state(name).load == "masked":
-            remedy = f'run `systemctl unmask {name}`, or set unit = "none" to start it without systemd'
+            remedy = f'run `systemctl unmask {shell_words(name)}`, or set unit = "none" to start it without systemd'
             raise Failure(Code.GENERIC, f"{name} is masked on this node: {remedy}")
 
 

@@ -16,6 +16,7 @@ from hamail.ocf.saved_state import delete_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.system.patience import stretched_s
 from hamail.system.processes import PROC, Process, boottime_s, read_proc_lines
+from hamail.system.text.shell import shell_words
 
 FoundCause: TypeAlias = tuple[str, str]  # A cause's code (a key of `hamail.ocf.trouble.CAUSES`) and a message.
 NO_CAUSE: FoundCause = ("", "")
@@ -75,7 +76,10 @@ def find_overload(processes: Sequence[Process]) -> FoundCause:
         limit = _limiting_setting(cgroup, kind) if cgroup and is_service_slowed else ""
         if cgroup and limit:
             name = cgroup.name
-            return "overloaded", f"{name} is slowed down, and has its own limit. Raise {limit}=: systemctl edit {name}"
+            return (
+                "overloaded",
+                f"{name} is slowed down, and has its own limit. Raise {limit}=: systemctl edit {shell_words(name)}",
+            )
         return "overloaded", message
     return NO_CAUSE
 

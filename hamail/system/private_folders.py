@@ -19,6 +19,7 @@ from typing import NamedTuple
 from hamail.system import acls, safe_walk
 from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
+from hamail.system.text.shell import shell_words
 
 # The storage's agent opens these with O_CREAT. In a sticky folder, fs.protected_regular allows that only to the owner.
 FILES_OF_THE_AGENT = (".hamail-claim", ".hamail-probe")
@@ -161,7 +162,7 @@ def _keep_rights(folder: int, owner: int, path: Path) -> None:
         if error.errno != errno.EOPNOTSUPP:
             raise
         problem = f"the owner of {path} could replace hamail's folders in it, and its file system has no ACLs"
-        hint = f"Mount it without noacl, or run: chown root {path} && chmod g+w,+t {path}"
+        hint = f"Mount it without noacl, or run: chown root {shell_words(path)} && chmod g+w,+t {shell_words(path)}"
         raise OSError(errno.EOPNOTSUPP, f"{problem}. {hint}") from None
 
 

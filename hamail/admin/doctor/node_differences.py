@@ -14,6 +14,8 @@ from hamail.core.model.group_parts import folders_of, is_auxiliary, is_basic_mai
 from hamail.core.model.resource_kinds import service_resources
 from hamail.services.base.checks import CheckResults, Findings, fail, format_by_node, ok, unknown, warn
 from hamail.services.containers.facts import has_only_stacks
+from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 
 EXPIRY_WARN_DAYS = 21
 EXPIRY_FAIL_DAYS = 2
@@ -58,13 +60,13 @@ def check_users(findings: Findings) -> CheckResults:
             mismatch = True
             text = f"exists on {' and '.join(ids)}, not on {' and '.join(missing)}"
             uid, _, _ = next(iter(ids.values())).partition(":")
-            remedy = f"on {missing[0]}: useradd --system --uid {uid} {name}"
+            remedy = f"on {missing[0]}: useradd --system --uid {uid} {shell_words(name)}"
             yield warn(f"user {name}", text, remedy)
     for name in sorted({name for machine in machines.values() for name in machine.groups} - exempt_users):
         numbers = {node: machine.groups[name] for node, machine in machines.items() if name in machine.groups}
         if len(set(numbers.values())) > 1:
             mismatch = True
-            remedy = f"groupmod -g NUMBER {name} on one of them, and chgrp its files"
+            remedy = f"groupmod -g NUMBER {shell_words(name)} on one of them, and chgrp its files"
             yield fail(f"group {name}", f"has a different id on each node ({format_by_node(numbers)})", remedy)
     if not mismatch:
         yield ok("users", f"{len(machines[min(machines)].users) - len(exempt_users)} users have the same ids")
@@ -152,9 +154,7 @@ def check_configuration_files(findings: Findings) -> CheckResults:
     different = [name for name in names if len({digests.get(name, "") for digests in files.values()}) > 1]
     left_out = max(machine.files_left_out for machine in machines.values())
     if different:
-        shown = ", ".join(different[:FILES_SHOWN_MAX])
-        if len(different) > FILES_SHOWN_MAX:
-            shown += f" and {len(different) - FILES_SHOWN_MAX} more"
+        shown = lists.some_of(different, FILES_SHOWN_MAX)
         text = f"not the same on {' and '.join(sorted(machines))}: {shown}"
         yield warn("configuration", text, "make them equal: hamailctl sync")
     elif left_out:
@@ -168,7 +168,7 @@ def check_configuration_files(findings: Findings) -> CheckResults:
 def check_private_keys(findings: Findings) -> CheckResults:
     exposed = {node: report.exposed_key for node, report in sorted(findings.reports.items()) if report.exposed_key}
     for node, key in exposed.items():
-        remedy = f"on {node}: chgrp -R {KEY_GROUP} {PurePath(key).parent}"
+        remedy = f"on {node}: chgrp -R {KEY_GROUP} {shell_words(PurePath(key).parent)}"
         yield fail(node, f"every member of the group hamail can read {key}", remedy)
     if not exposed and not findings.before_start:
         yield ok("keys", "no node reports that its key is exposed")

@@ -16,6 +16,7 @@ from hamail.core.model.resource_reports import describe_flaws
 from hamail.core.timing import WATCHDOG_S_MAX, guest_detection_ms, guest_watchdog_s
 from hamail.core.wording.render import format_exact_duration
 from hamail.services.base.checks import CheckResults, Findings, advise, fail, for_each_machine, ok, unknown, warn
+from hamail.system.text.shell import shell_words
 
 # The unit file states that count as "started at boot".
 ENABLED_STATES = ("enabled", "enabled-runtime", "linked", "alias")
@@ -32,7 +33,7 @@ def check_services_disabled(_findings: Findings, node: str, machine: MachineFact
     enabled = [unit for unit, state in machine.units.items() if unit not in HAMAIL_UNITS and state in ENABLED_STATES]
     for unit in enabled:
         text = f"{unit} is started at boot, even where the group does not run"
-        yield fail(f"{unit} on {node}", text, f"on {node}: systemctl disable {unit}")
+        yield fail(f"{unit} on {node}", text, f"on {node}: systemctl disable {shell_words(unit)}")
     for unit, state in machine.units.items():
         if unit not in HAMAIL_UNITS and state.startswith(UNIT_UNKNOWN):
             yield unknown(f"{unit} on {node}", state)
@@ -51,7 +52,7 @@ def check_hamail_enabled(_findings: Findings, node: str, machine: MachineFacts) 
             yield unknown(f"{unit} on {node}", "is not a systemd unit there")
         elif state not in ENABLED_STATES:
             text = f"is {state}: after a boot {node} stays out of the cluster until somebody starts it"
-            yield warn(f"{unit} on {node}", text, f"on {node}: systemctl enable {unit}")
+            yield warn(f"{unit} on {node}", text, f"on {node}: systemctl enable {shell_words(unit)}")
         else:
             yield ok(f"{unit} on {node}", "is started at boot")
 

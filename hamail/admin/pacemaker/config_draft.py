@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from hamail.system.text import lists
 from hamail.system.text.durations import format_duration
 
 NAME_CHARS_MAX = 32
@@ -156,7 +157,7 @@ def _render_notes(draft: ClusterDraft) -> str:
         if note.kind is not NoteKind.CHANGED
     ]
     if len(lines) > NOTES_MAX:
-        lines[NOTES_MAX:] = [_comment(f"... and {len(lines) - NOTES_MAX} more, which the import has printed")]
+        lines[NOTES_MAX:] = [_comment(f"... {lists.and_more(len(lines) - NOTES_MAX)}, which the import has printed")]
     return "\n".join(lines) + "\n" if lines else ""
 
 

@@ -17,6 +17,7 @@ from hamail.admin.pacemaker.config_draft import (
 )
 from hamail.admin.pacemaker.constraints import colocation_links
 from hamail.system.text.names import looks_secret
+from hamail.system.text.shell import shell_words
 
 OWN_FILE_SYSTEMS = ("ext4", "xfs", "")  # The types that hamail:filesystem can mount. "" means that none is named.
 MAIL_AGENTS = {name: service.agent for name, service in registry.MAIL_SERVERS.items()}
@@ -336,7 +337,7 @@ def link_drbd_devices(draft: ClusterDraft, group: GroupDraft) -> None:
     for number, disk in enumerate(disks):
         disk.parameters["device"] = devices[number] if len(devices) == len(disks) else f"/dev/drbd{number}"
         if not len(devices) == len(disks) == 1:
-            why = f"its device was assumed; compare with `drbdadm sh-dev {disk.parameters['resource']}`"
+            why = f"its device was assumed; compare with `drbdadm sh-dev {shell_words(disk.parameters['resource'])}`"
             draft.add_note(NoteKind.TO_DO, disk.name, why)
     for file_system in file_systems:
         file_system.after += [disk.name for disk in disks if disk.name not in file_system.after]

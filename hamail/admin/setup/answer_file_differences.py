@@ -25,6 +25,7 @@ from hamail.services.companions.model import companion_of
 from hamail.services.drbd import settings
 from hamail.services.filesystem.setup import group_storages
 from hamail.system.text.files import TextError, read_secret
+from hamail.system.text.shell import shell_words
 
 Differences = Iterator[tuple[KeyPath, str]]  # Each is a key of the answer file, and a message.
 
@@ -151,7 +152,10 @@ def _storage_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
     for option in answers.service:
         name = option.partition("=")[0]
         if name not in (ALL, NONE) and moving_services.isdisjoint([name.lower(), kind_of(name).name]):
-            yield ("service",), f"{name} does not move with the mail; run: hamailctl storage adopt --service {option}"
+            yield (
+                ("service",),
+                f"{name} does not move with the mail; run: hamailctl storage adopt --service {shell_words(option)}",
+            )
 
 
 def _fence_differences(fence: FenceAnswers, device: FenceDeviceSpec) -> Differences:

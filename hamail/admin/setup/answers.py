@@ -22,6 +22,7 @@ from hamail.services.drbd import setup
 from hamail.services.filesystem.setup import CandidateDisk
 from hamail.system.errors import SetupError
 from hamail.system.text.names import looks_secret, name_problem, suggest_name
+from hamail.system.text.shell import shell_words
 
 SECRETS = "/etc/hamail/secrets"
 FENCE_EXAMPLE = (
@@ -300,7 +301,7 @@ def parse_device(text: str, listed: Sequence[CandidateDisk], machine: Machine, o
         suggestion = names[0] if names and (own or KERNEL_DEVICE_NAMES.fullmatch(text)) else ""
         raise CorrectableAnswer(error.reason, suggestion, error.hint) from None
     if not own and not machine.fstype(text):
-        hint = f"If nothing on it is needed, run this in another terminal: mkfs.ext4 {text}"
+        hint = f"If nothing on it is needed, run this in another terminal: mkfs.ext4 {shell_words(text)}"
         raise CorrectableAnswer(f"{text} has no file system", text, hint)
     return text
 

@@ -13,6 +13,7 @@ from hamail.entry_points import EntryPoint
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import SetupError
 from hamail.system.programs import read_head
+from hamail.system.text.shell import shell_words
 
 
 def require_mail_server(spec: ClusterSpec, node: str) -> None:
@@ -31,7 +32,7 @@ def send(node: str, address: str, request: bytes, *, is_long: bool = False) -> b
     A request that `is_long`, such as one to install packages, has no time limit.
     """
     if not is_trusted(node) or not re.fullmatch(r"\w[\w.:-]*", address):
-        raise SetupError(f"sync is not set up with it. Run: hamailctl sync enable {address}")
+        raise SetupError(f"sync is not set up with it. Run: hamailctl sync enable {shell_words(address)}")
     known_hosts = shared_files.KNOWN_HOSTS
     key = known_hosts.with_name("key")
     command = commands.with_key(address, key=key, known_hosts=known_hosts, host_alias=f"hamail-{node}")
@@ -55,7 +56,7 @@ def send_with_own_login(own_name: str, address: str, request: bytes) -> bytes:
 
 def _explained(cause: str, address: str) -> str:
     """Return an error of ssh together with advice on how to fix it."""
-    set_up_again = f"If it was reinstalled, or this node was revoked, run: hamailctl sync enable {address}"
+    set_up_again = f"If it was reinstalled, or this node was revoked, run: hamailctl sync enable {shell_words(address)}"
     if commands.lacks_hamail(cause):
         return "it needs this version of hamail"
     if "Permission denied" in cause:

@@ -32,6 +32,7 @@ from hamail.services.filesystem.setup import Storage, group_storages, is_mounted
 from hamail.system import work_records
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.text import lists
 
 FOLDERS_SHOWN = 12
 
@@ -189,7 +190,7 @@ class AdoptFolders(Procedure[tuple[str, ...]]):
             amount = format_bytes(surveys[folder.path].size) if folder in record.copies else "nothing to copy"
             lines.append(f"{folder.path} -> {folder.target}  ({folder.what}; {amount})")
         if len(largest_first) > FOLDERS_SHOWN:
-            lines.append(f"and {len(largest_first) - FOLDERS_SHOWN} more")
+            lines.append(lists.and_more(len(largest_first) - FOLDERS_SHOWN))
         lines.append(f"symbolic links take their place, and the originals stay as NAME{record.suffix}")
         return lines
 

@@ -29,6 +29,7 @@ from hamail.admin.sync.transfer import Change, Pair, Transfer, listed
 from hamail.core.model.group_parts import GroupParts
 from hamail.system.errors import SetupError
 from hamail.system.host import is_below
+from hamail.system.text.shell import shell_words
 
 # This connects this server with the far server of a group. Its arguments are the group's and the far server's names.
 OpenFarPair = Callable[[Server, str, str], AbstractContextManager[Pair]]
@@ -190,7 +191,7 @@ class SyncFiles(Procedure[SyncDocument]):
             if transfer.copied:
                 self.console.say(f"{transfer.target} has tested and applied the changes.", "green")
             if transfer.backup:
-                self.console.say(f"To get an old file back, run there: cp -a {transfer.backup}/FILE /FILE")
+                self.console.say(f"To get an old file back, run there: cp -a {shell_words(transfer.backup)}/FILE /FILE")
 
     def result(self) -> SyncDocument:
         """Report what still differs, and return the result. This also serves a dry run."""

@@ -18,6 +18,7 @@ from hamail.admin.sync.server import Server
 from hamail.admin.sync.transfer import Transfer
 from hamail.system import programs
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 LOCK_NAME = "sync-setup"
 NO_SUCH_COMMAND = 127  # The shell's exit code for a missing command.
@@ -154,7 +155,7 @@ class EnableSync(Procedure[Enabled]):
         return True
 
     def result(self) -> Enabled:
-        to_paste = "" if self._logs_in else " ".join(self._command_with(str(self._own)))
+        to_paste = "" if self._logs_in else shell_words(*self._command_with(str(self._own)))
         return Enabled(command_to_paste=to_paste, transfers=self._transfers)
 
 

@@ -22,6 +22,7 @@ from hamail.admin.sync.server import Server
 from hamail.services.shared_settings import release_bound
 from hamail.system.errors import HamailError
 from hamail.system.host import is_below
+from hamail.system.text import lists
 
 PATHS_NAMED_MAX = 5
 
@@ -282,6 +283,4 @@ def _digests(versions: Versions, paths: list[str]) -> dict[str, str]:
 
 def listed(paths: list[str]) -> str:
     """Join the first few paths for a message, such as "/a, /b, /c, /d, /e and 3 more"."""
-    named = ", ".join(paths[:PATHS_NAMED_MAX])
-    more = len(paths) - PATHS_NAMED_MAX
-    return f"{named} and {more} more" if more > 0 else named
+    return lists.some_of(paths, PATHS_NAMED_MAX)

@@ -23,6 +23,7 @@ from hamail.services.base.setup_host import Machine
 from hamail.system import mounts as mount_table
 from hamail.system.host import is_below
 from hamail.system.packages.dpkg import installed_packages
+from hamail.system.text import lists
 
 # The prefixes in the names of differences that are not about a file, as in "package:rspamd".
 PACKAGE = "package:"
@@ -303,6 +304,4 @@ def command_to_move(path: str, item: Item) -> str:
 
 
 def summary(differences: list[Difference]) -> str:
-    names = [difference.name for difference in differences]
-    more = len(names) - NAMES_SHOWN_MAX
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    return lists.some_of([difference.name for difference in differences], NAMES_SHOWN_MAX)

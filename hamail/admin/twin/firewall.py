@@ -21,6 +21,7 @@ from hamail.core.model.client_access import DATABASE_PORTS, MACHINE_PORTS
 from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
 from hamail.system.systemd import transient
+from hamail.system.text.shell import shell_words
 
 NAME = "firewall"  # The name of the firewall in the list of differences.
 # For each supported firewall, the shell command that removes its rules and so opens all ports. Other firewalls are not
@@ -165,7 +166,7 @@ class Trial:
 
     def _open_unless_cancelled(self) -> None:
         """Start a timer that turns the firewall off, so that the administrator gets back in if the trial is killed."""
-        script = f"{self._open_ports_script}; systemctl disable {' '.join(self._units)}"
+        script = f"{self._open_ports_script}; systemctl disable {shell_words(*self._units)}"
         self._machine.run_checked(*transient.timer(TRIAL_S, "1", ["sh", "-c", script], unit=TRIAL))
 
     def _reached(self, ports: list[int]) -> list[int]:

@@ -36,6 +36,7 @@ from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import is_below
 from hamail.system.packages import apt, dpkg
 from hamail.system.systemd import systemctl
+from hamail.system.text.shell import shell_words
 
 _SAFE_NAME = re.compile(r"\w[\w.+@:\\-]*")  # Another machine's names must not be taken for options.
 _IN_HOME_OF_USER = re.compile(r"/home/[^/]+/.+")
@@ -285,7 +286,7 @@ class Twin:
         for unit in filter(own_parts.may_serve_mail, services):
             is_running = self._machine.systemd.values(unit, "SubState") == "running"
             if is_running and self._machine.systemd.restart(unit, check=False).code:
-                self.warnings.append(f"{unit} no longer starts on {self._node}: systemctl status {unit}")
+                self.warnings.append(f"{unit} no longer starts on {self._node}: systemctl status {shell_words(unit)}")
 
 
 def _names_of_kind(kind: str, names: list[str]) -> list[str]:

@@ -7,6 +7,7 @@ from hamail.cli.commands.backup import RunPlanDocument
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.core.wording.render import format_bytes, format_elapsed, format_two_units
 from hamail.disaster_recovery.backup.verification.restore_drill import DrillOptions, RestoreDrill, RestoreDrillDocument
+from hamail.system.text import lists
 
 PROBLEMS_SHOWN = 10
 
@@ -32,6 +33,6 @@ def _print_result(app: App, result: RestoreDrillDocument) -> None:
     for lines in (result.problems, result.warnings):
         app.warn(lines[:PROBLEMS_SHOWN])
         if len(lines) > PROBLEMS_SHOWN:
-            app.warn([f"and {len(lines) - PROBLEMS_SHOWN} more; --json lists them"])
+            app.warn([f"{lists.and_more(len(lines) - PROBLEMS_SHOWN)}; --json lists them"])
     if result.problems:
         raise SystemExit(int(ExitCode.FAILED))

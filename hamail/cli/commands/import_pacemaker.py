@@ -18,6 +18,7 @@ from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from hamail.system.text.files import TextError, decode
+from hamail.system.text.shell import shell_words
 
 EXPORT_HINT = "On a Pacemaker node, export the CIB with `pcs cluster cib >cib.xml` or `cibadmin --query >cib.xml`."
 NOT_CONVERTIBLE = "this cannot be converted into a configuration for hamail; nothing was written"
@@ -129,4 +130,4 @@ def _print_import_result(app: App, draft: ClusterDraft, source: str, out: Path |
     sizes = [len(group.enabled) for group in draft.groups if group.enabled]
     fences = pluralize(len(draft.devices), "fence device")
     what = f"{pluralize(len(sizes), 'group')}, {pluralize(sum(sizes), 'resource')}, {fences}"
-    click.echo(f"\n{where}{what}. Next: hamailctl config check {out or 'FILE'}", err=True)
+    click.echo(f"\n{where}{what}. Next: hamailctl config check {shell_words(out or 'FILE')}", err=True)

@@ -19,6 +19,7 @@ from hamail.core.model.state import Severity
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_elapsed
 from hamail.system.text.names import did_you_mean
+from hamail.system.text.shell import shell_words
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
 HYPOTHESES_MAX = 16
@@ -34,7 +35,7 @@ def plan(app: App, suppose: tuple[str, ...], file: Path | None, save: Path | Non
     if save is not None:
         save_situation(app, situation, save)
         if not suppose:
-            app.print(f"Saved to {save}. Use it: hamailctl plan --state {save} --if node-down=NODE")
+            app.print(f"Saved to {save}. Use it: hamailctl plan --state {shell_words(save)} --if node-down=NODE")
             app.print_json(situation)
             return
     result = compute(situation, _parse_hypotheses(app, situation, suppose))

@@ -25,6 +25,7 @@ from hamail.disaster_recovery.restore.all_mail.pair import CancelledRestore, Pai
 from hamail.disaster_recovery.restore.all_mail.preparation import CLIENTS_WARNING
 from hamail.disaster_recovery.restore.all_mail.request import RestoreAllDocument, RestoreRequest
 from hamail.disaster_recovery.set_aside.entries import KEPT_DAYS
+from hamail.system.text.shell import shell_words
 
 SCHEMA = "restore-all"
 
@@ -90,7 +91,7 @@ def _print_result(app: App, done: RestoreAllDocument) -> None:
         app.print(f"Carried over into the restored mailboxes: {pluralize(done.carried_over, 'newer mail')}.")
     for name in done.set_aside_names:
         app.print(f"What was replaced is set aside for at least {KEPT_DAYS} days. To get a user's mail from it:")
-        app.print(f"  hamailctl restore USER --backup {name}")
+        app.print(f"  hamailctl restore USER --backup {shell_words(name)}")
     has_all_mail = not (done.exact or done.failures or _shortfalls(done))
     if done.set_aside and has_all_mail:
         app.print(f"All its mail is in the mailboxes. If you need the space, delete {' and '.join(done.set_aside)}")

@@ -13,6 +13,7 @@ from hamail.admin.procedure.context import context_of_this_machine
 from hamail.admin.procedure.model import Context
 from hamail.cli.app import App, ExitCode
 from hamail.cli.procedures import Terminal, run_procedure, show_plan
+from hamail.system.text.shell import shell_words
 
 
 class PageDocument(Struct, frozen=True, kw_only=True):
@@ -117,5 +118,5 @@ def _print_access(app: App, page_settings: PageSettings, new_password: str) -> N
     if settings.is_loopback(page_settings.address) and not page_settings.urls:
         app.print(
             f"To reach it from your own computer: "
-            f"ssh -L {page_settings.port}:{page_settings.listen_address} {page_settings.host_name}"
+            f"ssh -L {page_settings.port}:{shell_words(page_settings.listen_address, page_settings.host_name)}"
         )

@@ -22,6 +22,7 @@ from hamail.core.wording.render import format_elapsed, format_rough_duration
 from hamail.monitoring.alerts.thresholds import NEVER, RANK
 from hamail.monitoring.open_steps import reminder
 from hamail.monitoring.status_summary import Level, Summary, SummaryLine, format_reading
+from hamail.system.text import lists
 from hamail.system.text.markup import Content, Html, html_page, join, tag
 from hamail.system.text.times import format_time
 
@@ -267,7 +268,7 @@ def alerts_html(summary: Summary, status: Status, local: TimeConversion) -> Html
         for line in summary.causes[:ALERTS_MAX]
     )
     more = len(summary.causes) - ALERTS_MAX
-    rest = tag("p.note", f"{more} more: ", tag("code", "hamailctl status -v")) if more > 0 else None
+    rest = tag("p.note", f"{lists.and_more(more)}: ", tag("code", "hamailctl status -v")) if more > 0 else None
     return section("Alerts", tag("div.card", items), rest)
 
 
@@ -495,4 +496,4 @@ def _reading_badges(readings: Sequence[Reading], status: Status) -> Content:
         else badge(text, READING_TONES[reading.level])
         for reading, text in texts
     ]
-    return chips, tag("small", f"and {len(readings) - len(shown)} more") if len(readings) > len(shown) else None
+    return chips, tag("small", lists.and_more(len(readings) - len(shown))) if len(readings) > len(shown) else None

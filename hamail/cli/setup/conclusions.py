@@ -3,12 +3,13 @@
 from hamail.admin.setup.new_node.results import CancelResult, InitDocument, JoinDocument, SetupResult
 from hamail.admin.setup.new_node.unattended import LoadedFile
 from hamail.cli.app import App, ExitCode
+from hamail.system.text.shell import shell_words
 
 
 def print_setup_result(app: App, result: SetupResult) -> None:
     """Print the next steps after a set-up, or end with an error if the node does not work yet."""
     document = result.document
-    start_command = f"systemctl enable --now {' '.join(result.units)}"
+    start_command = f"systemctl enable --now {shell_words(*result.units)}"
     _end_if_json(app, document)
     if document.troubles:
         next_command = "hamailctl test mail" if result.daemon_runs else start_command

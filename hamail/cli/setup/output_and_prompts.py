@@ -20,6 +20,7 @@ from hamail.core.wording.render import format_bytes, format_elapsed, format_exac
 from hamail.services.filesystem.setup import CandidateDisk
 from hamail.services.mail.setup import BACKUP_FOLDER, MailPlan
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 # How many folders are listed in the details of a plan, and in its summary.
 FOLDERS_SHOWN = 12
@@ -96,7 +97,7 @@ def _show_diffs(app: App, mail: MailPlan) -> None:
     for change in mail.changes:
         app.print("\n" + change.diff().rstrip("\n"), "cyan")
     if mail.disable:
-        app.print(f"\n  systemctl disable {' '.join(mail.disable)}", "cyan")
+        app.print(f"\n  systemctl disable {shell_words(*mail.disable)}", "cyan")
 
 
 def show_drbd_plan(app: App, record: MigrationRecord) -> None:

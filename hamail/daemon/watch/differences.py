@@ -28,6 +28,7 @@ from hamail.core.model.state import Phase
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.system.patience import stretched_s
 from hamail.system.tasks import BackgroundLoop, wait_for_event
+from hamail.system.text import lists
 
 COMPARE_EVERY_S = 15.0
 LASTING_S = 12.0  # A difference is reported only if a test of the spare still finds it this long after it appeared.
@@ -79,10 +80,7 @@ def describe_differences(active: Digests, spare: Digests) -> str:
             remarks.pop(name, None)
         remarks.update(_differences(active.get(ESSENTIALS, {}), spare.get(ESSENTIALS, {})))
     names = [f"{name[-NAME_CHARS_MAX:]}{remark}" for name, remark in sorted(remarks.items())]
-    text = ", ".join(names[:NAMES_SHOWN_MAX])
-    if len(names) > NAMES_SHOWN_MAX:
-        text += f" and {len(names) - NAMES_SHOWN_MAX} more"
-    return text
+    return lists.some_of(names, NAMES_SHOWN_MAX)
 
 
 def _differences(active: dict[str, str], spare: dict[str, str]) -> Iterator[tuple[str, str]]:

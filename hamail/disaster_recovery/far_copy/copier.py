@@ -60,6 +60,7 @@ from hamail.services.mail.drops import Amount
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
+from hamail.system.text import lists
 
 TURN_S = 3  # The shortest pause between two turns.
 SAVE_S = 30  # How often the record of copied users is saved.
@@ -258,7 +259,7 @@ class Copier:
         errors = filter(None, [self.accounts.error, *copies.errors(), self.count.error, self.watch.error, late])
         failing = [one_line(f"{name}: {cause}")[:FAILING_CHARACTERS] for name, cause in copies.problems().items()]
         if len(failing) > FAILING_MAX:
-            failing[FAILING_MAX:] = [f"{len(failing) - FAILING_MAX:,} more users, whom the journal names"]
+            failing[FAILING_MAX:] = [f"{lists.and_more(len(failing) - FAILING_MAX)} users, whom the journal names"]
         facts = replace(
             self.facts,
             good_ms=int(good_s * 1000) if good_s > 0 else int(good_s),

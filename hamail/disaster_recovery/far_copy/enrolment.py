@@ -30,6 +30,7 @@ from hamail.system import locks, safe_walk
 from hamail.system.errors import SetupError
 from hamail.system.packages.dpkg import installed_packages
 from hamail.system.programs import read_head
+from hamail.system.text.shell import shell_words
 
 KEY_COMMENT = "hamail-far"
 KEY_PATTERN = f" {KEY_COMMENT}$"  # Matches the cluster's lines in authorized_keys.
@@ -93,7 +94,9 @@ class Enrolment:
             raise SetupError("it is a node of a cluster, and a far server must be a machine of its own")
         missing = sorted(set(plan.packages) - installed_packages())
         if missing:
-            raise SetupError("it lacks packages of the mail services", f"Run there: apt install {' '.join(missing)}")
+            raise SetupError(
+                "it lacks packages of the mail services", f"Run there: apt install {shell_words(*missing)}"
+            )
         version = versions.number_in(self._machine.run(list(versions.SHOW_VERSION)).stdout)
         if version.split(".")[:2] != plan.dovecot.split(".")[:2]:  # Compare the series, such as 2.3 or 2.4.
             raise SetupError(f"its Dovecot {version} cannot read the settings of Dovecot {plan.dovecot}")

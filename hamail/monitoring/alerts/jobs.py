@@ -25,6 +25,7 @@ from hamail.monitoring.alerts.kinds import make_alert
 from hamail.monitoring.alerts.lost_mail import lost_mail_alerts
 from hamail.monitoring.alerts.maintenance import maintenance_off_options
 from hamail.monitoring.far_copies import far_alerts
+from hamail.system.text.shell import shell_words
 
 TEST_OVERDUE_MS = 8 * DAY_MS  # A repository without a restore test for this long raises an alert.
 # Maps an alert to the alerts that cover it. While the same subject has one of those, the covered alert is not shown,
@@ -142,7 +143,7 @@ def _alerts_of(job: JobView, group: GroupView, status: Status) -> Iterator[Alert
     unit = job.unit or f"hamail-job-{job.group}:{job.resource}"
     owner = group.owner or "the active node"
     make = partial(make_alert, node=owner, group=job.group, resource=job.resource)
-    log_command = f"journalctl -u {unit}"
+    log_command = f"journalctl -u {shell_words(unit)}"
     has_other_alert = job.resource in group.troubles or group.resources.get(job.resource) == "failed"
     if job.failure.error:
         why = f"the job has been failing since {format_time(job.failure.since_ms)} with {quote(job.failure.error)}"

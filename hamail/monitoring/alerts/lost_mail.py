@@ -12,6 +12,7 @@ from hamail.core.model.lost_mail import ACCEPT_COMMAND, FAR_COPY, LossReport, Us
 from hamail.core.model.status import GroupView, Status
 from hamail.core.wording.render import quote
 from hamail.monitoring.alerts.kinds import make_alert
+from hamail.system.text import lists
 from hamail.system.text.times import format_time
 
 USERS_NAMED_MAX = 5  # An alert names at most this many users.
@@ -47,9 +48,7 @@ def _is_restored_with(advice: DropAdvice, loss: UserLoss) -> bool:
 
 def _list_first_names(names: Sequence[str], total: int) -> str:
     """List the first names, and count the rest of `total`, as in "ann, bob and 3 more"."""
-    shown = ", ".join(names[:USERS_NAMED_MAX])
-    others = total - len(names[:USERS_NAMED_MAX])
-    return f"{shown} and {others:,} more" if others > 0 else shown
+    return lists.some_of(names, USERS_NAMED_MAX, total=total)
 
 
 def _drop_alert(group: str, node: str, drop: str, advice: DropAdvice, has_several_groups: bool) -> Alert:

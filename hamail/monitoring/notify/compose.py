@@ -16,6 +16,7 @@ from hamail.core.wording.render import format_seconds, format_time, format_two_u
 from hamail.monitoring.alerts.clients import service_step
 from hamail.monitoring.alerts.kinds import KINDS
 from hamail.monitoring.status_summary import describe_impact, summarize
+from hamail.system.text import lists
 
 STATEMENT_CHARACTERS_MAX = 120  # The longest part of an alert's text that goes into a title.
 REPEAT_CHARACTERS_MIN = 40  # A quoted error of at least this length appears only once in a notification.
@@ -139,7 +140,7 @@ def build_notification(
         first, others = alert_sections, moves + ended
     title, _, _ = first[0]
     if len(first) > 1:
-        title += f" (and {len(first) - 1} more)"
+        title += f" ({lists.and_more(len(first) - 1)})"
     if not critical and any(alert.severity is Severity.CRITICAL for alert in still_open):
         title += "; a critical alert is still open"
     text = ""

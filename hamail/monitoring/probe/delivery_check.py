@@ -21,6 +21,7 @@ from hamail.system import mail_socket
 from hamail.system.errors import HamailError
 from hamail.system.external_tls import client_context
 from hamail.system.text.files import TextError, read_text
+from hamail.system.text.shell import shell_words
 
 DOMAIN = "probe.hamail.invalid"  # The domain in the Message-IDs of test messages. Nobody can own a name under .invalid.
 TIMEOUT_S = 10.0
@@ -62,7 +63,7 @@ def read_password(file: Path) -> str:
     except TextError as error:
         raise BadPasswordFile(str(error)) from error
     if mode & 0o077:
-        raise BadPasswordFile(f"{file}: others can read it; chmod 600 {file}")
+        raise BadPasswordFile(f"{file}: others can read it; chmod 600 {shell_words(file)}")
     first_line = text.partition("\n")[0]
     if not first_line:
         raise BadPasswordFile(f"{file}: its first line is empty")

@@ -53,6 +53,7 @@ from hamail.pki.enrolment.offers import SecretOffers
 from hamail.pki.enrolment.tokens import OpenToken, TokenRefused, TokenStore
 from hamail.system.errors import HamailError
 from hamail.system.text.names import did_you_mean
+from hamail.system.text.shell import shell_words
 
 AUDIT_FILE = "audit.jsonl"
 AUDIT_BYTES_MAX = 16 << 20  # At this size the audit log is rotated to audit.jsonl.1.
@@ -431,7 +432,7 @@ class Issuer:
         except ConfigError as error:
             raise EnrolmentRefused(
                 f"the first node's {self._cluster_file} cannot be used: {error.problems[0]}",
-                f"There: hamailctl config check {self._cluster_file}",
+                f"There: hamailctl config check {shell_words(self._cluster_file)}",
             ) from error
 
 

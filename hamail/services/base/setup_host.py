@@ -20,6 +20,7 @@ from hamail.system.mounts import parse_line
 from hamail.system.processes import read_proc_lines
 from hamail.system.programs import Result
 from hamail.system.systemd.systemctl import Systemctl
+from hamail.system.text.shell import shell_words
 
 COMMAND_TIMEOUT_S = 20
 KERNEL_DEVICE_NAMES = re.compile(rf"{UNSTABLE_DEVICE_NAME.pattern}|/dev/md\d+")
@@ -83,7 +84,7 @@ class Machine(Host):
         """Raise SetupError unless `device` is a block device, given by a name that does not change between boots."""
         if KERNEL_DEVICE_NAMES.fullmatch(device):
             names = self.stable_names(device)
-            search = f"Its stable names: ls -l /dev/disk/by-*/ | grep {Path(device).name}"
+            search = f"Its stable names: ls -l /dev/disk/by-*/ | grep {shell_words(Path(device).name)}"
             reason = f"{device} may be another disk after the next boot, and on the other node"
             raise SetupError(reason, f"Use: {names[0]}" if names else search)
         hint = "Which disks are here: lsblk -o NAME,SIZE,FSTYPE,UUID,WWN"

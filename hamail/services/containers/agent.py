@@ -26,6 +26,7 @@ from hamail.system.host import Host, is_below
 from hamail.system.mail_client import NoAnswer
 from hamail.system.patience import ExactLimit, stretched_s
 from hamail.system.processes import boottime_s, send_signal
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 NOTE = "containers"  # The name under which the start's epoch is recorded.
@@ -282,7 +283,7 @@ def validate(call: Call) -> None:
         if state.load != "loaded":
             raise Failure(Code.INSTALLED, f"systemd has no unit {unit} on this node ({state.load})")
         if state.enabled == "enabled":
-            call.warn(f"{unit} is enabled, so it would also start at boot. Run: systemctl disable {unit}")
+            call.warn(f"{unit} is enabled, so it would also start at boot. Run: systemctl disable {shell_words(unit)}")
     if systemd_units.query_state("containerd.service").load == "masked":
         raise Failure(Code.INSTALLED, "containerd.service is masked")
 

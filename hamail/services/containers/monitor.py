@@ -22,6 +22,7 @@ from hamail.system.host import Host
 from hamail.system.mail_client import NoAnswer
 from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s
+from hamail.system.text.shell import shell_words
 
 API_S = 3.0
 SEARCH_EVERY_S = 55  # How often the containers' layers are searched for mail.
@@ -69,13 +70,13 @@ def _of_ports(call: Call, containers: list[Container], processes: dict[str, Proc
             yield Trouble(CAUSE_STOPPED, f"no container publishes port {port}. Start the stack again", outage)
         elif not is_running and all(container.is_stopped_by_hand for container in publishers):
             name = publishers[0].name
-            yield Trouble(CAUSE_STOPPED, f"{name} was stopped. Start it with: docker start {name}", outage)
+            yield Trouble(CAUSE_STOPPED, f"{name} was stopped. Start it with: docker start {shell_words(name)}", outage)
         else:
             try:
                 greetings.check(port, call.meta("hamail_addresses").split(), greetings.WAIT_S)
             except NoAnswer as error:
                 name = publishers[0].name
-                yield Trouble("temporary-failure", f"{error}. See: docker logs {name}", outage)
+                yield Trouble("temporary-failure", f"{error}. See: docker logs {shell_words(name)}", outage)
 
 
 def _leave_time_to_suite(call: Call, processes: dict[str, Process], *, has_outage: bool) -> None:
@@ -140,7 +141,7 @@ def _of_set_up(call: Call, containers: list[Container]) -> Iterator[Trouble]:
 def _of_health(containers: list[Container]) -> Iterator[Trouble]:
     for container in containers:
         if container.is_restarting:
-            yield Trouble("container", f"{container.name} keeps ending. See: docker logs {container.name}")
+            yield Trouble("container", f"{container.name} keeps ending. See: docker logs {shell_words(container.name)}")
         elif container.is_running and container.is_unhealthy:
             yield Trouble("container", f"{container.name} fails its own health check. See: docker ps")
     if not _api_answers():

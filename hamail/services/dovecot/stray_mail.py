@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 from hamail.services.dovecot import folder_discovery, mailbox_paths, settings
 from hamail.system.host import Host, is_below
 from hamail.system.programs import ProgramError
+from hamail.system.text import lists
 
 # The file that lists the symlinks from mail folders to the storage. `hamailctl init`, `join` and `storage adopt` write
 # it.
@@ -111,8 +112,7 @@ def _unlinked_folders(
 
 
 def _short_list(paths: Sequence[str]) -> str:
-    named = ", ".join(paths[:NAMED_MAX])
-    return f"{named} and {len(paths) - NAMED_MAX} more" if len(paths) > NAMED_MAX else named
+    return lists.some_of(paths, NAMED_MAX)
 
 
 def has_content(host: Host, folder: str) -> bool:

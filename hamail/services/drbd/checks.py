@@ -25,6 +25,7 @@ from hamail.services.drbd.settings import ConfigSection
 from hamail.system.host import Host
 from hamail.system.packages import package_manager
 from hamail.system.programs import ProgramError, read_head
+from hamail.system.text.shell import shell_words
 
 DEVICE = re.compile(r"drbd\d+")
 # The line in an interface's uevent file that shows an encrypting link.
@@ -197,14 +198,14 @@ def _option_mistakes(name: str, resource: ConfigSection) -> Iterator[Mistake]:
         yield Mistake(
             "quorum",
             f"DRBD resource {name} has its own quorum: with two votes, the loss of one node stops the other",
-            f"set quorum to off on both nodes and run drbdadm adjust {name}; hamail's witness decides",
+            f"set quorum to off on both nodes and run drbdadm adjust {shell_words(name)}; hamail's witness decides",
             True,
         )
     if value("rr-conflict", "disconnect") == "violently":
         yield Mistake(
             "rr-conflict",
             f"rr-conflict of DRBD resource {name} is violently, so a former primary can write to its successor's disk",
-            f"set rr-conflict to disconnect on both nodes and run drbdadm adjust {name}",
+            f"set rr-conflict to disconnect on both nodes and run drbdadm adjust {shell_words(name)}",
             True,
         )
     option = "resync-rate" if value("c-plan-ahead", "20") == "0" else "c-min-rate"
@@ -213,7 +214,9 @@ def _option_mistakes(name: str, resource: ConfigSection) -> Iterator[Mistake]:
     if kib < SLOW_KIB:
         effect = f"may catch up at only {kib} KiB/s" if kib else "catches up at full speed, at the cost of mail"
         enough = f"{settings.RESYNC_RATE} or more"
-        remedy = f"set {option} to {enough} in the section `disk` on both nodes, and run drbdadm adjust {name}"
+        remedy = (
+            f"set {option} to {enough} in the section `disk` on both nodes, and run drbdadm adjust {shell_words(name)}"
+        )
         yield Mistake("resync", f"{option} of DRBD resource {name} is {rate and rate[0]}: a copy {effect}", remedy)
 
 

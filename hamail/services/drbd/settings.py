@@ -9,6 +9,7 @@ from pathlib import Path
 from hamail.ocf.replica import Mistake, Terms
 from hamail.services.base.flag_files import PERSISTENT_FOLDER
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.text.shell import shell_words
 
 # The script that DRBD calls when it loses its peer, the other node, and on the events in _HANDLED_EVENTS.
 HANDLER = "/usr/lib/hamail/bin/hamail-drbd-fence-peer"
@@ -264,7 +265,7 @@ def mistakes(dump: str, name: str, device: str, major: int) -> list[Mistake]:
 def kernel_mistakes(shown: str, name: str, major: int) -> list[Mistake]:
     """Return the mistakes in the output of `drbdsetup show NAME`. The kernel's settings may differ from the file's."""
     return [
-        Mistake(mistake.name, f"in the kernel, {mistake.text}", f"run drbdadm adjust {name}", True)
+        Mistake(mistake.name, f"in the kernel, {mistake.text}", f"run drbdadm adjust {shell_words(name)}", True)
         for mistake in _rule_violations(name, _rules_for_version(major), parse(shown))
     ]
 
@@ -283,7 +284,7 @@ def _rule_violations(name: str, rules: Sequence[_OptionRule], resource: ConfigSe
 
 
 def _remedy_for_option(option: str, value: str, name: str) -> str:
-    return f"set {option} to {value} on both nodes and run drbdadm adjust {name}"
+    return f"set {option} to {value} on both nodes and run drbdadm adjust {shell_words(name)}"
 
 
 # The functions below update DRBD's resource file when one of the two nodes gets a new IP address. The agent saves the

@@ -25,6 +25,7 @@ from hamail.services.drbd import settings, state
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.patience import stretched_s
+from hamail.system.text.shell import shell_words
 
 MIB = 1 << 20
 BLOCK = 4096
@@ -126,7 +127,7 @@ def check_before_shrink(machine: Machine, device: str, size: int) -> None:
     if done.code not in (0, E2FSCK_REPAIRED):
         raise SetupError(
             f"the file system on {device} has errors, and is not shrunk: {(done.stdout + done.stderr).strip()[-300:]}",
-            f"Stop mail, unmount it, and run: e2fsck -f {device}",
+            f"Stop mail, unmount it, and run: e2fsck -f {shell_words(device)}",
         )
     require_shrinkable(machine, device, "ext4", size)
 
@@ -185,13 +186,13 @@ def signatures(machine: Machine, device: str) -> list[str]:
 
 def require_idle(machine: Machine, device: str) -> None:
     if at := machine.mount_point_of(device):
-        raise SetupError(f"{device} is mounted at {at}", f"Is it the right disk? Then: umount {at}")
+        raise SetupError(f"{device} is mounted at {at}", f"Is it the right disk? Then: umount {shell_words(at)}")
     try:
         os.close(os.open(machine.path(device), os.O_RDONLY | os.O_EXCL))
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
-        raise SetupError(f"{device} is in use", f"To see what uses it: lsblk {device}") from None
+        raise SetupError(f"{device} is in use", f"To see what uses it: lsblk {shell_words(device)}") from None
 
 
 def plan_first_disk(machine: Machine, device: str, meta: str, fstype: str, mount: str) -> BackingDiskPlan:
@@ -206,9 +207,10 @@ def plan_first_disk(machine: Machine, device: str, meta: str, fstype: str, mount
         raise _not_empty_error(meta, disk_signatures)
     disk_signatures = signatures(machine, device)
     if "drbd" in disk_signatures:
+        wipe = shell_words("wipefs", "--all", "--force", "--types", "drbd", device)
         raise SetupError(
             f"{device} already has DRBD's meta-data on it",
-            f"If no DRBD uses it any more, this removes only that: wipefs --all --force --types drbd {device}",
+            f"If no DRBD uses it any more, this removes only that: {wipe}",
         )
     if disk_signatures not in ([], [fstype]):
         raise _not_empty_error(device, disk_signatures)
@@ -253,7 +255,7 @@ def plan_joining_disk(machine: Machine, device: str, meta: str, needed: int) -> 
         raise SetupError(
             f"{path} has DRBD's meta-data on it, so it may be the one with the mail",
             "To keep it, see /usr/share/doc/hamail/docs/nodes.md on replacing a server. Only if mail runs on the "
-            f"other server, and that server does not see this disk: wipefs --all --force {path}",
+            f"other server, and that server does not see this disk: wipefs --all --force {shell_words(path)}",
         )
     return replace(disk, erase={path: ", ".join(what) for path, what in signatures_by_device.items() if what})
 
@@ -277,7 +279,7 @@ def _measure_disk(machine: Machine, device: str, meta: str) -> BackingDiskPlan:
 def _not_empty_error(device: str, found: list[str]) -> SetupError:
     return SetupError(
         f"{device} is not empty: it has a signature of {', '.join(found)}",
-        f"Is it the right disk? If nothing on it is needed: wipefs --all {device}",
+        f"Is it the right disk? If nothing on it is needed: wipefs --all {shell_words(device)}",
     )
 
 

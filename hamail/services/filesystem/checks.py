@@ -5,6 +5,7 @@ from hamail.core.model.machine_facts import MachineFacts, StorageFacts, underlyi
 from hamail.core.model.resource_reports import CAUSE_STORAGE_HELD
 from hamail.services.base.checks import CheckResult, CheckResults, Findings, fail, format_by_node, ok, unknown, warn
 from hamail.services.base.devices import UNSTABLE_DEVICE_NAME
+from hamail.system.text.shell import shell_words
 
 # In these two remedies, {0} stands for the mount point and {1} for the node.
 LOCK_REMEDY = "chmod 000 {0} && chattr +i {0}   (on {1}, while nothing is mounted there)"
@@ -67,7 +68,7 @@ def check_device_visible(findings: Findings) -> CheckResults:
                 yield fail(
                     f"{name} on {node}",
                     f"{node} does not see the device: {facts.problem or path}",
-                    f"connect it there (zoning, iSCSI login), then: ls -l {path}",
+                    f"connect it there (zoning, iSCSI login), then: ls -l {shell_words(path)}",
                 )
             else:
                 yield ok(f"{name} on {node}", f"{path} is there")

@@ -29,6 +29,8 @@ from hamail.services.filesystem.mount_validation import SECURITY_OPTIONS
 from hamail.services.storage_safety import claim_file
 from hamail.services.storage_safety.ext4 import NotExt4, read_superblock
 from hamail.system.errors import SetupError
+from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 
 FSTAB = str(devices.FSTAB)
 MOUNT_OPTIONS = ("noatime", *SECURITY_OPTIONS)
@@ -232,7 +234,7 @@ def create_mail_folders(machine: Machine, device: str, mount: str, fstype: str) 
             "/usr/share/doc/hamail/docs/storage.md",
         )
     if mounted_at := machine.mount_point_of(device):
-        raise SetupError(f"{device} is mounted at {mounted_at}", f"umount {mounted_at}")
+        raise SetupError(f"{device} is mounted at {mounted_at}", f"umount {shell_words(mounted_at)}")
     owner = pwd.getpwnam(mail_user(machine))
     mount_point = machine.path(mount)
     mount_point.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -302,8 +304,7 @@ def _describe_content(machine: Machine, device: str, fstype: str, mounted_at: st
     elif not (names := _root_entries(machine, device, fstype, "-c")):
         return "content unknown" if fstype else ""
     shown = sorted(names - {"", *MKFS_ENTRIES})
-    more = f" and {len(shown) - NAMES_SHOWN} more" if len(shown) > NAMES_SHOWN else ""
-    return f"contains {' '.join(shown[:NAMES_SHOWN])}{more}" if shown else "empty"
+    return f"contains {lists.some_of(shown, NAMES_SHOWN)}" if shown else "empty"
 
 
 class GrowthPlan(Struct, frozen=True, kw_only=True):

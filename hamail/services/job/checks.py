@@ -10,6 +10,7 @@ from hamail.services.job import cron, own_backups
 from hamail.services.job.agent import require_unit, service_name
 from hamail.system.host import Host
 from hamail.system.processes import printable
+from hamail.system.text.shell import shell_words
 
 FACTS = "jobs"  # The key in MachineFacts.programs. Its settings map each problem to its remedy.
 
@@ -40,7 +41,9 @@ def _unit_problems(host: Host, unit: str) -> dict[str, str]:
         remedies[f"a job would fail here: {failure.reason}"] = "install the same unit on each mail server"
     for timer, service in cron.enabled_timers(host).items():
         if service == unit:
-            remedies[f"{timer} starts {unit}, which is a job of hamail"] = f"systemctl disable --now {timer}"
+            remedies[f"{timer} starts {unit}, which is a job of hamail"] = (
+                f"systemctl disable --now {shell_words(timer)}"
+            )
     return remedies
 
 

@@ -26,6 +26,7 @@ from hamail.system import locks
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.private_folders import is_own_folder, is_private_folder
+from hamail.system.text.shell import shell_words
 
 FAR_COPY = lost_mail.FAR_COPY
 NOWHERE = ""  # No copy of the mail is known.
@@ -61,7 +62,7 @@ class Loss(Struct, frozen=True, kw_only=True):
     def remedy(self) -> str:
         """The smallest command that brings the mail back."""
         user = shlex.quote(self.user) if self.user else "USER"
-        source = f"--backup {self.kept_in}" if self.kept_in else "--since 30d"
+        source = shell_words("--backup", self.kept_in) if self.kept_in else "--since 30d"
         return self.command or f"hamailctl restore {user} {source} --in-place"
 
     @property
@@ -277,5 +278,5 @@ def _without_details(name: str, key: str) -> Loss:
     if key.startswith("/"):
         return replace(loss, place=key)
     if key.endswith(("/", ".")) or "in /" in key:  # A public namespace is named by its prefix.
-        return replace(loss, user=key, command=f"hamailctl restore --public --backup {name} --in-place")
+        return replace(loss, user=key, command=f"hamailctl restore --public --backup {shell_words(name)} --in-place")
     return replace(loss, user=key)

@@ -37,6 +37,7 @@ from hamail.system.host import Host, is_below
 from hamail.system.patience import stretched_s
 from hamail.system.programs import ProgramError
 from hamail.system.systemd import systemctl
+from hamail.system.text.shell import shell_words
 
 UNITS = (postfix_commands.UNIT, postfix_commands.MAIN_INSTANCE_UNIT, *registry.BY_NAME["dovecot"].units)
 # The folder for backups of changed files. It is outside the configuration folders, because all files in those folders
@@ -174,7 +175,7 @@ class MailPlanner:
             *(f"{folder.path} ({folder.what}) is not on the storage" for folder in outside),
             *(
                 f"{mail_filter.unit} does not listen on 127.0.0.1:{mail_filter.port}: "
-                f"systemctl status {mail_filter.unit}"
+                f"systemctl status {shell_words(mail_filter.unit)}"
                 for mail_filter in silent
             ),
             *plan.blockers,

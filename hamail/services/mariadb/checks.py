@@ -24,6 +24,8 @@ from hamail.services.mariadb.settings import (
     paths_from,
     would_start_on_connect,
 )
+from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 
 CONFIGURATION = Path("/etc/mysql")
 QUERY_TIMEOUT_S = 2.0
@@ -126,7 +128,9 @@ def _unit_mistakes() -> Iterator[Mistake]:
             "enabled", f"{UNIT} starts at boot, before hamail can set its role.", f"Run: systemctl disable {UNIT}"
         )
     for name in listeners:
-        yield Mistake("listener", f"{name} starts MariaDB for any client.", f"Run: systemctl mask --now {name}")
+        yield Mistake(
+            "listener", f"{name} starts MariaDB for any client.", f"Run: systemctl mask --now {shell_words(name)}"
+        )
     if state.restart != "no":
         yield Mistake("restart", f"systemd restarts {UNIT} automatically.", "Set Restart=no in its drop-ins.")
     yield from overridden
@@ -170,5 +174,4 @@ def _server_mistakes(session: Session, paths: MariadbPaths) -> Iterator[Mistake]
 
 
 def _abbreviated_names(rows: list[Row]) -> str:
-    more = f" and {len(rows) - NAMES_SHOWN} more" if len(rows) > NAMES_SHOWN else ""
-    return ", ".join(row["name"] for row in rows[:NAMES_SHOWN]) + more
+    return lists.some_of([row["name"] for row in rows], NAMES_SHOWN)

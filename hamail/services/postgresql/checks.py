@@ -16,6 +16,7 @@ from hamail.services.postgresql.client import QueryFailed
 from hamail.services.postgresql.replication_status import WAITING_MODES
 from hamail.services.postgresql.server import CONFIG_ERRORS_QUERY, disabled_lines
 from hamail.services.postgresql.settings import PKI, UNITS, PostgresCluster, is_on, read_settings, select_cluster
+from hamail.system.text.shell import shell_words
 
 PREPARE_REMEDY = "Run: hamailctl database add postgresql"
 COMMIT_OVERRIDES_QUERY = """
@@ -101,7 +102,8 @@ def _file_mistakes(cluster: PostgresCluster) -> Iterator[Mistake]:
     ]
     if "manual" not in words or any(UNITS.glob(f"*.wants/{cluster.unit}")):
         text = f"the start of {cluster} is not controlled by hamail"
-        remedy = f"Write manual into {cluster.config_folder}/start.conf, and run: systemctl disable {cluster.unit}"
+        disable = shell_words("systemctl", "disable", cluster.unit)
+        remedy = f"Write manual into {cluster.config_folder}/start.conf, and run: {disable}"
         yield Mistake("postgresql-boot", text, remedy)
     if not cluster.drop_in.exists():
         text = f"{cluster.drop_in} is missing, which keeps a manually started server read-only"

@@ -23,6 +23,7 @@ from hamail.services.companions.bind_mounts import is_service_mount
 from hamail.system.mounts import Mount, dependent_mounts, is_hidden_by_other_mount, mount_ancestry, mounted_at, mounts
 from hamail.system.patience import stretched_s
 from hamail.system.processes import PROC, Process, all_pids, ancestors, find, send_signal, stat_fields, wait_gone
+from hamail.system.text import lists
 
 KILL_WAIT_S = 2.0
 # The most rounds of SIGKILL. One round can miss a child that was forked just before.
@@ -260,9 +261,8 @@ def end_those_without(point: str, covered: os.stat_result | None, warn: Warn) ->
 
 
 def describe(processes: Sequence[Process]) -> str:
-    shown = ", ".join(process.describe() for process in processes[:SHOWN_MAX])
-    more = len(processes) - SHOWN_MAX
-    return f"{shown} and {more} more" if more > 0 else shown
+    shown = [process.describe() for process in processes[:SHOWN_MAX]]
+    return lists.some_of(shown, SHOWN_MAX, total=len(processes))
 
 
 def describe_processes(processes: list[Process]) -> str:

@@ -19,6 +19,7 @@ from hamail.services.base import companion_table
 from hamail.services.systemd import folders, own_errors
 from hamail.system.patience import stretched_s
 from hamail.system.processes import send_signal, wait_gone
+from hamail.system.text.shell import shell_words
 
 TRANSITIONAL_STATES = frozenset({"activating", "deactivating", "reloading", "refreshing"})
 RUNNING_STATES = frozenset({"active", "reloading", "refreshing"})
@@ -207,7 +208,9 @@ def validate(call: Call) -> None:
     folders.require_installed(call, state.name)
     folders.require_readable_keys(call, state.name)
     if state.enabled == "enabled":
-        call.warn(f"{state.name} is enabled: it would also start at boot. Run: systemctl disable {state.name}")
+        call.warn(
+            f"{state.name} is enabled: it would also start at boot. Run: systemctl disable {shell_words(state.name)}"
+        )
 
 
 AGENT = Agent(

@@ -22,6 +22,7 @@ from hamail.system.host import Host
 from hamail.system.patience import ExactLimit
 from hamail.system.processes import send_signal
 from hamail.system.programs import ProgramError, read_head
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.05
@@ -63,7 +64,9 @@ def mount(call: Call, unit: str) -> None:
         try:
             stored_folder = stored.find(call.meta("hamail_mounts").splitlines(), folder)
             if stored_folder is None:
-                command = f"hamailctl storage adopt --service {unit.removesuffix('.service')}={folder}"
+                command = shell_words(
+                    "hamailctl", "storage", "adopt", "--service", f"{unit.removesuffix('.service')}={folder}"
+                )
                 reason = f"the storage lacks {folder}: restore it from a backup, or use this node's own with {command}"
                 raise Failure(Code.GENERIC, reason, "mail-outside")
             stored_folder.mount_in_place(partial(_remove_leftovers, call, folder))

@@ -57,6 +57,7 @@ from hamail.services.vip.announce import (
 )
 from hamail.services.vip.provider import routing
 from hamail.system.processes import boottime_s
+from hamail.system.text.shell import shell_words
 
 # How long to wait for an interface to come up. A long failure detection time (`detection`) extends the wait.
 LINK_WAIT_S = 3.0
@@ -216,7 +217,9 @@ def wait_for_link(call: Call, netlink: Netlink) -> NetworkInterface:
 def require_link_up(link: NetworkInterface) -> None:
     if not link.up:
         raise Failure(
-            Code.GENERIC, f"interface {link.name} is down: bring it up (ip link set {link.name} up)", "link-down"
+            Code.GENERIC,
+            f"interface {link.name} is down: bring it up (ip link set {shell_words(link.name)} up)",
+            "link-down",
         )
     if not link.carrier:
         raise Failure(

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 
 def present_floating_addresses(machine: Machine, vips: Iterable[str]) -> dict[str, str]:
@@ -39,7 +40,7 @@ def boot_commands(resource: ResourceSpec, machine: Machine) -> list[str]:
             raise SetupError(f"the address {address} is not on this server", "See hamailctl status")
         # preferred_lft 0 keeps an IPv6 address from being the source of outgoing traffic.
         flags = " preferred_lft 0" if address.version == 6 else ""
-        commands.append(" ".join(_add_address_command(str(address), interface)) + flags)
+        commands.append(shell_words(*_add_address_command(str(address), interface)) + flags)
     return commands
 
 

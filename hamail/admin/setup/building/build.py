@@ -37,6 +37,7 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.packages import dpkg
 from hamail.system.packages.dpkg import installed_packages
+from hamail.system.text.shell import shell_words
 
 RECORD = ".build"  # In /etc/hamail. It holds a token.
 PROGRAMS = {"postfix": postfix_commands.POSTCONF, "dovecot": dovecot_commands.DOVECONF}
@@ -275,7 +276,9 @@ class Build:
         settings.install(self._contents.entries, host_names.counterparts(nodes[blueprint.node], nodes[self._node]))
         settings.remove_surplus(blueprint)
         for unit in software.start_units(self._machine, blueprint.units, blueprint.packages):
-            self._console.warn(f"{unit} runs on {blueprint.node}, but does not start here: systemctl status {unit}")
+            self._console.warn(
+                f"{unit} runs on {blueprint.node}, but does not start here: systemctl status {shell_words(unit)}"
+            )
         if self._rest:
             self._rest.start_units()
         self._save(replace(self._record, is_built=True))

@@ -14,6 +14,7 @@ from hamail.admin.twin.differences import HOST, PACKAGE, UNIT, USER
 from hamail.admin.twin.messages import Difference, Remedy
 from hamail.admin.twin.twin import Twin
 from hamail.system.errors import HamailError
+from hamail.system.text import lists
 
 NAMES_SHOWN_MAX = 30
 
@@ -118,5 +119,4 @@ class RestOfMachine:
 
 
 def listed(names: list[str]) -> str:
-    more = len(names) - NAMES_SHOWN_MAX
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    return lists.some_of(names, NAMES_SHOWN_MAX)

@@ -26,6 +26,7 @@ from hamail.system.errors import SetupError
 from hamail.system.exchange import exchange_atomically
 from hamail.system.host import is_below
 from hamail.system.safe_walk import DBOX_MAIL, survey
+from hamail.system.text.shell import shell_words
 
 COPY_SUFFIX = ".hamail-copy"
 NEW_LINK_SUFFIX = ".hamail-link"
@@ -88,10 +89,11 @@ def plan_adoption(machine: Machine, disk: setup.Storage, folders: tuple[FolderMo
 def _refuse_dbox(path: str, file: str) -> None:
     if DBOX_MAIL.fullmatch(file):
         driver = "mdbox" if file.startswith("m") else "sdbox"
+        rename = shell_words("mv", path, f"{path}.local")
+        take_in = shell_words("doveadm", "import", "-u", "USER", f"{driver}:{path}.local", "", "all")
         raise SetupError(
             f"{path} and its place on the storage both hold {driver} mail, which only Dovecot can merge",
-            f"Run `mv {path} {path}.local`, then this command again, then for each user's mailbox in it "
-            f"`doveadm import -u USER {driver}:{path}.local '' all`",
+            f"Run `{rename}`, then this command again, then for each user's mailbox in it `{take_in}`",
         )
 
 

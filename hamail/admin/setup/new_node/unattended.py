@@ -32,6 +32,7 @@ from hamail.services.base.setup_host import Machine
 from hamail.system import trusted_files
 from hamail.system.errors import SetupError
 from hamail.system.text.files import TextError, read_secret
+from hamail.system.text.shell import shell_words
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +74,7 @@ class InitFromFile(Init):
         if self.node != answers.first:
             raise SetupError(
                 f"this machine is {self.node}, and only {answers.first} may run init; nothing was changed",
-                f"Run hamailctl join --answers {self._file.path} here",
+                f"Run hamailctl join --answers {shell_words(self._file.path)} here",
             )
         consents = answers.nodes[self.node].consents
         self.chosen = SetupChoices(
@@ -333,7 +334,7 @@ def _compare_with_existing_node(procedure: SetupProcedure[Any], file: LoadedFile
     ]
     problems: tuple[str, ...] = ()
     if stopped and file.answers.start:
-        problems = (f"hamail does not run here. To start it: systemctl enable --now {' '.join(stopped)}",)
+        problems = (f"hamail does not run here. To start it: systemctl enable --now {shell_words(*stopped)}",)
     return ExistingNode(spec=spec, configuration=source, problems=problems)
 
 

@@ -23,6 +23,7 @@ from hamail.disaster_recovery.far_copy.mirror import scripts
 from hamail.disaster_recovery.far_copy.protocol import FarChanges
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.mail.losses import FAR_COPY, Loss
+from hamail.system.text import lists
 
 PATHS_SHOWN = 20
 PATH_CHARACTERS = 255
@@ -31,8 +32,7 @@ PLACES_MAX = 100  # The most folders that are recorded as losses.
 
 def _some_of(paths: Collection[str], more: int = 0) -> str:
     shown = [harmless(path, PATH_CHARACTERS) for path in sorted(paths)[:PATHS_SHOWN]]
-    others = len(paths) + more - len(shown)
-    return ", ".join(shown) + (f" and {others:,} more" if others else "")
+    return lists.some_of(shown, PATHS_SHOWN, total=len(paths) + more)
 
 
 def _fetch_command(server: str, place: str) -> str:

@@ -23,6 +23,7 @@ from hamail.disaster_recovery.far_copy.protocol import FileDigests, SurveyedUser
 from hamail.services.dovecot.mailboxes.users import Dovecot, User
 from hamail.services.far.agent import PARALLEL
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text import lists
 
 # Matches a safe user name, such as "ann@example.org". Any other name could be an option or a pattern for doveadm, or
 # lead to another folder as a part of a path.
@@ -66,8 +67,7 @@ def cause_of(error: Exception) -> str:
 
 
 def _some_of(mails: list[str]) -> str:
-    more = f" and {len(mails) - MAILS_NAMED:,} more" if len(mails) > MAILS_NAMED else ""
-    return ", ".join(mails[:MAILS_NAMED]) + more
+    return lists.some_of(mails, MAILS_NAMED)
 
 
 class MailboxMerge:

@@ -44,6 +44,7 @@ from hamail.services.dovecot.mailboxes.users import find_user
 from hamail.services.mail import losses
 from hamail.services.mail.losses import FAR_COPY, Loss
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text import lists
 
 USERS_SHOWN = 10
 GIVE_UP = "--give-up-unmerged"
@@ -315,9 +316,7 @@ def _describe_mail(forecast: Forecast, server: str) -> list[str]:
 def _describe_deletions(forecast: Forecast, server: str) -> str:
     counts = {name: tally.counts.deleted for name, tally in forecast.tallies.items() if tally.counts.deleted}
     most_first = sorted(counts, key=lambda name: (counts[name], name), reverse=True)
-    shares = [f"{name}: {counts[name]:,}" for name in most_first[:USERS_SHOWN]]
-    if len(counts) > USERS_SHOWN:
-        shares.append(f"{len(counts) - USERS_SHOWN:,} more users")
+    shares = lists.first_lines([f"{name}: {counts[name]:,}" for name in most_first], USERS_SHOWN)
     deletion = f"delete {_mails(sum(counts.values()))} here that users have deleted on {server}"
     if shares:
         deletion += f" ({', '.join(shares)}); that mail is first set aside for {KEPT_DAYS} days"

@@ -52,6 +52,8 @@ from hamail.services.mail import drops
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
 from hamail.system.programs import ProgramError
+from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 
 ROUNDS = 8  # The most rounds of comparing and syncing in one full comparison.
 FAILURES_MAX = 3  # The comparison gives up after this many failed syncs.
@@ -562,7 +564,7 @@ class UserMirror:
             task.log(f"the mail that only the far copy has cannot be set aside: {error}")
             return lost
         self._memory.rescued.update((mail.folder_guid, mail.guid) for mail in lost - done.left)
-        command = f"hamailctl restore {self._sides.name} --since 30d"
+        command = f"hamailctl restore {shell_words(self._sides.name)} --since 30d"
         task.log(f"mails that are set aside from the far copy: {done.mails}; see {command}")
         return done.left
 
@@ -738,6 +740,4 @@ def _lacking(ours: Listing, theirs: Listing) -> Counter[tuple[str, str]]:
 def _describe_skipped(closed: list[str], skipped: Collection[comparison.Place], folders: Folders) -> list[str]:
     lines = [f"the whole folder {name!r}" for name in closed]
     lines += sorted(f"UID {place.uid} in {folders[place.folder_guid].name!r}" for place in skipped)
-    if len(lines) > SKIPPED_NAMED:
-        return [*lines[:SKIPPED_NAMED], f"{len(lines) - SKIPPED_NAMED} more"]
-    return lines
+    return lists.first_lines(lines, SKIPPED_NAMED)

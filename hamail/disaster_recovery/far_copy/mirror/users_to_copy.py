@@ -21,6 +21,7 @@ from hamail.services.mail.user_listing import describe_problem
 from hamail.system.changed_paths import path_and_parents
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
+from hamail.system.text import lists
 
 LIST_USERS_S = 300  # How often Dovecot is asked for its users, unless a new mailbox is a reason to ask at once.
 LIST_EACH_USER_S = 0.18  # With many users, the interval is this long for each of them.
@@ -31,8 +32,7 @@ SIGN_NAMES = (*mail_walk.MAILDIR, mail_walk.SDBOX)
 
 def some_of(names: Collection[str]) -> str:
     """Join the first few names, as in "a, b, c, d, e and 3 more"."""
-    shown = ", ".join(sorted(names)[:NAMES_SHOWN])
-    return shown if len(names) <= NAMES_SHOWN else f"{shown} and {len(names) - NAMES_SHOWN:,} more"
+    return lists.some_of(sorted(names), NAMES_SHOWN)
 
 
 def _some_paths(paths: list[str]) -> str:

@@ -12,6 +12,7 @@ from hamail.disaster_recovery.far_copy.merging.mailbox_merge import cause_of
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.system.errors import HamailError
 from hamail.system.processes import boottime_s
+from hamail.system.text import lists
 
 EVERYBODY = ""  # This takes the place of a user's name if the cause is no single user's.
 EVERY_S = 240
@@ -61,7 +62,7 @@ def describe(causes: Mapping[str, str]) -> list[str]:
     first, *others = failed
     whose = "the mail" if first == EVERYBODY else f"the mail of {first}"
     if others and first != EVERYBODY:
-        whose += f" and {len(others):,} more"
+        whose += f" {lists.and_more(len(others))}"
     return [f"far merge could not bring {whose} home: {causes[first]}"]
 
 

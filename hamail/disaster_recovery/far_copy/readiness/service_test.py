@@ -22,6 +22,7 @@ from hamail.services.mail.mailtest import MailTestRun
 from hamail.services.postfix.mailtest import Entry, run_checked
 from hamail.system.errors import HamailError
 from hamail.system.programs import Result
+from hamail.system.text import lists
 
 FURTHER_MAILS_S = 40.0  # After this time, a failed delivery is not tried with another mailbox.
 USERS_AT_ONCE = 500
@@ -131,5 +132,4 @@ class ServiceTest:
 
 
 def _listed(names: list[str]) -> str:
-    more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(names[:NAMES_SHOWN]) + more
+    return lists.some_of(names, NAMES_SHOWN)

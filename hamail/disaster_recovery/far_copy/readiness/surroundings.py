@@ -15,6 +15,7 @@ from hamail.services.postfix import settings as postfix
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import HamailError
 from hamail.system.mail_client import join_endpoint, split_endpoint
+from hamail.system.text.shell import shell_words
 
 # These settings of Postfix name the machine itself, so they may differ from the main site's.
 OWN_NAMES = ("mydomain", "myhostname", "mydestination", "smtp_helo_name", "smtpd_banner")
@@ -71,7 +72,7 @@ def derived_settings(state: FarState, mydomains: Mapping[str, str]) -> Iterator[
         differing = [name for name, value in here.items() if name not in OWN_NAMES and there.get(name) != value]
         if differing:
             listed = " and ".join(f"{name} = {here[name]}" for name in differing)
-            yield f"its host name gives it {listed}; run on the main site: postconf {main_site_setting}"
+            yield f"its host name gives it {listed}; run on the main site: postconf {shell_words(main_site_setting)}"
 
 
 def trusted_strangers(state: FarState, main_site: str) -> Iterator[str]:

@@ -36,6 +36,7 @@ from hamail.services.dovecot.mailboxes.users import PUBLIC, User, has_dotted_fol
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text.shell import shell_words
 
 # Matches an index or its log, such as "dovecot.map.index.log", whose stem is "dovecot.map.index".
 INDEX_FILE = re.compile(r"(?P<stem>dovecot(\.map|\.list)?\.index)(\.log)?")
@@ -85,7 +86,9 @@ def mend(swap: StorageSwap, progress: Progress) -> None:
             losses += _mend_mailbox(swap, name, mailboxes[name], paths, progress)
         except (HamailError, OSError) as error:
             losses += [_unknown_loss(name, path) for path in paths]
-            problems.append(f"The mailbox of {name} is not repaired: {error}. Run: doveadm force-resync -u {name} '*'")
+            problems.append(
+                f"The mailbox of {name} is not repaired: {error}. Run: doveadm force-resync -u {shell_words(name)} '*'"
+            )
     swap.save(losses=losses, problems=[*swap.journal.problems, *problems])
 
 

@@ -32,6 +32,7 @@ from hamail.services.dovecot.mailboxes.maildir_files import lacking_files
 from hamail.services.dovecot.mailboxes.users import printable
 from hamail.services.mail import losses
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text import lists
 
 OLDER = "See the other backups with hamailctl backup list, and choose one with --at TIME"
 READ_MARKS_WARNING = "Other users who have their own read marks in the shared folders will see this mail as unread."
@@ -184,7 +185,7 @@ class MailboxRestore:
         for found in self._finder.found:
             reasons += [f"{path} is damaged in {found.saved.origin}" for path in found.saved.lost_files]
         lost = [*self.mail.lost(), *(LostMail(user=self.owner.name, reason=reason) for reason in reasons if reason)]
-        more = f" (and {len(lost) - 1:,} more)" if len(lost) > 1 else ""
+        more = f" ({lists.and_more(len(lost) - 1)})" if len(lost) > 1 else ""
         self.document = replace(self.document, lost=lost, damage=f"{lost[0]}{more}" if lost else "")
         return self.document
 
