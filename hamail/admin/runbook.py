@@ -5,7 +5,6 @@ It is a list of scenarios. Each ProcedureStep in them has what to do, the comman
 
 import hashlib
 import ipaddress
-import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC
 
@@ -399,7 +398,7 @@ def _restore_section(spec: ClusterSpec, repositories: Mapping[str, str]) -> Iter
         Paragraph("Make sure that the old machines can never start again.", danger=True),
         ProcedureStep("Install hamail on three machines, and restic on the mail servers", "apt install restic"),
         ProcedureStep("Put the secret into /root/secret on both mail servers"),
-        *(ProcedureStep("On the first, mount an empty disk", f"mount --mkdir DEVICE {shlex.quote(m)}") for m in mounts),
+        *(ProcedureStep("On the first, mount an empty disk", f"mount --mkdir DEVICE {shell_words(m)}") for m in mounts),
         ProcedureStep("On the first. It names any missing packages", restore_command, "the remaining commands"),
         ProcedureStep("On the second", f"{restore_command} --without-mail"),
         ProcedureStep("On the first, run the printed init. Join the other two as it shows", "", "mail is active"),
@@ -429,8 +428,8 @@ def _power_off_steps(spec: ClusterSpec, group: GroupSpec) -> Iterator[ProcedureS
 def _power_off_command(device: FenceDeviceSpec, plug: str) -> str:
     """Return a shell command that switches a plug off. As in hamail, the fence agent gets its password on stdin."""
     given = {"action": "off", **device.parameters, "plug": plug}
-    arguments = " ".join(shlex.quote(f"{key}={value}") for key, value in given.items())
-    secrets = "".join(f'; echo "{key}=$(cat {shlex.quote(file)})"' for key, file in device.secret_files.items())
+    arguments = " ".join(shell_words(f"{key}={value}") for key, value in given.items())
+    secrets = "".join(f'; echo "{key}=$(cat {shell_words(file)})"' for key, file in device.secret_files.items())
     return f"(printf '%s\\n' {arguments}{secrets}) | {device.agent}"
 
 
@@ -438,10 +437,10 @@ def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
     given = resource.parameters
     name = resource.name
     if is_file_system(resource):
-        device = shlex.quote(given.get("device", "DEVICE"))
-        directory = shlex.quote(given.get("directory", "DIRECTORY"))
-        fstype = f"-t {shlex.quote(given['fstype'])} " if given.get("fstype") else ""
-        options = f"-o {shlex.quote(given['options'])} " if given.get("options") else ""
+        device = shell_words(given.get("device", "DEVICE"))
+        directory = shell_words(given.get("directory", "DIRECTORY"))
+        fstype = f"-t {shell_words(given['fstype'])} " if given.get("fstype") else ""
+        options = f"-o {shell_words(given['options'])} " if given.get("options") else ""
         yield ProcedureStep(
             f"{name}: mount", f"mount {fstype}{options}{device} {directory}", f"findmnt {directory} shows it"
         )
@@ -483,7 +482,7 @@ def _start_steps(resource: ResourceSpec) -> Iterator[ProcedureStep]:
         )
     elif unit := _systemd_unit(resource):
         yield ProcedureStep(
-            f"{name}: start", f"systemctl start {shlex.quote(unit)}", f"systemctl is-active {shell_words(unit)}: active"
+            f"{name}: start", f"systemctl start {shell_words(unit)}", f"systemctl is-active {shell_words(unit)}: active"
         )
     else:
         yield ProcedureStep(f"{name}: its agent", _agent_command(resource, "start"), "0")
@@ -505,9 +504,9 @@ def _folder_steps(group: GroupSpec, resource: ResourceSpec) -> Iterator[Procedur
     points = [disk.directory for disk in GroupParts(group).file_systems] or ["DIRECTORY"]
     for folder in folders_of(resource):
         data = source_of(points[0], folder)
-        source = shlex.quote(str(data))
-        target = shlex.quote(folder)
-        mark = shlex.quote(str(data.with_name(CHANGED_BY_HAND)))
+        source = shell_words(data)
+        target = shell_words(folder)
+        mark = shell_words(data.with_name(CHANGED_BY_HAND))
         command = (
             f"touch {mark}; chown -R --from=$(stat -c %u:%g {source}) --reference={target} {source}; "
             f"mountpoint {target} || mount --mkdir --bind {source} {target}"
@@ -519,7 +518,7 @@ def _stop_step(group: GroupSpec, resource: ResourceSpec) -> ProcedureStep:
     parameters = resource.parameters
     name = resource.name
     if is_file_system(resource):
-        directory = shlex.quote(parameters.get("directory", "DIRECTORY"))
+        directory = shell_words(parameters.get("directory", "DIRECTORY"))
         umount = "umount --all-targets" if any(map(folders_of, group.resources)) else "umount"
         return ProcedureStep(f"{name}: unmount", f"{umount} {directory}", f"findmnt {directory} shows nothing")
     if is_own_address(resource):
@@ -542,7 +541,7 @@ def _stop_step(group: GroupSpec, resource: ResourceSpec) -> ProcedureStep:
         )
     if unit := _systemd_unit(resource):
         return ProcedureStep(
-            f"{name}: stop", f"systemctl stop {shlex.quote(unit)}", f"systemctl is-active {shell_words(unit)}: inactive"
+            f"{name}: stop", f"systemctl stop {shell_words(unit)}", f"systemctl is-active {shell_words(unit)}: inactive"
         )
     return ProcedureStep(f"{name}: its agent", _agent_command(resource, "stop"), "0")
 
@@ -563,7 +562,7 @@ def _systemd_unit(resource: ResourceSpec) -> str:
 
 
 def _agent_command(resource: ResourceSpec, action: str) -> str:
-    given = " ".join(f"OCF_RESKEY_{k}={shlex.quote(v)}" for k, v in resource.parameters.items())
+    given = " ".join(f"OCF_RESKEY_{k}={shell_words(v)}" for k, v in resource.parameters.items())
     path = f"/usr/lib/ocf/resource.d/{resource.agent.replace(':', '/')}"
     return f"OCF_ROOT=/usr/lib/ocf {given} {path} {action}; echo $?"
 

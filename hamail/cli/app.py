@@ -1,7 +1,6 @@
 """Provide what every hamailctl command needs: a client for hamaild, output, confirmations and exit codes."""
 
 import os
-import shlex
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -24,6 +23,7 @@ from hamail.core.model.reason import Reason
 from hamail.system.errors import HamailError
 from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import clean_one_line, did_you_mean
+from hamail.system.text.shell import shell_words
 
 JSON_SCHEMA = 1  # The schema version that --json output reports for a document that has no `schema` field.
 # How long to wait for the cluster's state, which hamailctl needs to convert the times in messages to local time.
@@ -257,4 +257,4 @@ def retry_command_line(app: App, request: str) -> str:
             is_request_id = word == "--request"
         elif not word.startswith("--request="):
             words.append(word)
-    return shlex.join(["hamailctl", *words, "--request", request])
+    return shell_words("hamailctl", *words, "--request", request)

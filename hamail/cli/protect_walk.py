@@ -29,6 +29,7 @@ from hamail.disaster_recovery.backup.setting_up import saving_secrets
 from hamail.disaster_recovery.backup.setting_up.secret_choice import SetupOptions
 from hamail.monitoring import open_steps
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text.shell import shell_words
 
 # The sentence that is printed before each step is offered.
 PURPOSES = {
@@ -146,7 +147,7 @@ class ProtectDialogue:
         command = root.command.commands[name]
         original_argv = self._app.argv
         self._app.argv = (name, *arguments)  # The advice after an error repeats this.
-        self._app.print(f"Running: hamailctl {shlex.join(self._app.argv)}", "dim")
+        self._app.print(f"Running: hamailctl {shell_words(*self._app.argv)}", "dim")
         try:
             with command.make_context(name, list(arguments), root) as context:
                 command.invoke(context)

@@ -6,12 +6,12 @@ still load. The agent's own check then reports it.
 """
 
 import re
-import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from hamail.system.text.durations import INTERVAL_WORDS, parse_interval
+from hamail.system.text.shell import shell_words
 
 # A comma separates paths only if it is not quoted, and if white space, another path or the end follows it.
 _QUOTED_OR_COMMA = re.compile(r"""(?P<quoted>\\.|"(?:\\.|[^"\\])*"|'[^']*')|\s*,(?:\s+|$|(?=["']?/))""")
@@ -43,7 +43,7 @@ def _paths_without_commas(text: str) -> str:
 
 
 def _join_paths(paths: Sequence[str]) -> str:
-    return " ".join(shlex.quote(path) if _NEEDS_QUOTES.search(path) else path for path in paths)
+    return " ".join(shell_words(path) if _NEEDS_QUOTES.search(path) else path for path in paths)
 
 
 def _as_number(unit_ms: int, text: str) -> str:

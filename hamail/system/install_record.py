@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import sys
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from msgspec import Struct
 from hamail import __version__
 from hamail.system.errors import SetupError
 from hamail.system.packages.package_manager import FILE_LISTS
+from hamail.system.text.shell import shell_words
 
 ROOT = Path("/")
 HOME = "/usr/lib/hamail"
@@ -59,7 +59,7 @@ def read(root: Path) -> InstallRecord | None:
 def install_command() -> str:
     """Return the `hamailctl install` command for hints, with a full path, as pip's environment is rarely on PATH."""
     program = Path(sys.argv[0])
-    return f"{shlex.quote(str(program.absolute())) if program.name == 'hamailctl' else 'hamailctl'} install"
+    return f"{shell_words(program.absolute()) if program.name == 'hamailctl' else 'hamailctl'} install"
 
 
 def is_newer(version: str) -> bool:

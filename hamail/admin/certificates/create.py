@@ -5,7 +5,6 @@ handed out, so the next run may replace it. No other CA is ever touched.
 """
 
 import os
-import shlex
 from pathlib import Path
 
 from hamail.admin.node_provisioning import FileLayout
@@ -18,6 +17,7 @@ from hamail.pki.ca_store import CaStore
 from hamail.services.base.file_transaction import remove
 from hamail.system.disk import RealDisk
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 UNFINISHED_LINK = ".unfinished"  # The link in the CA's folder that marks an unfinished run.
 
@@ -37,7 +37,7 @@ class CreateCertificates(Procedure[dict[NodeName, Path]]):
 
     @property
     def command(self) -> str:
-        return f"{super().command} {shlex.quote(str(self._out))}"
+        return f"{super().command} {shell_words(self._out)}"
 
     def check(self) -> Plan:
         self.spec = self._ca.load_spec()

@@ -1,7 +1,6 @@
 """`hamailctl pki revoke` revokes all certificates of a node, and lets the other nodes know. That ends its sync too."""
 
 import os
-import shlex
 from contextlib import suppress
 
 from msgspec import Struct
@@ -27,6 +26,7 @@ from hamail.core.orders.preflight_checks import make_check
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.issuer import AuditLog
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 # A revocation takes time to spread: hamaild reads it from ca.pem, which it checks every 2 s, and then tells its peers.
@@ -111,7 +111,7 @@ class RevokeNode(Procedure[RevocationDocument]):
         words = [self._node, "--reason", self._why]
         if self._force:
             words.append("--force")
-        return f"{super().command} {shlex.join(words)}"
+        return f"{super().command} {shell_words(*words)}"
 
     @property
     def lock_name(self) -> str:

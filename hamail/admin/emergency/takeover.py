@@ -6,8 +6,6 @@ still answers on the floating address. If this server's copy is out of date, the
 the missing writes.
 """
 
-import shlex
-
 from msgspec import Struct
 
 from hamail.admin.emergency import other_servers
@@ -24,6 +22,7 @@ from hamail.core.model.state import CopyRecord
 from hamail.core.wording.render import format_time
 from hamail.system import work_records
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 TAKEOVER = "takeover"
@@ -71,7 +70,7 @@ class Takeover(Procedure[TakeoverDocument]):
         words = ["hamailctl", "takeover", *self._groups]
         if self._force:
             words.append("--force")
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         # An earlier run was interrupted, and hamaild may still be starting the groups for it.

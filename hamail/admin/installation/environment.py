@@ -8,7 +8,6 @@ import csv
 import json
 import os
 import re
-import shlex
 import site
 import stat
 import sys
@@ -23,6 +22,7 @@ from msgspec import Struct
 from hamail import __version__
 from hamail.admin.installation.files import OWN_FOLDERS, InstalledFile
 from hamail.system.install_record import HOME, InstallError
+from hamail.system.text.shell import shell_words
 from hamail.system.trusted_files import Untrusted, trusted_path
 
 # The folders from which hamail's services may run programs. Keep them equal to ExecPaths in the systemd units.
@@ -173,7 +173,7 @@ def reinstall_commands() -> str:
     origin = _install_source()
     venv = _unused_folder("hamail-venv")
     pipx = _unused_folder("hamail-pipx")
-    source = shlex.quote(origin)
+    source = shell_words(origin)
     absent = origin.startswith(("/", "./")) and not os.path.lexists(origin)
     preface = f"There is no {source}, so put the path of hamail's wheel in its place.\n" if absent else ""
     return preface + (

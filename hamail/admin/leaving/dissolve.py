@@ -14,7 +14,6 @@ mounts could destroy the file system. `leaving_order` rules that out for the oth
 one.
 """
 
-import shlex
 from collections.abc import Callable
 from functools import partial
 
@@ -30,6 +29,7 @@ from hamail.core.model.base import NodeName
 from hamail.monitoring.unfinished_work import require_no_work_on
 from hamail.system.dissolve_record import DISSOLVE, RECORD_FILE
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 WAIT_S = 60.0  # How long to wait until the cluster has recorded a step. The time of `detection` is added.
@@ -71,7 +71,7 @@ class Dissolve(Procedure[DissolveDocument]):
         words = ["hamailctl", "dissolve", "--keep", self._keep]
         for node in sorted(self._gone):
             words += ["--gone", node]
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         if not self.machine.has_systemd():

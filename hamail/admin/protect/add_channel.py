@@ -1,7 +1,6 @@
 """The procedure `notify add`: it tries a channel, releases its secrets for the other nodes, and configures it."""
 
 import secrets
-import shlex
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from hamail.pki.enrolment.offers import SecretOffers
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.patience import stretched_s
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 NOTIFY_SOCKET = "/run/hamail-executor/notify.sock"
@@ -77,7 +77,7 @@ class AddChannel(Procedure[NotifyTest]):
             words += [option, ",".join(value) if isinstance(value, list) else str(value)]
         if {"token", "secret"}.intersection(self._new.secrets):
             words.append("--with-token")
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         new = self._new

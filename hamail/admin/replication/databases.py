@@ -4,7 +4,6 @@ On a spare, they change only the local database. On the node that has the data, 
 the group is stopped meanwhile. The configuration then shows how far an interrupted run has come.
 """
 
-import shlex
 from abc import abstractmethod
 
 from msgspec import Struct
@@ -22,6 +21,7 @@ from hamail.core.model.api_requests import CopyRequest
 from hamail.core.model.state import ClusterState, CopyRecord
 from hamail.system import work_records
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 ADD = "database add"
 REMOVE = "database remove"
@@ -65,7 +65,7 @@ class ReplicationChange(Procedure[DatabaseResult]):
         return self._command_of(self.name)
 
     def _command_of(self, name: str) -> str:
-        return f"hamailctl {name} {shlex.join((self._option, self._group))}"
+        return f"hamailctl {name} {shell_words(self._option, self._group)}"
 
     def check(self) -> Plan:
         self._me = self.cluster.status().node

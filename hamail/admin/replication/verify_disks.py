@@ -4,7 +4,6 @@ DRBD does the work in the kernel, and hamail's agent for DRBD deals with the dif
 """
 
 import math
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -22,6 +21,7 @@ from hamail.services.drbd import settings
 from hamail.services.drbd import state as drbd_state
 from hamail.services.drbd.state import DrbdState
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.5
@@ -91,7 +91,7 @@ class VerifyDisks(Procedure[list[Comparison]]):
 
     @property
     def command(self) -> str:
-        return f"{super().command} {shlex.quote(self._group)}" if self._group else super().command
+        return f"{super().command} {shell_words(self._group)}" if self._group else super().command
 
     @property
     def lock_name(self) -> str:

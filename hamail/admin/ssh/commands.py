@@ -1,11 +1,11 @@
 """Builds the command lines of ssh. Each has "--" before the address, so that it cannot be read as an option."""
 
-import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.entry_points import LAUNCHER
+from hamail.system.text.shell import shell_words
 
 # The options for a login with hamail's key. The rest of root's own SSH configuration still applies, so it can set a
 # port or a jump host.
@@ -50,7 +50,7 @@ def with_own_login(address: str, remote_command: Sequence[str]) -> list[str]:
     options = ["-oConnectTimeout=10", "-oServerAliveInterval=15"]
     if not sys.stdin.isatty():
         options.append("-oBatchMode=yes")
-    return ["ssh", "-Ta", "-l", "root", *options, "--", address, shlex.join(remote_command)]
+    return ["ssh", "-Ta", "-l", "root", *options, "--", address, shell_words(*remote_command)]
 
 
 def for_sftp(login: str, *, port: str = "", key: str = "", known_hosts: str = "", log: str) -> list[str]:

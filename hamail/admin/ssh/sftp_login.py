@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -12,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from hamail.admin.ssh.wire import harmless
 from hamail.system import programs
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 AUTHORIZED_KEYS = PurePosixPath(".ssh/authorized_keys")
 CLOSE_S = 10  # The time limit for closing the SSH connection.
@@ -25,7 +25,7 @@ class SftpLogin:
 
     def __init__(self, name: str, connect: Sequence[str]) -> None:
         self._name = name
-        self._connect = shlex.join(connect)
+        self._connect = shell_words(*connect)
 
     def _try(self, *commands: str) -> programs.Result:
         """Run a batch of sftp commands, and return the result even if they fail."""

@@ -6,7 +6,6 @@ After it, hamail runs them on the copies, on any node.
 In the code, such a service (a spam filter, for example) is a `Companion`.
 """
 
-import shlex
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -33,6 +32,7 @@ from hamail.services.filesystem.setup import is_mounted, storages_by_resource
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import in_unit
 from hamail.system.safe_walk import survey
+from hamail.system.text.shell import shell_words
 
 INSTALL_HINT = "Each mail server needs the service's packages"
 
@@ -86,7 +86,7 @@ class AdoptServices(Procedure[tuple[str, ...]]):
             words += ["--service", option]
         if self._group_name:
             words += ["--group", self._group_name]
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         state = self.cluster.state()

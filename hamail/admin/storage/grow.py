@@ -1,6 +1,5 @@
 """`hamailctl storage grow` lets the file systems of a running group, and DRBD beneath them, fill enlarged disks."""
 
-import shlex
 from functools import partial
 
 from msgspec import Struct
@@ -11,6 +10,7 @@ from hamail.core.wording.render import format_bytes
 from hamail.services.filesystem import setup
 from hamail.services.filesystem.setup import GrowthPlan
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 
 class GrownDisk(Struct, frozen=True, kw_only=True):
@@ -31,7 +31,7 @@ class GrowStorage(Procedure[tuple[GrownDisk, ...]]):
 
     @property
     def command(self) -> str:
-        return f"{super().command} {shlex.quote(self._group)}" if self._group else super().command
+        return f"{super().command} {shell_words(self._group)}" if self._group else super().command
 
     def check(self) -> Plan:
         plans = self._plan_growth()

@@ -8,7 +8,6 @@ The claim is the file on the storage that records its last mount. There are thre
 """
 
 import os
-import shlex
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -28,6 +27,7 @@ from hamail.services.dovecot import units as dovecot_units
 from hamail.services.storage_safety import claim_file, double_mount_detection, restore_detection
 from hamail.services.storage_safety.claim_file import Claim
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +58,7 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
 
     @property
     def command(self) -> str:
-        return f"{super().command} {shlex.quote(self._directory)}" if self._directory else super().command
+        return f"{super().command} {shell_words(self._directory)}" if self._directory else super().command
 
     def check(self) -> Plan:
         directory = self._directory

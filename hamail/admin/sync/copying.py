@@ -9,7 +9,6 @@
 """
 
 import os
-import shlex
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -96,7 +95,7 @@ class SyncFiles(Procedure[SyncDocument]):
             words.append("--force")
         for path in self._options.only:
             words += ["--only", path]
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         options = self._options

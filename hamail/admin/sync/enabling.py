@@ -1,7 +1,6 @@
 """The procedures of `hamailctl sync enable` and `hamailctl sync disable`."""
 
 import re
-import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -62,7 +61,7 @@ class EnableSync(Procedure[Enabled]):
 
     @property
     def command(self) -> str:
-        return shlex.join(self._command_with(self._server))
+        return shell_words(*self._command_with(self._server))
 
     def _command_with(self, argument: str) -> list[str]:
         words = ["hamailctl", "sync", "enable"]

@@ -2,13 +2,13 @@
 
 import hashlib
 import re
-import shlex
 from pathlib import Path
 
 from hamail.admin.ssh.wire import harmless
 from hamail.admin.sync.messages import Account
 from hamail.system.host import Host
 from hamail.system.programs import read_head
+from hamail.system.text.shell import shell_words
 
 SHADOW = Path("/etc/shadow")
 MAIL_USERS = ("postfix", "vmail")
@@ -35,11 +35,11 @@ def fixing_commands(
 ) -> list[str]:
     """Return the commands that give the target the source's users. No text of the target appears in them."""
     commands = []
-    login = shlex.quote(harmless(address).lstrip("-"))
+    login = shell_words(harmless(address).lstrip("-"))
     for name, account in wanted.items():
         if not _USER_NAME.fullmatch(name):
             continue
-        user = shlex.quote(name)
+        user = shell_words(name)
         ids = f"{account.uid} -g {account.gid}"
         target_account = present.get(name)
         if target_account is None:

@@ -6,7 +6,6 @@ administrator has accepted it.
 """
 
 import re
-import shlex
 import time
 from collections.abc import Collection, Iterator
 from itertools import filterfalse
@@ -24,6 +23,7 @@ from hamail.system import mounts as mount_table
 from hamail.system.host import is_below
 from hamail.system.packages.dpkg import installed_packages
 from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 
 # The prefixes in the names of differences that are not about a file, as in "package:rspamd".
 PACKAGE = "package:"
@@ -300,7 +300,7 @@ def command_to_move(path: str, item: Item) -> str:
     # A web server is known to need no restart for a folder. Any other service may have its files open.
     unit = item.unit.removesuffix(".service") if known is not companion_table.ROUNDCUBE else ""
     unit = unit or f"{companion_table.FOLDER_UNIT}@{re.sub(r'[^A-Za-z0-9]+', '-', path).strip('-')}"
-    return shlex.join(["hamailctl", "storage", "adopt", "--service", f"{unit}={path}"])
+    return shell_words("hamailctl", "storage", "adopt", "--service", f"{unit}={path}")
 
 
 def summary(differences: list[Difference]) -> str:

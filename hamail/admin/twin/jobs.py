@@ -6,9 +6,10 @@ does not show whether it uses the mail or a database. The guard needs no part of
 """
 
 import re
-import shlex
 import zlib
 from collections.abc import Collection
+
+from hamail.system.text.shell import shell_words
 
 EVERY_NODE = b"hamail: every node"  # A file with this comment gets no guard.
 CERTBOT = "certbot.timer"  # A renewal fails on a spare, which gets the certificates by sync.
@@ -40,7 +41,7 @@ def guarded(path: str, content: bytes, mount: str) -> bytes:
     """Return the job's file with the guards that it lacks."""
     if EVERY_NODE in content:
         return content
-    guard = f"/bin/mountpoint -q {shlex.quote(mount)} || exit 0".encode()  # A crontab may have any PATH.
+    guard = f"/bin/mountpoint -q {shell_words(mount)} || exit 0".encode()  # A crontab may have any PATH.
     if _SCRIPT.fullmatch(path):
         first_line = _SHELL.match(content)
         if first_line is None or guard in content or _NEEDS_NO_GUARD.search(content):

@@ -3,7 +3,6 @@
 A spare without differences is a "twin" of the active node. To "dismiss" a difference is to accept it permanently.
 """
 
-import shlex
 from dataclasses import dataclass
 from functools import partial
 
@@ -20,6 +19,7 @@ from hamail.admin.twin import dismissals, regular
 from hamail.admin.twin.messages import SETTLE, Difference, Order, Remedy, Report
 from hamail.system.errors import SetupError
 from hamail.system.text.names import did_you_mean
+from hamail.system.text.shell import shell_words
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +58,7 @@ class SyncMachine(Procedure[MachineDocument]):
         if options.group:
             words += ["--group", options.group]
         words += [f"--copy={name}" for name in options.copy] + [f"--dismiss={name}" for name in options.dismiss]
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         self._here = Server(local_node.own_name(), self.cluster)
@@ -142,4 +142,4 @@ def _advice(difference: Difference, order: Order) -> str:
     if difference.command and difference.remedy is not Remedy.COPY:
         return f"To move it with the mail: {difference.command}"
     option = "--dismiss" if difference.remedy is Remedy.BY_HAND else "--copy"
-    return f"To settle it: {shlex.join(['hamailctl', 'sync', 'machine', option, difference.name])}"
+    return f"To settle it: {shell_words('hamailctl', 'sync', 'machine', option, difference.name)}"

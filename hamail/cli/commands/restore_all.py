@@ -4,7 +4,6 @@ That command replaces all mail and databases with those of a backup. With --secr
 is not part of any cluster yet. The data that it replaces is "set aside": kept for some days instead of deleted.
 """
 
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -113,7 +112,7 @@ def _print_next_steps(app: App, done: RestoreAllDocument, secret: Path) -> None:
     init_command, apply_command = done.commands
     second = ["hamailctl", "restore", "--all", "--secret", str(secret), "--backup", done.backup.id[:ID_CHARACTERS]]
     steps = (
-        ("Prepare the second server:", shlex.join([*second, "--without-mail"])),
+        ("Prepare the second server:", shell_words(*second, "--without-mail")),
         ("Here, correct any address that has changed, run this, and join the other two:", init_command),
         ("Make the same corrections in this file, and bring back fencing, backups and alerts:", apply_command),
     )

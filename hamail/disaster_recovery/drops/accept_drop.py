@@ -4,7 +4,6 @@ It gives up the mail that is recorded as lost. What the storage holds now become
 drop, which is a sharp fall in the amount of mail.
 """
 
-import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,6 +17,7 @@ from hamail.services.mail import drops
 from hamail.services.mail.losses import Loss
 from hamail.system.errors import SetupError
 from hamail.system.programs import ProgramError
+from hamail.system.text.shell import shell_words
 
 
 class Acceptance(NamedTuple):
@@ -55,7 +55,7 @@ class AcceptDrop(Procedure[Acceptance]):
         words = [self._group, "--always" if self._always else ""]
         words += [word for user in self._users for word in ("--user", user)]
         words += [word for folder in self._folders for word in ("--folder", folder)]
-        return f"{super().command} {shlex.join(filter(None, words))}".strip()
+        return f"{super().command} {shell_words(*filter(None, words))}".strip()
 
     @property
     def lock_name(self) -> str:

@@ -1,6 +1,5 @@
 """`hamailctl far add`: make a distant server the far copy of a group."""
 
-import shlex
 import socket
 
 from hamail.admin.configuration import Configuration, Draft
@@ -13,6 +12,7 @@ from hamail.disaster_recovery.far_copy.plan import make_plan
 from hamail.disaster_recovery.far_copy.remove import REMOVING
 from hamail.registry import FAR_AGENT
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text.shell import shell_words
 
 RESOURCE = "far"  # The name of the resource that runs the copier.
 
@@ -44,7 +44,7 @@ class AddFarCopy(Procedure[FarDocument]):
         words = ["hamailctl", "far", "add", self._server, "--group", self._group_name]
         for address in self._given_addresses.split():
             words += ["--public-address", address]
-        return shlex.join(words)
+        return shell_words(*words)
 
     def check(self) -> Plan:
         server = self._server

@@ -4,7 +4,6 @@ The gate is the shell script that sshd runs for the cluster's key. It allows onl
 """
 
 import os
-import shlex
 import stat
 from pathlib import Path
 
@@ -179,24 +178,24 @@ class Enrolment:
         state = self._state
         text = GATE.format(
             ask=protocol.ASK,
-            server=shlex.join(EntryPoint.FAR_SERVER.installed()),
+            server=shell_words(*EntryPoint.FAR_SERVER.installed()),
             descriptor=SYNC_DESCRIPTOR,
             sessions=state.sessions_file,
             serving=state.serving_file,
             closed=state.closed_file,
-            records=shlex.join(map(str, state.store_record_files(plan))),
-            doveadm=shlex.join(quick_doveadm(state.store.configs("dovecot")[0])),
+            records=shell_words(*state.store_record_files(plan)),
+            doveadm=shell_words(*quick_doveadm(state.store.configs("dovecot")[0])),
             suspended_names=state.folder / known_accounts.SUSPENDED_NAMES,
-            suspended_doveadm=shlex.join(EntryPoint.FAR_SUSPENDED_DOVEADM.installed()),
-            folders=shlex.join(dsync.FOLDERS),
-            listing=shlex.join(dsync.LISTING),
-            status_fields=shlex.quote(folders.STATUS_FIELDS),
-            mail_fields=shlex.quote(mails.MAIL_FIELDS),
+            suspended_doveadm=shell_words(*EntryPoint.FAR_SUSPENDED_DOVEADM.installed()),
+            folders=shell_words(*dsync.FOLDERS),
+            listing=shell_words(*dsync.LISTING),
+            status_fields=shell_words(folders.STATUS_FIELDS),
+            mail_fields=shell_words(mails.MAIL_FIELDS),
             repair=protocol.REPAIR,
-            repairs=shlex.join(EntryPoint.FAR_REPAIRS.installed()),
+            repairs=shell_words(*EntryPoint.FAR_REPAIRS.installed()),
             guarded=protocol.GUARDED,
-            guarded_sync=shlex.join(EntryPoint.FAR_GUARDED_SYNC.installed()),
-            no_limits=shlex.join(overrides.NO_SIZE_LIMITS),
+            guarded_sync=shell_words(*EntryPoint.FAR_GUARDED_SYNC.installed()),
+            no_limits=shell_words(*overrides.NO_SIZE_LIMITS),
             stall=dsync.STALL_S,
         )
         gate = state.folder / "gate"

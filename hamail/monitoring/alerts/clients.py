@@ -6,7 +6,6 @@ An "outage" means that users are shut out of something, such as logins, although
 only one port is closed and clients have another. The other nodes check the group's ports from outside.
 """
 
-import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from hamail.core.model.status import GroupView, Status
 from hamail.core.wording import render_statement
 from hamail.core.wording.render import format_rough_duration, format_time, format_two_units, quote
 from hamail.monitoring.alerts.kinds import make_alert
+from hamail.system.text.shell import shell_words
 
 NOT_SERVED = "clients-not-served"
 UNCHECKED = "ports-unchecked"
@@ -48,7 +48,7 @@ def paused_settings(group: GroupView) -> list[str]:
 
 
 def service_step(unit: str) -> str:
-    return f"run systemctl status {shlex.quote(unit)}"
+    return f"run systemctl status {shell_words(unit)}"
 
 
 def start_again_step(group: GroupView, resource: str) -> str:

@@ -3,7 +3,6 @@
 "mail-dropped" reports a sharp drop in the number of mails, and "mail-lost" the noted losses of single users.
 """
 
-import shlex
 from collections.abc import Iterator, Sequence
 
 from hamail.core.model.alerts import Alert
@@ -13,6 +12,7 @@ from hamail.core.model.status import GroupView, Status
 from hamail.core.wording.render import quote
 from hamail.monitoring.alerts.kinds import make_alert
 from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 from hamail.system.text.times import format_time
 
 USERS_NAMED_MAX = 5  # An alert names at most this many users.
@@ -65,7 +65,7 @@ def _drop_alert(group: str, node: str, drop: str, advice: DropAdvice, has_severa
         restore_arguments = [*advice.targets, "--in-place"]
         restore_arguments += ["--at", format_time(advice.before_ms)] if advice.before_ms else []
         restore_arguments += ["--group", group] if has_several_groups else []
-    return make_alert("mail-dropped", group, why, node=node, accept=accept, restore=shlex.join(restore_arguments))
+    return make_alert("mail-dropped", group, why, node=node, accept=accept, restore=shell_words(*restore_arguments))
 
 
 def _format_mail_count(mails: int) -> str:
@@ -85,12 +85,12 @@ def _shared_restore_command(shown: Sequence[UserLoss]) -> tuple[str, list[str]]:
     Users whose commands differ only in the user's name are combined into that one command.
     """
     first = shown[0]
-    start = f"hamailctl restore {shlex.quote(first.user)} "
+    start = f"hamailctl restore {shell_words(first.user)} "
     if not first.command.startswith(start):
         return first.command, [first.user]
     rest = first.command.removeprefix(start)
-    users = [loss.user for loss in shown if loss.command == f"hamailctl restore {shlex.quote(loss.user)} {rest}"]
-    return f"hamailctl restore {shlex.join(users)} {rest}", users
+    users = [loss.user for loss in shown if loss.command == f"hamailctl restore {shell_words(loss.user)} {rest}"]
+    return f"hamailctl restore {shell_words(*users)} {rest}", users
 
 
 def _loss_alert(report: LossReport, node: str, has_several_groups: bool) -> Alert:
@@ -104,7 +104,7 @@ def _loss_alert(report: LossReport, node: str, has_several_groups: bool) -> Aler
     why = "; ".join([f"{_describe_loss(largest)}, because {quote(largest.cause)}", *map(_describe_loss, smaller)])
     command, users = _shared_restore_command(shown)
     accept = [ACCEPT_COMMAND, *([report.group] if has_several_groups else [])]
-    accept += [f"--user {shlex.quote(user)}" for user in users if user]
+    accept += [f"--user {shell_words(user)}" for user in users if user]
     if has_several_groups and command.startswith("hamailctl ") and " --group " not in command:
         command += f" --group {report.group}"
     keeps = "keeps the last copy" if largest.kept_in else "knows of no copy, and keeps the older backups"

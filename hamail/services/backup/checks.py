@@ -6,7 +6,6 @@ is the file with its address and password.
 
 import os
 import re
-import shlex
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -25,6 +24,7 @@ from hamail.services.postfix.facts import config_folders
 from hamail.services.shared_settings import shared_files
 from hamail.system.host import is_below
 from hamail.system.programs import ProgramError, is_installed, output, read_head
+from hamail.system.text.shell import shell_words
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 FACTS = "backup"  # The key in MachineFacts.programs. A release that cannot make backups does not send it.
@@ -185,7 +185,7 @@ def _snapshots_without_backups(findings: Findings) -> CheckResults:
             continue
         for folder in facts.settings.get(UNUSED, "").splitlines():
             text = f"no backup uses the snapshot in {folder} any longer, and it keeps deleted mail on the disk"
-            yield warn(node, text, f"on {node}: rm -r {shlex.quote(folder)}")
+            yield warn(node, text, f"on {node}: rm -r {shell_words(folder)}")
 
 
 def _servers_not_ready(findings: Findings, group: str, resource: str) -> CheckResults:

@@ -6,7 +6,6 @@ mount point prevents that, even for root.
 
 import fcntl
 import os
-import shlex
 import stat
 import struct
 import time
@@ -16,6 +15,7 @@ from pathlib import Path
 from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.system.mounts import mount_of
 from hamail.system.open_files import open_descriptor
+from hamail.system.text.shell import shell_words
 
 # The ioctl requests that read and set a file's attributes, and the attribute of `chattr +i` (linux/fs.h).
 FS_IOC_GETFLAGS = 0x80086601
@@ -46,7 +46,7 @@ def lock_uncovered(directory: str) -> str:
         return ""
     mode = stat.S_IMODE(path.stat().st_mode)
     make_immutable(directory)
-    unlock = f"chattr -i {shlex.quote(directory)} && chmod {mode or 0o755:o} {shlex.quote(directory)}"
+    unlock = f"chattr -i {shell_words(directory)} && chmod {mode or 0o755:o} {shell_words(directory)}"
     return f"{path} is locked, so that nothing is stored there without the storage. Bind it again, or run: {unlock}"
 
 

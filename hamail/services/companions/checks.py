@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from hamail.services.companions.model import Companion, all_folders, companion_o
 from hamail.system.host import Host, is_below
 from hamail.system.mounts import mounted_at
 from hamail.system.processes import printable
+from hamail.system.text.shell import shell_words
 
 FACTS = "other services"  # The key in MachineFacts.programs. Its settings map each problem to its remedy.
 MEMBERS = "groups of other services"  # Another such key. Its settings map each user to its further groups.
@@ -199,4 +199,4 @@ def _compare_members(findings: Findings, active: str) -> CheckResults:
         for user, groups in on_active.settings.items():
             for group in sorted(set(groups.split()) - set(on_spare.settings.get(user, "").split())):
                 problem = f"{user} is in the group {group} only on {active}, so it may be denied a key or a socket here"
-                yield warn(spare, problem, f"on {spare}: {shlex.join(['usermod', '-aG', group, user])}")
+                yield warn(spare, problem, f"on {spare}: {shell_words('usermod', '-aG', group, user)}")

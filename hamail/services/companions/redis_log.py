@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from hamail.system import programs
 from hamail.system.disk import RealDisk
+from hamail.system.text.shell import shell_words
 
 LINE_END = b"\r\n"
 BLOCK_BYTES = 1024  # The smallest block of a file system.
@@ -191,5 +192,5 @@ def describe_with_remedy(log: Log, damage: Damage) -> str:
     return (
         f"{damage.part} is damaged in the middle, after byte {damage.valid_bytes}. Replace {log.folder} with its copy "
         f"from a backup, or copy the file and give up its last {later_bytes} bytes with: "
-        f"truncate -s {damage.valid_bytes} {shlex.quote(str(damage.part))}"
+        f"truncate -s {damage.valid_bytes} {shell_words(damage.part)}"
     )

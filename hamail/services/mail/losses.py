@@ -7,7 +7,6 @@ the last copy nor the backups from before the loss expire. `mount` is always the
 """
 
 import re
-import shlex
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
@@ -61,7 +60,7 @@ class Loss(Struct, frozen=True, kw_only=True):
     @property
     def remedy(self) -> str:
         """The smallest command that brings the mail back."""
-        user = shlex.quote(self.user) if self.user else "USER"
+        user = shell_words(self.user) if self.user else "USER"
         source = shell_words("--backup", self.kept_in) if self.kept_in else "--since 30d"
         return self.command or f"hamailctl restore {user} {source} --in-place"
 

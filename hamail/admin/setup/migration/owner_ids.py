@@ -8,13 +8,13 @@ import grp
 import itertools
 import pwd
 import re
-import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 FIRST_SYSTEM_ID = 500  # The search for a free id for a system account starts here.
 FIRST_REGULAR_ID = 1000
@@ -103,8 +103,8 @@ def affected_units(machine: Machine, steps: list[IdChange]) -> list[str]:
 def _fix_instructions(steps: list[IdChange], units: list[str], published: MailFolders) -> str:
     lines = [RENUMBER_SCRIPT] if any(step.old is not None for step in steps) else []
     if units:
-        lines.append(f"trap {shlex.quote('systemctl start ' + shlex.join(units))} EXIT")
-        lines.append(f"systemctl stop {shlex.join(units)}")
+        lines.append(f"trap {shell_words('systemctl start ' + shell_words(*units))} EXIT")
+        lines.append(f"systemctl stop {shell_words(*units)}")
     lines += [_id_change_command(step, published) for step in steps]
     text = "\n".join(["Paste this into a root shell on this server, then repeat the join:\n", "( set -e", *lines, ")"])
     if any(step.old is None for step in steps):
@@ -113,7 +113,7 @@ def _fix_instructions(steps: list[IdChange], units: list[str], published: MailFo
 
 
 def _id_change_command(step: IdChange, published: MailFolders) -> str:
-    name = shlex.quote(step.name)
+    name = shell_words(step.name)
     letter = step.kind[0]
     if step.old is not None:
         owner = f":{step.new}" if step.kind == "group" else step.new

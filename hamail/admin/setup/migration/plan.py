@@ -5,7 +5,6 @@ one folder.
 """
 
 import os
-import shlex
 import stat
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from hamail.services.mail.setup import FolderMove, MailPlan
 from hamail.system import safe_walk
 from hamail.system.errors import SetupError
 from hamail.system.safe_walk import FolderSurvey, survey
+from hamail.system.text.shell import shell_words
 
 ORIGINAL_SUFFIX = ".before-hamail"
 SPACE_FACTOR = 1.05  # The mail's space and inodes are multiplied by this, as a margin.
@@ -180,7 +180,7 @@ def _check_outward_links(machine: Machine, plan: MigrationPlan) -> tuple[str, ..
         if end.is_dir() and _is_relative_link_out(link, machine.path(path).resolve()):
             raise SetupError(
                 f"{link} is a relative link that leaves {path}, so it may lead elsewhere after the move",
-                f"Make it absolute: ln -sfn {shlex.quote(str(end))} {shlex.quote(str(link))}",
+                f"Make it absolute: ln -sfn {shell_words(end)} {shell_words(link)}",
             )
         if not end.exists() or inside & {end, *end.parents}:
             continue

@@ -13,7 +13,6 @@
 `base` recovers from an interruption at any of these steps.
 """
 
-import shlex
 import time
 from dataclasses import dataclass
 from functools import cached_property
@@ -48,6 +47,7 @@ from hamail.services.postfix import settings as postfix_settings
 from hamail.system import patience
 from hamail.system.errors import SetupError
 from hamail.system.safe_walk import FolderSurvey
+from hamail.system.text.shell import shell_words
 
 UNITS = (ISSUER_SOCKET, node_provisioning.RENEWAL_TIMER, *node_provisioning.hamail_units(witness=False))
 
@@ -84,7 +84,7 @@ class Init(SetupProcedure[SetupResult]):
 
     @property
     def continue_command(self) -> str:
-        return shlex.join(["hamailctl", "init", *self.chosen.options_to_continue()])
+        return shell_words("hamailctl", "init", *self.chosen.options_to_continue())
 
     @property
     def command(self) -> str:

@@ -13,7 +13,6 @@
 The first server keeps serving mail during the join. So the joining server never touches the storage that is in use.
 """
 
-import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -53,6 +52,7 @@ from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import MailPlan
 from hamail.system import patience, work_records
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text.shell import shell_words
 
 SERVED_TIMEOUT_S = 60
 INVITATION_HINT = "On the first node: hamailctl token create"
@@ -109,7 +109,7 @@ class Join(SetupProcedure[SetupResult]):
             words += [f"{option}={value}" for option, value in values.items() if value]
             if self.chosen.new_cluster:
                 words.append("--new-cluster")
-        return shlex.join(words)
+        return shell_words(*words)
 
     @property
     def command(self) -> str:

@@ -1,7 +1,6 @@
 """How `init` invites the other machines: it prints their join commands, and waits for the witness."""
 
 import math
-import shlex
 import socket
 from collections.abc import Sequence
 
@@ -13,6 +12,7 @@ from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import NodeSpec
 from hamail.system.errors import SetupError
 from hamail.system.patience import stretched_s
+from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.25
@@ -49,7 +49,7 @@ class Invitations:
         token = self._ca.create_token(self._machine, spec, self._ca.own_name(), node=other.name, witness=other.witness)
         command = self._ca.join_command(token, witness=other.witness)
         if self._choices.test_to and not other.witness:
-            command += f" --test-mail-to {shlex.quote(self._choices.test_to)}"
+            command += f" --test-mail-to {shell_words(self._choices.test_to)}"
         self.join_commands[other.name] = command
         self._console.say(f"\nOn {other.name} ({other.address}), as root, within 30 minutes:", "bold")
         self._console.say(f"  {command}")

@@ -3,7 +3,6 @@
 Servers in two sites (data centres) usually cannot share a floating address, so each has a public address of its own.
 """
 
-import shlex
 from collections.abc import Callable
 
 from msgspec import UNSET, UnsetType
@@ -23,6 +22,7 @@ from hamail.core.model.node_report import public_addresses
 from hamail.services.base.setup_host import Machine
 from hamail.services.postfix import commands as postfix_commands
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 OPTIONS = {"site": "--site", "public_address": "--public-address"}
 PARSERS: dict[str, Callable[[str], str]] = {"site": validate_name, "public_address": parse_public_address}
@@ -76,7 +76,7 @@ class OwnLocation:
 
     def renumber_command(self, me: str) -> str:
         """Return the command that completes the node's entry, or "" if nothing is missing."""
-        return shlex.join(["hamailctl", "node", "renumber", me, *self.options()]) if self._new else ""
+        return shell_words("hamailctl", "node", "renumber", me, *self.options()) if self._new else ""
 
     def send(self, cluster: ControlClient, me: str) -> str:
         """Write the new values into the running cluster's configuration. Return the error, or ""."""

@@ -1,7 +1,6 @@
 """`init` and `join` from an answer file. They ask nothing, print no secrets, and are safe to run again."""
 
 import contextlib
-import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,7 +65,7 @@ class InitFromFile(Init):
 
     @property
     def continue_command(self) -> str:
-        return shlex.join(["hamailctl", "init", "--answers", str(self._file.path.absolute())])
+        return shell_words("hamailctl", "init", "--answers", str(self._file.path.absolute()))
 
     def check(self) -> Plan:
         answers = self._file.answers
@@ -135,7 +134,7 @@ class JoinFromFile(Join):
 
     @property
     def continue_command(self) -> str:
-        return shlex.join(["hamailctl", "join", "--answers", str(self._file.path.absolute()), "--node", self.node])
+        return shell_words("hamailctl", "join", "--answers", str(self._file.path.absolute()), "--node", self.node)
 
     def check(self) -> Plan:
         answers = self._file.answers

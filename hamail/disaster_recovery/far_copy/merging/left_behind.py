@@ -6,7 +6,6 @@ A merge follows a takeover, during which the far server has served the users. It
 so the administrator must copy anything else by hand.
 """
 
-import shlex
 import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -24,6 +23,7 @@ from hamail.disaster_recovery.far_copy.protocol import FarChanges
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.mail.losses import FAR_COPY, Loss
 from hamail.system.text import lists
+from hamail.system.text.shell import shell_words
 
 PATHS_SHOWN = 20
 PATH_CHARACTERS = 255
@@ -40,9 +40,9 @@ def _fetch_command(server: str, place: str) -> str:
 
     The files of a Maildir can simply be added to it. Those of dbox must be imported.
     """
-    source = shlex.quote(f"{server}:{place}/")
+    source = shell_words(f"{server}:{place}/")
     if not Path(place, "mailboxes").exists():
-        return f"rsync -a --ignore-existing --exclude 'dovecot*' {source} {shlex.quote(place + '/')}"
+        return f"rsync -a --ignore-existing --exclude 'dovecot*' {source} {shell_words(place + '/')}"
     driver = "mdbox" if Path(place, "storage").exists() else "sdbox"
     return f"rsync -a {source} /var/tmp/far-mail/ && doveadm import -u USER {driver}:/var/tmp/far-mail Far all"
 

@@ -8,7 +8,6 @@
 These steps can all be repeated from the beginning, so a repeated command needs no journal.
 """
 
-import shlex
 from pathlib import Path
 
 from hamail.admin.mail_store import databases as live_databases
@@ -49,6 +48,7 @@ from hamail.services.postfix import commands as postfix_commands
 from hamail.system import holds
 from hamail.system.errors import SetupError
 from hamail.system.packages.dpkg import installed_packages
+from hamail.system.text.shell import shell_words
 from hamail.system.text.times import format_time
 
 
@@ -90,7 +90,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
             words.append("--exact")
         if request.without_mail:
             words.append("--without-mail")
-        return shlex.join(words)
+        return shell_words(*words)
 
     @property
     def _public_files_folder(self) -> Path:
@@ -250,7 +250,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
             file.write_text(source.replace(f'"{old_disk.device}"', f'"{new_disk.device}"'))
         self._commands = [
             new_cluster.init_command(spec, manifest.group, new_disk),
-            shlex.join(["hamailctl", "config", "apply", str(file)]),
+            shell_words("hamailctl", "config", "apply", str(file)),
         ]
 
     def planned(self) -> RestoreAllDocument:
@@ -292,13 +292,13 @@ def _require_packages(manifest: Manifest) -> None:
     installed = installed_packages()
     missing = tuple(name for name in manifest.packages if name not in installed)
     if installed and missing:
-        hint = f"First run: DEBIAN_FRONTEND=noninteractive apt install {shlex.join(missing)}"
+        hint = f"First run: DEBIAN_FRONTEND=noninteractive apt install {shell_words(*missing)}"
         raise SetupError("this machine lacks packages that the old server had; nothing was changed", hint, missing)
 
 
 def _require_empty_disk(machine: Machine, mount: Path, all_mounts: list[Path]) -> None:
     if str(mount.resolve()) not in machine.mounts():
-        hint = f"Make a file system on the new mail disk, and then: mount --mkdir DEVICE {shlex.quote(str(mount))}"
+        hint = f"Make a file system on the new mail disk, and then: mount --mkdir DEVICE {shell_words(mount)}"
         raise SetupError(f"no disk is mounted at {mount}", f"{hint}\nOn the second server, add --without-mail")
     inner_mounts = {other.name for other in all_mounts if other.parent == mount}
     has_files = bool(set(non_system_file_names(mount)) - inner_mounts)

@@ -1,7 +1,6 @@
 """Builds the `hamailctl init` command with which a restored machine becomes the first node of its old cluster."""
 
 import os
-import shlex
 
 from msgspec.structs import replace
 
@@ -15,6 +14,7 @@ from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS,
 from hamail.services.companions.model import companions_in
 from hamail.services.drbd.setup import HARDWARE_BASED_NAMES
 from hamail.services.filesystem.setup import Storage, group_storages
+from hamail.system.text.shell import shell_words
 
 
 def old_and_new_disk(machine: Machine, group: GroupSpec, mount: str) -> tuple[Storage, Storage]:
@@ -47,7 +47,7 @@ def init_command(spec: ClusterSpec, group_name: str, disk: Storage) -> str:
     for companion in companions_in([group]):
         if companion.kind in KINDS:
             words += ["--service", companion.option]
-    return shlex.join([*words, "--no-fencing", "until the old configuration is applied", "--apply-mail-settings"])
+    return shell_words(*words, "--no-fencing", "until the old configuration is applied", "--apply-mail-settings")
 
 
 def _node_options(spec: ClusterSpec, group: GroupSpec) -> list[str]:

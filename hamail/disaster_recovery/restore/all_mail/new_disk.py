@@ -3,13 +3,13 @@
 hamail never makes the file system itself, because a disk with a damaged superblock may still hold all the mail.
 """
 
-import shlex
 from pathlib import Path
 
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.services.filesystem.settings import resolve_device, uuid_and_fstype
 from hamail.services.filesystem.setup import storages_by_resource
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 BY_UUID = Path("/dev/disk/by-uuid")
 CAUTION = "If the old disk is only damaged, try to repair it first, because mkfs erases all mail on it"
@@ -33,5 +33,5 @@ def require_file_systems(group: GroupSpec) -> None:
             raise SetupError(f"the mail disk is missing: {problem}", hint)
         _, actual_fstype = uuid_and_fstype(path)
         if actual_fstype != fstype:
-            hint = f"On a new disk, run: mkfs.{fstype} {shlex.quote(disk.device)}\n{CAUTION}"
+            hint = f"On a new disk, run: mkfs.{fstype} {shell_words(disk.device)}\n{CAUTION}"
             raise SetupError(f"{disk.device} has no {fstype} file system", hint)

@@ -11,7 +11,6 @@
 8. `carry_over` adds the mail that is newer than the backup, and the journal is removed.
 """
 
-import shlex
 import shutil
 import time
 from contextlib import suppress
@@ -59,6 +58,7 @@ from hamail.services.postfix import commands as postfix_commands
 from hamail.services.storage_safety import restore_detection
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.holds import RESTORE_JOURNAL
+from hamail.system.text.shell import shell_words
 
 TAKEN_OVER = "The far copy has taken over, and keeps serving. Bring its mail home afterwards: hamailctl far merge"
 
@@ -468,7 +468,7 @@ class PairRestore(RestoreOnPair):
         set_aside = swap.entries()
         warnings = [*prepared.warnings, *journal.advice, *far_copy.advice_after_restore(self._store)]
         for user in carried.ownerless:
-            command = f"hamailctl restore {shlex.quote(user)} --to USER --backup {journal.backup.short_id}"
+            command = f"hamailctl restore {shell_words(user)} --to USER --backup {journal.backup.short_id}"
             state = f"The mail of {user} is restored, but that account is suspended or gone"
             warnings.append(f"{state}. If it was renamed, run: {command}")
         if journal.thinned:

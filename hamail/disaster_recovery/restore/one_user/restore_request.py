@@ -1,6 +1,5 @@
 """What `restore USER` is asked for, and what it reports."""
 
-import shlex
 from collections.abc import Sequence
 
 from msgspec import Struct
@@ -10,6 +9,7 @@ from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.mailbox.missing_mail import LostMail
 from hamail.disaster_recovery.restore.one_user.saved_mail import Origin
 from hamail.disaster_recovery.restore.one_user.selection import Selection
+from hamail.system.text.shell import shell_words
 from hamail.system.text.times import format_time
 
 
@@ -41,7 +41,7 @@ class UserRestoreRequest(Struct, frozen=True, kw_only=True):
             public=self.public,
             to=self.to,
             folder=self.folder,
-            search=shlex.join(self.search),
+            search=shell_words(*self.search),
             group=self.group,
             repository=self.resource,
             in_place=self.in_place is True,

@@ -10,7 +10,6 @@
 The store's lock is taken only after the question, so an unanswered question holds up nothing else.
 """
 
-import shlex
 from abc import ABC
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -35,6 +34,7 @@ from hamail.disaster_recovery.restore.one_user.restore_request import (
 )
 from hamail.disaster_recovery.restore.one_user.restore_sources import Sources
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text.shell import shell_words
 
 AGAIN = "Fix the cause, and run the restore again. It adds no mail twice"
 
@@ -113,7 +113,7 @@ class _Restore(Procedure[Result], ABC):
             user=work.owner.name,
             to=request.to,
             folder=request.folder,
-            search=shlex.join(request.search),
+            search=shell_words(*request.search),
             mails=work.document.missing,
         ):
             document = work.add()
