@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -111,7 +112,10 @@ class Images:
 
     def layers(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         """All layers of a node, the top one first; built where they are not cached."""
-        base = self._cached("base", self._base_key(), self._build_base)
+        with ThreadPoolExecutor() as builders:  # The package needs no base, so a fresh machine builds both at once.
+            package = builders.submit(self.package)
+            base = self._cached("base", self._base_key(), self._build_base)
+            package.result()
         if profile:
             below = self._server(profile, base)
         else:
