@@ -85,6 +85,7 @@ def test_a_whole_server_is_built(machines: Lab, tmp_path: Path) -> None:
     assert len({lab.run(node, "cat /etc/hamail/secrets/backup").stdout for node in ("n1", "n2")}) == 1
 
 
+@pytest.mark.xdist_group("a bare server with copies")
 def test_a_mirror_and_a_database_get_their_copies(machines: Lab) -> None:
     lab = machines
     server = start(lab, "postgresql", storage="drbd-empty", lun_bytes=DISK_BYTES)
@@ -92,6 +93,7 @@ def test_a_mirror_and_a_database_get_their_copies(machines: Lab) -> None:
     assert_spare_serves(lab, server)
 
 
+@pytest.mark.xdist_group("a bare server as a replacement")
 def test_a_replacement_gets_the_present_state(machines: Lab) -> None:
     lab = machines
     server = start(lab, "webmail")
