@@ -7,11 +7,11 @@ LAB ?= lab
 export HAMAIL_LAB := $(LAB)
 ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
 IN_SITES = $(if $(SITES),--sites $(SITES))
-HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(if $(COMMIT),--commit $(COMMIT)) $(TESTS)
+HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(if $(PLAN),--plan) $(if $(COMMIT),--commit $(COMMIT)) $(TESTS)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all release-test ci-test unit-test model cluster-test profiles nights machines bench-migration histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean proof
+.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all ci-test unit-test model cluster-test profiles nights machines bench-migration histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean proof
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -34,7 +34,11 @@ check: venv ## style, types, import contracts, sizes, wording quoted in tests
 	$(BIN)/python tools/ratchet.py
 	$(BIN)/python tools/quotes.py
 
-test: venv ## the quick tests, and failover, fencing and reboot on real nodes if this machine can host them
+# On a fresh machine, Debian's packages are installed while the Python environment is made.
+test: ## the quick tests, and failover, fencing and reboot on real nodes if this machine can host them
+	@tools/setup.sh require_python "$(PYTHON)"
+	@{ [ "$$(id -u)" != 0 ] || tools/setup.sh packages tests lab; } & \
+	$(MAKE) --silent --no-print-directory venv; status=$$?; wait $$! && exit $$status
 	@$(HARNESS)
 
 test-without-root: ## make test as a new, ordinary user, in a copy of this checkout; needs root
@@ -43,10 +47,10 @@ test-without-root: ## make test as a new, ordinary user, in a copy of this check
 unit-test: venv ## only the quick tests that need no lab
 	@$(HARNESS)
 
-release-test: venv ## the longer tests that guard data and released promises
+ci-test: venv ## the long tests that have their turn in CI for this commit (COMMIT=hash: for that commit; PLAN=1: only list them)
 	@$(HARNESS)
 
-ci-test: venv ## the part of release-test that CI runs for this commit, within its budget (COMMIT=hash: for that commit)
+proof: venv ## the proof of a release: one clean commit, from the start, within 90 minutes (PLAN=1: only list its tests)
 	@$(HARNESS)
 
 cluster-test: venv ## every test on real nodes; can be resumed like test-all
@@ -177,33 +181,3 @@ audit: ## known vulnerabilities in the dependencies, unsafe constructs in our co
 clean: ## what builds and tests leave in the tree
 	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -not -path './$(VENV)/*' -prune -exec rm -rf {} +
-
-# The proof of a release, as described in docs/dev/release.md.
-# Each part leaves NAME.log in build/proof, and NAME.passed once it has passed. A part that has passed is not run again.
-PROOF := build/proof
-SIMULATE = $(BIN)/python -m simulator --from $$(date +%s)000 --gateway --clients --jobs 2 --no-shrink
-
-PROOF_PARTS := test-all histories-1 histories-2 simulated-mixed simulated-all-options simulated-no-fence
-PROOF_PARTS += simulated-any-pace soak machines bench
-
-PROVE_test-all = $(MAKE) test-all KEEP=1
-PROVE_histories-1 = $(MAKE) histories FIRST=0 COUNT=50
-PROVE_histories-2 = $(MAKE) histories FIRST=50 COUNT=50
-PROVE_simulated-mixed = $(SIMULATE) --failovers 9200 --pace rapid --crossed
-PROVE_simulated-all-options = $(SIMULATE) --failovers 300 --pace rapid --log perfect --faults 100 --copies --nodes --versions --second-addresses
-PROVE_simulated-no-fence = $(SIMULATE) --failovers 430 --pace rapid --faults 100 --requires copies --second-addresses
-PROVE_simulated-any-pace = $(SIMULATE) --failovers 70 --crossed --faults 40
-PROVE_soak = $(MAKE) soak FAILOVERS=100
-PROVE_machines = HAMAIL_LAB_SUITE=trixie $(MAKE) machines
-PROVE_bench = $(MAKE) bench IDLE=60
-
-proof: venv $(PROOF_PARTS:%=$(PROOF)/%.passed) ## all long runs that a release needs; run it again to continue
-	@cat $(filter %.passed,$^)
-
-$(PROOF)/%.passed: SHELL := bash
-$(PROOF)/%.passed: .SHELLFLAGS := -e -o pipefail -c
-$(PROOF)/%.passed: | venv
-	@mkdir -p $(PROOF)
-	@commit=$$(git describe --always --dirty); \
-	{ $(PROVE_$*); } 2>&1 | tee --append --ignore-interrupts $(PROOF)/$*.log; \
-	{ echo "== $* on $$commit, in $$SECONDS s"; tail -n 3 $(PROOF)/$*.log; } >$@

@@ -135,7 +135,6 @@ def table(total: Tally, first: int, wall_s: float) -> str:
         ("CPU minutes", f"{total.cpu_s / 60:.1f} ({wall_s / 60:.1f} min by the wall clock)"),
         ("simulated hours per CPU minute", f"{per_cpu_minute(total, hours):.1f}"),
         ("failovers per CPU minute", f"{per_cpu_minute(total, total.failovers):.0f}"),
-        # The result comes last, because `make proof` quotes the last three lines.
         ("seeds", f"{total.seeds} (from {first})"),
         ("failovers completed", f"{total.failovers}"),
         ("violations", f"{total.violations}"),

@@ -1,33 +1,44 @@
-"""Chooses the long tests that CI runs for one commit, so that they fit into a budget of processor time.
+"""Plans how long groups of tests take together, and chooses those that CI runs for one commit.
 
-Some groups of tests always run. The others take turns, in an order that the commit's hash decides.
+Some groups always run in CI. The others take turns, in an order that the commit's hash decides.
 """
 
 import hashlib
 import subprocess
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from tests.harness.durations import Duration
-from tests.harness.levels import LAB_FOLDERS
-from tests.released.releases import RELEASES
+from tests.harness.levels import EVERY_LAB_TEST, LAB_FOLDERS, QUICK
+from tests.released.releases import NEWEST
 
-# A group always runs if its name begins with one of these.
+# `.ci/run` may take 45 minutes on two slow cores. This is what its other parts and the lab's images leave of that, in
+# the seconds of the faster machine on which the durations are recorded.
+CI_BUDGET_S = 14 * 60
+# A group always runs in CI if its name begins with one of these.
 ALWAYS = (
     "tests/unit/compatibility/",
-    f"upgrade from {RELEASES[-1]}",
-    "tests/histories/test_histories.py",
-    "tests/cluster/backup/test_restore_journey.py",
-    "tests/cluster/dns/test_dns_journey.py",
-    "tests/cluster/drain/test_drain_journey.py",
-    "tests/cluster/far_copy/test_far_journey.py",
-    "tests/cluster/sync/test_sync_journey.py",
+    f"upgrade from {NEWEST}",
+    "tests/histories/test_histories.py, part 1",
     "tests/unit/project/",
 )
+PLANNED_CORES = 2
+BUSY_SHARE = 0.9  # of the cores' time; the rest goes into starting pytest, or stays idle at the end of a run
 # What each test of a group is taken to cost until the group has been measured.
-NEW_TEST_S = 8.0
-NEW_LAB_TEST_S = 90.0
+NEW_QUICK_TEST = Duration(seconds=0.2, processor_seconds=0.1)
+NEW_SLOW_TEST = Duration(seconds=20.0, processor_seconds=8.0)
+NEW_LAB_TEST = Duration(seconds=120.0, processor_seconds=90.0)
+
+
+@dataclass(frozen=True)
+class Cost:
+    seconds: float
+    processor_seconds: float
+    lab: bool = False
+    alone: bool = False
+    measured: bool = True
 
 
 def commit_of(root: Path) -> str:
@@ -39,20 +50,75 @@ def commit_of(root: Path) -> str:
     return "" if done.returncode else done.stdout.strip()
 
 
-def costs_of(plan: Mapping[str, str], recorded: Mapping[str, Duration]) -> dict[str, float]:
-    """Return the processor seconds of each group. The plan has the group of each test."""
-    estimates: Counter[str] = Counter()
-    for test, group in plan.items():
-        estimates[group] += NEW_LAB_TEST_S if test.startswith(LAB_FOLDERS) else NEW_TEST_S
-    return {group: recorded[group].processor_seconds if group in recorded else estimates[group] for group in estimates}
+def costs_of(
+    plan: Mapping[str, str], recorded: Mapping[str, Duration], marked: Mapping[str, Collection[str]]
+) -> dict[str, Cost]:
+    """Return the cost of each group. The plan has the group of each test, and `marked` those of each marker."""
+    labs = {group for test, group in plan.items() if test.startswith(LAB_FOLDERS)}
+    costs = {}
+    for group, tests in Counter(plan.values()).items():
+        each = NEW_LAB_TEST if group in labs else NEW_SLOW_TEST if group in marked["slow"] else NEW_QUICK_TEST
+        duration = recorded.get(group, Duration(tests * each.seconds, tests * each.processor_seconds))
+        costs[group] = Cost(
+            duration.seconds,
+            duration.processor_seconds,
+            lab=group in labs,
+            alone=group in marked["alone"],
+            measured=group in recorded,
+        )
+    return costs
 
 
-def choose(costs: Mapping[str, float], budget_s: float, commit: str) -> set[str]:
+def _longest_lane_s(seconds: Iterable[float], count: int) -> float:
+    """Return when the last job ends, if each takes the first free lane and the longest starts first."""
+    lanes = [0.0] * count
+    for each in sorted(seconds, reverse=True):
+        lanes[lanes.index(min(lanes))] += each
+    return max(lanes)
+
+
+def planned_s(costs: Collection[Cost]) -> float:
+    """Return the wall time of these groups on two cores.
+
+    The labs, the other jobs or the processors set the pace, and the groups that run alone follow. The plan counts
+    only on the jobs for which the scheduler always has room, so it also holds if all labs are timed.
+    """
+    together = [cost for cost in costs if not cost.alone]
+    labs_s = _longest_lane_s(
+        (cost.seconds for cost in together if cost.lab), EVERY_LAB_TEST.jobs_per_core * PLANNED_CORES
+    )
+    others_s = _longest_lane_s((cost.seconds for cost in together if not cost.lab), QUICK.jobs_per_core * PLANNED_CORES)
+    processors_s = sum(cost.processor_seconds for cost in together) / (BUSY_SHARE * PLANNED_CORES)
+    return max(labs_s, others_s, processors_s) + sum(cost.seconds for cost in costs if cost.alone)
+
+
+def choose(costs: Mapping[str, Cost], commit: str, budget_s: float = CI_BUDGET_S) -> set[str]:
     """Return the groups that always run, and each further one that still fits when its turn comes."""
-    chosen = {group for group in costs if group.startswith(ALWAYS)}
-    left_s = budget_s - sum(costs[group] for group in chosen)
+    chosen = {group: cost for group, cost in costs.items() if group.startswith(ALWAYS)}
     for group in sorted(costs.keys() - chosen, key=lambda group: hashlib.sha256(f"{commit} {group}".encode()).digest()):
-        if costs[group] <= left_s:
-            chosen.add(group)
-            left_s -= costs[group]
-    return chosen
+        if planned_s([*chosen.values(), costs[group]]) <= budget_s:
+            chosen[group] = costs[group]
+    return set(chosen)
+
+
+def sentence(costs: Mapping[str, Cost], chosen: Collection[str]) -> str:
+    """Return how many groups run and for how long, and which of them have never been measured."""
+    minutes = planned_s([costs[group] for group in chosen]) / 60
+    processor_minutes = sum(costs[group].processor_seconds for group in chosen) / 60
+    text = (
+        f"{len(chosen)} of {len(costs)} groups of tests are chosen. They are planned to take {minutes:.0f} minutes "
+        f"on two cores, with {processor_minutes:.0f} processor minutes."
+    )
+    if estimated := sorted(group for group in chosen if not costs[group].measured):
+        text += f"\nThe durations of these groups are only estimated: {'; '.join(estimated)}"
+    return text
+
+
+def table(costs: Mapping[str, Cost], chosen: Collection[str]) -> list[str]:
+    """Return a line for each chosen group. The labs come last, and the longest at the very end."""
+    lines = ["seconds     CPU  kind   group"]
+    for group in sorted(chosen, key=lambda group: (costs[group].lab, costs[group].seconds, group)):
+        cost = costs[group]
+        kind = "alone" if cost.alone else "lab" if cost.lab else "-"
+        lines.append(f"{cost.seconds:7.0f} {cost.processor_seconds:7.0f}  {kind:5}  {group}")
+    return lines

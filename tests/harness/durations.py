@@ -1,8 +1,11 @@
 """Records how long each group of tests takes, so that the longest can start first and all processes end together.
 
-Each run writes durations.tsv beside its results. To update the record, copy that file to durations/LEVEL.tsv.
+Each run writes durations.tsv beside its results. To take its rows into a record, run for example:
+
+    python -m tests.harness.durations build/proof/durations.tsv test-all
 """
 
+import argparse
 import csv
 from collections import defaultdict
 from collections.abc import Iterable
@@ -54,3 +57,17 @@ def measured(stages: Iterable[Path]) -> dict[str, Duration]:
             else:
                 unfinished.add(group)
     return {group: duration for group, duration in durations.items() if group not in unfinished}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.harness.durations")
+    parser.add_argument("file", type=Path, help="the durations.tsv of a run")
+    parser.add_argument("record", choices=sorted(file.stem for file in RECORDS.iterdir()))
+    options = parser.parse_args()
+    if not options.file.is_file():
+        parser.error(f"{options.file} does not exist")
+    write(RECORDS / f"{options.record}.tsv", recorded(options.record) | read(options.file))
+
+
+if __name__ == "__main__":
+    main()

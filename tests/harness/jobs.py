@@ -1,11 +1,12 @@
 """Divides the tests of a level into jobs, each of which is one call of pytest.
 
-Each group of lab tests is a job. The other tests are dealt out by file to a few jobs of about the same length. Each job
-imports only its own files, because importing all of them takes longer than many of the tests.
+Each group of lab tests is a job. The other groups are dealt out to jobs of about the same length. Each job imports only
+its own files, because importing all of them takes longer than many of the tests.
 """
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from tests.harness.levels import LAB_FOLDERS, Stage
 # These estimates apply to tests that have no recorded duration yet.
 NEW_FILE_S = 0.2
 NEW_LAB_TEST_S = 60.0
+# Longer jobs would leave a core idle at the end of a run, and shorter ones would import the same modules too often.
+SHARE_S = 400.0
 
 
 @dataclass(frozen=True)
@@ -28,24 +31,29 @@ class Job:
     alone: bool = False
 
 
-def files_without_lab(root: Path) -> list[str]:
+def files_without_lab(root: Path) -> dict[str, str]:
+    """Return a plan without asking pytest, which suits the quick tests because each of their files is one group."""
     files = (str(file.relative_to(root)) for file in (root / "tests").rglob("test_*.py"))
-    return sorted(file for file in files if not file.startswith(LAB_FOLDERS))
+    return {file: file for file in sorted(files) if not file.startswith(LAB_FOLDERS)}
 
 
-def shares(stage: Stage, files: Iterable[str], durations: Mapping[str, Duration], count: int) -> list[Job]:
-    """Return at most `count` jobs. Each file, the longest first, goes to the job that has the least work so far."""
-    seconds = {file: durations.get(file, Duration()).seconds + NEW_FILE_S for file in files}
-    piles: list[list[str]] = [[] for _ in range(count)]
+def files_of(plan: Mapping[str, str], groups: Collection[str]) -> tuple[str, ...]:
+    return tuple(sorted({test.partition("::")[0] for test, group in plan.items() if group in groups}))
+
+
+def shares(stage: Stage, plan: Mapping[str, str], durations: Mapping[str, Duration], at_once: int) -> list[Job]:
+    """Return the jobs of tests without a lab. Each group, the longest first, goes to the job with the least work."""
+    seconds = {group: durations.get(group, Duration()).seconds + NEW_FILE_S for group in plan.values()}
+    count = at_once * math.ceil(sum(seconds.values()) / (at_once * SHARE_S))
+    piles: list[set[str]] = [set() for _ in range(count)]
     totals = [0.0] * count
-    for file in sorted(seconds, key=lambda file: (-seconds[file], file)):
+    for group in sorted(seconds, key=lambda group: (-seconds[group], group)):
         shortest = totals.index(min(totals))
-        piles[shortest].append(file)
-        totals[shortest] += seconds[file]
+        piles[shortest].add(group)
+        totals[shortest] += seconds[group]
     jobs = []
     for number, pile in enumerate(filter(None, piles)):
-        ordered = tuple(sorted(pile))
-        jobs.append(Job(f"{stage.name} {number + 1}", stage, ordered, ordered, totals[number]))
+        jobs.append(Job(f"{stage.name} {number + 1}", stage, tuple(sorted(pile)), files_of(plan, pile), totals[number]))
     return jobs
 
 
@@ -60,12 +68,9 @@ def labs(
 
     Those that measure time come first, and those that run alone come last. Otherwise the longest comes first.
     """
-    tests = defaultdict(list)
-    for test, group in plan.items():
-        tests[group].append(test)
     jobs = []
-    for group, members in tests.items():
-        files = tuple(sorted({test.partition("::")[0] for test in members}))
-        seconds = durations[group].seconds if group in durations else NEW_LAB_TEST_S * len(members)
+    for group, tests in Counter(plan.values()).items():
+        files = files_of(plan, {group})
+        seconds = durations[group].seconds if group in durations else NEW_LAB_TEST_S * tests
         jobs.append(Job(group, stage, (group,), files, seconds, timed=group in timed, alone=group in alone))
     return sorted(jobs, key=lambda job: (job.alone, not job.timed, -job.seconds, job.name))

@@ -4,8 +4,7 @@ A test that needs no lab is part of `make test` unless it has the marker `slow` 
 LONG_TESTS. A test on real nodes is slow unless its file is listed in QUICK_LAB_FILES.
 """
 
-import zlib
-from collections import defaultdict
+from collections import Counter
 from dataclasses import dataclass
 
 import pytest
@@ -14,30 +13,9 @@ LAB_FOLDERS = ("tests/cluster/", "tests/profiles/")
 
 # `make test` runs these files of tests/cluster, one after the other in a single lab.
 QUICK_LAB_FILES = ("test_failover.py", "test_reboot.py")
+QUICK_LAB_GROUP = "failover, fencing and reboot"
 
-# These files guard users' data and the promises of released versions, so they are part of `make release-test`.
-RELEASE_FILES = (
-    "test_drbd.py",
-    "test_far_journey.py",
-    "test_upgrade_from_releases.py",
-    "test_restore_journey.py",
-    "test_mariadb.py",
-    "test_postgresql.py",
-    "test_migration.py",
-    "test_sync_journey.py",
-    "test_package.py",
-    "test_dns_journey.py",
-    "test_drain_journey.py",
-    "test_fencing_proof.py",
-    "test_real_boards.py",
-    "test_scsi.py",
-    "test_pacemaker_agents.py",
-    "test_power_cuts.py",
-    "test_other_mail_server.py",
-    "test_stack_journey.py",
-)
-
-# These tests need no lab, but take too long for `make test`. They are part of `make release-test`, too.
+# These tests need no lab, but take too long for `make test`.
 LONG_TESTS = (
     "tests/fuzz/",
     "tests/scenario/test_coordinator_lost.py",
@@ -86,15 +64,21 @@ LONG_TESTS = (
     "tests/unit/daemon/transport/test_partition.py",
 )
 
-# These files play long stories once for each mail format. CI plays each story with one format, and `make test-all`
-# plays it with all of them.
-ONE_FORMAT_IN_CI = (
-    "tests/histories/",
-    "tests/unit/disaster_recovery/backup/test_restore_search.py",
-    "tests/unit/disaster_recovery/far_copy/test_copier.py",
-    "tests/unit/disaster_recovery/far_copy/test_merge_in_rooms.py",
-    "tests/unit/disaster_recovery/far_copy/test_readiness_real.py",
-    "tests/unit/disaster_recovery/restore/test_in_room.py",
+# These tests need no lab, and would occupy one process for many minutes. Their slow cases are dealt out to this many
+# groups, which are called "NAME, part 1" and so on. The first name that fits a test counts.
+SPLIT_TESTS = {
+    "tests/histories/test_histories.py": 6,
+    "tests/unit/disaster_recovery/far_copy/test_copier.py": 3,
+    "tests/unit/disaster_recovery/far_copy/test_merge_in_rooms.py": 3,
+    "tests/unit/disaster_recovery/restore/test_in_room.py": 2,
+    "tests/unit/procedures/test_interruptions.py::test_every_point_within_the_steps": 8,
+    "tests/unit/procedures/test_interruptions.py": 2,
+}
+
+# These tests need a newer program than Debian 12 has. The levels that allow no skip leave them out.
+UNPACKAGED_TESTS = (
+    "tests/unit/disaster_recovery/backup/test_repair_backends.py::test_s3",
+    "tests/unit/disaster_recovery/backup/test_setup_repositories.py::test_a_repository_is_created_used_and_guarded[s3]",
 )
 
 
@@ -105,7 +89,12 @@ class Stage:
     name: str
     markers: str
     lab: bool = False
-    jobs_per_core: float = 1  # only for tests without a lab
+    folders: tuple[str, ...] = ("tests/",)  # where pytest looks for them
+
+    @property
+    def jobs_per_core(self) -> int:
+        """Many tests without a lab wait for a process or a timer, so a core can carry more than one job of them."""
+        return 1 if self.lab else 2
 
 
 @dataclass(frozen=True)
@@ -116,23 +105,25 @@ class Level:
     packages: tuple[str, ...]
     record: str
     resumable: bool = False
-    budget_s: float | None = None  # If there is one, tests/harness/budget.py chooses the tests that fit into it.
 
 
-# Many tests without a lab wait for a process or a timer, so a core can carry more than one job of them.
-QUICK = Stage("no-lab", "not lab and not slow", jobs_per_core=2)
-EVERY_LAB_TEST = Stage("lab", "lab", lab=True)
+QUICK = Stage("no-lab", "not lab and not slow")
+QUICK_LAB = Stage("lab", "lab and not slow", lab=True, folders=("tests/cluster/failover/",))
+EVERY_LAB_TEST = Stage("lab", "lab", lab=True, folders=LAB_FOLDERS)
 EVERY_PACKAGE = ("tests", "lab", "drbd", "databases", "slow")
-RELEASE_STAGES = (Stage("no-lab", "release and not lab", jobs_per_core=1.5), Stage("lab", "release and lab", lab=True))
-RELEASE_PACKAGES = ("tests", "lab", "drbd", "databases")
-# `.ci/run` may take 45 minutes on two slow cores. This is the processor time that its other parts leave.
-CI_BUDGET_S = 42 * 60
+# A fresh seed may reveal an old fault. That must stop a release, but not a change that has nothing to do with it.
+CI_STAGES = (
+    Stage("no-lab", "slow and not lab and not unpackaged and not fresh_seeds"),
+    Stage("lab", "lab and slow", lab=True, folders=LAB_FOLDERS),
+)
+PROOF_STAGES = (Stage("no-lab", "not lab and not unpackaged"), EVERY_LAB_TEST)
 
+# Of the groups in their stages, `ci-test` runs those that budget.py chooses, and `proof` those that proof.py lists.
 LEVELS = {
     "unit-test": Level((QUICK,), ("tests",), record="test"),
-    "test": Level((QUICK, Stage("lab", "lab and not slow", lab=True)), ("tests", "lab"), record="test"),
-    "release-test": Level(RELEASE_STAGES, RELEASE_PACKAGES, record="release-test"),
-    "ci-test": Level(RELEASE_STAGES, RELEASE_PACKAGES, record="release-test", budget_s=CI_BUDGET_S),
+    "test": Level((QUICK, QUICK_LAB), ("tests", "lab"), record="test"),
+    "ci-test": Level(CI_STAGES, EVERY_PACKAGE, record="test-all"),
+    "proof": Level(PROOF_STAGES, EVERY_PACKAGE, record="test-all"),
     "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, record="test-all", resumable=True),
     "test-all": Level((Stage("no-lab", "not lab"), EVERY_LAB_TEST), EVERY_PACKAGE, record="test-all", resumable=True),
 }
@@ -149,41 +140,41 @@ def shared_lab_of(item: pytest.Item) -> str:
     return "bare" if "bare_lab" in fixtures else "running" if "worlds" in fixtures else ""
 
 
-def with_further_formats(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return the cases that CI leaves out. A story's name chooses its format, so the choice is the same in each run."""
-    stories: dict[str, dict[str, list[pytest.Item]]] = defaultdict(lambda: defaultdict(list))
-    for item in items:
-        form = item.callspec.params.get("form") if hasattr(item, "callspec") else None
-        if form and item.nodeid.startswith(ONE_FORMAT_IN_CI):
-            story = item.nodeid.partition("[")[0]
-            stories[story][form].append(item)
-    further = []
-    for story, cases in stories.items():
-        chosen = sorted(cases)[zlib.crc32(story.encode()) % len(cases)]
-        further += [item for form in cases if form != chosen for item in cases[form]]
-    return further
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "unpackaged: needs a newer program than Debian 12 has")
+    config.addinivalue_line("markers", "fresh_seeds: takes its seeds from the commit's hash, so CI leaves it out")
+
+
+def add_markers(item: pytest.Item) -> None:
+    if item.nodeid.startswith(LAB_FOLDERS):
+        item.add_marker("lab")
+        if item.path.name not in QUICK_LAB_FILES:
+            item.add_marker("slow")
+    if item.nodeid.startswith(LONG_TESTS) or item.get_closest_marker("release"):
+        item.add_marker("slow")
+    if item.nodeid.startswith(UNPACKAGED_TESTS):
+        item.add_marker("unpackaged")
+
+
+def usual_group(item: pytest.Item, dealt: Counter[str]) -> str:
+    """Return the group of a test that names none. `dealt` counts the cases that each of the split tests has had."""
+    if item.get_closest_marker("lab") and item.path.name in QUICK_LAB_FILES:
+        return QUICK_LAB_GROUP
+    split = next((name for name in SPLIT_TESTS if item.nodeid.startswith(name)), None)
+    if split and item.get_closest_marker("slow"):
+        part = dealt[split] % SPLIT_TESTS[split] + 1
+        dealt[split] += 1
+        return f"{split}, part {part}"
+    return item.nodeid.partition("::")[0]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in with_further_formats(items):
-        item.add_marker("slow")
+    dealt: Counter[str] = Counter()
     for item in items:
-        group = file = item.nodeid.partition("::")[0]
-        if file.startswith(LAB_FOLDERS):
-            item.add_marker("lab")
-            if item.path.name in QUICK_LAB_FILES:
-                group = "failover, fencing and reboot"
-            else:
-                item.add_marker("slow")
-            if item.path.name in RELEASE_FILES:
-                item.add_marker("release")
-        elif item.nodeid.startswith(LONG_TESTS) and not item.get_closest_marker("slow"):
-            item.add_marker("release")
-        if item.get_closest_marker("release"):
-            item.add_marker("slow")
+        add_markers(item)
         if not item.get_closest_marker("xdist_group"):
-            item.add_marker(pytest.mark.xdist_group(group))
+            item.add_marker(pytest.mark.xdist_group(usual_group(item, dealt)))
 
     # Keep the tests of each lab together, so that a worker never runs two labs at once.
     first_seen = {group: number for number, group in enumerate(dict.fromkeys(map(group_of, items)))}

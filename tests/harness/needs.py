@@ -1,5 +1,6 @@
-"""A pytest plugin that skips the tests which this machine or user cannot run. In CI, those tests fail instead.
+"""A pytest plugin that skips the tests which this machine or user cannot run.
 
+With CI=true, which the proof sets too, those tests fail instead.
 The marker `root` asks for user ID 0, `privileged` for a root that may create namespaces and mount file systems, and
 `needs("postfix")` for installed programs. A fixture calls `require_root`, `require_privileges` or `require_programs`.
 """
@@ -20,7 +21,7 @@ PROBE = "mount -t tmpfs none /mnt && ip link add probe type veth && losetup --fi
 def lacking(what: str) -> NoReturn:
     """End the current test because the machine lacks `what`, which completes the sentence "The test needs ..."."""
     if os.environ.get("CI") == "true":
-        pytest.fail(f"This test {PREFIX}{what}, and CI may not skip it.", pytrace=False)
+        pytest.fail(f"This test {PREFIX}{what}, and this run may not skip it.", pytrace=False)
     pytest.skip(PREFIX + what)
 
 
@@ -66,7 +67,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     """In CI, also fail a test that pytest's own markers or functions have skipped."""
     report = yield
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
-        report.outcome, report.longrepr = "failed", f"CI may not skip this test. {report.longrepr[2]}"
+        report.outcome, report.longrepr = "failed", f"This run may not skip a test. {report.longrepr[2]}"
     return report
 
 

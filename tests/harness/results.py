@@ -19,6 +19,7 @@ from tests.harness.cpu_time import ProcessorClock
 from tests.harness.levels import group_of
 
 OUTCOMES = ("passed", "skipped", "failed")  # the worst comes last
+GROUP_MARKERS = ("timed", "alone", "slow")  # A group has one of these if any of its tests has it.
 CAUSE_CHARACTERS = 600
 INTERRUPTED_FILE = "interrupted"  # The harness creates it beside the results when it gets Ctrl-C.
 
@@ -50,6 +51,12 @@ def read_plan(stage: Path) -> dict[str, str]:
 
 def write_plan(stage: Path, plan: dict[str, str]) -> None:
     stage.with_suffix(".plan").write_text(json.dumps(plan))
+
+
+def read_marked(stage: Path) -> dict[str, list[str]]:
+    """Return the groups that have each of the GROUP_MARKERS."""
+    file = stage.with_suffix(".marked")
+    return json.loads(file.read_text()) if file.exists() else {marker: [] for marker in GROUP_MARKERS}
 
 
 def read_results(stage: Path) -> dict[str, Result]:
@@ -101,7 +108,7 @@ class Selector:
         else:
             marked = {
                 marker: sorted({group_of(item) for item in items if item.get_closest_marker(marker)})
-                for marker in ("timed", "alone")
+                for marker in GROUP_MARKERS
             }
             self.stage.with_suffix(".marked").write_text(json.dumps(marked))
             write_plan(self.stage, plan)
@@ -151,12 +158,13 @@ class Recorder:
             result.reason = report.longrepr[2].removeprefix("Skipped: ")
         if report.failed:
             result.reason = result.reason or _cause_of(report)
-            with self.stage.with_suffix(".failures").open("a") as file:
-                file.write(f"==== {test} ({report.when})\n{report.longreprtext}\n{report.capstdout}\n")
         if report.failed or report.when == "teardown":
             result.processor_seconds = self.clock.seconds() - self.counted_s
             with self.stage.with_suffix(".results").open("a") as file:
                 file.write(f"\n{json.dumps(asdict(result))}")
+        if report.failed:  # This comes last, because the harness looks for the result when this file grows.
+            with self.stage.with_suffix(".failures").open("a") as file:
+                file.write(f"==== {test} ({report.when})\n{report.longreprtext}\n{report.capstdout}\n")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -7,20 +7,25 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import pytest
 
-from tests.harness import budget, durations, jobs, labs
+from tests.harness import budget, durations, jobs, labs, summary
+from tests.harness.budget import Cost
 from tests.harness.jobs import Job
-from tests.harness.levels import LAB_FOLDERS, Level, Stage
-from tests.harness.results import INTERRUPTED_FILE, read_plan, read_results, unfinished_groups, write_plan
+from tests.harness.levels import QUICK, Level, Stage
+from tests.harness.results import INTERRUPTED_FILE, read_marked, read_plan, read_results, unfinished_groups, write_plan
 from tests.harness.scheduler import CORES, TICK_S, Running, Scheduler
 
 INTERRUPTED = 130
 HANG_S = 1800  # A test that takes longer ends its job with a traceback of where it hangs.
 PROGRESS_S = 60
 NOTHING_WRONG = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
+
+Choice = Callable[[Mapping[str, Cost]], set[str]]  # returns the groups that are to run
 
 
 class Run:
@@ -35,17 +40,16 @@ class Run:
         self.statuses: list[int] = []
         self.interrupted = False
         self.started_s = time.monotonic()
+        self._failure_bytes: Counter[Stage] = Counter()
+        self._shown_failures: set[str] = set()
 
-    def of(self, level: Level, commit: str = "") -> list[int]:
-        """Return the exit statuses of all calls of pytest. Ctrl-C reaches them directly.
-
-        If the level has a budget, `commit` decides which tests have their turn.
-        """
+    def of(self, level: Level, choose: Choice | None = None) -> list[int]:
+        """Return the exit statuses of all calls of pytest. Ctrl-C reaches them directly."""
         (self.folder / INTERRUPTED_FILE).unlink(missing_ok=True)
         signal.signal(signal.SIGINT, self._interrupt)
         scheduler = Scheduler(self._start, self._ended)
         recorded = durations.recorded(level.record)
-        plans = {} if level.budget_s is None else self._plans_within_budget(level, recorded, commit)
+        plans = self._chosen_plans(level, choose) if choose else {}
         for stage in level.stages:
             if not self.interrupted:
                 scheduler.waiting.extend(self._jobs(stage, recorded, plans.get(stage)))
@@ -53,6 +57,8 @@ class Run:
         shown_s = time.monotonic()
         while scheduler.running:
             time.sleep(TICK_S)
+            for stage in level.stages:
+                self._show_new_failures(stage)
             self._tick(scheduler)
             if time.monotonic() - shown_s > PROGRESS_S:
                 shown_s = time.monotonic()
@@ -68,35 +74,35 @@ class Run:
             scheduler.waiting.clear()
         scheduler.tick()
 
-    def _plans_within_budget(
-        self, level: Level, recorded: dict[str, durations.Duration], commit: str
-    ) -> dict[Stage, dict[str, str]]:
+    def costs(self, level: Level) -> dict[str, Cost]:
+        """Let pytest select the level's tests, and return what each of their groups is expected to cost."""
+        recorded = durations.recorded(level.record)
+        costs = {}
+        for stage in level.stages:
+            plan = self._unfinished(stage)
+            costs |= budget.costs_of(plan, recorded, read_marked(self.folder / stage.name))
+        return costs
+
+    def _chosen_plans(self, level: Level, choose: Choice) -> dict[Stage, dict[str, str]]:
         """Return the group of each chosen test, by stage."""
-        plans = {stage: self._unfinished(stage) for stage in level.stages}
-        costs = budget.costs_of({test: group for plan in plans.values() for test, group in plan.items()}, recorded)
-        chosen = budget.choose(costs, level.budget_s, commit)
-        for stage, plan in plans.items():
+        costs = self.costs(level)
+        chosen = choose(costs)
+        plans = {}
+        for stage in level.stages:
+            plan = read_plan(self.folder / stage.name)
             plans[stage] = {test: group for test, group in plan.items() if group in chosen}
             write_plan(self.folder / stage.name, plans[stage])
-        minutes = sum(costs[group] for group in chosen) / 60
-        self._say(
-            f"{len(chosen)} of {len(costs)} groups of tests have their turn, with {minutes:.0f} processor minutes. "
-            f"To repeat this choice, add COMMIT={commit}."
-        )
-        if unmeasured := sorted(costs.keys() - recorded.keys()):
-            self._say(f"The durations of these groups are only estimated: {', '.join(unmeasured)}")
+        self._say(budget.sentence(costs, chosen))
         return plans
 
     def _jobs(self, stage: Stage, recorded: dict[str, durations.Duration], plan: dict[str, str] | None) -> list[Job]:
-        if plan is None and (stage.lab or self.arguments):
-            plan = self._unfinished(stage)
+        if plan is None:
+            is_whole_files = stage == QUICK and not self.arguments
+            plan = jobs.files_without_lab(self.root) if is_whole_files else self._unfinished(stage)
         if stage.lab:
-            if not plan:
-                return []
-            marked = json.loads((self.folder / stage.name).with_suffix(".marked").read_text())
+            marked = read_marked(self.folder / stage.name)
             return jobs.labs(stage, plan, recorded, timed=marked["timed"], alone=marked["alone"])
-        files = jobs.files_without_lab(self.root) if plan is None else set(plan.values())
-        return jobs.shares(stage, files, recorded, round(stage.jobs_per_core * CORES))
+        return jobs.shares(stage, plan, recorded, stage.jobs_per_core * CORES)
 
     def _unfinished(self, stage: Stage) -> dict[str, str]:
         """Let pytest select the stage's tests. Return the group of each test that still has to run."""
@@ -115,10 +121,9 @@ class Run:
         words = ["setpriv", "--pdeathsig=INT", sys.executable, "-m", "pytest", "-m", stage.markers, "--tb=short"]
         words += [f"--results={self.folder / stage.name}", f"--sources={self.sources}"]
         words += ["-o", f"faulthandler_timeout={HANG_S}", "-o", "faulthandler_exit_on_timeout=true"]
-        if stage.lab:
-            return [*words, "-o", f"testpaths={' '.join(LAB_FOLDERS)}"]
+        words += ["-o", f"testpaths={' '.join(stage.folders)}"]
         # The labs measure real time, so they get the processors first.
-        return ["nice", *words]
+        return words if stage.lab else ["nice", *words]
 
     def _file_of(self, job: Job, suffix: str) -> Path:
         name = re.sub(r"\W+", "-", job.name.removeprefix("tests/").removesuffix(".py"))
@@ -145,10 +150,24 @@ class Run:
         verdict = "done" if status in NOTHING_WRONG else "FAILED"
         self._say(f"{ended.job.name}: {verdict} after {time.monotonic() - ended.started_s:.0f} s")
 
+    def _show_new_failures(self, stage: Stage) -> None:
+        """Name each failure at once, because its job may run for many more minutes."""
+        file = (self.folder / stage.name).with_suffix(".failures")
+        size = file.stat().st_size if file.exists() else 0
+        if size == self._failure_bytes[stage]:
+            return
+        self._failure_bytes[stage] = size
+        for result in read_results(self.folder / stage.name).values():
+            is_new = result.sources == self.sources and result.test not in self._shown_failures
+            if is_new and result.outcome == "failed":
+                self._shown_failures.add(result.test)
+                self._say(summary.failure_line(result))
+
     def _show_progress(self, level: Level, scheduler: Scheduler) -> None:
         finished = sum(len(read_results(self.folder / stage.name)) for stage in level.stages)
         running = ", ".join(Path(each.job.name).stem for each in scheduler.running)
-        self._say(f"{finished} tests have run, and {len(scheduler.waiting)} jobs are waiting. Running: {running}")
+        tests = f"{finished} tests have run, {len(self._shown_failures)} have failed"
+        self._say(f"{tests}, and {len(scheduler.waiting)} jobs are waiting. Running: {running}")
 
     def _say(self, line: str) -> None:
         minutes, seconds = divmod(round(time.monotonic() - self.started_s), 60)

@@ -1,7 +1,7 @@
-"""Runs jobs side by side, with as many labs as the processors can carry.
+"""Runs jobs side by side, as many as the processors can carry.
 
-A busy lab needs a core. Most labs wait for timers much of the time, so another one starts while a good part of the
-processors' time has been left over for a while.
+A busy lab needs a core. The jobs without a lab run at a lower priority, and use the time in which the labs wait for
+their timers. A further job starts while a good part of the processors' time has been left over for a while.
 """
 
 import itertools
@@ -18,7 +18,8 @@ from tests.harness.jobs import Job
 
 CORES = min(len(os.sched_getaffinity(0)), 8)
 LABS_MAX = min(2 * CORES + 1, 10)  # A lab's name has room for one digit.
-SPARE_CORES_MIN = 0.7  # what must have been idle for another lab to start
+SHARES_MAX = 3 * CORES
+SPARE_CORES_MIN = 0.7  # what must have been idle for a further job to start
 WINDOW_TICKS = 40  # for how long
 TICK_S = 0.25
 
@@ -35,12 +36,21 @@ def has_room(job: Job, running: Sequence[Job], spare_cores: float, cores: int = 
     """True if this job may start beside those that run."""
     if job.alone or any(other.alone for other in running):
         return not running
-    labs = [other for other in running if other.stage.lab]
-    if not job.stage.lab or len(labs) < cores:
+    alike = [other for other in running if other.stage.lab == job.stage.lab]
+    if len(alike) < job.stage.jobs_per_core * cores:
         return True
-    if job.timed or any(other.timed for other in labs):
+    if job.timed or any(other.timed for other in alike):
         return False
-    return len(labs) < LABS_MAX and spare_cores >= SPARE_CORES_MIN
+    return len(alike) < (LABS_MAX if job.stage.lab else SHARES_MAX) and spare_cores >= SPARE_CORES_MIN
+
+
+def next_job(waiting: Sequence[Job], running: Sequence[Job], spare_cores: float, cores: int = CORES) -> Job | None:
+    """Return the first waiting lab if it has room, or else the first of the other jobs if that has room."""
+    for is_lab in (True, False):
+        first = next((job for job in waiting if job.stage.lab == is_lab), None)
+        if first and has_room(first, running, spare_cores, cores):
+            return first
+    return None
 
 
 class IdleTime:
@@ -68,7 +78,7 @@ class Scheduler:
         self._start = start
         self._ended = ended
         self._idle = IdleTime()
-        self.waiting: deque[Job] = deque()
+        self.waiting: list[Job] = []
         self.running: list[Running] = []
 
     def tick(self) -> None:
@@ -77,12 +87,9 @@ class Scheduler:
         for each in [each for each in self.running if each.process.poll() is not None]:
             self.running.remove(each)
             self._ended(each)
-        while self.waiting and self._has_room(self.waiting[0]):
-            job = self.waiting.popleft()
+        while job := next_job(self.waiting, [each.job for each in self.running], self._idle.spare_cores()):
+            self.waiting.remove(job)
             taken = {each.slot for each in self.running if each.job.stage.lab}
             slot = next(number for number in itertools.count() if number not in taken)
             self.running.append(Running(job, slot, self._start(job, slot), time.monotonic()))
             self._idle.forget()  # The load of the new job is not known yet.
-
-    def _has_room(self, job: Job) -> bool:
-        return has_room(job, [each.job for each in self.running], self._idle.spare_cores())

@@ -1,7 +1,7 @@
 """Turns recorded results into the table and the sentences with which a run ends."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from tests.harness.levels import LAB_FOLDERS
@@ -12,14 +12,18 @@ COLUMNS = ("passed", "failed", "skipped", "not run")
 FAILURES_SHOWN = 30
 
 
-def by_row(stages: Iterable[Path]) -> dict[str, list[Result]]:
-    """Return the results of all selected tests, with a row for each lab and for each folder of the other tests."""
+def lab_or_folder(test: str, group: str) -> str:
+    row = group if test.startswith(LAB_FOLDERS) else str(Path(test.partition("::")[0]).parent)
+    return row.removeprefix("tests/")
+
+
+def by_row(stages: Iterable[Path], row_of: Callable[[str, str], str] = lab_or_folder) -> dict[str, list[Result]]:
+    """Return the results of all selected tests. `row_of` gets a test and its group, and names their row."""
     rows = defaultdict(list)
     for stage in stages:
         results = read_results(stage)
         for test, group in sorted(read_plan(stage).items()):
-            row = group if test.startswith(LAB_FOLDERS) else str(Path(test.partition("::")[0]).parent)
-            rows[row.removeprefix("tests/")].append(results.get(test, Result(test, "not run")))
+            rows[row_of(test, group)].append(results.get(test, Result(test, "not run")))
     return rows
 
 
@@ -52,8 +56,12 @@ def skipped_sentence(results: Iterable[Result]) -> str:
     return f"Skipped {len(skipped)} of the tests{including}: {'; '.join(causes)}."
 
 
+def failure_line(result: Result) -> str:
+    return f"FAILED {result.test} - {result.reason}"
+
+
 def failure_lines(results: Iterable[Result]) -> list[str]:
     """The end of the output may be all that is kept of a run in CI, so each line has the cause."""
-    failed = [f"FAILED {result.test} - {result.reason}" for result in results if result.outcome == "failed"]
+    failed = [failure_line(result) for result in results if result.outcome == "failed"]
     more = len(failed) - FAILURES_SHOWN
     return failed[:FAILURES_SHOWN] + ([f"... and {more} more"] if more > 0 else [])

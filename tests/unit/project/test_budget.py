@@ -1,44 +1,92 @@
-"""CI's choice of the long tests keeps its budget, and gives every group of tests its turn."""
+"""By the recorded durations, the proof and CI keep their budgets, and every group of tests can have its turn."""
 
+import os
 from collections import Counter
 
-from tests.harness import budget, durations
+import pytest
+
+from tests import ROOT
+from tests.harness import budget, proof
+from tests.harness.budget import Cost
 from tests.harness.durations import Duration
 from tests.harness.levels import LEVELS
+from tests.harness.run import Run
 
-LEVEL = LEVELS["ci-test"]
-COSTS = {group: duration.processor_seconds for group, duration in durations.recorded(LEVEL.record).items()}
 COMMITS = [f"{number:040x}" for number in range(100)]
+ALWAYS = f"{budget.ALWAYS[0]}test_it.py"
+EXAMPLE = {
+    ALWAYS: Cost(100, 90),
+    "alone": Cost(300, 50, lab=True, alone=True),
+    **{f"lab {number}": Cost(100 * number, 30 * number, lab=True) for number in range(1, 8)},
+    **{f"file {number}": Cost(60 * number, 50 * number) for number in range(1, 8)},
+}
 
 
-def chosen_for(commit):
-    return budget.choose(COSTS, LEVEL.budget_s, commit)
+@pytest.fixture(scope="module")
+def costs(tmp_path_factory):
+    """The cost of every group of this project's tests."""
+    run = Run(ROOT, tmp_path_factory.mktemp("collected"), "", [], dict(os.environ))
+    found = run.costs(LEVELS["test-all"])
+    assert not any(run.statuses)
+    return found
 
 
-def test_no_commit_exceeds_the_budget():
-    totals = [round(sum(COSTS[group] for group in chosen_for(commit))) for commit in COMMITS]
-    assert max(totals) <= LEVEL.budget_s
+@pytest.mark.slow
+def test_the_proof_fits_its_budget(costs):
+    planned_s = budget.planned_s([costs[group] for group in proof.choose(costs)])
+    assert planned_s <= proof.BUDGET_S, "take a group out of tests/harness/proof.py, so that it takes turns in CI"
 
 
-def test_the_promises_the_histories_and_the_journeys_always_run():
-    in_every_run = set.intersection(*map(chosen_for, COMMITS))
-    for beginning in budget.ALWAYS:
-        groups = {group for group in COSTS if group.startswith(beginning)}
-        assert groups, f"no group of tests is called {beginning} any more"
-        assert groups <= in_every_run
+@pytest.mark.slow
+def test_every_group_fits_into_ci_beside_those_that_always_run(costs):
+    always = {group: cost for group, cost in costs.items() if group.startswith(budget.ALWAYS)}
+    too_long = [
+        group
+        for group, cost in costs.items()
+        if budget.planned_s((always | {group: cost}).values()) > budget.CI_BUDGET_S
+    ]
+    assert too_long == [], "split these groups, or record their real durations"
 
 
-def test_every_other_group_has_its_turn_in_a_tenth_of_the_commits():
-    turns = Counter(group for commit in COMMITS for group in chosen_for(commit))
-    assert [group for group in COSTS if turns[group] < len(COMMITS) / 10] == []
+@pytest.mark.slow
+def test_the_listed_groups_exist(costs):
+    listed = budget.ALWAYS + proof.LEFT_OUT
+    assert [name for name in listed if not any(group.startswith(name) for group in costs)] == []
+
+
+@pytest.mark.parametrize(
+    ("group_costs", "seconds"),
+    [
+        ([Cost(600, 10, lab=True)], 600),
+        ([Cost(100, 10, lab=True)] * 3, 200),
+        ([Cost(100, 10, lab=True)] * 2 + [Cost(100, 10)] * 4, 100),
+        ([Cost(100, 90, lab=True)] * 2 + [Cost(100, 90)] * 4, 300),
+        ([Cost(100, 10, lab=True), Cost(50, 10, lab=True, alone=True)], 150),
+    ],
+    ids=["one long lab", "labs wait for a core", "others fill the gaps", "the processors are full", "one runs alone"],
+)
+def test_the_plan_counts_waiting_as_well_as_work(group_costs, seconds):
+    assert budget.planned_s(group_costs) == pytest.approx(seconds)
+
+
+def test_no_commit_exceeds_the_budget_and_every_group_has_its_turns():
+    choices = [budget.choose(EXAMPLE, commit, budget_s=800) for commit in COMMITS]
+    assert max(budget.planned_s([EXAMPLE[group] for group in chosen]) for chosen in choices) <= 800
+    turns = Counter(group for chosen in choices for group in chosen)
+    assert turns.keys() == EXAMPLE.keys()
+    assert turns[ALWAYS] == len(COMMITS)
 
 
 def test_the_choice_depends_only_on_the_commit():
-    assert chosen_for(COMMITS[0]) == budget.choose(dict(reversed(COSTS.items())), LEVEL.budget_s, COMMITS[0])
-    assert chosen_for(COMMITS[0]) != chosen_for(COMMITS[1])
+    first = budget.choose(EXAMPLE, COMMITS[0])
+    assert first == budget.choose(dict(reversed(EXAMPLE.items())), COMMITS[0])
+    assert first != budget.choose(EXAMPLE, COMMITS[1])
 
 
 def test_a_group_that_has_not_been_measured_is_not_free():
     plan = {"tests/unit/test_a.py::one": "a", "tests/unit/test_a.py::two": "a", "tests/cluster/test_b.py::one": "b"}
-    assert budget.costs_of(plan, {}) == {"a": 2 * budget.NEW_TEST_S, "b": budget.NEW_LAB_TEST_S}
-    assert budget.costs_of(plan, {"a": Duration(9, 3)})["a"] == 3
+    marked = {"slow": ["a", "b"], "alone": []}
+    estimated = budget.costs_of(plan, {}, marked)
+    assert estimated["a"].processor_seconds == 2 * budget.NEW_SLOW_TEST.processor_seconds
+    assert estimated["b"].seconds == budget.NEW_LAB_TEST.seconds
+    assert budget.costs_of(plan, {"a": Duration(9, 3)}, marked)["a"] == Cost(9, 3)

@@ -87,8 +87,7 @@ def releases_in(names: Iterable[str]) -> set[int]:
     return {release for name in names for file in CLUSTER.glob(f"*/{name}") for release in releases_of(file)}
 
 
-def test_ci_uses_both_releases_and_the_quick_tests_build_only_one():
-    assert releases_in(levels.RELEASE_FILES) == BOTH
+def test_the_quick_tests_build_only_one_release():
     assert releases_in(levels.QUICK_LAB_FILES) == {debian.DEFAULT.number}
 
 

@@ -2,13 +2,14 @@
 
 import contextlib
 import socket
+from collections import Counter
 
 import pytest
 
 from tests import ROOT
 from tests.harness import __main__ as harness
 from tests.harness import levels, loopback, summary
-from tests.harness.results import INTERRUPTED_FILE, Result, read_results
+from tests.harness.results import INTERRUPTED_FILE, Result, read_plan, read_results
 from tests.unit.project.harness_kit import Project
 
 STEPS = """
@@ -116,8 +117,8 @@ def test_options_in_the_environment_do_not_reach_pytest(tmp_path, monkeypatch):
     assert "PYTEST_ADDOPTS" not in harness.environment(levels.LEVELS["test"], tmp_path)
 
 
-def test_each_lab_test_is_in_one_level(tmp_path):
-    names = ("cluster/test_reboot", "cluster/test_drbd", "cluster/test_other", "profiles/test_one", "unit/test_two")
+def test_every_test_is_either_quick_or_takes_turns_in_ci(tmp_path):
+    names = ("cluster/test_reboot", "cluster/test_other", "profiles/test_one", "unit/test_two", "fuzz/test_long")
     project = Project(tmp_path, {f"tests/{name}.py": "def test_it(): pass" for name in names})
 
     def selected(level):
@@ -126,32 +127,25 @@ def test_each_lab_test_is_in_one_level(tmp_path):
         return {line.removeprefix("tests/").removesuffix(".py::test_it") for line in lines if "::" in line}
 
     assert selected("test") == {"cluster/test_reboot", "unit/test_two"}
-    assert selected("release-test") == {"cluster/test_drbd"}
+    assert selected("ci-test") == {"cluster/test_other", "profiles/test_one", "fuzz/test_long"}
     assert selected("test-all") == set(names)
 
 
-def test_ci_plays_every_long_story_with_one_format_and_other_tests_with_all(tmp_path):
-    stories = "import pytest\n"
-    for name in "abcdef":
-        stories += f'@pytest.mark.parametrize("form", ["maildir", "mdbox"])\ndef test_{name}(form): pass\n'
-    project = Project(tmp_path, {"tests/histories/test_long.py": stories, "tests/fuzz/test_other.py": stories})
-
-    def in_ci(folder):
-        lines = project.pytest("--collect-only", "-m", "release", folder).stdout.splitlines()
-        return [line.partition("::test_")[2].removesuffix("]").split("[") for line in lines if "::" in line]
-
-    chosen = in_ci("tests/histories")
-    assert [name for name, _ in chosen] == list("abcdef")
-    assert {form for _, form in chosen} == {"maildir", "mdbox"}
-    assert len(in_ci("tests/fuzz")) == 12
+def test_the_slow_cases_of_a_long_file_are_dealt_out_evenly_and_its_quick_ones_stay_together(tmp_path):
+    file = "tests/unit/procedures/test_interruptions.py"
+    text = 'import pytest\n@pytest.mark.slow\n@pytest.mark.parametrize("n", range(6))\ndef test_slow(n): pass\n'
+    project = Project(tmp_path, {file: text + "def test_quick(): pass"})
+    project.run("--collect-only")
+    assert Counter(read_plan(project.stage).values()) == {f"{file}, part 1": 3, f"{file}, part 2": 3, file: 1}
 
 
-@pytest.mark.parametrize("name", levels.QUICK_LAB_FILES + levels.RELEASE_FILES)
+@pytest.mark.parametrize("name", levels.QUICK_LAB_FILES)
 def test_the_listed_files_exist(name):
-    assert len(list((ROOT / "tests/cluster").glob(f"*/{name}"))) == 1
+    (file,) = (ROOT / "tests/cluster").glob(f"*/{name}")
+    assert str(file.relative_to(ROOT)).startswith(levels.QUICK_LAB.folders)
 
 
-@pytest.mark.parametrize("prefix", levels.LONG_TESTS + levels.ONE_FORMAT_IN_CI)
+@pytest.mark.parametrize("prefix", [*levels.LONG_TESTS, *levels.SPLIT_TESTS, *levels.UNPACKAGED_TESTS])
 def test_the_listed_long_tests_exist(prefix):
     path, _, test = prefix.partition("::")
     assert (ROOT / path).exists()

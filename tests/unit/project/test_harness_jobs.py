@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests import ROOT
-from tests.harness import budget, durations, jobs, scheduler
+from tests.harness import durations, jobs, scheduler
 from tests.harness.cpu_time import ProcessorClock
 from tests.harness.durations import Duration
 from tests.harness.jobs import Job
@@ -24,14 +24,15 @@ def step(request):
         print(request.node.name.removeprefix("test_"), file=file)
 """
 RUN = """
-import dataclasses, os, sys
+import os, sys
 from pathlib import Path
 from tests.harness import __main__ as harness, run
 from tests.harness.levels import LEVELS
 folder = Path("results").resolve()
 harness.prepare(folder, LEVELS["test-all"], "one", keep=False)
-level = dataclasses.replace(LEVELS["test-all"], budget_s=float(os.environ["BUDGET_S"] or 0) or None)
-statuses = run.Run(Path.cwd(), folder, "one", sys.argv[1:], dict(os.environ)).of(level)
+chosen = set(os.environ["CHOSEN"].split())
+choose = (lambda _costs: chosen) if chosen else None
+statuses = run.Run(Path.cwd(), folder, "one", sys.argv[1:], dict(os.environ)).of(LEVELS["test-all"], choose)
 sys.exit(harness.report("test-all", folder, statuses, 0))
 """
 # This ends by itself, so the verdict needs no time limit. Its sleeps are short, because Python handles a signal that
@@ -45,6 +46,16 @@ def test_a():
         time.sleep(0.1)
     time.sleep(1)
 def test_next(step): pass
+"""
+FAILS_AND_WAITS = """
+import os, time
+def test_broken(): assert False
+def test_goes_on(request):
+    for _ in range(600):
+        if os.path.exists("seen"):
+            request.getfixturevalue("step")
+            break
+        time.sleep(0.1)
 """
 TWO_GROUPS = """
 import pytest
@@ -68,24 +79,33 @@ def project(tmp_path):
     return tmp_path
 
 
-def start(project, *arguments, budget_s=""):
+def start(project, *arguments, chosen="", **options):
     (project / "ran").write_text("")
     env = {"PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     env["HAMAIL_TEST_LAB"] = "none"  # The harness removes the labs with this name.
-    env["BUDGET_S"] = str(budget_s)
-    return subprocess.Popen([sys.executable, "-c", RUN, *arguments], cwd=project, env=env)
+    env["CHOSEN"] = chosen
+    return subprocess.Popen([sys.executable, "-u", "-c", RUN, *arguments], cwd=project, env=env, **options)
 
 
-def run(project, *arguments, budget_s=""):
-    status = start(project, *arguments, budget_s=budget_s).wait()
+def run(project, *arguments, chosen=""):
+    status = start(project, *arguments, chosen=chosen).wait()
     return sorted((project / "ran").read_text().split()), status
 
 
 @pytest.mark.release
-def test_a_run_with_a_budget_is_complete_without_the_groups_that_do_not_fit(project):
-    ran, status = run(project, budget_s=budget.NEW_TEST_S + budget.NEW_LAB_TEST_S)
-    assert ran in (["a", "b"], ["a", "c"])
-    assert status == 0
+def test_a_run_is_complete_without_the_groups_that_were_not_chosen(project):
+    assert run(project, chosen="tests/unit/test_a.py other") == (["a", "c"], 0)
+
+
+@pytest.mark.release
+def test_a_failure_is_shown_while_its_job_still_runs(project):
+    (project / "tests/unit/test_a.py").write_text(FAILS_AND_WAITS)
+    with start(project, "tests/unit", stdout=subprocess.PIPE, text=True) as harness:
+        first_line = harness.stdout.readline()
+        (project / "seen").touch()
+        harness.communicate()
+    assert "test_a.py::test_broken" in first_line
+    assert (project / "ran").read_text().split() == ["goes_on"]
 
 
 @pytest.mark.release
@@ -124,9 +144,16 @@ def test_pytest_does_not_outlive_a_harness_that_is_killed(project):
 
 def test_every_file_is_in_one_share_and_the_shares_are_even():
     recorded = {name: Duration(seconds) for name, seconds in {"a": 90, "b": 50, "c": 40, "gone": 500}.items()}
-    shares = jobs.shares(QUICK, ["new", "c", "b", "a"], recorded, count=2)
+    shares = jobs.shares(QUICK, {name: name for name in ("new", "c", "b", "a")}, recorded, at_once=2)
     assert [job.files for job in shares] == [("a", "new"), ("b", "c")]
-    assert len(jobs.shares(QUICK, ["a"], recorded, count=2)) == 1
+    assert len(jobs.shares(QUICK, {"a": "a"}, recorded, at_once=2)) == 1
+
+
+def test_the_parts_of_a_long_file_become_jobs_of_their_own():
+    plan = {f"a.py::test_{number}": f"part {number}" for number in range(3)}
+    recorded = dict.fromkeys(plan.values(), Duration(0.9 * jobs.SHARE_S))
+    shares = jobs.shares(QUICK, plan, recorded, at_once=1)
+    assert [(job.groups, job.files) for job in shares] == [((group,), ("a.py",)) for group in plan.values()]
 
 
 def test_labs_that_measure_time_start_first_and_then_the_longest():
@@ -151,6 +178,9 @@ KINDS = {
     [
         ("lab", "lab share share", 0, True),
         ("share", "lab lab", 0, True),
+        ("share", "share " * 4, 0.2, False),
+        ("share", "timed timed " + "share " * 4, 1, True),
+        ("share", "share " * 24, 2, False),
         ("lab", "lab lab", 0.2, False),
         ("lab", "lab lab", 1, True),
         ("lab", "lab timed", 1, False),
@@ -161,8 +191,22 @@ KINDS = {
         ("lab", "lab " * 10, 2, False),
     ],
 )
-def test_more_labs_than_cores_run_only_while_there_is_time_to_spare(job, running, spare_cores, starts):
+def test_further_jobs_run_only_while_there_is_time_to_spare(job, running, spare_cores, starts):
     assert scheduler.has_room(KINDS[job], [KINDS[name] for name in running.split()], spare_cores, cores=2) == starts
+
+
+@pytest.mark.parametrize(
+    ("waiting", "running", "spare_cores", "starts"),
+    [
+        ("share lab", "lab lab", 1, "lab"),
+        ("lab share", "lab lab", 0, "share"),
+        ("alone share", "share", 0, "share"),
+        ("timed lab", "lab lab", 1, None),
+    ],
+)
+def test_labs_start_in_their_order_and_other_jobs_fill_the_gaps(waiting, running, spare_cores, starts):
+    waiting, running = ([KINDS[name] for name in names.split()] for names in (waiting, running))
+    assert scheduler.next_job(waiting, running, spare_cores, cores=2) == KINDS.get(starts)
 
 
 def test_a_record_of_durations_can_be_read_again(tmp_path):
