@@ -24,15 +24,8 @@ from hamail.services.base.database_agent_helpers import (
     files_are_outdated,
     install_certificates,
 )
-from hamail.services.mariadb.client import (
-    AGENT_USER,
-    PASSWORD_FILE,
-    PEER_USER_PREFIX,
-    Row,
-    ServerUnresponsive,
-    Session,
-    quoted,
-)
+from hamail.services.mariadb.client import AGENT_USER, PASSWORD_FILE, PEER_USER_PREFIX, Row, Session, quoted
+from hamail.services.mariadb.errors import ServerUnresponsive
 from hamail.services.mariadb.settings import CA, CERTIFICATE, CERTIFICATES, KEY, OWNER
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.locks import LockBusy, locked

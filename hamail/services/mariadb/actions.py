@@ -20,7 +20,8 @@ from hamail.services.mariadb import DATADIR, SOCKET, accounts, settings
 from hamail.services.mariadb import primary as mariadb_primary
 from hamail.services.mariadb import replica as mariadb_replica
 from hamail.services.mariadb import server as mariadb_server
-from hamail.services.mariadb.client import MariadbError, ServerUnresponsive, Session
+from hamail.services.mariadb.client import Session
+from hamail.services.mariadb.errors import MariadbError, ServerUnresponsive
 from hamail.services.mariadb.settings import (
     UNIT,
     UPGRADE_ADVICE,

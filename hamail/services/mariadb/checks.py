@@ -14,7 +14,8 @@ from hamail.ocf.replica import Mistake
 from hamail.services.base.database_agent_helpers import certificate_files, certificate_mistakes, key_mistakes
 from hamail.services.mariadb import settings
 from hamail.services.mariadb.accounts import PKI
-from hamail.services.mariadb.client import AGENT_USER, MariadbError, Row, ServerUnresponsive, Session
+from hamail.services.mariadb.client import AGENT_USER, Row, Session
+from hamail.services.mariadb.errors import MariadbError, ServerUnresponsive
 from hamail.services.mariadb.settings import (
     DROP_IN,
     OPTION_FILE,

@@ -18,7 +18,8 @@ from contextlib import suppress
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.replica import CopyReport, Data, Role, Terms
 from hamail.services.mariadb import accounts, client
-from hamail.services.mariadb.client import AGENT_USER, PEER_USER_PREFIX, MariadbError, Row, Session, quoted
+from hamail.services.mariadb.client import AGENT_USER, PEER_USER_PREFIX, Row, Session, quoted
+from hamail.services.mariadb.errors import MariadbError
 from hamail.services.mariadb.settings import CA, CERTIFICATE, KEY, DataMark, MariadbPaths, run_id
 from hamail.system.processes import Process
 

@@ -16,7 +16,8 @@ from hamail.ocf.replica import Mistake
 from hamail.services.base.file_transaction import write_config
 from hamail.services.mariadb import DATADIR, SOCKET, checks, replica, settings
 from hamail.services.mariadb.accounts import AGENT_ACCOUNT, PKI, copy_certificates, create_agent_account
-from hamail.services.mariadb.client import PEER_USER_PREFIX, Row, ServerUnresponsive, Session, quoted
+from hamail.services.mariadb.client import PEER_USER_PREFIX, Row, Session, quoted
+from hamail.services.mariadb.errors import ServerUnresponsive
 from hamail.services.mariadb.server import find_running, shut_down, start
 from hamail.services.mariadb.settings import (
     CERTIFICATE,
