@@ -13,7 +13,7 @@ from importlib.util import MAGIC_NUMBER, cache_from_source, source_hash
 from pathlib import Path
 
 PACKAGES = ("api", "config", "core", "daemon", "executor", "monitoring", "services", "system")
-LIBRARIES = ("h11", "msgspec", "psutil", "pyroute2/netlink", "pysyncobj", "structlog")
+LIBRARIES = ("h11", "jeepney", "msgspec", "psutil", "pyroute2/netlink", "pysyncobj", "structlog")
 WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 CHECKED_HASH = (0b11).to_bytes(4, "little")  # Python then ignores the bytecode if its source has changed (PEP 552).
 PLACEHOLDER = "See the source."  # A dataclass without a docstring would compose one.

@@ -1,6 +1,6 @@
 """Reads unit properties from systemd.
 
-systemctl would be too slow, so this implements just enough D-Bus to call Properties.Get on systemd's private socket.
+systemctl would be too slow, so this calls Properties.Get on systemd's private socket. jeepney encodes the messages.
 """
 
 import asyncio
@@ -8,6 +8,8 @@ import re
 import struct
 from collections.abc import Iterable
 from pathlib import Path
+
+from jeepney import DBusAddress, Message, MessageType, Parser, Properties
 
 from hamail.system.patience import stretched_s
 
@@ -18,14 +20,8 @@ _UNIT = "org.freedesktop.systemd1.Unit"
 _SERVICE = "org.freedesktop.systemd1.Service"
 # These properties belong to the interface _SERVICE, and all others to _UNIT.
 _SERVICE_PROPERTIES = ("MainPID", "NRestarts", "Result", "ExecMainExitTimestampMonotonic")
-# The D-Bus message header: byte order, type, flags, version, body length, serial, length of the header fields.
-_HEAD = struct.Struct("<cBBBIII")
-_ANSWER = 2  # The message type of a reply.
-# The codes of the header fields.
-_PATH = 1
-_INTERFACE = 2
-_MEMBER = 3
-_SIGNATURE = 8
+# What jeepney raises for a malformed message.
+_MALFORMED = (struct.error, ValueError, LookupError, AssertionError, TypeError)
 
 
 class SystemdError(Exception):
@@ -47,8 +43,9 @@ async def unit_properties(unit: str, names: Iterable[str]) -> dict[str, str | in
             writer.write(b"\0AUTH EXTERNAL 30\r\nBEGIN\r\n" + calls)
             if not (await reader.readuntil(b"\r\n")).startswith(b"OK "):
                 raise SystemdError("systemd does not accept this process's connection")
-            return {name: await _read_reply(reader) for name in properties}
-    except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError, struct.error, ValueError) as error:
+            parser = Parser()
+            return {name: _value_of(await _read_reply(reader, parser)) for name in properties}
+    except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError, *_MALFORMED) as error:
         raise SystemdError(f"systemd did not report the state of {unit}: {error!r}") from error
     finally:
         if writer is not None:
@@ -59,57 +56,34 @@ def _encode_call(serial: int, unit: str, name: str) -> bytes:
     """Return the D-Bus message that calls Properties.Get for the property `name` of a unit."""
     # In an object path, systemd escapes every character but letters and digits as _ and its hexadecimal code.
     label = re.sub(r"[^A-Za-z0-9]|^[0-9]", lambda m: f"_{ord(m[0]):02x}", unit)
-    fields = b""
-    for code, kind, text in (
-        (_PATH, b"o", f"/org/freedesktop/systemd1/unit/{label}"),
-        (_INTERFACE, b"s", "org.freedesktop.DBus.Properties"),
-        (_MEMBER, b"s", "Get"),
-    ):
-        # A header field is its code, its type (a length of 1, the letter and a zero byte), and its value.
-        fields = _aligned(fields, 8) + bytes((code, 1)) + kind + b"\0" + _encode_string(text)
-    fields = _aligned(fields, 8) + bytes((_SIGNATURE, 1)) + b"g\0\x02ss\0"  # The arguments are two strings.
-    body = _aligned(_encode_string(_SERVICE if name in _SERVICE_PROPERTIES else _UNIT), 4) + _encode_string(name)
-    # The header says: little-endian, a method call, no flags, version 1.
-    return _aligned(_HEAD.pack(b"l", 1, 0, 1, len(body), serial, len(fields)) + fields, 8) + body
+    address = DBusAddress(
+        f"/org/freedesktop/systemd1/unit/{label}",
+        bus_name="org.freedesktop.systemd1",
+        interface=_SERVICE if name in _SERVICE_PROPERTIES else _UNIT,
+    )
+    return bytes(Properties(address).get(name).serialise(serial))
 
 
-def _encode_string(text: str) -> bytes:
-    return struct.pack("<I", len(text)) + text.encode("ascii") + b"\0"
-
-
-def _aligned(data: bytes, to: int) -> bytes:
-    """Pad the data with zero bytes to a multiple of `to` bytes."""
-    return data + bytes(-len(data) % to)
-
-
-async def _read_reply(reader: asyncio.StreamReader) -> str | int:
-    """Read the next D-Bus reply, and return its value.
-
-    A reply holds a string, a number, or a number and a path, of which only the number is returned. Replies arrive in
-    the order of the calls.
-    """
+async def _read_reply(reader: asyncio.StreamReader, parser: Parser) -> Message:
+    """Read the next reply, and skip signals. Replies arrive in the order of the calls."""
     while True:
-        head = await reader.readexactly(_HEAD.size)
-        _order, kind, _flags, _version, body_bytes, _serial, field_bytes = _HEAD.unpack(head)
-        if body_bytes + field_bytes > MESSAGE_BYTES_MAX:
+        missing = parser.bytes_desired()
+        if missing > MESSAGE_BYTES_MAX:
             raise SystemdError("systemd has sent too much")
-        # Skip the header fields, and their padding to a multiple of 8 bytes.
-        await reader.readexactly(field_bytes + -(_HEAD.size + field_bytes) % 8)
-        body = await reader.readexactly(body_bytes)
-        if kind == _ANSWER:
-            break
-        if kind != 4:  # Type 4 is a D-Bus signal, which is skipped.
-            raise SystemdError("systemd has refused to answer")
-    # The body begins with the value's type: a length byte, the signature and a zero byte. The value follows, aligned to
-    # its size. The signature is "s" for a string, "u" or "t" for a number of 32 or 64 bits, and "(uo)" for a number and
-    # a path. A string begins with its length.
-    signature_length = body[0]
-    signature = body[1 : 1 + signature_length]
-    start = 2 + signature_length
-    start += -start % (8 if signature in (b"t", b"(uo)") else 4)
-    (number,) = struct.unpack_from("<Q" if signature == b"t" else "<I", body, start)
-    if signature in (b"t", b"u", b"(uo)"):
-        return int(number)
-    if signature != b"s":
-        raise SystemdError(f"systemd has answered with {signature!r}")
-    return body[start + 4 : start + 4 + number].decode()
+        for message in parser.feed(await reader.readexactly(missing)):
+            if message.header.message_type is not MessageType.signal:
+                return message
+
+
+def _value_of(reply: Message) -> str | int:
+    """Return the string or the number in a reply. Of a job's number and path, only the number is returned."""
+    if reply.header.message_type is not MessageType.method_return:
+        raise SystemdError("systemd has refused to answer")
+    signature, value = reply.body[0]
+    if signature == "s":
+        return str(value)
+    if signature in ("u", "t"):
+        return int(value)
+    if signature == "(uo)":
+        return int(value[0])
+    raise SystemdError(f"systemd has answered with {signature!r}")

@@ -20,7 +20,7 @@ STARTS = {
 HEAVY = {"ssl", "_hashlib", "sqlite3", "email", "http.client", "unittest.case", "pyroute2.ndb", "lzma", "difflib"}
 LOADS = {
     "hamaild": {"msgspec", "pysyncobj", "structlog", "h11", "ssl", "_hashlib"},
-    "executor": {"msgspec", "psutil"},
+    "executor": {"msgspec", "psutil", "jeepney"},
     "agents": {"msgspec", "pyroute2"},
 }
 

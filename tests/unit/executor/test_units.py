@@ -18,7 +18,10 @@ FAILED = UnitStatus(job=0, active="failed", main_pid=0)
 BUSY = UnitStatus(job=7, active="deactivating", main_pid=0)
 
 
-def message(kind: int, body: bytes, fields: bytes = b"") -> bytes:
+VARIANT = b"\x08\x01g\0\x01v\0"  # The header field which says that the body is one value of any type.
+
+
+def message(kind: int, body: bytes, fields: bytes = VARIANT) -> bytes:
     return (
         struct.pack("<cBBBIII", b"l", kind, 0, 1, len(body), 1, len(fields)) + fields + bytes(-len(fields) % 8) + body
     )
@@ -49,7 +52,7 @@ async def says(tmp_path, monkeypatch):
 
 
 async def test_signals_are_no_answers(says):
-    await says(b"OK 12\r\n" + message(4, b"1234", b"12345678") + TEXT)
+    await says(b"OK 12\r\n" + message(4, b"\x01u\0\0" + struct.pack("<I", 7)) + TEXT)
     assert await bus.unit_properties("a.service", ["ActiveState"]) == {"ActiveState": "active"}
 
 
@@ -58,7 +61,9 @@ async def test_signals_are_no_answers(says):
     [
         b"REJECTED EXTERNAL\r\n",
         b"OK 12\r\n",
-        b"OK 12\r\n" + message(3, b"\0\0\0\0"),
+        b"OK 12\r\n" + message(3, b"", b""),
+        b"OK 12\r\n" + message(2, b"", b""),
+        b"OK 12\r\n" + message(2, b"1234", b"12345678"),
         b"OK 12\r\n" + message(2, b"\x01b\0\0" + struct.pack("<I", 1)),
         b"OK 12\r\n" + message(2, b"\x01s\0\0"),
         b"OK 12\r\n" + struct.pack("<cBBBIII", b"l", 2, 0, 1, 1 << 30, 1, 0),
@@ -130,6 +135,20 @@ async def test_a_stop_is_told_from_a_crash(monkeypatch, active, result, left, ma
 
     monkeypatch.setattr(bus, "unit_properties", properties)
     assert [unit.stopped for unit in await external_restart.query_units(("a.service",))] == [stopped]
+
+
+async def test_an_answer_that_trickles_in_does_not_extend_the_time_limit(tmp_path, monkeypatch):
+    async def trickle(_reader, writer):
+        writer.write(b"OK 12\r\n")
+        for byte in TEXT:
+            await asyncio.sleep(bus.TIMEOUT_S / 4)
+            writer.write(bytes([byte]))
+
+    monkeypatch.setattr(bus, "SOCKET", tmp_path / "private")
+    async with await asyncio.start_unix_server(trickle, bus.SOCKET):
+        with pytest.raises(bus.SystemdError) as failure:
+            await bus.unit_properties("a.service", ["ActiveState"])
+    assert isinstance(failure.value.__cause__, TimeoutError)
 
 
 async def test_moments_are_longer_numbers(says):

@@ -122,8 +122,8 @@ class Systemd:
             value = b"\x01t\0\0\0\0\0\0" + struct.pack("<Q", moment)
         else:
             value = b"\x01u\0\0" + struct.pack("<I", self.main_pid if wanted == "MainPID" else self.restarts)
-        field = b"\x05\x01u\0" + struct.pack("<I", serial)
-        return struct.pack("<cBBBIII", b"l", 2, 1, 1, len(value), 1, len(field)) + field + value
+        field = b"\x05\x01u\0" + struct.pack("<I", serial) + b"\x08\x01g\0\x01v\0"  # The serial and the signature.
+        return struct.pack("<cBBBIII", b"l", 2, 1, 1, len(value), 1, len(field)) + field + b"\0" + value
 
 
 @pytest.fixture
