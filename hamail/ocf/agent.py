@@ -83,7 +83,6 @@ PREPARE = "prepare"  # The group is about to start here.
 SPARE = "spare"  # This node is tested as a spare.
 
 DEFAULT_TIMEOUT_MS = 20_000
-NS_PER_MS = 1_000_000
 MONITORS = frozenset({"monitor", "status"})
 # The formats of the lines with which an agent passes facts to hamail's executor.
 HINT = "hamail-watch: pid={pid} start={start}"

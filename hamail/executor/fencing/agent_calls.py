@@ -13,20 +13,18 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from xml.parsers import expat
 
 from hamail.core.model.fence_kinds import agent_basename, unsafe_parameter
 from hamail.executor.fencing import agent_errors, agent_parameters
+from hamail.executor.runner.metadata import BadMetadata, read_listing
 from hamail.system.errors import HamailError
 from hamail.system.text.files import describe_secret_paste_error
 from hamail.system.text.names import looks_secret
 
 # The exit codes of the action `status`.
 ON = 0
-FAILED = 1
 OFF = 2
 METADATA_TIMEOUT_MS = 15_000
-METADATA_CHARS_MAX = 512 << 10
 AGENT_DIRS = (Path("/usr/sbin"), Path("/sbin"))
 CACHED_AGENTS_MAX = 64
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "HOME": "/root"}
@@ -207,35 +205,15 @@ class FenceAgentCaller:
 
 def parse_metadata(agent: str, text: str) -> FenceMetadata:
     """Parse a fence agent's meta-data, ignoring unknown elements and refusing XML entities. Raises FenceError."""
-    if len(text) > METADATA_CHARS_MAX:
-        raise FenceError(f"{agent} prints meta-data of more than {METADATA_CHARS_MAX} characters")
-    defaults: dict[str, str] = {}
-    flags: set[str] = set()
-    actions: set[str] = set()
-
-    def element(tag: str, attributes: dict[str, str]) -> None:
-        if tag == "action":
-            actions.add(attributes.get("name", ""))
-        elif tag == "parameter":
-            name = attributes.get("name", "")
-            defaults[name] = defaults.pop(name, "")  # A name that is listed twice must also come last.
-        elif tag == "content" and defaults:
-            name = next(reversed(defaults))
-            defaults[name] = attributes.get("default", "")
-            if attributes.get("type") == "boolean":
-                flags.add(name)
-
-    def entity(*_declaration: object) -> None:
-        raise FenceError(f"{agent} declares XML entities in its meta-data, which are not expanded here")
-
-    parser = expat.ParserCreate()
-    parser.EntityDeclHandler = entity
-    parser.StartElementHandler = element
     try:
-        parser.Parse(text.strip(), True)
-    except expat.ExpatError as error:
-        raise FenceError(f"{agent} prints meta-data that is not XML: {error}") from error
-    return FenceMetadata(defaults=defaults, flags=frozenset(flags), actions=frozenset(actions))
+        listing = read_listing(text)
+    except BadMetadata as error:
+        raise FenceError(f"{agent}: {error}") from error
+    return FenceMetadata(
+        defaults={name: listing.defaults.get(name, "") for name in listing.parameters},
+        flags=frozenset(listing.flags),
+        actions=frozenset(listing.timeouts_ms),
+    )
 
 
 def describe_result(device: DeviceSettings, ended: FenceAgentResult) -> str:

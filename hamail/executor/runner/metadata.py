@@ -47,37 +47,47 @@ class Metadata:
 
 
 @dataclass
-class _ParserState:
-    """What the XML parser has collected so far."""
+class Listing:
+    """What the meta-data of a resource agent or a fence agent lists."""
 
     name: str = ""
-    parameters: dict[str, bool] = field(default_factory=dict)
-    defaults: set[str] = field(default_factory=set)  # The names of the parameters that have a default.
-    timeouts_ms: dict[str, int] = field(default_factory=dict)
+    parameters: dict[str, bool] = field(default_factory=dict)  # Maps each name to whether it is marked as required.
+    defaults: dict[str, str] = field(default_factory=dict)  # Has only the parameters that have a default.
+    flags: set[str] = field(default_factory=set)  # The parameters that are either true or false.
+    timeouts_ms: dict[str, int] = field(default_factory=dict)  # Has every action.
     deep_intervals_ms: dict[int, int] = field(default_factory=dict)
-    current_parameter: str = ""
+    current_parameter: str = ""  # The parameter that the parser has seen last.
 
 
-def parse(text: str) -> Metadata:
-    """Parse the meta-data of an OCF agent or a fence agent. Raises BadMetadata."""
+def read_listing(text: str) -> Listing:
+    """Parse the meta-data of a resource agent or a fence agent. Raises BadMetadata."""
     if len(text) > METADATA_BYTES_MAX:
         raise BadMetadata(f"meta-data of more than {METADATA_BYTES_MAX} bytes")
-    state = _ParserState()
+    listing = Listing()
     parser = expat.ParserCreate()
     parser.SetParamEntityParsing(expat.XML_PARAM_ENTITY_PARSING_NEVER)
     parser.EntityDeclHandler = _refuse_entity
-    parser.StartElementHandler = lambda tag, attributes: _handle_element(state, tag, attributes)
-    parser.ProcessingInstructionHandler = lambda target, text: _handle_instruction(state, target, text)
+    parser.StartElementHandler = lambda tag, attributes: _handle_element(listing, tag, attributes)
+    parser.ProcessingInstructionHandler = lambda target, text: _handle_instruction(listing, target, text)
     try:
         parser.Parse(text.strip(), True)
     except expat.ExpatError as error:
         raise BadMetadata(f"meta-data is not XML: {error}") from error
-    if not state.name:
+    return listing
+
+
+def parse(text: str) -> Metadata:
+    """Parse the meta-data of a resource agent. Raises BadMetadata."""
+    listing = read_listing(text)
+    if not listing.name:
         raise BadMetadata("meta-data has no <resource-agent name=...>")
     # Treat a required parameter as optional if it has a default.
-    parameters = {name: required and name not in state.defaults for name, required in state.parameters.items()}
+    parameters = {name: required and name not in listing.defaults for name, required in listing.parameters.items()}
     return Metadata(
-        name=state.name, parameters=parameters, timeouts_ms=state.timeouts_ms, deep_intervals_ms=state.deep_intervals_ms
+        name=listing.name,
+        parameters=parameters,
+        timeouts_ms=listing.timeouts_ms,
+        deep_intervals_ms=listing.deep_intervals_ms,
     )
 
 
@@ -94,31 +104,34 @@ def _refuse_entity(*_declaration: object) -> None:
     raise BadMetadata("meta-data declares XML entities, which are not expanded here")
 
 
-def _handle_instruction(state: _ParserState, target: str, text: str) -> None:
+def _handle_instruction(listing: Listing, target: str, text: str) -> None:
     """Treat the processing instruction with which hamail's agents list an action of their own like an <action>."""
     if target == OWN_ACTION:
         name, _, timeout = text.partition(" ")
-        _handle_element(state, "action", {"name": name, "timeout": timeout})
+        _handle_element(listing, "action", {"name": name, "timeout": timeout})
 
 
-def _handle_element(state: _ParserState, tag: str, attributes: dict[str, str]) -> None:
+def _handle_element(listing: Listing, tag: str, attributes: dict[str, str]) -> None:
     if tag == "resource-agent":
-        state.name = attributes.get("name", "")
+        listing.name = attributes.get("name", "")
     elif tag == "parameter" and attributes.get("name"):
-        state.current_parameter = attributes["name"]
-        state.parameters[state.current_parameter] = attributes.get("required", "0").lower() in ("1", "true", "yes")
-    elif tag == "content" and state.current_parameter and "default" in attributes:
-        state.defaults.add(state.current_parameter)
+        listing.current_parameter = attributes["name"]
+        listing.parameters[listing.current_parameter] = attributes.get("required", "0").lower() in ("1", "true", "yes")
+    elif tag == "content" and listing.current_parameter:
+        if "default" in attributes:
+            listing.defaults[listing.current_parameter] = attributes["default"]
+        if attributes.get("type") == "boolean":
+            listing.flags.add(listing.current_parameter)
     elif tag == "action" and attributes.get("name"):
         depth = attributes.get("depth", "")
         interval_ms = parse_duration_ms(attributes.get("interval", ""))
         level = int(depth) if re.fullmatch(r"[0-9]{1,9}", depth) else 0
         if attributes["name"] == "monitor" and level and interval_ms:
-            state.deep_intervals_ms[level] = interval_ms
+            listing.deep_intervals_ms[level] = interval_ms
         timeout_ms = parse_duration_ms(attributes.get("timeout", ""))
         if timeout_ms:
             # An action can be listed several times ("monitor" once per check level), so keep its longest time limit.
             name = attributes["name"]
-            state.timeouts_ms[name] = max(timeout_ms, state.timeouts_ms.get(name, 0))
+            listing.timeouts_ms[name] = max(timeout_ms, listing.timeouts_ms.get(name, 0))
         else:
-            state.timeouts_ms.setdefault(attributes["name"], DEFAULT_TIMEOUT_MS)
+            listing.timeouts_ms.setdefault(attributes["name"], DEFAULT_TIMEOUT_MS)
