@@ -7,7 +7,6 @@ being replaced. hamail-renew.timer runs the renewal regularly, and so does `hama
 """
 
 import contextlib
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,7 +42,7 @@ from hamail.pki.enrolment.messages import (
 )
 from hamail.pki.enrolment.tokens import Token
 from hamail.system import locks
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import Owner, RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
 # The systemd drop-in folder of the certificate renewal service. Each replicated database puts a file there, so the
@@ -287,11 +286,7 @@ def _read(path: Path) -> str:
 
 def _write(folder: CertificateFolder, path: Path, text: str) -> None:
     """Write a file atomically and already with hamaild's Unix group, so that hamaild can read it at any moment."""
-    temporary = path.with_name(path.name + ".next")
     try:
-        write_atomically(RealDisk(), temporary, text.encode(), mode=GROUP_READS)
-        os.chown(temporary, os.geteuid(), folder.group_id)
-        temporary.replace(path)
-        RealDisk().sync_directory(path.parent)
+        write_atomically(RealDisk(), path, text.encode(), mode=GROUP_READS, owner=Owner(gid=folder.group_id))
     except OSError as error:
         raise SetupError(f"{path}: cannot be written: {error.strerror}") from error

@@ -8,6 +8,8 @@ import stat
 import tempfile
 from pathlib import Path
 
+from hamail.system.disk import Owner, RealDisk, write_atomically
+
 
 def write_new_file(file: Path, text: str) -> None:
     """Create a file that must not exist yet."""
@@ -28,17 +30,8 @@ def replace_regular_file(file: Path, content: bytes) -> None:
     """Create a file, or replace it atomically and keep its owner and mode."""
     old_status = _existing_regular_file(file)
     mode = old_status.st_mode if old_status is not None else ~_current_umask()
-    descriptor, temporary = tempfile.mkstemp(prefix=".hamail-", dir=file.parent)
-    try:
-        with open(descriptor, "wb") as stream:
-            stream.write(content)
-            if old_status is not None and os.geteuid() == 0:
-                os.fchown(descriptor, old_status.st_uid, old_status.st_gid)
-            os.fchmod(descriptor, 0o666 & mode)
-        Path(temporary).replace(file)
-    except BaseException:
-        Path(temporary).unlink(missing_ok=True)
-        raise
+    owner = Owner(old_status.st_uid, old_status.st_gid) if old_status is not None and os.geteuid() == 0 else None
+    write_atomically(RealDisk(), file, content, mode=0o666 & mode, owner=owner, durable=False, private_draft=True)
 
 
 def _existing_regular_file(file: Path) -> os.stat_result | None:

@@ -90,10 +90,8 @@ def save_last_served(path: Path, served: dict[GroupName, int]) -> None:
 
     The file is not synced. Frequent syncs would slow down mail, and a crash loses only a few seconds of this record.
     """
-    new = path.with_name(f"{path.name}.new")
     with contextlib.suppress(OSError):  # Ignore write errors, because a separate check already reports a full disk.
-        new.write_bytes(msgspec.json.encode(served))
-        new.replace(path)
+        write_atomically(RealDisk(), path, msgspec.json.encode(served), durable=False)
 
 
 class LastServedWriter(BackgroundLoop):

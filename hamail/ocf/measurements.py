@@ -15,6 +15,7 @@ from hamail.ocf import saved_state, unit_inhibit
 from hamail.ocf.agent import MONITORS, Call
 from hamail.ocf.disk_space import FreeSpace, free_space
 from hamail.ocf.trouble import Trouble
+from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.processes import boottime_s
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
@@ -71,13 +72,9 @@ def write_readings(call: Call, topic: str, values: Values, pause_s: float = 0, *
 
 def write_for_hamaild(path: Path, content: dict[str, Any]) -> None:
     """Replace the file atomically with `content` as JSON. Errors are ignored."""
-    temporary = path.with_name(f"new.{path.name}")
     with suppress(OSError):
-        with temporary.open("w") as file:
-            # Let hamaild read the file. The file inherits hamaild's Unix group from its folder.
-            os.fchmod(file.fileno(), 0o640)
-            file.write(json.dumps(content))
-        temporary.replace(path)
+        # hamaild may read the file, because it inherits hamaild's Unix group from its folder.
+        write_atomically(RealDisk(), path, json.dumps(content).encode(), mode=0o640, durable=False, private_draft=True)
 
 
 def record_response_time(call: Call, measure: str, seconds: float) -> None:

@@ -8,8 +8,16 @@ import errno
 import fcntl
 import os
 import stat
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
+
+
+class Owner(NamedTuple):
+    """The user and the group of a file. -1 leaves the one that a new file gets anyway."""
+
+    uid: int = -1
+    gid: int = -1
 
 
 class DiskFile(Protocol):
@@ -34,8 +42,8 @@ class Disk(Protocol):
 
     def exists(self, path: Path) -> bool: ...
 
-    def open(self, path: Path, *, create: bool = False, mode: int = 0o600) -> DiskFile:
-        """Open a file for writing in place. With `create`, a new file gets `mode` and an old one is emptied."""
+    def open(self, path: Path, *, create: bool = False, mode: int = 0o600, owner: Owner | None = None) -> DiskFile:
+        """Open a file for writing in place. With `create`, a new file with `mode` and `owner` replaces any old one."""
 
     def replace(self, source: Path, target: Path) -> None: ...
 
@@ -49,21 +57,38 @@ class Disk(Protocol):
         """Lock the file exclusively until it is closed or this process exits. Raises BlockingIOError."""
 
 
-def write_atomically(disk: Disk, path: Path, data: bytes, *, mode: int = 0o600, durable: bool = True) -> None:
+def write_atomically(
+    disk: Disk,
+    path: Path,
+    data: bytes,
+    *,
+    mode: int = 0o600,
+    owner: Owner | None = None,
+    durable: bool = True,
+    private_draft: bool = False,
+) -> None:
     """Replace a file atomically, so that it always has either the complete old content or the complete new content.
+
+    The new file has its mode and its owner before it gets its name. A link in its place is replaced, not followed.
+
+    The draft is called NAME.new, so the next write removes what a crash has left. With `private_draft` it gets a hidden
+    and random name. Use that if writers may run at the same time, or if others use the folder or read all its files.
 
     Pass `durable=False` only for data that no longer matters after a crash of the machine. Raises OSError; the file
     then has the old or the new content, which may not be durable. A failed sync is never retried.
     """
-    new = path.with_name(path.name + ".new")
-    file = disk.open(new, create=True, mode=mode)
+    draft = path.with_name(f".hamail-{os.urandom(8).hex()}" if private_draft else f"{path.name}.new")
     try:
-        file.write_at(0, data)
-        if durable:
-            file.sync()
-    finally:
-        file.close()
-    disk.replace(new, path)
+        with closing(disk.open(draft, create=True, mode=mode, owner=owner)) as file:
+            file.write_at(0, data)
+            if durable:
+                file.sync()
+        disk.replace(draft, path)
+    except BaseException:
+        if private_draft:
+            with suppress(OSError):
+                disk.remove(draft)
+        raise
     if durable:
         disk.sync_directory(path.parent)
 
@@ -106,9 +131,6 @@ class RealFile:
     def sync(self) -> None:
         os.fdatasync(self._descriptor)
 
-    def set_mode(self, mode: int) -> None:
-        os.fchmod(self._descriptor, mode)
-
     def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -122,18 +144,21 @@ class RealDisk:
     def exists(self, path: Path) -> bool:
         return path.exists()
 
-    def open(self, path: Path, *, create: bool = False, mode: int = 0o600) -> RealFile:
-        flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_CREAT | os.O_TRUNC if create else 0)
-        file = RealFile(os.open(path, flags, mode))
-        if create:
-            try:
-                # Set the mode explicitly, because `os.open` applies the umask and leaves an existing file's mode
-                # unchanged.
-                file.set_mode(mode)
-            except OSError:
-                file.close()
-                raise
-        return file
+    def open(self, path: Path, *, create: bool = False, mode: int = 0o600, owner: Owner | None = None) -> RealFile:
+        flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+        if not create:
+            return RealFile(os.open(path, flags))
+        # An old file is never reused, because another user could have it open or could have linked it elsewhere.
+        path.unlink(missing_ok=True)
+        descriptor = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            if owner is not None:
+                os.fchown(descriptor, owner.uid, owner.gid)
+            os.fchmod(descriptor, mode)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return RealFile(descriptor)
 
     def replace(self, source: Path, target: Path) -> None:
         source.replace(target)

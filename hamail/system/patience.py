@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.processes import PROC, STAT_STATE, read_proc_text, stat_fields
 
 HANG_S = 30.0  # The limit for the inspection of a machine, which takes about a second.
@@ -58,11 +59,8 @@ _this_process = _ThisProcess()
 
 def publish_factor(run_dir: Path, factor: float) -> bool:
     """Write the factor for all of hamail's programs on this node, and return whether that has worked."""
-    new = run_dir / f"{FACTOR_FILE.name}.new"
     try:
-        new.write_text(f"{factor}\n")
-        new.chmod(0o644)
-        new.replace(run_dir / FACTOR_FILE.name)
+        write_atomically(RealDisk(), run_dir / FACTOR_FILE.name, f"{factor}\n".encode(), mode=0o644, durable=False)
     except OSError:
         return False
     return True

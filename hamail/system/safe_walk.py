@@ -12,8 +12,9 @@ import pwd
 import re
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 from msgspec import Struct
 
@@ -79,6 +80,25 @@ def remove(folder: int, name: str) -> None:
         shutil.rmtree(name, dir_fd=folder)
     elif status is not None:
         os.unlink(name, dir_fd=folder)
+
+
+@contextlib.contextmanager
+def atomic_writer(folder: int, name: str, draft: str, set_attributes: Callable[[int], None]) -> Iterator[BinaryIO]:
+    """Yield a new file called `draft`, which is synced and replaces `name` at the end of the block.
+
+    `set_attributes` gets the descriptor of the complete file, to set its owner, mode and times. After an error, the old
+    file stays and the draft is removed.
+    """
+    remove(folder, draft)
+    try:
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder), "wb") as file:
+            yield file
+            file.flush()
+            set_attributes(file.fileno())
+            os.fsync(file)
+        os.rename(draft, name, src_dir_fd=folder, dst_dir_fd=folder)
+    finally:
+        remove(folder, draft)
 
 
 def make_folder(path: Path, uid: int = 0, gid: int = 0, mode: int = 0o755) -> None:

@@ -7,6 +7,8 @@ import errno
 from pathlib import Path
 from random import Random
 
+from hamail.system.disk import Owner
+
 SECTOR = 512
 
 
@@ -83,7 +85,7 @@ class MemoryDisk:
     def exists(self, path: Path) -> bool:
         return path in self._names
 
-    def open(self, path: Path, *, create: bool = False, mode: int = 0o600) -> "_File":
+    def open(self, path: Path, *, create: bool = False, mode: int = 0o600, owner: Owner | None = None) -> "_File":
         if create:
             self._before_change("create")
             self._names[path] = _Inode()

@@ -113,7 +113,7 @@ class Recorder:
     def exists(self, path: Path) -> bool:
         return path in self.names
 
-    def open(self, path: Path, *, create: bool = False, mode: int = 0o600) -> "RecordedFile":
+    def open(self, path: Path, *, create: bool = False, mode: int = 0o600, owner: object = None) -> "RecordedFile":
         self.may("create" if create else "open")
         if create and path in self.names:
             file = RecordedFile(self, self.names[path])

@@ -1,7 +1,6 @@
 """Code that the agents for PostgreSQL and MariaDB share: files, certificates, listen addresses and warnings."""
 
 import errno
-import os
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping
@@ -15,7 +14,7 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.replica import CopyReport, Mistake, Role, Terms
 from hamail.ocf.saved_state import read_note, write_note
-from hamail.system.disk import RealDisk
+from hamail.system.disk import Owner, RealDisk, write_atomically
 from hamail.system.processes import boottime_s
 
 WARNING_LIFETIME_S = 60  # The monitor repeats a saved warning for this long.
@@ -47,31 +46,14 @@ def write_if_changed(file: Path, text: str, mode: int = 0o644, *, group: int = -
 
 def replace_file(file: Path, text: str, mode: int = 0o644, *, group: int = -1, durable: bool = True) -> None:
     """Replace a file atomically, and safely even in a folder of the database's user or with two concurrent writers."""
-    temporary = file.with_name(f".{file.name}.{os.getpid()}")
-    try:
-        temporary.unlink(missing_ok=True)
-        with open(
-            os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", errors="surrogateescape"
-        ) as out:
-            os.fchown(out.fileno(), -1, group)
-            os.fchmod(out.fileno(), mode)
-            out.write(text)
-            out.flush()
-            if durable:
-                os.fsync(out.fileno())
-        temporary.replace(file)
-    except OSError:
-        with suppress(OSError):
-            temporary.unlink()
-        raise
-    if durable:
-        RealDisk().sync_directory(file.parent)
+    data = text.encode(errors="surrogateescape")
+    write_atomically(RealDisk(), file, data, mode=mode, owner=Owner(gid=group), durable=durable, private_draft=True)
 
 
 def key_and_certificate(pki: Path) -> str:
     """Return the key and certificate with which the database logs in on other nodes. Raises OSError.
 
-    The node's own key is used if no database key exists, as when the issuing node still runs hamail 0.2.0.
+    The node's own key is used if no database key exists yet.
     """
     with suppress(FileNotFoundError):
         return (pki / DATABASE_KEY_FILE).read_text()

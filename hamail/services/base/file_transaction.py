@@ -11,7 +11,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import Owner, RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
 UNFINISHED_RECORD = ".setup-unfinished"
@@ -79,8 +79,7 @@ class FileTransaction:
                 if not file.path.parent.is_dir():
                     file.path.parent.mkdir(mode=0o750, parents=True)
                     os.chown(file.path.parent, os.geteuid(), file.group)
-                write_atomically(RealDisk(), file.path, file.content, mode=file.mode)
-                os.chown(file.path, os.geteuid(), file.group)
+                write_atomically(RealDisk(), file.path, file.content, mode=file.mode, owner=Owner(gid=file.group))
             except OSError as error:
                 raise SetupError(f"{file.path}: cannot be written: {error.strerror}") from error
 
@@ -121,9 +120,8 @@ def replace_contents(path: Path, content: bytes) -> None:
     """Replace the contents of a file, and keep its owner and mode. Raises OSError."""
     path = path.resolve()
     old_status = path.stat()
-    write_atomically(RealDisk(), path, content, mode=old_status.st_mode & 0o777)
-    os.chown(path, old_status.st_uid, old_status.st_gid)
-    path.chmod(old_status.st_mode & 0o7777)
+    owner = Owner(old_status.st_uid, old_status.st_gid)
+    write_atomically(RealDisk(), path, content, mode=old_status.st_mode & 0o7777, owner=owner)
 
 
 def write_config(path: Path, text: str) -> None:

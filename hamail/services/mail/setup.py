@@ -31,7 +31,7 @@ from hamail.services.postfix import facts as postfix_facts
 from hamail.services.postfix import setup as postfix_setup
 from hamail.services.postfix.settings import CONFIG, PostfixInstance
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import Owner, RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.host import Host, is_below
 from hamail.system.patience import stretched_s
@@ -341,8 +341,9 @@ class PlanApplier:
                 status = change.path.stat()
                 os.chown(copy, status.st_uid, status.st_gid)
                 self.backups.append((change.path, copy))
-                write_atomically(RealDisk(), change.path, change.new.encode("latin-1"), mode=status.st_mode & 0o7777)
-                os.chown(change.path, status.st_uid, status.st_gid)
+                content = change.new.encode("latin-1")
+                owner = Owner(status.st_uid, status.st_gid)
+                write_atomically(RealDisk(), change.path, content, mode=status.st_mode & 0o7777, owner=owner)
                 os.utime(change.path, (time.time() - CONFIG_MIN_AGE_S,) * 2)
         except OSError as error:
             self.roll_back()

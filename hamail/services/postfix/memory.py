@@ -6,7 +6,6 @@ folder, so that it moves with the mail, and the next node knows what used to wor
 A "trial" is a test transaction by hamail itself, and an "envelope" is the client and the addresses that it poses as.
 """
 
-import os
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
@@ -20,6 +19,7 @@ from hamail.services.base.mail_log import Position
 from hamail.services.base.outcomes import Attempt
 from hamail.services.base.regular_users import RegularUsers
 from hamail.services.postfix.settings import PostfixInstance
+from hamail.system.disk import RealDisk, write_atomically
 
 LEARNT_FILE = "hamail-paths"
 
@@ -131,11 +131,5 @@ def save(instance: PostfixInstance, memory: Memory, *, has_learnt: bool) -> None
     write_note(_note_name(instance.folder), msgspec.json.encode(memory).decode())
     if has_learnt:
         with suppress(OSError):  # On a full disk, the next node has to learn it again.
-            _replace_file(Path(instance.queue, LEARNT_FILE), msgspec.json.encode(memory.learnt))
-
-
-def _replace_file(path: Path, content: bytes) -> None:
-    new = path.with_name(f"{path.name}.new")
-    with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "wb") as file:
-        file.write(content)
-    new.replace(path)
+            learnt = msgspec.json.encode(memory.learnt)
+            write_atomically(RealDisk(), Path(instance.queue, LEARNT_FILE), learnt, durable=False)

@@ -208,7 +208,7 @@ class RunDisk:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path))
         return self.files[path]
 
-    def open(self, path, *, create=False, mode=0o600):
+    def open(self, path, *, create=False, mode=0o600, owner=None):
         assert create and mode == 0o600
         self._check()
         self.files[path] = b""

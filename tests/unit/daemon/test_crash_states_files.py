@@ -263,13 +263,15 @@ def test_a_key_is_never_readable_by_others_also_over_an_older_draft(tmp_path: Pa
     assert not draft.exists()
 
 
-def test_a_draft_is_never_written_through_a_link(tmp_path: Path) -> None:
+@pytest.mark.parametrize("link", [os.symlink, os.link])
+@pytest.mark.parametrize("name", ["file", "file.new"])
+def test_a_file_is_never_written_through_a_link(tmp_path: Path, link: Callable[[Path, Path], None], name: str) -> None:
     victim = tmp_path / "victim"
     victim.write_bytes(b"precious")
-    (tmp_path / "file.new").symlink_to(victim)
-    with pytest.raises(OSError, match="symbolic links"):
-        write_atomically(RealDisk(), tmp_path / "file", b"data")
+    link(victim, tmp_path / name)
+    write_atomically(RealDisk(), tmp_path / "file", b"data")
     assert victim.read_bytes() == b"precious"
+    assert (tmp_path / "file").read_bytes() == b"data"
 
 
 def test_short_writes_are_carried_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ import shutil
 import stat
 import string
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -140,17 +141,6 @@ def _open_for_reading(folder: int, name: str) -> BinaryIO:
     return os.fdopen(os.open(name, safe_walk.FILE, dir_fd=folder), "rb")
 
 
-@contextlib.contextmanager
-def _atomic_writer(folder: int, name: str, like: BinaryIO) -> Iterator[BinaryIO]:
-    """Yield a new file that replaces `name` at the end of the block, with the owner, mode and times of `like`."""
-    safe_walk.remove(folder, MERGE_TEMP_NAME)
-    try:
-        descriptor = os.open(MERGE_TEMP_NAME, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
-        with os.fdopen(descriptor, "wb") as file:
-            yield file
-            file.flush()
-            safe_walk.copy_attributes(like.fileno(), file.fileno())
-            os.fsync(file)
-        os.rename(MERGE_TEMP_NAME, name, src_dir_fd=folder, dst_dir_fd=folder)
-    finally:
-        safe_walk.remove(folder, MERGE_TEMP_NAME)
+def _atomic_writer(folder: int, name: str, like: BinaryIO) -> contextlib.AbstractContextManager[BinaryIO]:
+    """Open a new file that replaces `name` at the end of the block, with the owner, mode and times of `like`."""
+    return safe_walk.atomic_writer(folder, name, MERGE_TEMP_NAME, partial(safe_walk.copy_attributes, like.fileno()))

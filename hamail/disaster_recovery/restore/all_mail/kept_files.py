@@ -11,6 +11,7 @@ import os
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from hamail.disaster_recovery.backup.manifest import Manifest
@@ -212,16 +213,11 @@ def _content(folder: int, name: str) -> bytes | None:
 
 def _write_like(former: int, live: int, name: str, content: bytes) -> None:
     """Replace a restored file by one with this content, and with the owner, the mode and the times of the former."""
-    safe_walk.remove(live, DRAFT)
     with (
         open_descriptor(name, safe_walk.FILE, dir_fd=former) as model,
-        open(os.open(DRAFT, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=live), "wb") as draft,
+        safe_walk.atomic_writer(live, name, DRAFT, partial(safe_walk.copy_attributes, model)) as draft,
     ):
         draft.write(content)
-        draft.flush()
-        os.fsync(draft)
-        safe_walk.copy_attributes(model, draft.fileno())
-    os.rename(DRAFT, name, src_dir_fd=live, dst_dir_fd=live)
 
 
 def link_file(source: int, target: int, name: str) -> None:
