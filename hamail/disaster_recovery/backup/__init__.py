@@ -1,4 +1,4 @@
 """Makes, tests and repairs backups with restic. Start reading at `backup_run`.
 
-`setting_up` prepares a repository, `verification` tests backups, and `repair` fixes them with the help of `salvage`.
+`setting_up` prepares a repository, `repair` lets restic fix a damaged one, and `verification` tests backups.
 """

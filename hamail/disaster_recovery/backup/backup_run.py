@@ -223,7 +223,8 @@ class BackupRun(Procedure[RunResult]):
         self._losses = losses.current(mount)
         flawed_since += [moment for loss in self._losses for moment in (loss.since, loss.noticed_at)]
         listed = self._repository.listed
-        last_copies = {backup.id for backup in listed for loss in self._losses if loss.kept_in == backup.short_id}
+        kept_in = {loss.kept_in for loss in self._losses if loss.kept_in}
+        last_copies = {backup.id for backup in listed if any(map(backup.has_id, kept_in))}
         return sorted(last_copies.union(backups_to_protect(listed, self._drop, flawed_since)))
 
     def _lacking_since(self, *, has_all_findings: bool) -> dict[str, float]:

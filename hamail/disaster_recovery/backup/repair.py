@@ -1,14 +1,16 @@
-"""The procedure `backup repair`, which saves what it can from a damaged repository and removes the damaged files.
+"""The procedure `backup repair`, which lets restic repair a damaged repository.
 
-It records no progress: each run finds out what is still damaged.
+restic stores data in files that are called packs, and calls each saved state a snapshot. It first replaces the damaged
+packs and rebuilds its index. Saving the live mail then gives the old backups back whatever the server still has.
+Only what is still lost after that is taken out of them, and only if the plan has named it.
 
-restic stores data in files that are called packs, and calls each saved state a snapshot. A survey is the result of
-examining them (see `salvage`). A gap is a file or folder of a backup whose data can be found nowhere.
+The procedure records no progress: each run finds out what is still damaged.
 """
 
+import os
 import shutil
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -18,26 +20,24 @@ from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.disaster_recovery.backup import turns
 from hamail.disaster_recovery.backup.choices import choose_group, choose_resource, command_line, open_repository
 from hamail.disaster_recovery.backup.manifest import FOLDER, TREE, Manifest
-from hamail.disaster_recovery.backup.repositories import catalogue
+from hamail.disaster_recovery.backup.repositories import catalogue, restic_repairs
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.repositories.connection import UPGRADE_OR_USE_RESTIC
+from hamail.disaster_recovery.backup.repositories.connection import PATHS_AT_ONCE
 from hamail.disaster_recovery.backup.repositories.damage import Damage
-from hamail.disaster_recovery.backup.repositories.formats import DATA
-from hamail.disaster_recovery.backup.repositories.repository import PATHS_AT_ONCE, first_and_more
+from hamail.disaster_recovery.backup.repositories.inventory import ROOT, Inventory
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
-from hamail.disaster_recovery.backup.salvage import restic_first
-from hamail.disaster_recovery.backup.salvage.backends import RemovalRefused
-from hamail.disaster_recovery.backup.salvage.live_files import LiveSearch
-from hamail.disaster_recovery.backup.salvage.mending import REMAINS, Mending
-from hamail.disaster_recovery.backup.salvage.survey import Survey
-from hamail.disaster_recovery.backup.salvage.writer import Lock, Writer
 from hamail.services.backup import restic_versions
 from hamail.services.backup.settings import changing_record, load_record
 
+LOSSES_IN_PLAN_MAX = 20
+PASSING_TAGS = (catalogue.TAG, catalogue.PASSING)
 APPEND_ONLY = (
-    "All data that could be found has been saved again, but the repository does not let its damaged files be removed. "
-    "Let its server accept deletions for a moment, and run this command again. "
-    "Do not prune before that, because restic might keep the damaged copies."
+    "The repository may not let its damaged files be removed. If it is append-only, let its server accept deletions "
+    "for a moment, and run this command again. Otherwise check its disk. Do not prune before it is repaired."
+)
+NOT_IN_PLAN = (
+    "The repair has found losses that its plan could not name, and has not taken them out of the backups. "
+    "Run this command again."
 )
 NOT_OURS = (
     "The remaining damage is not in this group's backups. Run this command for the other groups that use the "
@@ -64,9 +64,9 @@ class RepairResult(Struct, frozen=True, kw_only=True):
     remaining: str = ""  # What is still damaged.
     advice: str = ""
     losses: list[Loss] = []  # What the group's backups lack, also because of earlier repairs.
-    lost_snapshots: list[str] = []  # The IDs of the snapshots that could not be read, and were removed.
+    lost_snapshots: list[str] = []  # The IDs of the snapshots that had lost everything, and were removed.
     has_lost_more: bool = False  # True if this run has had to give something up.
-    remains: list[str] = []  # The IDs of the snapshots with readable data that belongs to no backup any longer.
+    remains: list[str] = []  # The IDs of the snapshots in which hamail 0.5.0 or earlier has kept leftovers.
 
 
 class BackupRepair(Procedure[RepairResult]):
@@ -75,9 +75,8 @@ class BackupRepair(Procedure[RepairResult]):
     def __init__(self, context: Context, options: RepairOptions) -> None:
         super().__init__(context)
         self._options = options
-        self._lock: Lock | None = None
-        self._is_append_only = False
-        self._has_gaps = False  # True while the group's backups refer to data that has not been found.
+        self._advice = ""
+        self._copies: Path | None = None  # The folder with restic's copies of the packs that it has removed.
         self._has_lost_more = False
         self._lost_snapshots: list[str] = []
         self._remains: list[str] = []
@@ -94,41 +93,91 @@ class BackupRepair(Procedure[RepairResult]):
         self._store = join_store(self.cluster, choose_group(self.cluster.state(), self._options.group))
         self._resource, _ = choose_resource(self._store.group, self._options.resource)
         self._turn = turns.Turn(self._store, self._resource, self.console.progress)
-        self._repository = open_repository(self._resource, self._progress)
+        self._repository = open_repository(self._resource, self._turn.progress)
         self.resources.enter_context(turns.reading_backups())
-        self._found_damage, survey = self.resources.enter_context(self._repository.examined(None))
+        survey = self._repository.examine(None)
+        self._found_damage = survey.damage() if survey else Damage()
         self._remaining_damage = self._found_damage
         self._repository.backups(self._store.cluster, self._store.group.name)
         if survey is None:
             return self._plan_without_damage()
-        unavailable = sorted(survey.reader.unavailable_packs)
-        if unavailable:
-            reason = f"the repository's server cannot read the pack {first_and_more(unavailable)}"
-            hint = "Check its disk and its permissions. If the file is beyond help, move it out of the repository"
-            raise RepositoryError("damaged", reason, hint)
-        self._restic_version = self._repository.restic_version()
-        if not restic_versions.is_known(self._restic_version):
-            reason = f"nothing is repaired, because {restic_versions.describe_unknown(self._restic_version)}"
-            raise RepositoryError("restic", reason, UPGRADE_OR_USE_RESTIC)
         self._survey = survey
-        self._backend = self._repository.backend()
-        actions = [
-            "save the intact parts of the damaged files again, and take what they have lost from the live mail",
-            "then remove the damaged files from the repository",
-        ]
-        if self._found_damage.lost or survey.reader.bad_snapshots:
-            actions.append("take whatever is found nowhere out of the backups, which then get new IDs")
+        self._version = self._repository.restic_version()
+        self._can_repair = restic_versions.can_repair(self._version)
+        self._refuse_what_restic_cannot_repair()
+        self._planned_losses = {} if survey.has_faulty_index else self._own_losses()
         steps = [
-            Step("Locking the repository", self._lock_repository, changes=False),
-            Step("Letting restic repair what it can", self._let_restic_repair),
-            Step("Saving the intact data again", self._replace_damaged_files),
-            Step("Reading the live mail again", self._save_live_files),
-            Step("Taking lost files out of the backups", self._close_gaps),
+            Step("Waiting for other backups", self._take_turn, changes=False),
+            Step("Noting the damage", self._record_result),
+            Step("Letting restic repair", self._let_restic_repair),
+            Step("Saving the live mail again", self._save_live_files),
+            Step("Taking lost files out of the backups", self._give_up_losses),
             Step("Checking the result", self._check_result),
             Step("Recording the result", self._record_result),
         ]
         heading = f"The repository {self._repository.address} is damaged ({self._found_damage.text}). The repair will:"
-        return Plan(steps=steps, heading=heading, actions=actions, question="Repair it?")
+        warnings = self._warnings()
+        return Plan(steps=steps, heading=heading, actions=self._actions(), warnings=warnings, question="Repair it?")
+
+    def _refuse_what_restic_cannot_repair(self) -> None:
+        survey = self._survey
+        inventory = survey.inventory
+        if inventory.unavailable_packs:  # restic would give up their data, although the fault may pass.
+            reason = f"the repository's server cannot read the pack {min(inventory.unavailable_packs)}"
+            hint = "Check its disk and its permissions. If the file is beyond help, move it out of the repository"
+            raise RepositoryError("damaged", reason, hint)
+        if survey.unreadable and not survey.lost and not survey.has_damaged_files:
+            reason = f"the repository {self._repository.address} is damaged ({self._found_damage.text})"
+            raise RepositoryError("damaged", reason, self._advice_on_unreadable())
+        # Rebuilding the index would give up the readable part of a pack that is cut off. But nothing can be read while
+        # an index file is damaged.
+        if inventory.damaged_packs and not inventory.damaged_indexes and not self._can_repair:
+            reason = f"the repository {self._repository.address} is damaged ({self._found_damage.text})"
+            reason += f", and its repair {restic_versions.describe_too_old(self._version)}"
+            raise RepositoryError("restic", reason, restic_versions.HOW_TO_UPGRADE)
+        restic_repairs.require_room_for_copies(self._repository, inventory.damaged_packs)
+
+    def _advice_on_unreadable(self) -> str:
+        names = ", ".join(self._survey.unreadable)
+        return (
+            "restic can neither repair nor remove a snapshot whose own file is damaged, and that backup is lost. "
+            f"In the repository's folder `snapshots`, delete the files whose names begin with: {names}"
+        )
+
+    def _actions(self) -> list[str]:
+        survey = self._survey
+        actions = []
+        if survey.inventory.damaged_packs and self._can_repair:
+            actions.append("let restic save what it can read of the damaged packs, and remove them")
+        if survey.has_damaged_files:
+            actions.append("let restic rebuild its index")
+        actions.append("save the lost files again, as far as this server still has them")
+        if self._planned_losses and self._can_repair:
+            actions.append("permanently take the other lost files out of the backups, which then get new IDs")
+        return actions
+
+    def _warnings(self) -> list[str]:
+        if self._survey.has_faulty_index:
+            warnings = ["What is lost is known only once the index is rebuilt. This run changes no backup."]
+            if self._survey.inventory.damaged_packs:
+                warnings.append("Rebuilding the index gives up all data in a damaged pack that is cut off.")
+            return warnings
+        backups = [backup for backup in self._repository.listed if backup.id in self._planned_losses]
+        losses = self._losses(backups, self._found_damage)
+        warnings = []
+        for loss in losses[:LOSSES_IN_PLAN_MAX]:
+            owner = f" of {loss.user}" if loss.user else ""
+            what = "Everything" if loss.path == str(ROOT) else f"{loss.path!r}{owner}"
+            warnings.append(f"{what} is lost from {len(loss.backups)} of the backups, unless this server still has it.")
+        if len(losses) > LOSSES_IN_PLAN_MAX:
+            warnings.append(f"{len(losses):,} files and folders are affected. --dry-run lists them all.")
+        if losses and not self._can_repair:
+            warnings.append(self._advice_on_version())
+        return warnings
+
+    def _advice_on_version(self) -> str:
+        too_old = restic_versions.describe_too_old(self._version)
+        return f"Removing damaged packs and lost files {too_old}. {restic_versions.HOW_TO_UPGRADE}."
 
     def _plan_without_damage(self) -> Plan:
         if self._repository.has_noted_damage or load_record(self._store.mounts[0], self._resource).damage:
@@ -136,115 +185,110 @@ class BackupRepair(Procedure[RepairResult]):
             return Plan(steps=[step], actions=["record that the repository is no longer damaged"])
         return Plan(steps=[])
 
-    def _progress(self, step: str) -> None:
-        self._turn.progress(step)
-        if self._lock:
-            self._lock.renew()
+    def _own_losses(self) -> dict[str, list[Path]]:
+        """Return the lost paths of the group's backups and of hamail's notes, by the IDs of those snapshots."""
+        hosts = (f"{self._store.cluster}/{self._store.group.name}", catalogue.NOTE_HOST)
+        snapshots = self._survey.snapshots
+        return {key: lost for key, lost in self._survey.lost.items() if snapshots[key].get("hostname") in hosts}
 
-    def _lock_repository(self) -> None:
+    def _take_turn(self) -> None:
         self.resources.enter_context(self._turn.taken())
-        self._take_lock()
-        if not self._survey.reader.has_same_indexes():
-            raise RepositoryError("locked", "the repository was changed while it was being examined", "Try again")
-
-    def _take_lock(self) -> Lock:
         self._repository.unlock()
-        lock = Lock(self._backend, self._survey.reader.key)
-        self._lock = lock
-        self.resources.callback(lock.release)
-        lock.renew()
-        self._repository.restic("cat", "config", "--no-cache")  # This fails if somebody has the repository alone.
-        return lock
+
+    def _survey_again(self) -> None:
+        before = self._survey.inventory
+        inventory = Inventory(self._repository, " ".join(before.damaged_indexes))
+        inventory.examine(before.damaged_packs | (inventory.stored_packs - before.stored_packs))
+        self._survey = self._repository.survey(inventory)
 
     def _let_restic_repair(self) -> None:
-        before = self._survey.reader
-        repair = restic_first.plan(self._survey, restic_versions.series_of(self._restic_version), self._store.mounts)
-        if repair is None:
+        if self._survey.inventory.damaged_indexes:  # No other command of restic works before this.
+            restic_repairs.rebuild_index(self._repository)
+            self._survey_again()
+        inventory = self._survey.inventory
+        if inventory.damaged_indexes or (inventory.damaged_packs and not self._can_repair):
             return
-        assert self._lock
-        self._lock.release()  # restic must have the repository alone.
-        self._lock = None
-        copies = self._repository.copies_folder
-        self._repository.let_restic_repair(repair.words, copies)
-        writer = Writer(self._backend, before.key, self._take_lock())
-        for content in repair.dropped:
-            writer.add(DATA, content)
-        writer.flush()
-        after = self.resources.enter_context(self._repository.reader())
-        new_packs = after.stored_packs - before.stored_packs
-        self._survey = Survey(after, new_packs | (before.bad_packs & after.stored_packs))
-        if after.bad_packs & new_packs:
-            reason = "the repository has not stored the repaired data correctly"
-            raise RepositoryError("damaged", reason, f"Check its disk. Copies of the removed packs are in {copies}")
-        shutil.rmtree(copies, ignore_errors=True)
-
-    def _mending(self, survey: Survey) -> Mending:
-        assert self._lock
-        return Mending(survey, Writer(self._backend, survey.reader.key, self._lock))
-
-    @contextmanager
-    def _new_survey(self) -> Iterator[Survey]:
-        with self._repository.reader() as reader:
-            yield Survey(reader, self._survey.reader.bad_packs & reader.stored_packs)
-
-    def _own_snapshots(self, survey: Survey) -> list[str]:
-        hosts = (f"{self._store.cluster}/{self._store.group.name}", catalogue.NOTE_HOST)
-        return [key for key, snapshot in survey.reader.snapshots.items() if snapshot.get("hostname") in hosts]
-
-    def _replace_damaged_files(self) -> None:
-        mending = self._mending(self._survey)
-        try:
-            mending.replace_damaged_files(self._store.mounts)
-            mending.correct_snapshots()
-        except RemovalRefused:
-            self._is_append_only = True
-        self._repository.drop_cache()
+        if inventory.damaged_packs:
+            self._copies = restic_repairs.repair_packs(self._repository, inventory.damaged_packs)
+        if self._survey.has_damaged_files:
+            restic_repairs.rebuild_index(self._repository)
+            self._survey_again()
 
     def _save_live_files(self) -> None:
-        """Have restic save lost data again from the live mail, where only it can split it into the same blobs.
+        """Save the lost files again. restic finds data by its checksum, so that makes the old backups whole too.
 
-        That applies to folders and to large files.
+        A folder that comes back may show further lost files.
         """
-        if self._is_append_only:
-            return
-        with self._new_survey() as survey:
-            flaws = self._mending(survey).unsaved(self._own_snapshots(survey))
-            self._has_gaps = bool(flaws or survey.reader.bad_snapshots)
-            sources = set(LiveSearch(survey.reader, flaws, self._store.mounts).uncharted_files())
-        for flaw in flaws:
-            is_in_snapshot = any(flaw.path.is_relative_to(mount / FOLDER) for mount in self._store.mounts)
-            if flaw.node.subtree and is_in_snapshot and flaw.path.is_dir():
-                sources.add(flaw.path)
-        ordered = sorted(sources)
-        for first in range(0, len(ordered), PATHS_AT_ONCE):
-            batch = ordered[first : first + PATHS_AT_ONCE]
-            self._repository.save_without_backup([catalogue.TAG, catalogue.PASSING], *batch, step="Reading live mail")
-
-    def _close_gaps(self) -> None:
-        """Remove from the group's backups the files whose data was found nowhere."""
-        if not self._has_gaps:
-            return
-        with self._new_survey() as survey:
-            mending = self._mending(survey)
-            own = self._own_snapshots(survey)
-            try:
-                mending.close_gaps(own)
-            except RemovalRefused:
-                self._is_append_only = True
+        saved: set[Path] = set()
+        while not self._survey.has_damaged_files:
+            lost = {path for paths in self._own_losses().values() for path in paths}
+            sources = sorted({source for path in lost for source in self._live_sources(path)} - saved)
+            if not sources:
                 return
-            self._lost_snapshots = sorted(survey.reader.bad_snapshots)
-            backups = [backup.id for backup in survey.backups if backup.id in own]
-            self._has_lost_more = bool(self._lost_snapshots or mending.unsaved(backups))
+            for first in range(0, len(sources), PATHS_AT_ONCE):
+                batch = sources[first : first + PATHS_AT_ONCE]
+                self._repository.save_without_backup(PASSING_TAGS, *batch, step="Saving the live mail again")
+            saved.update(sources)
+            self._survey_again()
+
+    def _live_sources(self, lost: Path) -> list[Path]:
+        """Return the files and folders of this server that may have the data of a lost path."""
+        is_in_snapshot = any(lost.is_relative_to(mount / FOLDER) for mount in self._store.mounts)
+        if not is_in_snapshot:  # A folder such as /etc has files that no backup may hold.
+            return [lost] if lost.is_file() else []
+        live = _live_path(lost)
+        if live.is_file():
+            sources = [lost, live]
+        elif live.parent.name in ("new", "cur"):  # A Maildir's mail gets another name when its flags change.
+            sources = [lost, live.parent.with_name("cur")]
+        else:
+            sources = [lost]
+        return [source for source in sources if source.exists()]
+
+    def _give_up_losses(self) -> None:
+        losses = self._own_losses()
+        if not self._can_repair and (losses or self._survey.inventory.damaged_packs):
+            self._advice = self._advice_on_version()
+        elif self._survey.has_damaged_files or (losses and not self._may_remove_snapshots()):
+            self._advice = APPEND_ONLY
+        else:
+            for snapshot_id, lost in losses.items():
+                self._give_up(self._survey.snapshots[snapshot_id], lost)
+
+    def _may_remove_snapshots(self) -> bool:
+        """Find out with a snapshot that nobody needs. In an append-only repository, changing a backup would copy it."""
+        self._repository.save_without_backup(PASSING_TAGS, os.devnull)
+        return self._repository.forget_outdated_notes()
+
+    def _give_up(self, snapshot: catalogue.Snapshot, lost: Sequence[Path]) -> None:
+        planned = set(self._planned_losses.get(snapshot["id"], ()))
+        if snapshot["hostname"] == catalogue.NOTE_HOST:  # Only its tags matter.
+            self._repository.save_without_backup(snapshot["tags"], os.devnull)
+            self._repository.forget(snapshot["id"])
+        elif any(planned.isdisjoint([path, *path.parents]) for path in lost):
+            self._advice = NOT_IN_PLAN
+        elif ROOT in lost:
+            self._repository.forget(snapshot["id"])
+            self._lost_snapshots.append(snapshot["id"])
+            self._has_lost_more = True
+        else:
+            restic_repairs.remove_from_backup(self._repository, snapshot["id"], lost)
+            self._has_lost_more = True
 
     def _check_result(self) -> None:
-        with self._new_survey() as survey:
-            self._remaining_damage = survey.damage()
-            for key, snapshot in survey.reader.snapshots.items():
-                if REMAINS in (snapshot.get("tags") or ()):
-                    self._remains.append(key)
+        self._survey_again()
+        self._remaining_damage = self._survey.damage()
         if not self._remaining_damage.text:
             # restic must agree. All data was read at the start, so checking one part of it is enough.
             self._remaining_damage = self._repository.find_damage(0)
+        snapshots = self._survey.snapshots
+        self._remains = [key for key, snapshot in snapshots.items() if catalogue.REMAINS in snapshot.get("tags", ())]
+        if self._survey.unreadable:
+            self._advice = f"{self._advice} {self._advice_on_unreadable()}".lstrip()
+        if self._copies and (self._has_lost_more or self._remaining_damage.text):
+            self.console.say(f"restic has left copies of the damaged packs in {self._copies}.")
+        elif self._copies:
+            shutil.rmtree(self._copies)
 
     def _record_result(self) -> None:
         self._repository.note_damage(self._remaining_damage)
@@ -254,10 +298,8 @@ class BackupRepair(Procedure[RepairResult]):
 
     def result(self) -> RepairResult:
         backups = self._repository.listed
-        advice = ""
-        if self._remaining_damage.text and self._is_append_only:
-            advice = APPEND_ONLY
-        elif self._remaining_damage.text and not any(map(self._remaining_damage.touches, backups)):
+        advice = self._advice
+        if not advice and self._remaining_damage.text and not any(map(self._remaining_damage.touches, backups)):
             advice = NOT_OURS
         return RepairResult(
             repository=self._repository.address,
@@ -283,9 +325,13 @@ class BackupRepair(Procedure[RepairResult]):
         losses = []
         for path, affected_backups in sorted(lacking.items()):
             user = next((owners[folder] for folder in (path, *path.parents) if folder in owners), "")
-            live_path = bytes(path).decode(errors="replace").replace(f"/{FOLDER}/{TREE}/", "/", 1)
+            live_path = bytes(_live_path(path)).decode(errors="replace")
             losses.append(Loss(path=live_path, user=user, backups=[backup.id for backup in affected_backups]))
         return losses
+
+
+def _live_path(in_backup: Path) -> Path:
+    return Path(str(in_backup).replace(f"/{FOLDER}/{TREE}/", "/", 1))
 
 
 def _owners(manifest: Manifest) -> dict[Path, str]:

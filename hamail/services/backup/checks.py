@@ -199,7 +199,7 @@ def _servers_not_ready(findings: Findings, group: str, resource: str) -> CheckRe
             yield warn(node, "restic is not installed", remedy)
         if RESTIC_VERSION in facts and not restic_versions.is_known(facts[RESTIC_VERSION]):
             cause = restic_versions.describe_unknown(facts[RESTIC_VERSION])
-            yield warn(node, f"{cause}, so it does not repair a damaged repository", f"on {node}: upgrade hamail")
+            yield warn(node, f"{cause}, so a search through the backups is slow", f"on {node}: upgrade hamail")
         if node not in digests:
             yield warn(node, f"the secret {file} is missing or damaged", remedy)
     if len(set(digests.values())) > 1:

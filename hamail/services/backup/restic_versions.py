@@ -1,18 +1,19 @@
-"""The versions of restic and of its repository whose format `disaster_recovery/backup/salvage` knows.
+"""What hamail can do with each version of restic.
 
-Backups and restores from an intact repository need only restic's commands, and so work with any version.
-A search through many backups is faster with a known one.
+Backups and restores work with any version. A search through many backups is faster with one whose cache hamail knows.
 """
 
 import re
 
-REPOSITORY_VERSIONS = (1, 2)
-# The oldest and the newest restic whose repositories hamail repairs.
-# A later restic may add fields to a repository's files without raising its version, and a repair would drop those.
+# The oldest and the newest restic whose cache hamail reads for a search.
 OLDEST = (0, 14)
 NEWEST = (0, 18)
 KNOWN_TEXT = "{}.{} to {}.{}".format(*OLDEST, *NEWEST)
-REPAIRS_PACKS = (0, 17)  # From this version on, `restic repair packs` also takes a pack that is cut off.
+REPAIRS = (0, 17)  # From this version on, `restic repair packs` also takes a pack that is cut off.
+HOW_TO_UPGRADE = (
+    "Debian 12 has restic 0.14, and Debian 13 has 0.18. On Debian 12, download restic from "
+    "https://github.com/restic/restic/releases, and install it as /usr/local/bin/restic"
+)
 
 
 def version_in(printed: str) -> str:
@@ -28,6 +29,15 @@ def series_of(version: str) -> tuple[int, ...]:
 
 def is_known(version: str) -> bool:
     return OLDEST <= series_of(version) <= NEWEST
+
+
+def can_repair(version: str) -> bool:
+    """True if this restic can replace a damaged pack and take files out of a backup. Each can rebuild the index."""
+    return series_of(version) >= REPAIRS
+
+
+def describe_too_old(version: str) -> str:
+    return "needs restic {}.{} or later, but this server has {}".format(*REPAIRS, version or "an unknown version")
 
 
 def describe_unknown(version: str) -> str:

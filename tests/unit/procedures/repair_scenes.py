@@ -8,10 +8,13 @@ from tests.unit.procedures.kit import Scene, files_in
 
 
 class DamagedRepository(Scene):
-    """Of two damaged mails, one is still in its mailbox, and the other is lost for good."""
+    """Of two damaged mails, one is still in its mailbox, and the other is lost.
+
+    restic 0.14 cannot replace a pack, so with it the pack is missing, and the server still has all mail.
+    """
 
     procedure = BackupRepair
-    marks = (pytest.mark.slow,)
+    marks = (pytest.mark.slow, pytest.mark.release)
     points_max = 24
 
     def __init__(self, folder, patch):
@@ -19,13 +22,17 @@ class DamagedRepository(Scene):
         self.cluster = self.pair.cluster
         _, live, deleted = self.pair.deliver("ann", "INBOX", "intact", "live", "deleted")
         backup = self.pair.back_up().backup
-        self.pair.spoil(backup, live)
-        self.pair.spoil(backup, deleted)
+        self.lost = []
+        if self.pair.can_repair:
+            self.pair.spoil(backup, live)
+            self.pair.spoil(backup, deleted)
+            self.lost = [self.pair.in_backup(deleted)]
+            deleted.unlink()
+            self.lost[0].unlink()  # The snapshot has a link to it.
+        else:
+            self.pair.break_pack(backup, live, "missing")
         self.pair.change_record(damage="known")
         self.intact, _ = self.pair.restored(backup)
-        deleted.unlink()
-        self.lost = self.pair.in_backup(deleted)
-        self.lost.unlink()  # The snapshot has a link to it.
         self.live_files = self.pair.live_files()
 
     def make(self, context):
@@ -40,11 +47,12 @@ class DamagedRepository(Scene):
         assert self.pair.live_files() == self.live_files
         for backup in self.pair.backups():
             files, lost = self.pair.restored(backup)
-            assert self.intact.items() <= files.items() and self.lost in lost
+            assert self.intact.items() <= files.items() <= self.live_files.items() and set(self.lost) <= set(lost)
 
     def verify(self):
         (backup,) = self.pair.backups()
         self.pair.repository.prune()
         self.pair.repository.check(None)
-        assert self.pair.restored(backup) == (self.live_files, [self.lost])
+        assert self.pair.restored(backup) == (self.live_files, self.lost)
+        assert backup.good == (not self.lost)
         assert not self.pair.record.damage

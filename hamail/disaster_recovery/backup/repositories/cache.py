@@ -1,5 +1,6 @@
 """Keeps restic's cache on the system disk within bounds. It holds only copies, so any part of it may be removed."""
 
+import hashlib
 import shutil
 import time
 from contextlib import suppress
@@ -21,3 +22,14 @@ def tidy(cache: Path) -> None:
             limit_s = CHECK_S_MAX if folder.match(CHECK_CACHES) else UNUSED_S
             if folder.is_dir() and (is_short_of_room or time.time() - folder.stat().st_mtime > limit_s):
                 shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_damaged(folder: Path) -> None:
+    """Remove the damaged files from one repository's cache. Each file is named after its checksum.
+
+    The others stay, because the repository may have lost them.
+    """
+    for file in folder.glob(f"*/*/{'?' * 64}"):
+        with suppress(FileNotFoundError):
+            if hashlib.sha256(file.read_bytes()).hexdigest() != file.name:
+                file.unlink()

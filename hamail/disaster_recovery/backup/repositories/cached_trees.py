@@ -15,8 +15,12 @@ from msgspec import Raw, Struct
 
 from hamail.disaster_recovery.backup.repositories import formats
 from hamail.disaster_recovery.backup.repositories.formats import TREE, Entry, Node
-from hamail.disaster_recovery.backup.repositories.sealing import Key, decompress, decompress_file
-from hamail.disaster_recovery.backup.salvage.backends import INDEXES, PACKS, SNAPSHOTS
+from hamail.disaster_recovery.backup.repositories.sealing import Key, decompress_file
+
+# The folders of a repository's cache.
+INDEXES = "index"
+PACKS = "data"
+SNAPSHOTS = "snapshots"
 
 
 class NotCached(Exception):
@@ -77,7 +81,7 @@ class CachedTrees:
     def _on_way(self, folder: str, tree_id: str, tops: set[str], ancestors: set[str]) -> Iterator[tuple[str, Node]]:
         """Yield what is wanted below a folder that only leads to the `tops`."""
         names = {path.rpartition("/")[2] for path in tops | ancestors if path.rpartition("/")[0] == folder}
-        for name, node in formats.parse_tree(self._read_tree(tree_id), names).items():
+        for name, node in formats.parse_tree(self.tree(tree_id), names).items():
             path = f"{folder}/{name}"
             if path in tops:
                 yield path, node
@@ -87,7 +91,7 @@ class CachedTrees:
                 yield from self._on_way(path, node.subtree, tops, ancestors)
 
     def _all_below(self, folder: str, tree_id: str) -> Iterator[tuple[str, Node]]:
-        for name, node in formats.parse_tree(self._read_tree(tree_id)).items():
+        for name, node in formats.parse_tree(self.tree(tree_id)).items():
             path = f"{folder}/{name}"
             yield path, node
             if node.type == "dir":
@@ -105,14 +109,17 @@ class CachedTrees:
             raise NotCached
         return content
 
-    def _read_tree(self, tree_id: str) -> bytes:
+    def index(self, index_id: str) -> bytes:
+        """Return the JSON text of an index file. Raises NotCached or OSError."""
+        return self._read_file(self._file(INDEXES, index_id))
+
+    def tree(self, tree_id: str) -> bytes:
+        """Return the JSON text of a tree. Raises NotCached or OSError."""
         if tree_id not in self._places:
             raise NotCached
         pack_id, entry = self._places[tree_id]
         with self._file(PACKS, pack_id).open("rb", buffering=0) as pack:
-            content = self._key.open(os.pread(pack.fileno(), entry.length, entry.offset))
-        if content is not None and entry.uncompressed_length:
-            content = decompress(content, entry.size)
-        if content is None or formats.id_of(content) != tree_id:
+            content = formats.blob_content(self._key, entry, os.pread(pack.fileno(), entry.length, entry.offset))
+        if content is None:
             raise NotCached
         return content

@@ -30,6 +30,7 @@ NOTE = "note="  # Of the notes about damage, only the one with the highest numbe
 DAMAGED = "damaged="  # The backup with this ID holds damaged data.
 SPREADS_TO = "spreads-to="  # Later backups of this group reuse the damaged data.
 PASSING = "passing"  # A repair has made this snapshot only for its data, and the next expiry removes it.
+REMAINS = "hamail-remains"  # A repair by hamail 0.5.0 or earlier has kept leftovers in this snapshot.
 NOTE_HOST = "hamail"  # This has no slash, so no release takes a note for a backup.
 
 ID_CHARACTERS = 8
@@ -156,15 +157,19 @@ class Catalogue:
     def notes_damage(self) -> bool:
         return bool(tag_values(self._note, DAMAGED))
 
+    def is_unfit_as_parent(self, backup: Backup) -> bool:
+        """True if a backup refers to data that the index no longer lists. restic reports that as unreadable files."""
+        return backup.id in tag_values(self._note, DAMAGED) and backup.host not in tag_values(self._note, SPREADS_TO)
+
     def is_replaced(self, backup: Backup) -> bool:
         return not self._replaced.isdisjoint([backup.id, *backup.former_ids])
 
-    def note_tags(self, damaged_ids: Iterable[str]) -> list[str]:
+    def note_tags(self, damaged_ids: Iterable[str], *, spreads: bool = True) -> list[str]:
         """Return the tags of a note that names exactly these backups as damaged, or none if that is noted already."""
         damaged = set(damaged_ids)
         newest = {backup.host: backup for backup in self.backups if not backup.is_in_future}
         tags = [DAMAGED + backup_id for backup_id in sorted(damaged)]
-        tags += [SPREADS_TO + host for host, backup in newest.items() if backup.id in damaged]
+        tags += [SPREADS_TO + host for host, backup in newest.items() if spreads and backup.id in damaged]
         noted = [tag for tag in self._note.get("tags", ()) if tag.startswith((DAMAGED, SPREADS_TO))]
         if sorted(tags) == sorted(noted):
             return []
@@ -193,7 +198,7 @@ class Catalogue:
         former_ids = tag_values(snapshot, FORMERLY)
         ids = {snapshot["id"], *former_ids}
         was_complete = GOOD in snapshot["tags"] and ids.isdisjoint(self._overruled)
-        lost = [unquote(path) for path in tag_values(snapshot, LOST)]
+        lost = [unquote(path, errors="surrogateescape") for path in tag_values(snapshot, LOST)]
         is_damaged = was_complete and (bool(lost) or self._shares_damage(snapshot))
         names = tag_values(snapshot, NAME)
         return Backup(

@@ -4,32 +4,34 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 from hamail.admin.mail_store.store import Progress
-from hamail.disaster_recovery.backup.repositories import cached_trees, restic
+from hamail.disaster_recovery.backup.repositories import cache, cached_trees, restic
 from hamail.disaster_recovery.backup.repositories.cache import CACHE
 from hamail.disaster_recovery.backup.repositories.cached_trees import CachedTrees
 from hamail.disaster_recovery.backup.repositories.restic_errors import (
+    MAY_BE_DAMAGE,
     Outcome,
     RepositoryError,
     explain,
     without_password,
 )
 from hamail.disaster_recovery.backup.repositories.sealing import Key
-from hamail.disaster_recovery.backup.salvage import snapshot_files
-from hamail.disaster_recovery.backup.salvage.backends import Backend, open_backend
-from hamail.disaster_recovery.backup.salvage.reader import Reader, Source
 from hamail.services.backup import restic_versions, secret_format
 from hamail.system.programs import CLEAN_ENVIRONMENT
 
 # How long restic may do nothing, before and after the repository has answered for the first time.
 FIRST_ANSWER_S = 45.0
 STALLED_S = 600.0
-UPGRADE_OR_USE_RESTIC = "Upgrade hamail, or use restic's own commands: hamailctl backup restic help"
+PATHS_AT_ONCE = 1000  # The most paths on one command line of restic.
+
+
+def pattern_of(path: str | Path) -> str:
+    """Return a pattern of restic that matches only this path."""
+    return re.sub(r"([*?\[\\])", r"\\\1", str(path))
 
 
 class Connection:
@@ -42,7 +44,7 @@ class Connection:
 
     def __init__(self, secret: Mapping[str, str], progress: Progress) -> None:
         self.address = without_password(secret[secret_format.ADDRESS])
-        self._progress = progress
+        self.progress = progress
         self._environment = {**CLEAN_ENVIRONMENT, "RESTIC_CACHE_DIR": str(CACHE), "RESTIC_PROGRESS_FPS": "2", **secret}
         self._patience_s = FIRST_ANSWER_S
         self._is_full = False  # True once restic has reported that the repository is full.
@@ -65,9 +67,16 @@ class Connection:
     def _cache(self) -> Path:
         return Path(self._environment["RESTIC_CACHE_DIR"])
 
-    def restic(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:
+    @cached_property
+    def cache_folder(self) -> Path:
+        """The folder with restic's copies of this repository's files."""
+        return self._cache / self.identity()
+
+    def restic(
+        self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,), folder: Path = Path("/")
+    ) -> Outcome:
         """Run restic, which must end with one of the `codes`. `step` is shown as progress."""
-        outcome = self._run(words, step)
+        outcome = restic.run(words, self._environment, self._patience_s, step, self.progress, folder)
         if outcome.code not in codes:
             error = explain(self.address, outcome)
             self._is_full = self._is_full or error.kind == "full"
@@ -75,8 +84,21 @@ class Connection:
         self._patience_s = STALLED_S
         return outcome
 
-    def _run(self, words: Sequence[str | Path], step: str) -> Outcome:
-        return restic.run(words, self._environment, self._patience_s, step, self._progress)
+    def attempt(self, *words: str | Path, step: str = "") -> Outcome:
+        """Run restic, which may fail if damage can be the cause."""
+        outcome = restic.run(words, self._environment, self._patience_s, step, self.progress)
+        if outcome.code == 0:
+            self._patience_s = STALLED_S
+            return outcome
+        error = explain(self.address, outcome)
+        if error.kind not in MAY_BE_DAMAGE:
+            raise error
+        return outcome
+
+    def read(self, *words: str | Path) -> bytes | None:
+        """Run restic without a lock. Return its output, or None if it has failed and damage can be the cause."""
+        outcome = self.attempt(*words, "--no-lock")
+        return outcome.output if outcome.code == 0 else None
 
     def _with_sound_cache(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:
         """Run restic. If it reports damage, remove its cache and try once more.
@@ -94,10 +116,13 @@ class Connection:
         """Remove restic's copies of this repository's files, and return whether there were any."""
         if not self._cache.is_dir():
             return False
-        folder = self._cache / self.identity()
-        was_there = folder.is_dir()
-        shutil.rmtree(folder, ignore_errors=True)
+        was_there = self.cache_folder.is_dir()
+        shutil.rmtree(self.cache_folder, ignore_errors=True)
         return was_there
+
+    def remove_damaged_copies(self) -> None:
+        """Remove the damaged files from restic's cache, because restic 0.14 takes them for damage in the repository."""
+        cache.remove_damaged(self.cache_folder)
 
     def cached_trees(self, snapshot_id: str) -> CachedTrees | None:
         """Return the trees in restic's cache, or None if it lacks this snapshot, or if hamail does not know its format.
@@ -108,55 +133,12 @@ class Connection:
             folder = cached_trees.folder_with(self._cache, snapshot_id)
             if folder is None or not restic_versions.is_known(self.restic_version()):
                 return None
-            self._cached_trees = CachedTrees(folder, Key(self._ask("cat", "masterkey")))
+            self._cached_trees = CachedTrees(folder, Key(self.restic("cat", "masterkey", "--no-lock").output))
         self._cached_trees.read_new_indexes()
         return self._cached_trees
 
-    def backend(self) -> Backend:
-        return open_backend(self._environment, self.folder)
-
-    def _ask(self, *words: str) -> bytes:
-        """Run restic without a lock and without the cache, and return its output."""
-        return self.restic(*words, "--no-lock", "--no-cache").output
-
-    def _unknown_format(self) -> str:
-        """Return why hamail's own code must neither read nor write this repository, or "" if it may."""
-        version = json.loads(self._ask("cat", "config")).get("version")
-        is_known = version in restic_versions.REPOSITORY_VERSIONS
-        return "" if is_known else f"hamail does not know version {version} of its format"
-
     def restic_version(self) -> str:
         return restic_versions.version_in(self.restic("version").output.decode(errors="replace"))
-
-    @property
-    def copies_folder(self) -> Path:
-        """The folder in which restic's repair leaves a copy of each pack that it removes."""
-        return self._cache / f"repair-{self.identity()}"
-
-    def let_restic_repair(self, words: Sequence[str], folder: Path) -> None:
-        """Run one of restic's repairs in an emptied folder. Only a new survey shows what that has achieved."""
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(0o700, parents=True)
-        restic.run(
-            [*words, "--no-cache"], self._environment, STALLED_S, "Letting restic repair", self._progress, folder
-        )
-
-    def _corrected_snapshots(self, id_prefixes: Sequence[str]) -> dict[str, dict[str, Any]]:
-        """Return those of the snapshots that restic cannot load whose damage can be corrected."""
-        if self._unknown_format():
-            return {}
-        ids = [name for name in self._ask("list", "snapshots").decode().split() if name.startswith(tuple(id_prefixes))]
-        return snapshot_files.all_corrected(self.backend, Key(self._ask("cat", "masterkey")), ids)
-
-    @contextmanager
-    def reader(self) -> Iterator[Reader]:
-        """Read the repository with hamail's own code, which is slower than restic but goes on after damage."""
-        if unknown := self._unknown_format():
-            reason = f"restic has failed on the repository {self.address}, and {unknown}"
-            raise RepositoryError("damaged", reason, UPGRADE_OR_USE_RESTIC)
-        with closing(Reader(Source(self._ask, self.backend, self.folder, self._cache, self._progress))) as reader:
-            yield reader
-            self.has_met_damage = self.has_met_damage or reader.has_met_damage
 
     def identity(self) -> str:
         """Open the repository, and return its ID, which is the same whatever address leads to it."""
@@ -165,7 +147,7 @@ class Connection:
     def has_other_password(self) -> bool:
         """True if the repository's server accepts the credentials, but the password does not open the repository."""
         words = ["cat", "config", "--no-lock", "--no-cache"]
-        return "wrong password" in restic.run(words, self._environment, FIRST_ANSWER_S, "", self._progress).errors
+        return "wrong password" in restic.run(words, self._environment, FIRST_ANSWER_S, "", self.progress).errors
 
     def create(self) -> bool:
         """Create the repository and return True, or check the password of an existing one and return False."""

@@ -1,4 +1,4 @@
-"""Defines, parses and encodes the records of a restic repository: index files, the headers of packs, and trees.
+"""Parses the records of a restic repository: index files and trees. Only restic ever writes them.
 
 restic cuts files into pieces, which are called blobs, and stores many blobs in one file, a pack. Index files say which
 pack has which blob. A tree is a blob that lists a folder. To seal means to encrypt and authenticate.
@@ -8,21 +8,16 @@ import codecs
 import hashlib
 import os
 import re
-import struct
-from collections.abc import Container, Sequence
+from collections.abc import Container
 from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
 
-from hamail.disaster_recovery.backup.repositories.sealing import OVERHEAD, Key
+from hamail.disaster_recovery.backup.repositories.sealing import OVERHEAD, Key, decompress
 
 DATA = "data"
 TREE = "tree"
-KINDS = (DATA, TREE)  # A pack's header numbers them in this order, and adds COMPRESSED if they are.
-COMPRESSED = 2
-_NUMBER = struct.Struct("<I")  # A length in a pack's header: 32 bits, little-endian.
-_ID_BYTES = 32
 # Matches an escape in a Go string literal, such as \u00e4, \xff or \n.
 _ESCAPE = re.compile(rb"\\(u[0-9a-f]{4}|U[0-9a-f]{8}|x[0-9a-f]{2}|.)")
 
@@ -34,7 +29,7 @@ class Blob(NamedTuple):
     id: str
 
 
-class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class Entry(Struct, frozen=True, kw_only=True, gc=False):
     """Where a blob lies in its pack."""
 
     id: str
@@ -76,13 +71,9 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     uid: int = 0
     gid: int = 0
     size: int = 0
-    links: int = 0
-    inode: int = 0
-    device_id: int = 0
     content: tuple[str, ...] | None = None  # The IDs of a file's data blobs.
     subtree: str = ""  # The ID of a folder's tree blob.
     linktarget: str = ""
-    linktarget_raw: bytes | None = None
     extended_attributes: tuple[Attribute, ...] | None = None
 
     @property
@@ -120,48 +111,9 @@ def parse_tree(content: bytes, only: Container[str] | None = None) -> dict[str, 
     return nodes
 
 
-def pack_ending(key: Key, entries: Sequence[Entry]) -> bytes:
-    """Return what follows the blobs in a pack: the sealed header, and its length."""
-    header = bytearray()
-    for entry in entries:
-        header.append(KINDS.index(entry.type) + (COMPRESSED if entry.uncompressed_length else 0))
-        header += _NUMBER.pack(entry.length)
-        if entry.uncompressed_length:
-            header += _NUMBER.pack(entry.uncompressed_length)
-        header += bytes.fromhex(entry.id)
-    sealed = key.seal(bytes(header))
-    return sealed + _NUMBER.pack(len(sealed))
-
-
-def entries_in(key: Key, pack: bytes) -> list[Entry]:
-    """Return what a pack's own header lists, or nothing if it cannot be read."""
-    end = len(pack) - _NUMBER.size
-    start = end - int.from_bytes(pack[end:], "little")
-    if start < 0:
-        return []
-    # `open` returns None for a damaged header. A guess counts as right if its blobs end where the header starts.
-    header = key.open(pack[start:end])
-    candidates = [header] if header else key.guesses(pack[start:end])
-    for candidate in candidates:
-        entries = _parse_header(candidate)
-        if sum(entry.length for entry in entries) == start:
-            return entries
-    return []
-
-
-def _parse_header(header: bytes) -> list[Entry]:
-    entries = []
-    offset = 0
-    position = 0
-    while position < len(header):
-        is_compressed, kind = divmod(header[position], COMPRESSED)
-        id_start = position + 1 + _NUMBER.size * (2 if is_compressed else 1)
-        if is_compressed > 1 or id_start + _ID_BYTES > len(header):
-            return []
-        (length,) = _NUMBER.unpack_from(header, position + 1)
-        (size,) = _NUMBER.unpack_from(header, position + 1 + _NUMBER.size) if is_compressed else (0,)
-        position = id_start + _ID_BYTES
-        blob_id = header[id_start:position].hex()
-        entries.append(Entry(id=blob_id, type=KINDS[kind], offset=offset, length=length, uncompressed_length=size))
-        offset += length
-    return entries
+def blob_content(key: Key, entry: Entry, sealed: bytes) -> bytes | None:
+    """Return the content of a blob, or None if it is damaged. `sealed` is the blob as its pack has it."""
+    content = key.open(sealed)
+    if content is not None and entry.uncompressed_length:
+        content = decompress(content, entry.size)
+    return content if content is not None and id_of(content) == entry.id else None

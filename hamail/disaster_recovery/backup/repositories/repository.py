@@ -1,12 +1,14 @@
-"""A restic repository with hamail's backups. Where damage stops restic, the code in `salvage` takes over."""
+"""A restic repository with hamail's backups. A damaged one still yields all that restic can read."""
 
 import errno
+import hashlib
 import json
 import os
 import re
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -14,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Progress
-from hamail.disaster_recovery.backup.manifest import EDITION, FOLDER, MANIFEST, Manifest
+from hamail.disaster_recovery.backup.manifest import EDITION, FOLDER, MANIFEST, Dump, Manifest
 from hamail.disaster_recovery.backup.repositories import cache, catalogue, expiry
 from hamail.disaster_recovery.backup.repositories.catalogue import (
     ID_CHARACTERS,
@@ -22,18 +24,16 @@ from hamail.disaster_recovery.backup.repositories.catalogue import (
     Catalogue,
     Counts,
 )
-from hamail.disaster_recovery.backup.repositories.connection import Connection
-from hamail.disaster_recovery.backup.repositories.damage import Damage
+from hamail.disaster_recovery.backup.repositories.connection import PATHS_AT_ONCE, Connection, pattern_of
+from hamail.disaster_recovery.backup.repositories.damage import Damage, overlaps
+from hamail.disaster_recovery.backup.repositories.inventory import REBUILD_INDEX, ROOT, Inventory, Item, named_in
+from hamail.disaster_recovery.backup.repositories.partial_restore import PartialRestore, fetch
 from hamail.disaster_recovery.backup.repositories.restic_errors import (
-    MAY_BE_DAMAGE,
     Outcome,
     RepositoryError,
     explain,
 )
-from hamail.disaster_recovery.backup.salvage import reading
-from hamail.disaster_recovery.backup.salvage.backup_reader import BackupReader, overlaps
-from hamail.disaster_recovery.backup.salvage.survey import Survey
-from hamail.disaster_recovery.backup.salvage.unpack import Unpacking
+from hamail.disaster_recovery.backup.repositories.survey import Survey
 from hamail.services.backup import secret_format
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -42,7 +42,6 @@ from hamail.system.waiting import wait_until
 
 UNREADABLE_FILES = 3  # restic's exit code for a backup that lacks some files.
 LOCK_WAIT_S = 20.0  # Another group that shares the repository locks it for a moment when its backups expire.
-PATHS_AT_ONCE = 1000  # The most paths on one command line of restic.
 FEW_PACKS = 60  # A pack holds up to about 16 MB, so such a repository has at most 1 GB.
 CHECK_SHARES = 30  # A routine check reads one of this many parts of the repository's data.
 CHECKING = "Checking the repository"
@@ -100,11 +99,6 @@ def retry_while_locked(work: Callable[[], Result], limit_s: float, poll_s: float
     return results[0]
 
 
-def _pattern(path: str | Path) -> str:
-    """Return a pattern of restic that matches only this path."""
-    return re.sub(r"([*?\[\\])", r"\\\1", str(path))
-
-
 def _messages(text: str, kind: str) -> list[dict[str, Any]]:
     """Return the JSON messages of one `message_type` in restic's output."""
     return [json.loads(line) for line in re.findall(rf'\{{"message_type":"{kind}".*\}}', text)]
@@ -119,6 +113,11 @@ def _check_words(turn: int | None) -> list[str]:
 def _last_json(outcome: Outcome) -> Any:
     """Parse the last line of restic's output as JSON. Other messages may come before it."""
     return json.loads(outcome.output.strip().rpartition(b"\n")[2] or "null")
+
+
+def _manifest_file(backup: Backup) -> Path:
+    mounts = [path.parent for path in map(Path, backup.paths) if path.name == FOLDER]
+    return min(mounts, default=ROOT) / FOLDER / MANIFEST
 
 
 def _unread_files(outcome: Outcome) -> list[str]:
@@ -153,38 +152,20 @@ class Repository(Connection):
         self._catalogue = Catalogue([], 0)
         self.listed: list[Backup] = []  # The last result of `backups`, without those that have expired since.
 
-    def _read(
-        self,
-        backup: Backup,
-        paths: Sequence[Path],
-        usual: Callable[[], Result],
-        salvage: Callable[[BackupReader], Result],
-    ) -> Result:
-        """Read from a backup in the usual way. If that fails, or a repair has left a gap there, salvage it."""
-        has_gap = any(overlaps(Path(lost), paths) for lost in backup.lost)
-        if not has_gap:
-            try:
-                return usual()
-            except RepositoryError as error:
-                if error.kind not in MAY_BE_DAMAGE:
-                    raise
-        with self.reader() as reader:
-            result = salvage(BackupReader(reader, backup))
-        if not has_gap and not reader.has_met_damage:
-            self.drop_cache()
-        return result
+    def _snapshots(self, *options: str) -> list[catalogue.Snapshot]:
+        """Return the snapshots that restic can read, and note the others in `unreadable`."""
+        words = ("snapshots", "--no-lock", "--json", *options)
+        outcome = self.restic(*words)
+        if _UNREADABLE_SNAPSHOT.search(outcome.errors):
+            self.remove_damaged_copies()
+            outcome = self.restic(*words)
+        self.unreadable = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
+        self.has_met_damage = self.has_met_damage or bool(self.unreadable)
+        return _last_json(outcome) or []
 
     def backups(self, cluster: str = "", group: str = "") -> list[Backup]:
         """Return hamail's backups of a group, or of all groups, oldest first."""
-        words = ("snapshots", "--no-lock", "--json", "--tag", catalogue.TAG)
-        outcome = self.restic(*words)
-        if _UNREADABLE_SNAPSHOT.search(outcome.errors) and self.drop_cache():
-            outcome = self.restic(*words)
-        failed = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
-        corrected = self._corrected_snapshots(failed) if failed else {}
-        self.has_met_damage = self.has_met_damage or bool(corrected)
-        self.unreadable = sorted(set(failed) - {snapshot_id[:ID_CHARACTERS] for snapshot_id in corrected})
-        self._catalogue = Catalogue([*(_last_json(outcome) or []), *corrected.values()], round(time.time() * 1000))
+        self._catalogue = Catalogue(self._snapshots("--tag", catalogue.TAG), round(time.time() * 1000))
         self.listed = []
         for backup in self._catalogue.backups:
             if cluster in ("", backup.cluster) and group in ("", backup.group):
@@ -224,34 +205,49 @@ class Repository(Connection):
         return passed
 
     def manifest(self, backup: Backup) -> Manifest:
-        mounts = [path.parent for path in map(Path, backup.paths) if path.name == FOLDER]
-        file = min(mounts, default=Path("/")) / FOLDER / MANIFEST
-        where = f"the manifest of backup {backup.short_id}"
-
-        def decode(content: bytes) -> Manifest:
-            return msgspec.json.decode(content, type=Manifest)
-
-        def dump() -> Manifest | None:
-            try:
-                return decode(self.restic("dump", "--no-lock", backup.id, file).output)
-            except RepositoryError as error:
-                if "not found in snapshot" in error.reason:
-                    return None
-                raise
-
-        def salvage(files: BackupReader) -> Manifest | None:
-            content = files.whole_file(backup, file)
-            return decode(content) if content else reading.borrowed_manifest(files, backup, file)
-
-        try:
-            manifest = self._read(backup, [file], dump, salvage)
-        except msgspec.DecodeError as error:
-            raise RepositoryError("damaged", f"{where} is damaged: {error}") from None
-        if manifest is None:
-            raise RepositoryError("damaged", f"{where} is missing")
+        manifest = self._own_manifest(backup) or self._borrowed_manifest(backup)
         if manifest.edition > EDITION:
-            raise RepositoryError("other", f"{where} was written by a newer hamail", "Upgrade hamail on this machine")
+            reason = f"the manifest of backup {backup.short_id} was written by a newer hamail"
+            raise RepositoryError("other", reason, "Upgrade hamail on this machine")
         return manifest
+
+    def _own_manifest(self, backup: Backup) -> Manifest | None:
+        """Return the manifest that a backup holds, or None if restic cannot read it."""
+        content = self.read("dump", backup.id, _manifest_file(backup))
+        if content is None:
+            self.remove_damaged_copies()
+            content = self.read("dump", backup.id, _manifest_file(backup))
+        if content is None:
+            return None
+        try:
+            return msgspec.json.decode(content, type=Manifest)
+        except msgspec.DecodeError as error:
+            raise RepositoryError("damaged", f"the manifest of backup {backup.short_id} is damaged: {error}") from None
+
+    def _borrowed_manifest(self, backup: Backup) -> Manifest:
+        """Return the manifest of the nearest backup that has one, for a backup that has lost this one file."""
+        file = _manifest_file(backup)
+        missing = RepositoryError("damaged", f"the manifest of backup {backup.short_id} is missing")
+        if str(file) not in backup.lost and str(file) not in self.files(backup, [file]):
+            if self.has_met_damage:
+                missing.hint = f"Choose another backup with --backup, or repair the repository.\n{REBUILD_INDEX}"
+            raise missing
+        self.has_met_damage = True
+        others = [other for other in self._catalogue.backups if other.host == backup.host and other.id != backup.id]
+        for other in sorted(others, key=lambda other: abs(other.at_ms - backup.at_ms)):
+            if manifest := self._own_manifest(other):
+                manifest.problems = [f"its manifest is lost, so that of backup {other.short_id} is used"]
+                manifest.dumps = [self._with_own_checksum(backup, manifest, dump) for dump in manifest.dumps]
+                return manifest
+        raise missing
+
+    def _with_own_checksum(self, backup: Backup, manifest: Manifest, dump: Dump) -> Dump:
+        """Give the dump of a borrowed manifest the checksum of this backup's file, if that can be read."""
+        with tempfile.TemporaryDirectory(dir=self._cache) as root:
+            self.restore(backup, [manifest.dumps_folder() / dump.file], Path(root))
+            with suppress(FileNotFoundError), (manifest.dumps_folder(Path(root)) / dump.file).open("rb") as file:
+                return replace(dump, sha256=hashlib.file_digest(file, "sha256").hexdigest())
+        return dump
 
     def save(
         self,
@@ -279,11 +275,12 @@ class Repository(Connection):
         words = [f"--host={manifest.cluster}/{manifest.group}", f"--tag={','.join(facts)}"]
         words += [str(path) for path in paths if not any(path.is_relative_to(skipped) for skipped in skip)]
         words.append("--ignore-ctime")  # Each new link to a file changes that time.
-        words += [f"--exclude={_pattern(path)}" for path in skip]
+        words += [f"--exclude={pattern_of(path)}" for path in skip]
         tags = catalogue.verdict_tags(is_good=not manifest.problems, name=name)
         # restic would look for a parent with the same paths, and read all mail again after a new key file was added.
         earlier = [backup for backup in self.backups(manifest.cluster, manifest.group) if not backup.is_in_future]
-        parent = f"--parent={earlier[-1].id}" if earlier else "--force"
+        has_parent = earlier and not self._catalogue.is_unfit_as_parent(earlier[-1])
+        parent = f"--parent={earlier[-1].id}" if has_parent else "--force"
         words.append(f"--tag={','.join(tags)}")
         try:
             saved = self._back_up(manifest, [*words, parent])
@@ -345,15 +342,10 @@ class Repository(Connection):
         Return the paths in the backup that damage has cost: files, which are then absent, and folders, which may lack
         anything. Each file that is left in `target` is intact.
         """
-        words = [f"--target={target.absolute()}", *(f"--include={_pattern(path)}" for path in paths)]
-
-        def usual() -> list[Path]:
-            self.restic("restore", "--no-lock", "--json", backup.id, *words, step="Fetching from the backup")
-            return []
-
         no_room = RepositoryError("full", f"there is no room to unpack the backup in {target}")
         try:
-            lost = self._read(backup, paths, usual, lambda files: Unpacking(files, target).complete(paths))
+            outcome = fetch(self, backup.id, paths, target)
+            lost = [] if outcome.code == 0 else PartialRestore(self, backup.id, paths, target).finish(outcome)
         except RepositoryError as error:
             if error.kind == "full":
                 raise no_room from None
@@ -362,53 +354,54 @@ class Repository(Connection):
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise no_room from None
             raise
-        self.has_met_damage = self.has_met_damage or bool(lost)
         return sorted({*lost, *(path for path in map(Path, backup.lost) if overlaps(path, paths))})
 
     def totals(self, backup: Backup) -> Totals:
-        def usual() -> Totals:
-            statistics = _last_json(self.restic("stats", "--no-lock", "--json", backup.id, step="Measuring the backup"))
-            return Totals(size=statistics["total_size"], files=statistics.get("total_file_count", 0))
-
-        def salvage(files: BackupReader) -> Totals:
-            sizes = [item.node.size for item in files.walk([])]
+        outcome = self.attempt("stats", "--no-lock", "--json", backup.id, step="Measuring the backup")
+        if outcome.code != 0:
+            sizes = [item.node.size for item in self._readable_items(backup, [], deep=True)]
             return Totals(size=sum(sizes), files=len(sizes))
-
-        return self._read(backup, [], usual, salvage)
+        statistics = _last_json(outcome)
+        return Totals(size=statistics["total_size"], files=statistics.get("total_file_count", 0))
 
     def size(self, backup: Backup) -> int:
         return self.totals(backup).size
 
     def files(self, backup: Backup, paths: Sequence[Path], deep: bool = True) -> dict[str, int]:
         """Return the sizes of the files at and below these paths. Without `deep`, return the paths' direct entries."""
-        if not paths:
-            return {}
-
-        def usual() -> dict[str, int]:
-            return {path: state.size for path, state in self._list(backup, paths, deep)}
-
-        return self._read(backup, paths, usual, lambda files: reading.sizes(files, paths, deep=deep))
+        return {path: state.size for path, state in self._list(backup, paths, deep)}
 
     def file_states(self, backup: Backup, paths: Sequence[Path]) -> dict[str, FileState]:
         """Like `files`, but with the time of each file's last change."""
-
-        def salvage(files: BackupReader) -> dict[str, FileState]:
-            items = (item for item in files.walk(paths) if item.node.type == "file")
-            return {str(item.path): FileState(item.node.size, item.node.mtime) for item in items}
-
-        return self._read(backup, paths, lambda: dict(self._list(backup, paths, deep=True)), salvage)
+        return dict(self._list(backup, paths, deep=True))
 
     def _list(self, backup: Backup, paths: Sequence[Path], deep: bool) -> Iterator[tuple[str, FileState]]:
         options = ["--no-lock", "--json", "--recursive"] if deep else ["--no-lock", "--json"]
         for first in range(0, len(paths), PATHS_AT_ONCE):
             batch = paths[first : first + PATHS_AT_ONCE]
-            output = self.restic("ls", *options, backup.id, *batch, step="Looking through the backup").output
-            entries = (json.loads(line) for line in output.splitlines() if line.startswith(b"{"))
+            outcome = self.attempt("ls", *options, backup.id, *batch, step="Looking through the backup")
+            if outcome.code != 0:
+                yield from self._list_readable(backup, paths[first:], deep)
+                return
+            entries = (json.loads(line) for line in outcome.output.splitlines() if line.startswith(b"{"))
             for entry in entries:
                 if "type" not in entry:
                     continue  # This line describes the backup itself.
                 if entry["type"] == "file" or not deep:
                     yield entry["path"], FileState(entry.get("size", 0), entry.get("mtime", ""))
+
+    def _list_readable(self, backup: Backup, paths: Sequence[Path], deep: bool) -> Iterator[tuple[str, FileState]]:
+        """Like `_list`, but go on after a folder that cannot be read."""
+        tops = set(paths)
+        for path, node in self._readable_items(backup, paths, deep=deep):
+            is_listed = node.type == "file" if deep else path in tops or path.parent in tops
+            if is_listed:
+                yield str(path), FileState(node.size, node.mtime)
+
+    def _readable_items(self, backup: Backup, paths: Sequence[Path], *, deep: bool) -> list[Item]:
+        contents = Inventory(self).contents(backup.id, paths, deep=deep)
+        self.has_met_damage = self.has_met_damage or bool(contents.lost_folders)
+        return contents.items
 
     def is_small(self) -> bool:
         return len(self.restic("list", "packs", "--no-lock").output.split()) <= FEW_PACKS
@@ -420,33 +413,34 @@ class Repository(Connection):
     def find_damage(self, turn: int | None) -> Damage:
         """Like `check`, but return what is damaged instead of raising an error for it."""
         try:
-            with self.examined(turn) as (damage, _):
-                return damage
+            survey = self.examine(turn)
         except RepositoryError as error:
             if error.kind != "damaged":
                 raise
             everything = {backup.id: [Path("/")] for backup in self._catalogue.backups}  # Nothing more exact is known.
             return Damage(text=error.reason, touched=list(everything), lost=everything)
+        return survey.damage() if survey else Damage()
 
-    @contextmanager
-    def examined(self, turn: int | None) -> Iterator[tuple[Damage, Survey | None]]:
-        """Yield what `find_damage` returns, and the details if there are any."""
-        outcome = self._run(_check_words(turn), CHECKING)
+    def examine(self, turn: int | None) -> Survey | None:
+        """Like `check`, but return a survey if there is damage."""
+        outcome = self.attempt(*_check_words(turn), step=CHECKING)
         if outcome.code == 0:
-            yield Damage(), None
-            return
-        error = explain(self.address, outcome)
-        if error.kind not in MAY_BE_DAMAGE:
-            raise error
-        with self.reader() as reader:
-            named = {word[:ID_CHARACTERS] for word in re.findall(r"\b[0-9a-f]{8,}", outcome.errors)}
-            suspects = [pack for pack in reader.stored_packs if pack[:ID_CHARACTERS] in named]
-            has_stopped_early = outcome.code != 1 or bool(reader.bad_indexes)
-            survey = Survey(reader, suspects, reads_all=turn is None and has_stopped_early)
-            damage = survey.damage()
-            if not damage.text:  # The check takes no lock, so another group's prune can look like damage.
-                self.check(turn)
-            yield damage, survey if damage.text else None
+            return None
+        inventory = Inventory(self, outcome.errors)
+        has_stopped_early = outcome.code != 1 or bool(inventory.damaged_indexes)
+        if turn is None and has_stopped_early:
+            inventory.examine(inventory.stored_packs)
+        inventory.examine(named_in(outcome.errors, inventory.stored_packs))
+        survey = self.survey(inventory)
+        if survey.damage().text:
+            return survey
+        self.check(turn)  # The check takes no lock, so another group's prune can look like damage.
+        return None
+
+    def survey(self, inventory: Inventory) -> Survey:
+        """Work out what all snapshots have lost. They are read without the cache, which would hide their damage."""
+        snapshots = self._snapshots("--no-cache")
+        return Survey(inventory, snapshots, self.unreadable)
 
     def note_damage(self, damage: Damage) -> None:
         """Note in the repository which backups are damaged, so that they and their successors are not good.
@@ -455,7 +449,7 @@ class Repository(Connection):
         """
         listed_ids = {backup.id for backup in self.listed}
         self.backups()
-        if tags := self._catalogue.note_tags(damage.touched):
+        if tags := self._catalogue.note_tags(damage.touched, spreads=damage.spreads):
             try:
                 self.save_without_backup(tags, os.devnull)
             except RepositoryError as error:
@@ -484,11 +478,19 @@ class Repository(Connection):
         # The replaced ones go first, so that they do not outlive what overrules them.
         for ids in (replaced, [*expired, *self._catalogue.outdated_notes]):
             if ids:
-                self._forget(*ids)
+                self.forget(*ids)
                 self.listed = [backup for backup in self.listed if backup.id not in ids]
         self._catalogue.outdated_notes = []
 
-    def _forget(self, *ids: str) -> None:
+    def forget_outdated_notes(self) -> bool:
+        """Remove the snapshots that are no backups and are no longer needed. Return False if that is not allowed."""
+        self.backups()
+        outdated = self._catalogue.outdated_notes
+        self.attempt("forget", "--json", *outdated)
+        self.backups()
+        return set(outdated).isdisjoint(self._catalogue.outdated_notes)
+
+    def forget(self, *ids: str) -> None:
         outcome = self.restic("forget", "--json", *ids, step="Removing old backups", codes=(0, 1, 3))
         if re.search(r"unable to remove|not removed", outcome.errors):  # restic 0.18 ends with 0 in this case.
             reason = f"the repository {self.address} does not let old backups be removed"

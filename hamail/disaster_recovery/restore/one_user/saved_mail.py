@@ -16,7 +16,7 @@ from hamail.admin.mail_store.room import space_for
 from hamail.admin.mail_store.store import Progress
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.salvage.backup_reader import overlaps
+from hamail.disaster_recovery.backup.repositories.damage import overlaps
 from hamail.disaster_recovery.backup.unpacked import Unpacked, paths_to_fetch
 from hamail.disaster_recovery.mailbox.mail_import import BATCH_BYTES
 from hamail.disaster_recovery.mailbox.scratch import scratch_folder

@@ -1,6 +1,5 @@
 """The question of `backup repair`."""
 
-from contextlib import nullcontext
 from unittest.mock import Mock
 
 from hamail.disaster_recovery.backup.repair import BackupRepair
@@ -11,9 +10,10 @@ from tests.unit.cli.confirmations.backups import on_a_pair
 
 def damaged_repository(stage):
     on_a_pair(stage).with_backups()
-    survey = Mock(**{"reader.unavailable_packs": ()})
-    stage.patch.setattr(Repository, "examined", lambda *_: nullcontext((Damage(text="a pack"), survey)))
-    stage.ends_at(BackupRepair, "_lock_repository")
+    inventory = Mock(unavailable_packs=set(), damaged_packs=set())
+    survey = Mock(inventory=inventory, unreadable=[], **{"damage.return_value": Damage(text="an index file")})
+    stage.patch.setattr(Repository, "examine", lambda *_: survey)
+    stage.ends_at(BackupRepair, "_take_turn")
 
 
-QUESTIONS = {"backup repair": (damaged_repository, "backup repair", "_lock_repository")}
+QUESTIONS = {"backup repair": (damaged_repository, "backup repair", "_take_turn")}

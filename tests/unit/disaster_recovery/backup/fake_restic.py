@@ -88,7 +88,7 @@ class FakeRestic:
     def commands(self):
         return [words[0] for words in self.calls]
 
-    def _run(self, words, environment, _patience_s, step, progress):
+    def _run(self, words, environment, _patience_s, step, progress, _folder=None):
         words = [str(word) for word in words]
         command = words[0]
         self.calls.append(words)
@@ -115,7 +115,7 @@ class FakeRestic:
         return getattr(self, f"_{command}")(vault, chosen, words)
 
     def _cat(self, vault, _snapshot, words):
-        if "masterkey" in words:  # There are no packs here, so nothing can be salvaged.
+        if "masterkey" in words:  # There are no packs here, so nothing can be examined.
             return Outcome(1, b"", DAMAGED)
         return _printed({"id": vault.id, "version": 2})
 

@@ -13,10 +13,11 @@ from hamail.disaster_recovery.backup.repositories import restic
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.setting_up import secret as secret_files
+from hamail.services.backup import restic_versions
 from hamail.system.programs import SYSTEM_PATH
 from tests.unit.disaster_recovery.backup.pair import Pair
 from tests.unit.disaster_recovery.backup.room import suite_layers, weaken_key
-from tests.unit.disaster_recovery.backup.spoil import spoil
+from tests.unit.disaster_recovery.backup.spoil import locate, spoil
 from tests.unit.procedures.kit import files_in
 
 REAL_RUN = restic.run
@@ -39,6 +40,11 @@ def _prepared() -> Path:
 
 def _secret(address: object, programs: Path) -> dict[str, str]:
     return {"RESTIC_REPOSITORY": str(address), "RESTIC_PASSWORD": "canary", "PATH": f"{programs}:{SYSTEM_PATH}"}
+
+
+def without(files: dict, *paths: Path) -> dict:
+    """Leave out the files with the names of these paths."""
+    return {name: content for name, content in files.items() if not any(name.endswith(path.name) for path in paths)}
 
 
 class RealPair(Pair):
@@ -67,6 +73,32 @@ class RealPair(Pair):
 
     def spoil(self, backup: Backup, path: Path, **options) -> Path:
         return spoil(self.repository, backup, self.in_backup(path), folder=self.vault_folder, **options)
+
+    @property
+    def can_repair(self) -> bool:
+        return restic_versions.can_repair(self.repository.restic_version())
+
+    def locate(self, backup: Backup, path: Path):
+        return locate(self.repository, backup, self.in_backup(path), self.vault_folder)
+
+    def break_pack(self, backup: Backup, path: Path, fault: str) -> None:
+        """Damage the pack that holds a path. It gets a "wrong byte", is "cut off" there, "empty" or "missing"."""
+        if fault == "wrong byte":
+            self.spoil(backup, path, one_bit=True)
+            return
+        pack, entry = self.locate(backup, path)
+        if fault == "missing":
+            pack.unlink()
+        else:
+            pack.chmod(0o600)
+            os.truncate(pack, {"cut off": entry.offset + 1, "empty": 0}[fault])
+        shutil.rmtree(self.folder / "cache")
+
+    def only_file(self, kind: str) -> Path:
+        """Return the repository's only index or snapshot, and remove the cache, which has a copy of it."""
+        (file,) = (self.vault_folder / kind).iterdir()
+        shutil.rmtree(self.folder / "cache", ignore_errors=True)
+        return file
 
     def restored(self, backup: Backup) -> tuple[dict[str, bytes], list[Path]]:
         """Return the mailboxes' files as `live_files` does, and the paths that the restore has named as lost."""
