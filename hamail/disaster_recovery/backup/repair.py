@@ -25,7 +25,7 @@ from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.connection import PATHS_AT_ONCE
 from hamail.disaster_recovery.backup.repositories.damage import Damage
 from hamail.disaster_recovery.backup.repositories.inventory import ROOT, Inventory
-from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
+from hamail.disaster_recovery.backup.repositories.restic_errors import MAY_BE_DAMAGE, RepositoryError
 from hamail.services.backup import restic_versions
 from hamail.services.backup.settings import changing_record, load_record
 
@@ -202,6 +202,15 @@ class BackupRepair(Procedure[RepairResult]):
         self._survey = self._repository.survey(inventory)
 
     def _let_restic_repair(self) -> None:
+        try:
+            self._replace_damaged_files()
+        except RepositoryError as error:
+            if error.kind not in MAY_BE_DAMAGE:
+                raise
+            self.console.warn(f"restic could not finish its repair, because {error.reason}.")
+            self._survey_again()
+
+    def _replace_damaged_files(self) -> None:
         if self._survey.inventory.damaged_indexes:  # No other command of restic works before this.
             restic_repairs.rebuild_index(self._repository)
             self._survey_again()
@@ -209,7 +218,8 @@ class BackupRepair(Procedure[RepairResult]):
         if inventory.damaged_indexes or (inventory.damaged_packs and not self._can_repair):
             return
         if inventory.damaged_packs:
-            self._copies = restic_repairs.repair_packs(self._repository, inventory.damaged_packs)
+            self._copies = restic_repairs.new_folder_for_copies(self._repository)
+            restic_repairs.repair_packs(self._repository, inventory.damaged_packs, self._copies)
         if self._survey.has_damaged_files:
             restic_repairs.rebuild_index(self._repository)
             self._survey_again()

@@ -14,6 +14,8 @@ from tests.lab.node import PGREP, Node
 from tests.lab.waiting import until
 from tests.profiles.administrator import make_pair, wait_for_status
 
+pytestmark = pytest.mark.debian(13)  # The restic of Debian 12 cannot replace a damaged pack.
+
 PROFILE = replace(profile.load("maildir"), packages=("openssh-server", "restic"))
 SECRET = "/etc/hamail/secrets/backup"
 SERVICES = f"cat /run/dovecot/master.pid /var/spool/postfix/pid/master.pid 2>&1; {PGREP} -x 'master|dovecot'"

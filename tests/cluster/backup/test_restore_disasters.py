@@ -12,6 +12,8 @@ from tests.cluster.backups import PASSWORD
 from tests.lab.waiting import until
 from tests.unit.disaster_recovery.backup.spoil import spoil
 
+pytestmark = pytest.mark.debian(13)  # The restic of Debian 12 cannot replace a damaged pack.
+
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:

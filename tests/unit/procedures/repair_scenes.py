@@ -3,34 +3,27 @@
 import pytest
 
 from hamail.disaster_recovery.backup.repair import BackupRepair, RepairOptions
-from tests.unit.disaster_recovery.backup.real_restic import RealPair
+from tests.unit.disaster_recovery.backup.real_restic import REPAIRING_SUITE, RealPair
 from tests.unit.procedures.kit import Scene, files_in
 
 
 class DamagedRepository(Scene):
-    """Of two damaged mails, one is still in its mailbox, and the other is lost.
-
-    restic 0.14 cannot replace a pack, so with it the pack is missing, and the server still has all mail.
-    """
+    """Of two damaged mails, one is still in its mailbox, and the other is lost."""
 
     procedure = BackupRepair
-    marks = (pytest.mark.slow, pytest.mark.release)
+    marks = (pytest.mark.slow,)
     points_max = 24
 
     def __init__(self, folder, patch):
-        self.pair = RealPair(folder, patch)
+        self.pair = RealPair(folder, patch, REPAIRING_SUITE)
         self.cluster = self.pair.cluster
         _, live, deleted = self.pair.deliver("ann", "INBOX", "intact", "live", "deleted")
         backup = self.pair.back_up().backup
-        self.lost = []
-        if self.pair.can_repair:
-            self.pair.spoil(backup, live)
-            self.pair.spoil(backup, deleted)
-            self.lost = [self.pair.in_backup(deleted)]
-            deleted.unlink()
-            self.lost[0].unlink()  # The snapshot has a link to it.
-        else:
-            self.pair.break_pack(backup, live, "missing")
+        self.pair.spoil(backup, live)
+        self.pair.spoil(backup, deleted)
+        self.lost = self.pair.in_backup(deleted)
+        deleted.unlink()
+        self.lost.unlink()  # The snapshot has a link to it.
         self.pair.change_record(damage="known")
         self.intact, _ = self.pair.restored(backup)
         self.live_files = self.pair.live_files()
@@ -47,12 +40,12 @@ class DamagedRepository(Scene):
         assert self.pair.live_files() == self.live_files
         for backup in self.pair.backups():
             files, lost = self.pair.restored(backup)
-            assert self.intact.items() <= files.items() <= self.live_files.items() and set(self.lost) <= set(lost)
+            assert self.intact.items() <= files.items() <= self.live_files.items() and self.lost in lost
 
     def verify(self):
         (backup,) = self.pair.backups()
         self.pair.repository.prune()
         self.pair.repository.check(None)
-        assert self.pair.restored(backup) == (self.live_files, self.lost)
-        assert backup.good == (not self.lost)
+        assert self.pair.restored(backup) == (self.live_files, [self.lost])
+        assert not backup.good
         assert not self.pair.record.damage

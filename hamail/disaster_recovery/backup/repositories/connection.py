@@ -95,9 +95,9 @@ class Connection:
             raise error
         return outcome
 
-    def read(self, *words: str | Path) -> bytes | None:
+    def read(self, command: str, *words: str | Path) -> bytes | None:
         """Run restic without a lock. Return its output, or None if it has failed and damage can be the cause."""
-        outcome = self.attempt(*words, "--no-lock")
+        outcome = self.attempt(command, "--no-lock", *words)
         return outcome.output if outcome.code == 0 else None
 
     def _with_sound_cache(self, *words: str | Path, step: str = "", codes: Sequence[int] = (0,)) -> Outcome:

@@ -159,7 +159,7 @@ class Inventory:
         Without `deep`, only the direct entries of a folder are returned.
         """
         if self.damaged_indexes:
-            reason = f"nothing can be read from the repository {self._connection.address}, because its index is damaged"
+            reason = f"backup {snapshot_id[:ID_CHARACTERS]} cannot be read, because the repository's index is damaged"
             raise RepositoryError("damaged", reason, REBUILD_INDEX)
         snapshot = json.loads(self._connection.restic("cat", "snapshot", snapshot_id, "--no-lock").output)
         tops = set(paths) or {ROOT}

@@ -27,14 +27,14 @@ def require_room_for_copies(repository: Repository, pack_ids: Collection[str]) -
         raise RepositoryError("full", reason, "Free some space there")
 
 
-def repair_packs(repository: Repository, pack_ids: Collection[str]) -> Path:
-    """Move what restic can read of these packs into new ones. Return the folder with its copies of the old ones.
+def new_folder_for_copies(repository: Repository) -> Path:
+    """Each run gets its own, because restic refuses to overwrite the copies of an interrupted one."""
+    return Path(tempfile.mkdtemp(prefix="damaged-packs-", dir=repository.cache_folder.parent))
 
-    That folder is always new, because restic refuses to overwrite the copies of an interrupted run.
-    """
-    copies = Path(tempfile.mkdtemp(prefix="damaged-packs-", dir=repository.cache_folder.parent))
+
+def repair_packs(repository: Repository, pack_ids: Collection[str], copies: Path) -> None:
+    """Move what restic can read of these packs into new ones. It leaves copies of the old ones in `copies`."""
     repository.restic("repair", "packs", *sorted(pack_ids), step="Repairing the damaged packs", folder=copies)
-    return copies
 
 
 def rebuild_index(repository: Repository) -> None:

@@ -100,7 +100,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
     def check(self) -> Plan:
         require_not_set_up(FileLayout(), self.machine)
         self._repository = Repository(read_secret(self._secret), self._guard)
-        backup, manifest, self._warnings = _choose(self._repository, self._request)
+        backup, manifest, self._warnings, self._problems = _choose(self._repository, self._request)
         _require_packages(manifest)
         with_mail = not self._request.without_mail
         # Without the mail, only the databases that each node has for itself are loaded.

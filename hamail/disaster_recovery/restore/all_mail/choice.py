@@ -36,6 +36,7 @@ class Choice(NamedTuple):
     backup: Backup
     manifest: Manifest
     warnings: list[str]
+    problems: list[str]  # The restore goes on in spite of these, but does not count as complete.
 
 
 def choose_backup(repository: Repository, cluster: str, request: RestoreRequest) -> Choice:
@@ -46,8 +47,11 @@ def choose_backup(repository: Repository, cluster: str, request: RestoreRequest)
     backup = repository.choose(cluster, request.group, request.at_ms, request.name)
     same_group = [other for other in repository.listed if other.host == backup.host]
     warnings = [_describe_passed_over(other) for other in repository.passed_over(backup, request.at_ms)]
+    problems = []
     if repository.unreadable:
         warnings.append(f"These backups cannot be read, and may be newer: {', '.join(repository.unreadable)}")
+        if not request.name:
+            problems.append(f"Mail that only a damaged backup has is lost: {', '.join(repository.unreadable)}")
     manifest = _read_manifest(repository, backup, same_group, warnings)
     hint = f"To restore it anyway, add: --backup {backup.short_id}"
     # `before_drop` is an earlier backup with mail that the chosen one lacks. With `is_doubtful`, that is a reason to
@@ -66,7 +70,7 @@ def choose_backup(repository: Repository, cluster: str, request: RestoreRequest)
         raise SetupError(reason, hint, (describe_pointer(before_drop, backup),))
     if before_drop:
         warnings.append(describe_pointer(before_drop, backup))
-    return Choice(backup, manifest, warnings)
+    return Choice(backup, manifest, warnings, problems)
 
 
 def require_mailboxes(choice: Choice, request: RestoreRequest) -> None:
@@ -96,6 +100,8 @@ def _read_manifest(repository: Repository, backup: Backup, same_group: list[Back
             manifest = repository.manifest(other)
         except RepositoryError:
             continue
+        if not repository.files(backup, [Path(mount, FOLDER, TREE) for mount in manifest.mounts], deep=False):
+            break  # The backup has lost its mail too.
         warnings.append(f"The list of users is taken from backup {other.short_id}, because {damage.reason}.")
         return replace(manifest, dumps=[replace(dump, sha256="") for dump in manifest.dumps])
     raise damage

@@ -134,7 +134,9 @@ class Preparation:
             earlier.backup = choice.backup
             return earlier
         self.warnings += choice.warnings
-        return self._new_journal(resource, choice.backup, choice.manifest)
+        journal = self._new_journal(resource, choice.backup, choice.manifest)
+        journal.problems += choice.problems
+        return journal
 
     def _new_journal(self, resource: str, backup: Backup, manifest: Manifest) -> Journal:
         mounts = [str(mount) for mount in self._store.mounts]

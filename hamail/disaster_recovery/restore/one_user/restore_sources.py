@@ -43,7 +43,7 @@ class Sources:
         self.entries: list[Entry] = []
         self.passed_over: list[Backup] = []  # The incomplete backups that are newer than the chosen one.
         self.warnings: list[str] = []
-        self.problem = ""  # Why the backups cannot be searched, if the set-aside mail can.
+        self.problem = ""  # Why some or all backups cannot be searched, although the restore goes on.
         self._request = request
         self._repository: Repository | None = None
         self._manifests: dict[str, Manifest] = {}
@@ -94,6 +94,8 @@ class Sources:
         if repository.unreadable:
             names = ", ".join(repository.unreadable)
             self.warnings.append(f"These backups cannot be read at all: {names}. Run: hamailctl backup repair")
+            if not request.backup_name:
+                self.problem = f"mail that only a damaged backup has is lost: {names}"
 
     def do_without_backups(self, error: HamailError) -> None:
         """Go on with the set-aside mail or the far copy. Otherwise raise the error, with what else can be tried."""

@@ -1,4 +1,4 @@
-"""The fake pair of `pair.py` with the real restic. With HAMAIL_LAB_SUITE, that Debian release's restic is used."""
+"""The fake pair of `pair.py` with the real restic. `suite` chooses the Debian release that restic comes from."""
 
 import atexit
 import os
@@ -16,19 +16,19 @@ from hamail.disaster_recovery.backup.setting_up import secret as secret_files
 from hamail.services.backup import restic_versions
 from hamail.system.programs import SYSTEM_PATH
 from tests.unit.disaster_recovery.backup.pair import Pair
-from tests.unit.disaster_recovery.backup.room import suite_layers, weaken_key
+from tests.unit.disaster_recovery.backup.room import SUITE, suite_layers, weaken_key
 from tests.unit.disaster_recovery.backup.spoil import locate, spoil
 from tests.unit.procedures.kit import files_in
 
 REAL_RUN = restic.run
+REPAIRING_SUITE = "trixie"  # Its restic can replace a damaged pack, and that of Debian 12 cannot.
 
 
 @cache
-def _prepared() -> Path:
+def _prepared(suite: str) -> Path:
     """Return a folder with an empty repository, and with a link to restic."""
     folder = Path(tempfile.mkdtemp(prefix="hamail-restic-"))
     atexit.register(shutil.rmtree, folder)
-    suite = os.environ.get("HAMAIL_LAB_SUITE", "")
     layers = [f"{layer}/bin" for layer in suite_layers(suite).split(":") if layer]
     (folder / "restic").symlink_to(shutil.which("restic", path=":".join([*layers, SYSTEM_PATH])))
     assert REAL_RUN(["init", "--no-cache"], _secret(folder / "empty", folder), 60, "", lambda _: None).code == 0
@@ -48,17 +48,18 @@ def without(files: dict, *paths: Path) -> dict:
 
 
 class RealPair(Pair):
-    def __init__(self, folder, patch):
+    def __init__(self, folder, patch, suite: str = SUITE):
         super().__init__(folder, patch)
+        self._prepared = _prepared(suite)
         patch.setattr(restic, "run", REAL_RUN)
         self.with_backups()
         self.vault_folder = folder / "vault"
-        shutil.copytree(_prepared() / "empty", self.vault_folder)
+        shutil.copytree(self._prepared / "empty", self.vault_folder)
         patch.setattr("hamail.admin.mail_store.store.mount_table.mount_of", lambda _: None)
         self.use_address(self.vault_folder)
 
     def use_address(self, address, programs: Path | None = None):
-        self.secret = _secret(address, programs or _prepared()) | {"RESTIC_CACHE_DIR": str(self.folder / "cache")}
+        self.secret = _secret(address, programs or self._prepared) | {"RESTIC_CACHE_DIR": str(self.folder / "cache")}
         secret_files.write(self.secrets["n1"] / "backup", self.secret)
 
     @property

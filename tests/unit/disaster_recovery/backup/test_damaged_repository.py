@@ -8,15 +8,15 @@ import pytest
 
 from hamail.disaster_recovery.backup.manifest import FOLDER, MANIFEST
 from tests.unit.disaster_recovery.backup.pair import failure_of
-from tests.unit.disaster_recovery.backup.real_restic import RealPair, without
+from tests.unit.disaster_recovery.backup.real_restic import REPAIRING_SUITE, RealPair, without
 from tests.unit.disaster_recovery.backup.spoil import flip, spoil
 
 pytestmark = pytest.mark.release
 
 
-@pytest.fixture
-def pair(tmp_path, monkeypatch):
-    pair = RealPair(tmp_path.resolve(), monkeypatch)
+@pytest.fixture(params=["", REPAIRING_SUITE], ids=["own restic", "new restic"])
+def pair(tmp_path, monkeypatch, request):
+    pair = RealPair(tmp_path.resolve(), monkeypatch, request.param)
     pair.inbox = pair.deliver("ann", "INBOX", "a1", "a2", "a3")
     pair.deliver("bob", 'Timeout "alerts" \\ ö', "b1")
     return pair

@@ -14,24 +14,23 @@ from hamail.disaster_recovery.backup.repositories.connection import Connection
 from hamail.services.backup import restic_versions
 from tests.lab.rest_server import Server
 from tests.unit.disaster_recovery.backup.pair import REFUSED, exit_code
-from tests.unit.disaster_recovery.backup.real_restic import RealPair, without
+from tests.unit.disaster_recovery.backup.real_restic import REPAIRING_SUITE, RealPair, without
 from tests.unit.disaster_recovery.backup.spoil import flip, locate
 from tests.unit.procedures.kit import files_in
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def pair(tmp_path, monkeypatch):
-    pair = RealPair(tmp_path.resolve(), monkeypatch)
+def suite():
+    return REPAIRING_SUITE
+
+
+@pytest.fixture
+def pair(tmp_path, monkeypatch, suite):
+    pair = RealPair(tmp_path.resolve(), monkeypatch, suite)
     pair.inbox = pair.deliver("ann", "INBOX", "a1", "a2", "a3")
     return pair
-
-
-@pytest.fixture
-def new_restic(pair):
-    if not pair.can_repair:
-        pytest.skip("this needs the restic of Debian 13")
 
 
 def assert_sound(pair):
@@ -52,6 +51,7 @@ def delete(pair, mail):
     pair.in_backup(mail).unlink()
 
 
+@pytest.mark.parametrize("suite", ["", REPAIRING_SUITE], ids=["own restic", "new restic"])
 @pytest.mark.parametrize("fault", ["wrong byte", "cut off", "empty", "missing", "folder", "index", "no index"])
 def test_what_the_server_still_has_makes_the_backup_whole_again(pair, fault):
     backup = pair.back_up().backup
@@ -77,7 +77,6 @@ def test_what_the_server_still_has_makes_the_backup_whole_again(pair, fault):
     assert not list((pair.folder / "cache").glob("damaged-packs-*"))
 
 
-@pytest.mark.usefixtures("new_restic")
 def test_what_is_lost_is_taken_out_and_named_by_the_repair_and_by_each_restore(pair):
     gone = pair.inbox[0].rename(pair.inbox[0].with_name(os.fsdecode(b"1.[a]*,\xff $x:2,")))
     (archived,) = pair.deliver("ann", "Archive", "old")
@@ -102,7 +101,6 @@ def test_what_is_lost_is_taken_out_and_named_by_the_repair_and_by_each_restore(p
     assert (again.found, again.has_lost_more, again.losses) == ("", False, result.losses)
 
 
-@pytest.mark.usefixtures("new_restic")
 def test_a_backup_that_has_lost_everything_is_removed(pair):
     backup = pair.back_up().backup
     pair.break_pack(backup, pair.inbox[0].parent, "missing")
@@ -112,6 +110,7 @@ def test_a_backup_that_has_lost_everything_is_removed(pair):
     assert pair.restored(pair.back_up().backup) == (pair.live_files(), [])
 
 
+@pytest.mark.parametrize("suite", [""])
 def test_an_old_restic_keeps_a_backup_that_lacks_mail_and_new_ones_are_good(pair, monkeypatch):
     monkeypatch.setattr(restic_versions, "REPAIRS", (99, 0))
     backup = pair.back_up().backup
@@ -127,7 +126,6 @@ def test_an_old_restic_keeps_a_backup_that_lacks_mail_and_new_ones_are_good(pair
     assert [(each.id, each.good) for each in pair.backups()] == [(backup.id, False), (newer.id, True)]
 
 
-@pytest.mark.usefixtures("new_restic")
 def test_a_loss_that_the_plan_has_not_named_waits_for_the_next_run(pair):
     backup = pair.back_up().backup
     pair.break_pack(backup, pair.inbox[0], "missing")
@@ -167,7 +165,6 @@ def test_backups_that_share_known_damage_are_not_good_until_the_repair(pair):
     assert [each.good for each in pair.backups()] == [True] * 2 and not pair.record.damage
 
 
-@pytest.mark.usefixtures("new_restic")
 def test_an_append_only_repository_stays_damaged_until_it_lets_files_go(pair):
     backup = pair.back_up().backup
     pair.spoil(backup, pair.inbox[0])
@@ -186,7 +183,6 @@ def test_an_append_only_repository_stays_damaged_until_it_lets_files_go(pair):
             server.shutdown()
 
 
-@pytest.mark.usefixtures("new_restic")
 def test_another_groups_backups_are_left_to_its_own_repair(pair):
     other = pair.folder / "other"
     other.write_text("another group's mail")

@@ -11,8 +11,6 @@ from hamail.services.base.records import RECORDS
 from tests.unit.disaster_recovery.backup.coverage_kit import move_away, namespace
 from tests.unit.disaster_recovery.backup.room import FORMS, MOUNT, WORK, Room, inside, write_maildir
 from tests.unit.disaster_recovery.backup.room_commands import RoomNode
-from hamail.services.backup import restic_versions
-from tests.unit.disaster_recovery.backup.pair import REFUSED
 from tests.unit.disaster_recovery.backup.spoil import spoil
 
 
@@ -91,9 +89,6 @@ def damaged_repository():
     assert str(mail) in load_record(MOUNT, "backup").damage
     print(node.hamailctl("backup", "test").text, node.hamailctl("backup", "list").text)
     assert not ask(node, "backup list")["backups"][-1]["good"]
-    if not restic_versions.can_repair(repository.restic_version()):
-        assert node.hamailctl("backup", "repair", "--yes").code == REFUSED
-        return
     node.hamailctl("backup", "repair", "--yes").check()
     record = ask(node, "backup test")["record"]
     assert (record["damage"], record["test_mails"]) == ("", 10)
@@ -101,4 +96,4 @@ def damaged_repository():
 
 @pytest.mark.slow
 def test_damage_is_named_until_it_is_repaired():
-    inside(damaged_repository)
+    inside(damaged_repository, suite="trixie")  # The restic of Debian 12 cannot replace a pack.
