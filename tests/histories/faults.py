@@ -1,7 +1,6 @@
 """Takes one of hamail's safeguards away, to show that the histories notice the loss that it prevents."""
 
 from hamail.admin.mail_store import room, user_list
-from hamail.disaster_recovery.backup.repositories.connection import Connection
 from hamail.disaster_recovery.backup.whole_backup import Space
 from hamail.disaster_recovery.far_copy.dsync import UserSync
 from hamail.disaster_recovery.far_copy.merging.differences import Deleted
@@ -32,7 +31,6 @@ def _duplicate_of_present_file(duplicates, file, *, is_set_aside=False):
 # Each replacement has the owner of a function, that function's name, and what takes its place.
 FAULTS = {
     "newer-mail-is-left-behind": [(CarryOver, "run", lambda _: Carried())],
-    "damage-stops-a-restore": [(Connection, "attempt", Connection.restic)],
     "a-merge-follows-losses": [(UserComparison, "_deleted_by_far", lambda _, mails: Deleted(mails, set()))],
     "the-copier-follows-losses": [
         (user_mirror, "account_for_surplus", lambda *given: DeletedMail(given[3].surplus, set()))

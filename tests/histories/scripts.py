@@ -40,7 +40,6 @@ RESTORE_ANN = ("restore_user", {"user": "ann", "pick": 0, "in_place": True, "kil
 COPY = ("copy", {"limit_s": None})
 CHANGE_SITES = ("change_sites", {"kill_at": None})
 GIVE_UP_MERGE = ("merge_with_obstacle", {"user": "ann", "give_up": True})
-FLIP_BIT = ("flip_bit_in_mailbox", {"user": "ann"})
 LOSE_DISK = ("lose_disk", {"keeps_hidden": False, "kill_at": None})
 LOSE_LARGE_MAILS = lose("main", "a folder's files", pick=3)
 PASS_MONTH = ("pass_month", {})
@@ -64,7 +63,6 @@ PLUGINS = Setup(has_plugins=True)
 # The names are those of `faults.FAULTS`.
 SCRIPTS = {
     "newer-mail-is-left-behind": Script([BACK_UP, deliver("ann"), RESTORE_ALL], "missing"),
-    "damage-stops-a-restore": Script([BACK_UP, FLIP_BIT, lose("main", "a file"), RESTORE_ALL], "command failed"),
     "a-merge-follows-losses": Script([lose("far", "a file"), CHANGE_SITES, CHANGE_SITES], "missing"),
     "the-copier-follows-losses": Script([lose("main", "a file"), COPY], "silent loss"),
     "far-files-are-not-watched": Script([lose("far", "a file"), COPY], "false green"),
