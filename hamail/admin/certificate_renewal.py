@@ -26,7 +26,6 @@ from hamail.pki.ca_store import CaStore, fingerprint
 from hamail.pki.enrolment.client import CertificateAndKey, IssuerClient, IssuerError, client_for_token, find_issuer
 from hamail.pki.enrolment.messages import (
     DEFAULT_PORT,
-    UNKNOWN_REQUEST,
     Acknowledged,
     CertificateInstructions,
     CertifyDatabase,
@@ -181,12 +180,7 @@ def fetch_database_key(own: CertificateFolder, spec: ClusterSpec, node: NodeName
     try:
         answer = _issuer_client(own, spec, port)(CertifyDatabase(request=request), Renewed)
     except IssuerError as error:
-        if error.reason != UNKNOWN_REQUEST:
-            raise SetupError(error.reason, error.hint) from error
-        # Delete the database's TLS key, because an old issuer (such as hamail 0.2.0) cannot renew it and it would
-        # expire. Replication then uses the node's own certificate.
-        own.database_key.unlink(missing_ok=True)
-        return
+        raise SetupError(error.reason, error.hint) from error
     _write(own, own.database_key, key + answer.certificate)
 
 

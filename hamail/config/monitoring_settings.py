@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 from hamail.config.toml_reader import TomlSection, describe_type
 from hamail.config.value_forms import split_words
 from hamail.core.model import cluster_spec as c
+from hamail.core.model.channel_choices import SMTP_PORTS, WEBHOOK_FORMATS
 from hamail.core.model.cluster_spec import Objectives
 from hamail.core.model.thresholds import MEASURES, GatewaySpec, Limit, Measure, Threshold, Unit
 from hamail.system.text.durations import format_duration, parse_duration
@@ -285,12 +286,12 @@ def _read_mail_channel(name: str, section: TomlSection) -> c.MailChannel:
         section.add_problem(
             "relay", f"must be a host name or an IP address, without port or brackets{non_ascii_hint(relay)}"
         )
-    tls = section.one_of("tls", tuple(c.SMTP_PORTS), "starttls")
+    tls = section.one_of("tls", tuple(SMTP_PORTS), "starttls")
     channel = c.MailChannel(
         name=name,
         relay=relay,
         tls=tls,
-        port=section.integer("port", c.SMTP_PORTS[tls], 1, 65_535),
+        port=section.integer("port", SMTP_PORTS[tls], 1, 65_535),
         sender=section.text("from"),
         to=section.string_list("to", required=True),
         username=section.optional_text("username") or "",
@@ -310,7 +311,7 @@ def _read_mail_channel(name: str, section: TomlSection) -> c.MailChannel:
         section.add_problem("", "a login needs both `username` and `password_file`")
     if channel.username and tls == "none":
         section.add_problem("tls", 'is "none", but a password is only sent over TLS')
-    if channel.port == c.SMTP_PORTS["tls"] and tls != "tls":
+    if channel.port == SMTP_PORTS["tls"] and tls != "tls":
         section.add_problem("port", f'is {channel.port}, where relays expect TLS from the start: set tls = "tls"')
     return channel
 
@@ -318,7 +319,7 @@ def _read_mail_channel(name: str, section: TomlSection) -> c.MailChannel:
 def _read_webhook_channel(name: str, section: TomlSection) -> c.WebhookChannel:
     channel = c.WebhookChannel(
         name=name,
-        format=section.one_of("format", c.WEBHOOK_FORMATS, "json"),
+        format=section.one_of("format", WEBHOOK_FORMATS, "json"),
         url_file=_read_secret_path(section, "url", required=True),
         token_file=_read_secret_path(section, "token"),
         chat_id=section.optional_text("chat_id") or "",

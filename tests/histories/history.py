@@ -12,7 +12,6 @@ from tests.histories.users import LARGE_MAIL_BYTES, Users
 from tests.histories.world import REPOSITORY, USERS, Listing, World
 from tests.unit.disaster_recovery.backup.room import MOUNT
 from tests.unit.disaster_recovery.backup.room_commands import Done
-from tests.unit.disaster_recovery.backup.spoil import spoil
 from tests.unit.disaster_recovery.far_copy.two_rooms import SERVER
 
 FIRST_MAILS = 4
@@ -65,7 +64,7 @@ class History:
             return
         backups = [backup for backup in self.ledger.backups if missing & self.ledger.places[backup]]
         is_named = user in done.text or any(backup[:8] in done.text for backup in backups)
-        if not (self._may_have_lost_data and done.code and is_named) or missing & self.ledger.places[ASIDE]:
+        if not (self._is_repository_damaged and done.code and is_named) or missing & self.ledger.places[ASIDE]:
             raise Violation("not restored", f"{user} lacks {sorted(missing)}")
         self.events["mails named as lost"] += len(missing)
         for backup in backups:
@@ -90,22 +89,9 @@ class History:
             self._has_damage = True
             self._flipped_bytes += count
 
-    def flip_bit_in_mailbox(self, user: str) -> None:
-        """Damage the list of this user's files in the newest backup."""
-        repository = self.world.main.repository()
-        backup = repository.backups()[-1]
-        spoil(repository, backup, repository.manifest(backup).in_backup(self.world.home(MAIN, user)), one_bit=True)
-        self._has_damage = True
-        self._flipped_bytes += 1
-
     @property
     def _is_repository_damaged(self) -> bool:
         return self._flipped_bytes > 0
-
-    @property
-    def _may_have_lost_data(self) -> bool:
-        """hamail corrects a single wrong byte."""
-        return self._flipped_bytes > 1
 
     def fill_disk(self, spare_share: float) -> None:
         """Leave this share of the size of the mailboxes free, beyond the reserve for new mail."""
@@ -230,7 +216,8 @@ class History:
 
     def repair(self, kill_at: Interruption) -> None:
         if self._is_repository_damaged:
-            self._require_success(self.admin.run_with_room("backup", "repair", "--yes", kill_at=kill_at))
+            done = self.admin.run_with_room("backup", "repair", "--yes", kill_at=kill_at)
+            self._require_success(done, may_refuse=True)  # Debian 12's restic cannot replace a pack.
             self.users.look_at_all(MAIN)
 
     def _backup(self, pick: int) -> str:
@@ -251,7 +238,7 @@ class History:
         self.accounts[user].note_user_restore(sources[0] if is_complete else None)
         self.users.look(MAIN, user, revives=True)
         self._require_restored(done, user, wanted)
-        self._require_success(done, may_refuse=not wanted or self._may_have_lost_data)
+        self._require_success(done, may_refuse=not wanted or self._is_repository_damaged)
 
     def restore_all(self, pick: int, exact: bool, kill_at: Interruption, overwrite: bool = False) -> None:
         if not self.ledger.backups:
@@ -262,7 +249,7 @@ class History:
         done = self._replace_everything(backup, *words, kill_at=kill_at, sending=True)
         result = document_of(done)
         if not (is_small and done.code in (FAILED, REFUSED)):
-            self._require_success(done, may_refuse=self._may_have_lost_data)
+            self._require_success(done, may_refuse=self._is_repository_damaged)
         if not result.get("backup"):
             self.events["full restores that were refused"] += 1
             self.users.look_at_all(MAIN)
@@ -289,7 +276,7 @@ class History:
         done = self.admin.run_to_end(*words, kill_at=kill_at, sending=sending)
         result = document_of(done)
         if result.get("backup"):
-            is_intact = not (done.code and self._may_have_lost_data)
+            is_intact = not (done.code and self._is_repository_damaged)
             for account in self.accounts.values():
                 account.note_full_restore(backup, result.get("as_in_backup", ()), is_intact=is_intact)
         return done

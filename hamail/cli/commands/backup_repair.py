@@ -8,6 +8,7 @@ from hamail.cli.procedures import run_procedure, show_plan
 from hamail.disaster_recovery.backup.direct_use import run_restic
 from hamail.disaster_recovery.backup.repair import BackupRepair, RepairOptions, RepairResult
 from hamail.disaster_recovery.backup.repositories.catalogue import ID_CHARACTERS
+from hamail.system.text import lists
 
 IDS_SHOWN = 5
 
@@ -28,8 +29,7 @@ def repair(app: App, group: str, resource: str, dry_run: bool, yes: bool) -> Non
 
 def _format_ids(ids: list[str]) -> str:
     """Join the first few IDs in their short form, and count the rest."""
-    shown = ", ".join(full[:ID_CHARACTERS] for full in ids[:IDS_SHOWN])
-    return shown if len(ids) <= IDS_SHOWN else f"{shown} and {len(ids) - IDS_SHOWN} more"
+    return lists.some_of([full[:ID_CHARACTERS] for full in ids], IDS_SHOWN)
 
 
 def _print_losses(app: App, result: RepairResult) -> None:

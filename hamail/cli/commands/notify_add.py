@@ -12,7 +12,7 @@ from hamail.cli.app import App, ExitCode
 from hamail.cli.commands.monitoring import print_test_result
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.core.model.base import NAME_PATTERN
-from hamail.core.model.cluster_spec import SMTP_PORTS, WEBHOOK_FORMATS
+from hamail.core.model.channel_choices import SMTP_PORTS, WEBHOOK_FORMATS
 from hamail.system.errors import SetupError
 from hamail.system.text.files import SECRET_BYTES_MAX
 

@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 @yes_option
 @json_command
 def repair(app: App, /, **given: Any) -> None:
-    """Read the whole repository, and replace what is damaged. Run it as root on the active node. Mail keeps running.
+    """Read the whole repository, and let restic repair it. Run it as root on the active node. Mail keeps running.
 
     Lost data is taken from the live mail. The command names what it finds nowhere, and then ends with 1.
+    A damaged pack needs restic 0.17 or later.
     """
     from hamail.cli.commands import backup_repair as work
 

@@ -8,7 +8,7 @@ import click
 
 from hamail.cli.usage.base import format_examples, json_command
 from hamail.cli.usage.options import dry_run_option
-from hamail.core.model.cluster_spec import SMTP_PORTS, WEBHOOK_FORMATS
+from hamail.core.model.channel_choices import SMTP_PORTS, WEBHOOK_FORMATS
 
 if TYPE_CHECKING:
     from hamail.cli.app import App

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hamail.cli.usage.base import format_examples, json_command
-from hamail.core.model.protection import SAVING_STEPS, StepName
+from hamail.core.model.protection_steps import SAVING_STEPS, StepName
 
 if TYPE_CHECKING:
     from hamail.cli.app import App

@@ -77,8 +77,6 @@ class LastPlacement(Struct, frozen=True, kw_only=True):
 # so it may only name files that root has installed for this purpose.
 SECRET_PREFIX = "/etc/hamail/secrets/notify-"  # noqa: S105 - This is only the beginning of a path.
 COMMAND_FOLDER = "/etc/hamail/notify.d"
-WEBHOOK_FORMATS = ("json", "slack", "mattermost", "teams", "discord", "telegram", "ntfy")
-SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}  # The default port for each value of the setting `tls`.
 
 NO_CHANNEL_WARNING = "no notifications are set up: nobody is notified of a failure"
 ADD_CHANNEL_HINT = "to add a channel, run hamailctl notify add"

@@ -11,40 +11,18 @@ from msgspec import Struct
 
 from hamail.core.model.base import DeviceName, GroupName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import ChannelName, FenceDeviceSpec
+from hamail.core.model.protection_steps import CA_ITEM as CA_ITEM
+from hamail.core.model.protection_steps import SAVING_STEPS as SAVING_STEPS
+from hamail.core.model.protection_steps import StepName as StepName
 
 # The first version ("edition") of the log's rules that can record these steps.
 FIRST_EDITION = 3
 REFRESH_PATH = "protection-refresh"  # The route in the control API that makes a node report its secrets now.
-CA_ITEM = "ca"  # The name of the CA among the saved items. The others are the names of the backups' secret files.
 ITEMS_MAX = 200
 ITEM_CHARS_MAX = 64
 
 Fingerprints: TypeAlias = dict[str, str]
 ProtectionChange: TypeAlias = Literal["decline", "reopen", "saved"]
-
-
-class StepName(StrEnum):
-    """The steps, in the order in which `hamailctl protect` offers them.
-
-    The fence test is last, because it switches off the server on which that command runs.
-    """
-
-    SYNC = "sync"
-    TWIN = "twin"  # It cannot be declined, so the log never has this name. Its items are dismissed one by one.
-    NOTIFICATIONS = "notifications"
-    BACKUPS = "backups"
-    SAVED_SECRET = "saved-secret"  # noqa: S105 - This is the name of a step.
-    SAVED_CA = "saved-ca"
-    SWITCHOVER = "switchover"
-    FENCE_TEST = "fence-test"
-
-    def covers(self, item: str) -> bool:
-        """True if this is the step that saves the item."""
-        saving_step = StepName.SAVED_CA if item == CA_ITEM else StepName.SAVED_SECRET
-        return self is saving_step
-
-
-SAVING_STEPS = (StepName.SAVED_SECRET, StepName.SAVED_CA)
 
 
 class StepState(StrEnum):

@@ -26,7 +26,7 @@ from hamail.disaster_recovery.backup import earlier_counts
 from hamail.disaster_recovery.backup.choices import choose_group, choose_resource, command_line, open_repository
 from hamail.disaster_recovery.backup.protection import backups_to_protect
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.repositories.repository import first_and_more, retry_while_locked
+from hamail.disaster_recovery.backup.repositories.repository import retry_while_locked
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.backup.run import save_snapshot
 from hamail.disaster_recovery.backup.snapshots.held_snapshot import held_snapshot
@@ -36,6 +36,7 @@ from hamail.services.backup.settings import BackupRecord, changing_record, load_
 from hamail.services.dovecot import versions
 from hamail.services.mail import drops, losses
 from hamail.system.errors import SetupError
+from hamail.system.text import lists
 
 HOUR_S = 3600
 DAY_S = 86_400
@@ -207,7 +208,7 @@ class BackupRun(Procedure[RunResult]):
         if self._backup.is_damaged and not record.damage:  # The record was lost, or another group has found it.
             record.damage = "new backups share damaged data with earlier ones"
         elif self._repository.unreadable and not record.damage:
-            record.damage = f"backup {first_and_more(self._repository.unreadable)} cannot be read"
+            record.damage = f"backup {lists.some_of(self._repository.unreadable, 1)} cannot be read"
         self._save_record()
 
     def _notice_missing_mail(self) -> list[str]:

@@ -1,6 +1,5 @@
 """Chooses the group and the repository that a command means, and puts such choices back into a command line."""
 
-import shlex
 from pathlib import Path
 
 from hamail.admin.mail_store.store import Progress
@@ -10,6 +9,7 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.backup.repositories.repository import Repository, read_secret
 from hamail.services.backup.settings import FIRST, Policy, read_policy, secret_file
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 from hamail.system.trusted_files import trusted_path
 
 
@@ -35,7 +35,7 @@ def command_line(*words: str, **options: str | Path | bool | None) -> str:
             line.append(option)
         elif value:
             line += [option, str(value)]
-    return shlex.join(line)
+    return shell_words(*line)
 
 
 def open_repository(resource: str, progress: Progress, group: GroupSpec | None = None) -> Repository:

@@ -129,8 +129,7 @@ def fail_replica_on_old_address(
 def save_warning(database: str, warning: str) -> None:
     """Save a warning, so that the agent's next `monitor` calls report it.
 
-    Other actions cannot report warnings directly. hamail-executor drops warnings from `replicate`, and in version 0.2.0
-    it fails on warnings from `promote` or `demote`.
+    hamail-executor drops the warnings of `replicate`, so that action cannot report them directly.
     """
     write_note(
         f"{database}.warnings",

@@ -16,10 +16,8 @@ DECLARATIONS = (
     "hamail.cli.usage",
     "hamail.admin.drills.kinds",
     "hamail.api.address",
-    "hamail.core.model.base",
-    "hamail.core.model.cluster_spec",
-    "hamail.core.model.protection",
-    "hamail.core.model.thresholds",
+    "hamail.core.model.channel_choices",
+    "hamail.core.model.protection_steps",
     "hamail.moved_programs",
     "hamail.registry",
     "hamail.services.backup.names",
@@ -29,7 +27,6 @@ DECLARATIONS = (
     "hamail.system.text.durations",
     "hamail.system.text.names",
     "click",
-    "msgspec",
 )
 # What completion needs in addition, above all to ask hamaild for names.
 COMPLETION = (

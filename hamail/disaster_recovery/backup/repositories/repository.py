@@ -37,6 +37,7 @@ from hamail.disaster_recovery.backup.repositories.survey import Survey
 from hamail.services.backup import secret_format
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.text import lists
 from hamail.system.text.times import format_time
 from hamail.system.waiting import wait_until
 
@@ -73,11 +74,6 @@ def read_secret(file: Path) -> dict[str, str]:
     except secret_format.BadSecret as error:
         hint = "Copy it from the other server or from where you keep it, or run: hamailctl backup setup"
         raise RepositoryError("secret", error.reason, hint) from None
-
-
-def first_and_more(items: Sequence[str]) -> str:
-    """Return a phrase such as "a and 2 more"."""
-    return items[0] if len(items) == 1 else f"{items[0]} and {len(items) - 1} more"
 
 
 def retry_while_locked(work: Callable[[], Result], limit_s: float, poll_s: float) -> Result:
@@ -309,7 +305,7 @@ class Repository(Connection):
             others = [path for path in again.unread if path not in saved.unread]
             backup = self._overrule(again.backup) if others else again.backup
         if others:
-            manifest.problems.append(f"restic could not read {first_and_more(others)}")
+            manifest.problems.append(f"restic could not read {lists.some_of(others, 1)}")
         return backup
 
     def _overrule(self, backup: Backup) -> Backup:

@@ -3,7 +3,6 @@
 import os
 import re
 import select
-import shlex
 import signal
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from hamail.admin.ssh import commands
 from hamail.disaster_recovery.backup.repositories.restic_errors import Outcome, RepositoryError
 from hamail.services.backup.secret_format import ADDRESS, CA, SSH_HOSTS, SSH_KEY
 from hamail.system.programs import read_head
+from hamail.system.text.shell import shell_words
 
 TICK_S = 0.5  # The longest wait for output, after which progress is reported anyway.
 EXIT_POLL_S = 0.01
@@ -136,7 +136,7 @@ def sftp_command(secret: Mapping[str, str], stack: ExitStack, ssh_log: str) -> s
     login, port = login_and_port(secret[ADDRESS])
     key = _file_with(SSH_KEY, secret, stack)
     known_hosts = _file_with(SSH_HOSTS, secret, stack)
-    return shlex.join(commands.for_sftp(login, port=port, key=key, known_hosts=known_hosts, log=ssh_log))
+    return shell_words(*commands.for_sftp(login, port=port, key=key, known_hosts=known_hosts, log=ssh_log))
 
 
 def login_and_port(address: str) -> tuple[str, str]:

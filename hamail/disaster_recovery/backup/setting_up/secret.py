@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
@@ -11,6 +10,7 @@ from hamail.disaster_recovery.backup.repositories.repository import read_secret
 from hamail.services.backup.secret_format import ADDRESS, PASSWORD
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 Secret: TypeAlias = dict[str, str]
 HEADING = "# Without this file, hamail's backups cannot be read. Keep a copy away from the mail servers.\n"
@@ -70,7 +70,7 @@ def load(file: Path) -> Secret:
 
 def write(file: Path, secret: Secret) -> None:
     names = sorted(secret, key=lambda name: (name.startswith("HAMAIL_"), name))  # The long keys come last.
-    text = HEADING + "".join(f"{name}={shlex.quote(secret[name])}\n" for name in names)
+    text = HEADING + "".join(f"{name}={shell_words(secret[name])}\n" for name in names)
     file.parent.mkdir(0o700, exist_ok=True)
     write_atomically(RealDisk(), file, text.encode(), mode=0o600)
 

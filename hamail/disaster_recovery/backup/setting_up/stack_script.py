@@ -3,8 +3,6 @@
 The script goes from root to root over SSH. The configuration only names the unit, so hamaild cannot choose what runs.
 """
 
-import shlex
-
 from msgspec import Struct
 
 from hamail.admin.ssh import peers
@@ -15,6 +13,7 @@ from hamail.core.model.stack_backups import UNIT
 from hamail.services.base.setup_host import Machine
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 SCRIPT = f"/usr/local/sbin/{UNIT}"
 SCRIPT_TEXT = """\
@@ -51,7 +50,7 @@ SCRIPT_HANDOVER = SingleRequest[ScriptHandover, Outcome](b"stack-backup ")
 
 
 def script_for(command: str, folder: str) -> str:
-    return SCRIPT_TEXT.format(folder=shlex.quote(folder), command=command)
+    return SCRIPT_TEXT.format(folder=shell_words(folder), command=command)
 
 
 def installed_script(machine: Machine) -> str:

@@ -16,7 +16,6 @@ from hamail.disaster_recovery.backup import turns
 from hamail.disaster_recovery.backup.choices import choose_group, choose_resource, command_line, open_repository
 from hamail.disaster_recovery.backup.protection import last_before_drop
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.repositories.repository import first_and_more
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.backup.unpacked import Unpacked
 from hamail.disaster_recovery.backup.verification.verifier import Verifier
@@ -25,6 +24,7 @@ from hamail.disaster_recovery.mailbox import scratch
 from hamail.services.backup.settings import changing_record
 from hamail.system.errors import SetupError
 from hamail.system.private_folders import require_fixed_path
+from hamail.system.text import lists
 
 PREFIX = "hamail-drill-"  # The name of the scratch folder in a place that the administrator has chosen.
 
@@ -108,7 +108,7 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         warnings = []
         passed_over = self._repository.passed_over(backup)
         if passed_over:
-            ids = first_and_more([newer.short_id for newer in reversed(passed_over)])
+            ids = lists.some_of([newer.short_id for newer in reversed(passed_over)], 1)
             warnings.append(f"Newer backups were passed over, because they are incomplete or in the future: {ids}.")
         before = last_before_drop(self._repository.listed, backup)
         if before and before.is_protected:

@@ -12,7 +12,7 @@ from hamail.admin.mail_store.user_list import find_account
 from hamail.disaster_recovery.backup.mailboxes import describe_users, last_manifest
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.repositories.repository import Repository, first_and_more
+from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.backup.unpacked import Unpacked, paths_to_fetch
 from hamail.disaster_recovery.backup.verification.verifier import NO_VERDICT, Verifier
@@ -22,6 +22,7 @@ from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import Mail
 from hamail.services.dovecot.mailboxes.users import printable
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text import lists
 
 USERS = 3  # How many users each test reads, besides those who failed last time.
 FURTHER_USERS_MAX = 10  # These are tried if no mail of the chosen users could be read.
@@ -115,7 +116,7 @@ class RestoreTest:
             record.damage = verifier.damage
         warnings = [*self._warnings, *(verifier.warnings if verifier else ())]
         record.tested_at = time.time()
-        record.test_error = printable(first_and_more(problems)) if problems else ""
+        record.test_error = printable(lists.some_of(problems, 1)) if problems else ""
         record.test_warnings = [printable(warning) for warning in warnings[:WARNINGS_MAX]]
         record.test_users = verifier.users if verifier else 0
         record.test_mails = verifier.mails if verifier else 0

@@ -17,7 +17,7 @@ from hamail.disaster_recovery.backup.manifest import CONFIGURATION, FOLDER, Dump
 from hamail.disaster_recovery.backup.public_folders import live_folders, saved_owner
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.damage import Damage
-from hamail.disaster_recovery.backup.repositories.repository import Repository, first_and_more
+from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.backup.unpacked import Unpacked
 from hamail.disaster_recovery.backup.verification import unreadable_mail
@@ -26,6 +26,7 @@ from hamail.services.dovecot.mailboxes.mails import Mail
 from hamail.services.dovecot.mailboxes.users import User, mail_places, printable
 from hamail.services.mail import drops
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.text import lists
 
 NO_VERDICT = ("unreachable", "locked", "password", "secret")  # These errors say nothing about the backup.
 REPAIR_ADVICE = "Run: hamailctl backup repair"
@@ -87,7 +88,7 @@ class Verifier:
         filled = folders_with_entries | files_with_content
         absent = [name for name, alternatives in expected.items() if filled.isdisjoint(map(str, alternatives))]
         if absent:
-            self._general_problems.append(f"the backup lacks {first_and_more(absent)}")
+            self._general_problems.append(f"the backup lacks {lists.some_of(absent, 1)}")
 
     def _expected_paths(self) -> dict[str, list[Path]]:
         """Map the description of each part to its paths in the backup. One of them must have content."""
@@ -196,7 +197,7 @@ class Verifier:
             readable = {guid for mail, guid in suspects.items() if mail not in broken} - {b""}
             self._note_loss(saved, {mail: guid for mail, guid in broken.items() if guid not in readable})
         if faults:
-            others = f" and {len(faults) - 1:,} more" if len(faults) > 1 else ""
+            others = f" {lists.and_more(len(faults) - 1)}" if len(faults) > 1 else ""
             cause = saved.error or "it is empty or cut off"
             raise SetupError(f"{_describe(name, faults[0])}{others} cannot be read from the backup: {cause}")
 
@@ -286,7 +287,7 @@ class Verifier:
         lost = [path for path in paths if path != Path("/")]  # The root stands for an unknown loss.
         if not damage.text or not lost:
             return damage.text
-        others = f" and {len(lost) - 1:,} more files" if len(lost) > 1 else ""
+        others = f" {lists.and_more(len(lost) - 1)} files" if len(lost) > 1 else ""
         return f"the backup has lost {self._describe_path(lost[0])}{others}: {damage.text}"
 
     def _describe_path(self, path: Path) -> str:

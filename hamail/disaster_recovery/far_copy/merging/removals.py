@@ -158,13 +158,11 @@ def _remove_line(folder: int, line: str, user: User) -> None:
         lines = os.pread(file, BYTES_MAX, 0).splitlines(keepends=True)
     if status.st_uid != user.uid:  # An administrator has written it.
         return
-    draft = f"{OWN_PREFIX}{ACL}"
-    safe_walk.remove(folder, draft)
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder), "wb") as new:
-        new.writelines(kept for kept in lines if kept.rstrip(b"\n") != line.encode())
-        new.flush()
-        os.fchown(new.fileno(), status.st_uid, status.st_gid)
-        os.fchmod(new.fileno(), status.st_mode & 0o666)
-        os.utime(new.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
-        os.fsync(new.fileno())
-    os.rename(draft, ACL, src_dir_fd=folder, dst_dir_fd=folder)
+
+    def keep_attributes(new: int) -> None:
+        os.fchown(new, status.st_uid, status.st_gid)
+        os.fchmod(new, status.st_mode & 0o666)
+        os.utime(new, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+    with safe_walk.atomic_writer(folder, ACL, f"{OWN_PREFIX}{ACL}", keep_attributes) as draft:
+        draft.writelines(kept for kept in lines if kept.rstrip(b"\n") != line.encode())

@@ -82,18 +82,19 @@ def _require_own(store: Store, user: User, path: Path) -> None:
 
 
 def _write(path: Path, script: Script, user: User) -> None:
+    def set_attributes(new: int) -> None:
+        if script.is_users:
+            os.fchown(new, user.uid, user.gid)
+        os.fchmod(new, script.mode & 0o666)
+
     for parent in reversed(path.parents):
         safe_walk.make_folder(parent, user.uid, user.gid, 0o700)
     with safe_walk.open_folder(path.parent) as folder:
-        safe_walk.remove(folder, DRAFT)
         if script.is_link:
+            safe_walk.remove(folder, DRAFT)
             os.symlink(os.fsdecode(script.content), DRAFT, dir_fd=folder)
             os.chown(DRAFT, user.uid, user.gid, dir_fd=folder, follow_symlinks=False)
+            os.rename(DRAFT, path.name, src_dir_fd=folder, dst_dir_fd=folder)
         else:
-            with os.fdopen(os.open(DRAFT, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder), "wb") as file:
+            with safe_walk.atomic_writer(folder, path.name, DRAFT, set_attributes) as file:
                 file.write(script.content)
-                file.flush()
-                os.fchown(file.fileno(), user.uid if script.is_users else -1, user.gid if script.is_users else -1)
-                os.fchmod(file.fileno(), script.mode & 0o666)
-                os.fsync(file.fileno())
-        os.rename(DRAFT, path.name, src_dir_fd=folder, dst_dir_fd=folder)

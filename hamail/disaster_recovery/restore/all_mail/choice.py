@@ -19,11 +19,12 @@ from hamail.disaster_recovery.backup.protection import (
     last_before_drop,
 )
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.repositories.repository import Repository, first_and_more
+from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.restore.all_mail.request import RestoreRequest
 from hamail.services.mail import drops
 from hamail.system.errors import SetupError
+from hamail.system.text import lists
 from hamail.system.text.times import format_time
 
 MBOX_WARNING = "The UIDs of mbox folders cannot be raised. Their users should clear their mail programs' caches."
@@ -152,7 +153,7 @@ def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
     for namespace in namespaces:
         outside += [path for path in stored_paths(namespace) if not manifest.in_tree(path)]
     if outside:
-        warnings.append(f"What mailboxes have outside the storage is not restored: {first_and_more(outside)}")
+        warnings.append(f"What mailboxes have outside the storage is not restored: {lists.some_of(outside, 1)}")
     if any(namespace["mail_driver"] == "mbox" for namespace in namespaces):
         warnings.append(MBOX_WARNING)
     return warnings

@@ -31,7 +31,6 @@ from hamail.disaster_recovery.backup.audit import audited
 from hamail.disaster_recovery.backup.choices import open_repository
 from hamail.disaster_recovery.backup.manifest import Dump
 from hamail.disaster_recovery.backup.repositories.catalogue import ID_CHARACTERS
-from hamail.disaster_recovery.backup.repositories.repository import first_and_more
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.backup.whole_backup import OutOfRoom, RoomGuard
 from hamail.disaster_recovery.far_copy import restores as far_copy
@@ -58,6 +57,7 @@ from hamail.services.postfix import commands as postfix_commands
 from hamail.services.storage_safety import restore_detection
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.holds import RESTORE_JOURNAL
+from hamail.system.text import lists
 from hamail.system.text.shell import shell_words
 
 TAKEN_OVER = "The far copy has taken over, and keeps serving. Bring its mail home afterwards: hamailctl far merge"
@@ -475,7 +475,7 @@ class PairRestore(RestoreOnPair):
             warnings += making_room.warnings_about_reserve(swap.mounts)
         if journal.left_files:
             what = "These newer files stay set aside, because they are damaged or would not fit the restored ones"
-            warnings.append(f"{what}: {first_and_more(journal.left_files)}")
+            warnings.append(f"{what}: {lists.some_of(journal.left_files, 1)}")
         for user in carried.over_quota:
             warnings.append(f"The quota of {user} is used up. Raise it, or new mail will be refused.")
         if prepared.repository.has_met_damage or journal.damaged:

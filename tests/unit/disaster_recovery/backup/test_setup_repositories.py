@@ -21,6 +21,7 @@ from hamail.admin.procedure.exit_codes import exit_code_of
 from hamail.admin.troubleshooting_archive import known_secrets
 from hamail.cli.app import App
 from hamail.cli.commands import backup_setup
+from hamail.cli.usage.backup_setup import setup as setup_command
 from hamail.config.cluster import parse_cluster
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.repositories.repository import Repository
@@ -58,7 +59,7 @@ def setup(*words: str, code: int = 0, source: str = CLUSTER, **environment: str)
         patch.object(Configuration, "check"),
         patch.object(Configuration, "apply") as configure,
     ):
-        done = CliRunner().invoke(backup_setup.setup, [*words, "--yes", "--json"], obj=App(""), env=environment)
+        done = CliRunner().invoke(setup_command, [*words, "--yes", "--json"], obj=App(""), env=environment)
     error = done.exception
     assert error is None or isinstance(error, HamailError), error
     assert (exit_code_of(error) if error else 0, configure.called) == (code, not code), (error, done.output)

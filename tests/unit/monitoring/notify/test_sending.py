@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.model import cluster_spec as c
+from hamail.core.model.channel_choices import WEBHOOK_FORMATS
 from hamail.core.model.notifications import SendOrder
 from hamail.monitoring.alerts.kinds import make_alert
 from hamail.monitoring.notify import __main__ as notify
@@ -111,9 +112,9 @@ def test_a_secret_inside_a_file_of_settings_is_cut_out(secret):
 
 
 def test_each_service_gets_text_that_stays_text(web):
-    for form in c.WEBHOOK_FORMATS:
+    for form in WEBHOOK_FORMATS:
         assert post(web, format=form, chat_id="-100").sent
-    got = dict(zip(c.WEBHOOK_FORMATS, web.got, strict=True))
+    got = dict(zip(WEBHOOK_FORMATS, web.got, strict=True))
     body = {form: json.loads(one["body"]) for form, one in got.items() if form != "ntfy"}
     assert body["json"]["alerts"][0]["why"] == TYPED.replace("\r\n", "  ")
     assert body["slack"]["mrkdwn"] is False and "&lt;!channel&gt;" in body["slack"]["text"]
