@@ -32,7 +32,8 @@ def compare(store: Store, server: str, users: Mapping[str, User], budget_s: floa
         names.check_access(store.group)
         with SharedSession(link.connect(store, server)) as session:
             dovecot_versions.require_known(dovecot_versions.far_version(session), "nothing would be merged")
-            far_names = set(session.ask(protocol.LIST_USERS))
+            listed = session.ask(protocol.LIST_USERS)
+            far_names = set(listed)
             syncer = dsync.connect(store, server, "test", 1)
             end_s = boottime_s() + budget_s
             for name, user in users.items():
