@@ -13,7 +13,6 @@ server keeps its process id and its connection, so the executor notices nothing.
 """
 
 import contextlib
-import ctypes
 import io
 import os
 import select
@@ -32,6 +31,7 @@ from typing import Any, NoReturn
 from hamail.entry_points import EntryPoint
 from hamail.executor.runner import agent_server_protocol
 from hamail.system import memory_footprint
+from hamail.system.libc import libc
 from hamail.system.packages import package_manager
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
@@ -51,7 +51,6 @@ _DESCRIPTORS_MAX = 65536  # A child closes its inherited descriptors up to this 
 _LISTEN_DESCRIPTOR = 3  # systemd passes its socket as this descriptor.
 _PR_SET_PDEATHSIG = 1  # The option of prctl(2) that sets the signal for the parent's death.
 _PR_SET_NAME = 15  # The option of prctl(2) that sets the name of the process.
-_prctl = ctypes.CDLL(None).prctl
 _FingerPrint = tuple[int, int, int]  # A file's inode, time of change and size.
 AgentMain = Callable[[list[str], Mapping[str, str]], int]
 
@@ -137,7 +136,7 @@ def serve(sock: socket.socket, agent_dirs: tuple[Path, ...]) -> None:
     is_listening_socket = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
     if not is_listening_socket:
         _ignore_signals()
-    _prctl(_PR_SET_NAME, b"hamail-agents", 0, 0, 0)
+    libc.prctl(_PR_SET_NAME, b"hamail-agents", 0, 0, 0)
     agents = load_agents(agent_dirs)
     memory_footprint.compact()
     if is_listening_socket:
@@ -404,7 +403,7 @@ def _set_up_child(request: agent_server_protocol.Spawn, descriptors: list[int]) 
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     # Have the kernel kill this child (but not its descendants) if the server dies, so no action runs unsupervised.
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.chdir("/")
     os.umask(0o022)
 

@@ -7,6 +7,8 @@ import struct
 import time
 from collections.abc import Callable
 
+from hamail.system.libc import libc
+
 NS_PER_MS = 1_000_000
 NS_PER_S = 1_000_000_000
 
@@ -35,8 +37,7 @@ class BootTimer:
     def __init__(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
         self._loop = loop
         self._callback = callback
-        self._libc = ctypes.CDLL(None, use_errno=True)
-        self._fd = self._libc.timerfd_create(time.CLOCK_BOOTTIME, _TFD_NONBLOCK | _TFD_CLOEXEC)
+        self._fd = libc.timerfd_create(time.CLOCK_BOOTTIME, _TFD_NONBLOCK | _TFD_CLOEXEC)
         if self._fd < 0:
             raise OSError(ctypes.get_errno(), "timerfd_create(CLOCK_BOOTTIME)")
         loop.add_reader(self._fd, self._expired)
@@ -50,7 +51,7 @@ class BootTimer:
             # The kernel takes a time of zero as "disarm", so the time must be at least 1 ns.
             seconds, nanoseconds = divmod(max(at_ns, 1), NS_PER_S)
             value = struct.pack("=qqqq", 0, 0, seconds, nanoseconds)
-        if self._libc.timerfd_settime(self._fd, _TFD_TIMER_ABSTIME, value, None) != 0:
+        if libc.timerfd_settime(self._fd, _TFD_TIMER_ABSTIME, value, None) != 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime")
 
     def close(self) -> None:

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 from hamail.system import memory_footprint
+from hamail.system.libc import libc
 from hamail.system.systemd.systemctl import Systemctl
 
 # Hide optional modules, so that importing asyncio and hashlib does not load OpenSSL, which costs memory.
@@ -238,7 +239,6 @@ def _try_lock(descriptor: int) -> bool:
 
 def _lock_memory() -> None:
     """Lock this process in RAM, so that stopping a group at its deadline never waits for a slow swap device."""
-    libc = ctypes.CDLL(None, use_errno=True)
     # MCL_ONFAULT locks only the pages that are used, instead of every page of every library.
     if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT) != 0:
         log.info("memory is not locked: %s", os.strerror(ctypes.get_errno()))

@@ -5,6 +5,8 @@ import errno
 import os
 from pathlib import Path
 
+from hamail.system.libc import libc
+
 _AT_FDCWD = -100  # This descriptor stands for the working directory.
 _RENAME_EXCHANGE = 2  # The flag of renameat2(2).
 
@@ -14,7 +16,6 @@ def exchange_atomically(first: Path, second: Path, folder: int = _AT_FDCWD) -> b
 
     Relative paths start at the open `folder`.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
     if libc.renameat2(folder, bytes(first), folder, bytes(second), _RENAME_EXCHANGE) == 0:
         return True
     code = ctypes.get_errno()

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from hamail.system.libc import libc
 from hamail.system.open_files import open_descriptor
 
 # These are the constants of fanotify_init(2) and fanotify_mark(2), without their prefix FAN_.
@@ -41,8 +42,6 @@ _HANDLE = struct.Struct("=I4x")  # A handle begins with the number of bytes that
 READ_BYTES = 256 << 10
 READS_MAX = 32  # A file system whose events take more reads is too busy to be followed.
 
-_LIBC = ctypes.CDLL(None, use_errno=True)
-
 
 class EventsLost(OSError):
     """Some changes are not known, so anything in the file system may have changed."""
@@ -60,10 +59,10 @@ class FileSystemEvents:
 
     def __init__(self, point: str) -> None:
         self._point = point
-        self._queue = _checked(_LIBC.fanotify_init(_CLOEXEC | _NONBLOCK | _REPORT_DFID_NAME, os.O_RDONLY))
+        self._queue = _checked(libc.fanotify_init(_CLOEXEC | _NONBLOCK | _REPORT_DFID_NAME, os.O_RDONLY))
         weakref.finalize(self, os.close, self._queue)
         mask = ctypes.c_uint64(_CHANGES)
-        _checked(_LIBC.fanotify_mark(self._queue, _MARK_ADD | _MARK_FILESYSTEM, mask, _AT_FDCWD, os.fsencode(point)))
+        _checked(libc.fanotify_mark(self._queue, _MARK_ADD | _MARK_FILESYSTEM, mask, _AT_FDCWD, os.fsencode(point)))
 
     def is_attached(self) -> bool:
         """False once the file system has been unmounted, even if it is mounted again."""
@@ -113,7 +112,7 @@ def _parse(events: bytes) -> Iterator[tuple[bytes, bytes]]:
 def _path_of(mount: int, handle: bytes) -> str | None:
     """Return the path of a folder, or None if it has been removed."""
     try:
-        folder = _checked(_LIBC.open_by_handle_at(mount, handle, os.O_PATH | os.O_CLOEXEC))
+        folder = _checked(libc.open_by_handle_at(mount, handle, os.O_PATH | os.O_CLOEXEC))
     except OSError as error:
         if error.errno == errno.ESTALE:
             return None

@@ -13,6 +13,7 @@ from typing import Any
 
 from hamail.entry_points import EntryPoint
 from hamail.system import programs
+from hamail.system.libc import libc
 
 # The compression modules that shutil would import, and that the daemons block to save memory.
 ARCHIVES = ("bz2", "lzma")
@@ -109,7 +110,7 @@ def compact() -> None:
     gc.collect()
     # Exempt all objects from garbage collection, which would write to memory pages shared with a forked child.
     gc.freeze()
-    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # Only glibc has malloc_trim.
+    if trim := getattr(libc, "malloc_trim", None):  # Only glibc has malloc_trim.
         trim(0)
 
 
@@ -124,5 +125,5 @@ def forbid_core_dumps() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     # Also mark the process as not dumpable, because the kernel ignores the core size limit if dumps are piped to a
     # crash collector.
-    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0) != 0:
+    if libc.prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_DUMPABLE)")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from hamail.system.libc import libc
 from hamail.system.mounts import device_number
 from hamail.system.processes import PROC, Process, all_pids, find, read_proc_lines, read_proc_text
 from hamail.system.timed_probe import run_with_deadline
@@ -19,7 +20,6 @@ AT_FDCWD = -100
 AT_NO_AUTOMOUNT = 0x800
 AT_STATX_DONT_SYNC = 0x4000
 STATX_DEVICE = struct.Struct("136xII112x")  # The fields stx_dev_major and stx_dev_minor of struct statx.
-_libc = ctypes.CDLL(None)
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def _uses_file_system(proc: Path, device: tuple[int, int], sockets: frozenset[st
 def _is_on_device(path: Path, device: tuple[int, int]) -> bool:
     """True if `path` is on the device. This uses only cached data, because stat would hang on a dead network share."""
     buffer = ctypes.create_string_buffer(STATX_DEVICE.size)
-    failed = _libc.statx(AT_FDCWD, os.fsencode(path), AT_NO_AUTOMOUNT | AT_STATX_DONT_SYNC, 0, buffer)
+    failed = libc.statx(AT_FDCWD, os.fsencode(path), AT_NO_AUTOMOUNT | AT_STATX_DONT_SYNC, 0, buffer)
     return not failed and STATX_DEVICE.unpack(buffer.raw) == device
 
 

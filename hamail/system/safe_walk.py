@@ -18,6 +18,7 @@ from typing import BinaryIO
 
 from msgspec import Struct
 
+from hamail.system.libc import libc
 from hamail.system.open_files import open_descriptor
 
 # The flags for opening a folder or a file without following a link.
@@ -57,7 +58,7 @@ def open_folder(folder: Path) -> Iterator[int]:
 
 def sync_file_system(folder: int) -> None:
     """Flush the file system that holds the folder. Unlike os.sync, this reports write errors."""
-    if ctypes.CDLL(None, use_errno=True).syncfs(folder):
+    if libc.syncfs(folder):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), "writing the copy")
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from hamail.ocf import saved_state
 from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
+from hamail.system.libc import libc
 
 # The command prefix that starts a program in new namespaces. With slave propagation, the new mount namespace keeps no
 # file system mounted that the real machine has unmounted.
@@ -158,13 +159,13 @@ def bind_read_only(source: Path, target: Path) -> None:
 
 def mount(source: str, target: Path, kind: str = "", *, flags: int = 0, options: str = "") -> None:
     words = [os.fsencode(word) for word in (source, str(target), kind)]
-    if ctypes.CDLL(None, use_errno=True).mount(*words, ctypes.c_ulong(flags), options.encode()):
+    if libc.mount(*words, ctypes.c_ulong(flags), options.encode()):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(target))
 
 
 def call(function: str, *arguments: int | bytes) -> None:
     """Call a function of the C library that Python lacks."""
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+    if getattr(libc, function)(*arguments):
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
 

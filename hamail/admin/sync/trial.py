@@ -27,6 +27,7 @@ from hamail.system import mounts as mount_table
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import Host
+from hamail.system.libc import libc
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 CLONE_NEWNS = 0x20000  # The flag of unshare(2) for a new mount namespace.
@@ -164,7 +165,7 @@ def try_in_this_process(
 
 def enter_namespace(hidden_mounts: list[str]) -> None:
     """Move this process into a private mount namespace, and unmount `hidden_mounts` there."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
+    if libc.unshare(CLONE_NEWNS):
         raise SetupError(f"there is no mount namespace for the test: {os.strerror(ctypes.get_errno())}")
     run("mount", "--make-rslave", "/").check()
     for point in hidden_mounts:

@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 
 from hamail.system import mounts
+from hamail.system.libc import libc
 from hamail.system.mounts import Mount
 
 TOP = "service-data"  # The storage keeps a service's folder at TOP/NAME/DATA, such as service-data/var+lib+redis/data.
@@ -24,7 +25,6 @@ _PLAIN_FOLDER = re.compile(r"(/(?!\.\.?(/|$))[A-Za-z0-9_.@=-]+)+")
 _SYSTEM_FOLDER = re.compile(r"/(s?bin|boot|dev|etc|home|lib\w*|media|mnt|opt|proc|root|run|srv|sys|tmp|usr|var)")
 # The root of such a bind mount in the mount table. The kernel appends "//deleted" if that folder was removed.
 _STORED_ROOT = re.compile(rf".*/{TOP}/[^/]+/{DATA}(//deleted)?")
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def folder_problem(folder: str) -> str:
@@ -59,11 +59,11 @@ def mounted_from(storage: Mount) -> list[str]:
 
 
 def bind(source: Path, target: Path) -> None:
-    _check(_libc.mount(bytes(source), bytes(target), None, MS_BIND, None), str(target.resolve()))
+    _check(libc.mount(bytes(source), bytes(target), None, MS_BIND, None), str(target.resolve()))
 
 
 def unmount(folder: str, flags: int = 0) -> None:
-    _check(_libc.umount2(os.fsencode(folder), flags | UMOUNT_NOFOLLOW), folder)
+    _check(libc.umount2(os.fsencode(folder), flags | UMOUNT_NOFOLLOW), folder)
 
 
 def _check(result: int, folder: str) -> None:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hamail.services.storage_safety.claim_file import Claim, ClaimError, conflict_reason, read_unmounted
 from hamail.services.storage_safety.ext4 import MAGIC, READ_BYTES, SUPERBLOCK_OFFSET, read_device
+from hamail.system.libc import libc
 from hamail.system.open_files import open_descriptor
 
 SAMPLE_READS = 8  # The number of blocks, spread over the whole device, that are read to test it.
@@ -98,7 +99,6 @@ def option_problem(fstype: str, options: list[str]) -> str:
 
     Older kernels check options only during a real mount, so the result is always "" there.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
     context = libc.syscall(FSOPEN, fstype.encode(), FSOPEN_CLOEXEC)
     if context < 0:
         return ""  # fsopen is unknown or forbidden, so only a real mount can show a bad option.

@@ -28,6 +28,7 @@ from hamail.services.companions import bind_mounts
 from hamail.services.filesystem import kept_binds, storage_check
 from hamail.services.storage_safety import containers
 from hamail.services.storage_safety.claim_file import FITHAW
+from hamail.system.libc import libc
 from hamail.system.mounts import (
     Mount,
     dependent_mounts,
@@ -148,7 +149,7 @@ def _umount2(mount: Mount) -> str:
         # EINVAL only means that the file system was not frozen.
         thaw_warning = "" if error.errno == errno.EINVAL else f"cannot thaw {point}: {error.strerror}"
     for _ in range(LAYERS_MAX):
-        if _libc.umount2(os.fsencode(point), UMOUNT_NOFOLLOW) == 0:
+        if libc.umount2(os.fsencode(point), UMOUNT_NOFOLLOW) == 0:
             return f"done {thaw_warning}"
         error_number = ctypes.get_errno()
         if error_number == errno.EINVAL:  # The path is no longer a mount point.
@@ -377,7 +378,6 @@ CLONE_NEWNS = 0x20000  # Linux's constants for setns(2), mount(2), umount2(2) an
 MS_PRIVATE = 1 << 18
 MNT_DETACH = 2
 LOOP_CLR_FD = 0x4C01
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class OtherMounts:
@@ -501,7 +501,7 @@ def _unmount_in_namespace(
     """
     # Open /proc/self before entering the namespace, because a container's /proc does not show this process.
     own_proc_folder = os.open(PROC / "self", os.O_RDONLY | os.O_DIRECTORY)
-    if namespace and _libc.setns(os.open(namespace, os.O_RDONLY), CLONE_NEWNS):
+    if namespace and libc.setns(os.open(namespace, os.O_RDONLY), CLONE_NEWNS):
         raise OSError(ctypes.get_errno(), "cannot enter the namespace")
 
     def listed() -> list[Mount]:
@@ -516,7 +516,7 @@ def _unmount_in_namespace(
         # Make this mount private, so that unmounts below it do not propagate to other mounts. Not all mounts are made
         # private, because hidden mounts in sandboxes can be unmounted only by propagation.
         if mount.device not in devices and (namespace or is_unsafe_to_unmount(mount, dependents, table)):
-            _libc.mount(None, os.fsencode(mount.point), None, ctypes.c_ulong(MS_PRIVATE), None)
+            libc.mount(None, os.fsencode(mount.point), None, ctypes.c_ulong(MS_PRIVATE), None)
     for mount in dependents:
         table = listed()
         kept = mount.id == main or mount.device in spared
@@ -531,7 +531,7 @@ def _unmount_in_namespace(
         # A mount of another device is detached lazily, which works even if it is busy or dead. That is safe, because
         # its users cannot write to the storage that is being released.
         lazily = 0 if mount.device in devices else MNT_DETACH
-        if _libc.umount2(os.fsencode(mount.point), UMOUNT_NOFOLLOW | lazily) == 0:
+        if libc.umount2(os.fsencode(mount.point), UMOUNT_NOFOLLOW | lazily) == 0:
             unmounted.append(mount.point)
     return json.dumps([", ".join(unmounted), was_bound])
 

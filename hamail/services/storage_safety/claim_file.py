@@ -27,6 +27,7 @@ import msgspec
 from hamail.core.model.base import FIRST_MANUAL_EPOCH
 from hamail.system import programs
 from hamail.system.errors import HamailError
+from hamail.system.libc import libc
 
 CLAIM_FILE = ".hamail-claim"
 CLAIM_BYTES = 4096
@@ -183,7 +184,6 @@ def _read_unmounted_xfs(device: str) -> Claim | None:
 
     Call this in a short-lived child process, because the calling process enters a new mount namespace.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
     _check_libc_result(libc.unshare(CLONE_NEWNS), "unshare")
     _check_libc_result(libc.mount(None, b"/", None, MS_PRIVATE_RECURSIVE, None), "make / private")
     point = Path("/run/hamail-agents/peek")

@@ -270,7 +270,7 @@ def _replacements(world):
         return kernel.inside(name)
 
     yield clock, "time", virtual_time
-    yield clock, "ctypes", SimpleNamespace(CDLL=lambda *_a, **_n: _Libc(kernel), get_errno=lambda: 0)
+    yield clock, "libc", _Libc(kernel)
     yield clock, "os", Proxy(os, read=kernel.read, close=kernel.close)
     for module in (
         job_runner,

@@ -211,7 +211,7 @@ def test_memory_that_cannot_be_locked_is_told_and_no_reason_to_stop(monkeypatch,
             main_module.ctypes.set_errno(12)
             return -1
 
-    monkeypatch.setattr(main_module.ctypes, "CDLL", lambda *_a, **_k: Refuses())
+    monkeypatch.setattr(main_module, "libc", Refuses())
     with caplog.at_level("INFO"):
         main_module._lock_memory()
     expect_message(logged(caplog, "INFO"), "Cannot allocate memory")

@@ -185,7 +185,7 @@ def test_a_refused_protection_of_the_memory_is_not_passed_over(monkeypatch):
             return -1
 
     monkeypatch.setattr(memory_footprint.resource, "setrlimit", lambda *_a: None)
-    monkeypatch.setattr(memory_footprint.ctypes, "CDLL", lambda *_a, **_k: Refuses())
+    monkeypatch.setattr(memory_footprint, "libc", Refuses())
     with pytest.raises(OSError, match="PR_SET_DUMPABLE"):
         memory_footprint.forbid_core_dumps()
 

@@ -90,7 +90,7 @@ def other_file_systems_are_followed_too() -> None:
 
 
 def a_kernel_that_refuses_leaves_everything_changed() -> None:
-    fanotify._LIBC.fanotify_init = lambda *_: -1
+    fanotify.libc.fanotify_init = lambda *_: -1
     changed = following()
     assert changed.take() == {str(MOUNT)} == set(changed.unwatched)
 
