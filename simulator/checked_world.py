@@ -22,11 +22,11 @@ class CheckedWorld(world.World):
         traced: bool = False,
         outside: frozenset[NodeName] = frozenset(),
         edition: int = EDITION,
+        release: str = "",
     ) -> None:
-        state = empty_state(edition) if edition < EDITION else empty_state()
         super().__init__(
             spec,
-            state,
+            empty_state(edition),
             apply,
             seed=seed,
             watchdogs=watchdogs,
@@ -35,5 +35,6 @@ class CheckedWorld(world.World):
             traced=traced,
             outside=outside,
             edition=edition,
+            release=release,
         )
         self.checker = Checker(self)

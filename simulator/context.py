@@ -53,10 +53,11 @@ class Context:
     Each part derives its own random numbers from `seed`, so that a draw in one part does not shift the others.
     """
 
-    def __init__(self, spec: ClusterSpec, seed: int, first_edition: int, *, traced: bool) -> None:
+    def __init__(self, spec: ClusterSpec, seed: int, first_edition: int, first_release: str, *, traced: bool) -> None:
         self.spec = spec  # This is the initial configuration, and it includes machines that are not nodes yet.
         self.seed = seed
         self.first_edition = first_edition
+        self.first_release = first_release  # All machines begin with this release; "" stands for this version.
         self.event_queue = EventQueue()
         self.trace = Trace() if traced else None
         self.hazards: set[Hazard] = set()  # These hazards have taken effect so far.

@@ -8,9 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from hamail.core.engine import upgrade_compatibility
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import EDITION, GroupName, LogIndex, NodeName
+from hamail.core.model.base import GroupName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.peer_messages import AnyMessage, Heartbeat
 from hamail.core.model.state import ClusterState
@@ -26,7 +25,6 @@ from simulator.infrastructure.shared_storage import Lun, Luns
 from simulator.infrastructure.switch import Switch
 from simulator.logs.factory import LogKind, build
 from simulator.mail_clients import EVERY_MS, Clients
-from simulator.node.daemon import Done
 from simulator.node.host import Site
 from simulator.node.machine import Machine
 from simulator.spec import with_nodes
@@ -41,7 +39,8 @@ class World(Context):
     - `state` and `apply` are the initial reference state and the function that applies log entries to it.
     - `rates_ppm` is the drift of each node's clock.
     - `outside` names machines of `spec` that are not nodes at first.
-    - If `edition` is an older one, all machines begin with the release that introduced it.
+    - `edition` is that of the log's first entries.
+    - `release` is the version with which all machines begin, or "" for this one.
     """
 
     def __init__(
@@ -57,8 +56,9 @@ class World(Context):
         traced: bool,
         outside: frozenset[NodeName],
         edition: int,
+        release: str,
     ) -> None:
-        super().__init__(spec, seed, edition, traced=traced)
+        super().__init__(spec, seed, edition, release, traced=traced)
         self.state = state  # This reference state has every committed entry, even if no node has applied it yet.
         self._apply = apply
         self._outcomes: dict[LogIndex, c.Outcome] = {}
@@ -102,8 +102,6 @@ class World(Context):
                 machine.file = with_nodes(spec, spec, spec.nodes.keys() - outside | {name})
 
         self.log.start()
-        if edition < EDITION:
-            self._refuse_newer_commands()
         self.mirrored: set[GroupName] = set()  # These groups have their mail in the copies, and need no fence.
         self._open_stores()
         if spec.gateway or self.network.with_second:
@@ -274,14 +272,3 @@ class World(Context):
             machine.replace_disk()
         if machine.returns_ms is not None:
             self.event_queue.after_ms(machine.returns_ms, machine.power_on)
-
-    def _refuse_newer_commands(self) -> None:
-        """Make the log drop an administrator's command that the edition in force lacks, as hamaild does."""
-        propose = self.log.propose
-
-        def if_allowed(sender: NodeName, command: c.AnyCommand, done: Done) -> None:
-            daemon = self.machines[sender].daemon
-            if daemon is not None and not upgrade_compatibility.why_command_needs_upgrade(daemon.engine.state, command):
-                propose(sender, command, done)
-
-        self.log.propose = if_allowed  # type: ignore[method-assign]

@@ -62,7 +62,6 @@ from hamail.core.model.state import Event
 from hamail.core.model.status import STATUS_SCHEMA
 from hamail.core.model.thresholds import ReadingsDocument
 from hamail.disaster_recovery.backup.repair import RepairResult
-from tools.released_names import RELEASED_NAMES, renamed
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "schemas"
 VERSIONS = {"status": STATUS_SCHEMA}  # of those whose version has increased
@@ -206,9 +205,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
 
 def schema(name: str) -> dict[str, Any]:
     """The JSON schema of a document."""
-    components = msgspec.json.schema_components([DOCUMENTS[name][0]], ref_template="#/$defs/{name}")
-    (body,), parts = renamed(components, RELEASED_NAMES)
-    parts = {RELEASED_NAMES.get(title, title): part for title, part in parts.items()}
+    (body,), parts = msgspec.json.schema_components([DOCUMENTS[name][0]], ref_template="#/$defs/{name}")
     parts = {title: part if title == "Reason" else _as_shown(part) for title, part in parts.items()}
     top = parts.pop(body["$ref"].rpartition("/")[2]) if "$ref" in body else body
     const = f"hamail/{name}/{VERSIONS.get(name, JSON_SCHEMA)}"

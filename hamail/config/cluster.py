@@ -15,7 +15,7 @@ from hamail.config.rules.addresses import standard_addresses
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, parse_with_reader, read_file, read_watchdog_timeout_s
 from hamail.config.value_forms import FENCE_FORMS, forms_of
 from hamail.core.model import dns_names
-from hamail.core.model.base import EDITION, RELEASES, DeviceName, GroupName, NodeName, ResourceName
+from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import (
     ClusterSpec,
     FenceDeviceSpec,
@@ -48,21 +48,9 @@ def load_cluster(path: Path, doubts: list[Problem] | None = None) -> tuple[Clust
     return _parse_and_check(text, str(path), collect_doubts), text
 
 
-def parse_cluster(text: str, place: str, *, edition: int = EDITION) -> ClusterSpec:
-    """Parse a new configuration. Raises ConfigError with every problem. `place` is the file name for messages.
-
-    `edition` is the version of the data formats that the cluster uses. Values which a node of that edition could not
-    read are refused.
-    """
-
-    def check_as_new(spec: ClusterSpec, problems: ProblemCollector) -> None:
-        rules.check_new(spec, problems)
-        for spelling in problems.new_spellings:
-            if spelling.edition > edition:
-                why = f"hamail {RELEASES[edition]} cannot read this; until every node is upgraded, {spelling.remedy}"
-                problems.add(spelling.path, why)
-
-    return _parse_and_check(text, place, check_as_new)
+def parse_cluster(text: str, place: str) -> ClusterSpec:
+    """Parse a new configuration. Raises ConfigError with every problem. `place` is the file name for messages."""
+    return _parse_and_check(text, place, rules.check_new)
 
 
 def _parse_and_check(

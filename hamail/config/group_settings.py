@@ -12,7 +12,7 @@ from msgspec import UNSET, UnsetType
 
 from hamail import registry
 from hamail.config.problem import ProblemCollector
-from hamail.config.toml_reader import TomlSection, did_you_mean_hint
+from hamail.config.toml_reader import TomlSection, did_you_mean_hint, read_duration
 from hamail.core.model.cluster_spec import (
     DAY_MINUTES,
     DAYS,
@@ -163,7 +163,7 @@ def parse_count_and_period(section: TomlSection, key: str, text: str) -> tuple[i
     if match is None:
         raise ValueError(f'{text.strip()!r} is not a count and a period; write it as in "3 in 10m"')
     count, period = match.groups()
-    return int(count), section.read_duration(key, period)
+    return int(count), read_duration(period)
 
 
 def _parse_rate_limit(section: TomlSection, key: str, text: str) -> RateLimit:
@@ -264,7 +264,7 @@ def _parse_loss_limit(section: TomlSection, loss: str) -> tuple[int, int]:
         section.add_problem("loss", f"{loss!r} could be a size or a time; {_LOSS_FORMS}")
         return 0, 0
     try:
-        return 0, section.read_duration("loss", loss)
+        return 0, read_duration(loss)
     except ValueError:
         section.add_problem("loss", f"is {loss!r}; {_LOSS_FORMS}")
         return 0, 0
@@ -272,7 +272,7 @@ def _parse_loss_limit(section: TomlSection, loss: str) -> tuple[int, int]:
 
 def _parse_delay_ms(section: TomlSection, text: str) -> int:
     try:
-        delay_ms = section.read_duration("delay", text)
+        delay_ms = read_duration(text)
     except ValueError as error:
         section.add_problem("delay", str(error))
         return 0

@@ -14,7 +14,6 @@ import msgspec
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError, Problem
 from hamail.core.model.api_requests import NodeRequest
-from hamail.core.model.base import EDITION
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.entry_points import EntryPoint
 from hamail.system import memory_footprint
@@ -26,11 +25,11 @@ T = TypeVar("T")
 _ask_child = lru_cache(maxsize=1)(memory_footprint.run_in_child)
 
 
-def parse_in_child(text: str, place: str, *, edition: int = EDITION) -> ClusterSpec:
+def parse_in_child(text: str, place: str) -> ClusterSpec:
     """Run `parse_cluster`, in a child if the text is long. This blocks, so call it in a thread."""
     if len(text) <= SHORT_CHARS:
-        return parse_cluster(text, place, edition=edition)
-    return _run_child(EntryPoint.PARSE_CONFIG, (text, place, edition), ClusterSpec, place, "could not be read")
+        return parse_cluster(text, place)
+    return _run_child(EntryPoint.PARSE_CONFIG, (text, place), ClusterSpec, place, "could not be read")
 
 
 def edit_in_child(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
@@ -53,9 +52,9 @@ def _run_child(program: EntryPoint, question: object, kind: type[T], place: str,
 
 def main() -> None:
     """Run as the child: parse the configuration from standard input, and print the ClusterSpec or the problems."""
-    text, place, edition = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, str, int])
+    text, place = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, str])
     try:
-        answer = msgspec.msgpack.encode(parse_cluster(text, place, edition=edition))
+        answer = msgspec.msgpack.encode(parse_cluster(text, place))
     except ConfigError as error:
         answer = msgspec.msgpack.encode(error.problems)
     sys.stdout.buffer.write(answer)

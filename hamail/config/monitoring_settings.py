@@ -134,7 +134,7 @@ def read_gateway(root: TomlSection) -> GatewaySpec | None:
         )
         texts: tuple[str, ...] = ()
     elif isinstance(given, str) and split_words(given) == [given]:
-        texts = (section.text("ping"),)  # Older versions read a single string too, so this is no new spelling.
+        texts = (section.text("ping"),)
     else:
         texts = section.string_list("ping")
     if given == [] or len(texts) > ADDRESSES_MAX:
@@ -251,10 +251,7 @@ _ADDRESS = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-][A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]{0,63}
 
 
 def read_notify(root: TomlSection) -> c.NotifySpec | UnsetType:
-    """Return the [notify] settings, or UNSET if they all have their default values.
-
-    UNSET keeps the field out of the encoded configuration, because hamail 0.1.0 refuses that field.
-    """
+    """Return the [notify] settings, or UNSET if they all have their default values."""
     section = root.table("notify", required=False)
     readers: dict[str, Callable[[str, TomlSection], c.Channel]] = {
         "mail": _read_mail_channel,

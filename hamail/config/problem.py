@@ -68,17 +68,6 @@ class Problem(Struct, frozen=True):
         return f"{self.place}: {self.reason}"
 
 
-class NewSpelling(Struct, frozen=True):
-    """A way to write a value that hamail versions before `edition` refuse or misread.
-
-    `remedy` is advice on how to rewrite the value for them.
-    """
-
-    path: KeyPath
-    edition: int
-    remedy: str
-
-
 class ConfigError(HamailError):
     """Reports all the problems of a configuration. It is refused as a whole, and nothing has changed."""
 
@@ -100,7 +89,6 @@ class ProblemCollector:
         # wrongly report that entry as missing.
         self.incomplete = False
         self.reported_names: set[str] = set()  # The invalid names that already have a problem recorded.
-        self.new_spellings: list[NewSpelling] = []
 
     def add(self, path: KeyPath, reason: str) -> None:
         line = self._lines.line_of(path)

@@ -4,9 +4,6 @@ The root executor loads this module to read node.toml, so it must not import any
 
 A reading method never raises. It records the problem and returns a harmless placeholder, so that one pass finds all
 problems. The result is used only if there were none.
-
-An "edition" is a version of the cluster's data formats. If a value is written in a way that older nodes
-cannot read, the reader records the edition that it needs.
 """
 
 import difflib
@@ -21,7 +18,6 @@ from hamail.config.problem import (
     ConfigError,
     KeyLineIndex,
     KeyPath,
-    NewSpelling,
     Problem,
     ProblemCollector,
     syntax_problem,
@@ -38,10 +34,6 @@ MS_PER_S = 1000
 _QUOTE = "[\u201c-\u201f]"
 # Matches the name of an agent's parameter, such as login_timeout.
 _PARAMETER = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
-# The only form of a duration that hamail 0.1.0 reads: one number and one unit, such as "1.5s".
-_OLD_DURATION = re.compile(r"[0-9]{1,9}(\.[0-9]{1,6})? *(ms|s|m|h|d)")
-_FREE_TEXT_EDITION = 1  # From this edition on, every node reads all units of time, and unusual spaces.
-_FORMS_EDITION = 3  # From this edition on, every node reads the forms of `value_forms`.
 # The tables inside a group, a resource or a fence device. They are never taken for a part of a dotted name.
 _INNER_TABLES = ("resources", "parameters", "targets", "secret_files")
 _TYPES = {bool: "true or false", int: "a number", float: "a number with a fraction", str: "a string", list: "a list"}
@@ -142,22 +134,13 @@ class TomlSection:
         if not text:
             return None
         try:
-            value_ms = self.read_duration(key, text)
+            value_ms = read_duration(text)
         except ValueError as error:
             self.add_problem(key, str(error))
             return None
         if not parse_duration(lowest) <= value_ms <= parse_duration(highest):
             self.add_problem(key, f"is {text}; it must be between {lowest} and {highest}")
             return None
-        return value_ms
-
-    def read_duration(self, key: str, text: str) -> int:
-        """Parse `text`, which is the value of `key` or a part of it, into milliseconds. Raises ValueError."""
-        with_unit = DURATION.from_text(text)
-        value_ms = parse_duration(with_unit)
-        if not _OLD_DURATION.fullmatch(text.strip()):
-            edition = _FREE_TEXT_EDITION if with_unit == text else _FORMS_EDITION
-            self._note_spelling((*self.path, key), f"write {format_duration(value_ms)} for {text!r}", edition)
         return value_ms
 
     def optional_path(self, key: str, default: str | None = None) -> str | None:
@@ -182,7 +165,6 @@ class TomlSection:
             value = split_words(text)
             if text and not value:
                 self.add_problem(key, "has only commas")
-            self._note_spelling((*self.path, key), f"write the list {value}")
         else:
             value = self._typed_value(key, list, None if required else [])
         if value is None:
@@ -277,10 +259,7 @@ class TomlSection:
             return self._joined(path, value, form.from_list)
         if self._checked_text(path, value) is None:
             return None
-        text = form.from_text(value)
-        if text != value:
-            self._note_spelling(path, f"write {text!r}")
-        return text
+        return form.from_text(value)
 
     def _joined(
         self, path: KeyPath, entries: list[Any], join: Callable[[list[str]], str], *, free: bool = False
@@ -288,13 +267,7 @@ class TomlSection:
         if not all(isinstance(entry, str) and entry.strip() for entry in entries):
             self._problems.add(path, "must be a list of strings, none of which is empty")
             return None
-        text = self._checked_text(path, join(entries), free=free)
-        self._note_spelling(path, f"write {text!r}")
-        return text
-
-    def _note_spelling(self, path: KeyPath, remedy: str, edition: int = _FORMS_EDITION) -> None:
-        """Record that only nodes of `edition` or later can read the value at `path` as it is written."""
-        self._problems.new_spellings.append(NewSpelling(path, edition, remedy))
+        return self._checked_text(path, join(entries), free=free)
 
     def _register_key(self, key: str) -> None:
         """Mark a key as known, so that `report_unknown_keys` accepts it.
@@ -348,9 +321,7 @@ class TomlSection:
             why = str(error)
         if free:
             try:
-                text = clean_one_line(value, TEXT_CHARACTERS_MAX)
-                self._note_spelling(path, f"use visible characters only ({why})", _FREE_TEXT_EDITION)
-                return text
+                return clean_one_line(value, TEXT_CHARACTERS_MAX)
             except ValueError as error:
                 why = str(error)
         self._problems.add(path, why)
@@ -401,6 +372,11 @@ def parse_with_reader(text: str, place: str, read: Callable[[TomlSection, Proble
     if problems:
         raise ConfigError(problems.in_line_order())
     return result
+
+
+def read_duration(text: str) -> int:
+    """Parse a value, or a part of one, into milliseconds. Raises ValueError."""
+    return parse_duration(DURATION.from_text(text))
 
 
 def read_file(path: pathlib.Path) -> str:

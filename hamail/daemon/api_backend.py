@@ -26,7 +26,6 @@ from hamail.core.decide import (
     start_retries,
 )
 from hamail.core.decide.cluster_facts import Facts
-from hamail.core.engine import upgrade_compatibility
 from hamail.core.explain import group_status
 from hamail.core.explain import why as explain_why
 from hamail.core.model.base import EDITION, GroupName, LogIndex, NodeName, RequestId
@@ -61,7 +60,6 @@ from hamail.monitoring import open_steps, unfinished_work
 from hamail.monitoring.alerts import majority, pending
 from hamail.monitoring.alerts.tracker import AlertTracker
 
-MS = 1_000_000  # Nanoseconds per millisecond.
 TEXT_ONLY_CHANGE = "only the text itself: comments, order or layout"
 
 
@@ -160,9 +158,7 @@ class DaemonBackend:
         """Parse and check a configuration on this node. Return (spec or None, problems, list of changes)."""
         state = self.state()
         try:
-            spec = parse_in_child(
-                source, GIVEN_CONFIG_LABEL, edition=state.edition if state.config.revision else EDITION
-            )
+            spec = parse_in_child(source, GIVEN_CONFIG_LABEL)
         except ConfigError as e:
             return None, tuple(map(str, e.problems)), ()
         if size_problem := config_size_problem(spec, source):
@@ -192,9 +188,7 @@ class DaemonBackend:
         if not self._engine.state.config.revision:
             raise NotProposed(reason("order.not_started"))
         state = self._engine.state
-        refusal = witness_refusal(state, self._engine.me, command)
-        why_not = refusal or upgrade_compatibility.why_command_needs_upgrade(state, command)
-        if why_not:
+        if why_not := self._engine.why_gate_is_closed or witness_refusal(state, self._engine.me, command):
             raise NotProposed(why_not)
         result: asyncio.Future[Outcome | UnknownOutcome] = asyncio.get_running_loop().create_future()
 
@@ -210,7 +204,7 @@ class DaemonBackend:
     ) -> None:
         """Add a refused command to the history, unless it is already there or the log cannot be written now."""
         state = self.state()
-        sentence = decision_record.refusal_text(state.edition, actor, what, why)
+        sentence = decision_record.refusal_text(EDITION, actor, what, why)
         cannot_record = self._engine.fatal_problem or not self._shell.health().leader or not state.config.revision
         if (
             cannot_record

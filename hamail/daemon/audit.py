@@ -88,7 +88,8 @@ class AuditRecorder:
         while True:
             await asyncio.sleep(REPORT_EVERY_S)
             sequence, digest = self.trail.head
-            can_propose = self._shell.consensus is not None and not self._shell.engine.fatal_problem
+            engine = self._shell.engine
+            can_propose = self._shell.consensus is not None and not (engine.fatal_problem or engine.why_gate_is_closed)
             if sequence == self._reported or not can_propose:
                 continue
             is_intact = self._has_checked_file or await self._contains_last_reported_entry()

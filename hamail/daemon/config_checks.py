@@ -47,7 +47,6 @@ DRY_RUN_TIMEOUT_S = 8.0
 RETRY_S = 0.25  # The pause before repeating a dry run that a group's start or stop has interrupted.
 # For this long after a configuration has passed its dry run, it can be applied without a second dry run.
 RESULT_VALID_S = 30.0
-OLD_EXECUTOR = "the executor of this node still runs the previous version, which cannot try it"
 # This suffix is appended to a fence device's name in a dry run. Without the suffix, the result for the proposed
 # settings would be mistaken for a check of the device in use.
 PROPOSED_SUFFIX = " as proposed"
@@ -87,10 +86,6 @@ class ConfigDryRun:
         changed = changed_resources(state.spec, spec, self._engine.me)
         devices = [device for name, device in sorted(spec.fencing.items()) if state.spec.fencing.get(name) != device]
         groups = tuple(spec.groups[name] for name in sorted(changed))
-        # An executor without `knows_outlets` is older than hamail 0.2.0.
-        is_executor_too_old = self._engine.local.connected and not self._engine.local.knows_outlets
-        if is_executor_too_old and (groups or devices):
-            return DryRunResult(doubts=(OLD_EXECUTOR,))
         async with self._lock:
             now_s = asyncio.get_running_loop().time()
             tested = (groups, devices)

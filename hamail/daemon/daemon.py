@@ -313,7 +313,6 @@ class Daemon:
             revoke=self.book.revoke,
             links=self.transport.links,
             send=self.transport.send,
-            understands=self.rpc.understands,
         )
 
     def _revoked_nodes(self) -> frozenset[NodeName]:

@@ -17,7 +17,6 @@ from hamail.core.engine.engine import Engine, WriteBarrier
 from hamail.core.model.base import LogIndex, NodeName
 from hamail.core.model.executor_messages import AnyNotice, AnyRequest
 from hamail.core.model.log_commands import AnyCommand, Outcome, UnknownOutcome
-from hamail.core.model.message_compatibility import omit_defaults
 from hamail.core.model.peer_messages import AnyMessage, Heartbeat, RaftMessage
 from hamail.core.model.state import ClusterState
 from hamail.core.node.engine_interfaces import (
@@ -83,10 +82,7 @@ class EngineStateMachine:
         return apply(self._engine.state, index, command)[0].spec.voters()
 
     def snapshot(self) -> bytes:
-        state = self._engine.state
-        # Omit the fields that have their default values while the cluster uses the oldest log format (edition 0). A
-        # node may then still run hamail 0.1.0, which rejects unknown fields.
-        return msgspec.msgpack.encode(state if state.edition else omit_defaults(state))
+        return msgspec.msgpack.encode(self._engine.state)
 
     def restore(self, data: bytes) -> None:
         self._engine.restore(msgspec.msgpack.decode(data, type=ClusterState))
@@ -220,6 +216,9 @@ class EngineShell:
     def propose(self, command: AnyCommand, done: Callable[[Outcome | UnknownOutcome], None]) -> None:
         """Propose a command that does not come from the engine, such as an administrator's."""
         assert self.consensus is not None
+        if why := self.engine.why_gate_is_closed:
+            done(Outcome(index=0, accepted=False, reasons=(why,)))
+            return
         self.consensus.propose(command, done)
         self.wake()
 

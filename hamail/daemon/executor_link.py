@@ -53,7 +53,6 @@ class ExecutorLink:
         self._on_notice = on_notice
         self._on_lost = on_lost
         self._writer: asyncio.StreamWriter | None = None
-        self._is_older = False  # True if requests must be converted for an executor of an older version.
         self._tasks = Supervisor()
 
     def start(self) -> None:
@@ -71,8 +70,6 @@ class ExecutorLink:
             log.warning("the executor is not reading its messages; reconnecting")
             writer.transport.abort()  # Abort, since `close` would wait for the executor to read everything.
             return False
-        if self._is_older:
-            request = message_encoding.request_for_older_executor(request)
         writer.write(message_encoding.encode(request))
         return True
 
@@ -96,9 +93,11 @@ class ExecutorLink:
         try:
             self.send(Hello(id=0, version=__version__))
             while (notice := await message_encoding.read_notice(reader)) is not None:
-                if isinstance(notice, Welcome):
-                    # Only a newer executor sets `copies_suffice`, which says that it can read `requires = "copies"`.
-                    self._is_older = not notice.copies_suffice
+                if self._writer is None:
+                    continue
+                if isinstance(notice, Welcome) and notice.is_too_old:
+                    # Exchange nothing more with this executor, but stay connected to notice when it is restarted.
+                    self._writer = None
                 self._on_notice(notice)
         except (message_encoding.WireError, OSError) as e:
             log.warning("the connection to the executor broke", why=str(e))

@@ -38,7 +38,7 @@ from hamail.core.model.state import Phase
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.executor_link import call_socket_service
 from hamail.daemon.node_reports import ReportCollector
-from hamail.daemon.peer_rpc import PeerRpc, PeerTooOld, PeerUnavailable
+from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.daemon.transport.dialer import CONNECT_MAX_MS
 from hamail.monitoring.probe import connection, port_check
 from hamail.monitoring.probe.connection import ProbedService
@@ -248,9 +248,6 @@ class MailTestRunner:
         try:
             answer = await self._rpc.ask(owner, forwarded, PeerMailTestResponse, TIMEOUT_S + 5)
             test = answer.test
-        except PeerTooOld:
-            why = f"{owner} is active and runs hamail 0.1.0. Run the test after the upgrade"
-            test = MailTest(result="skipped", why=why)
         except PeerUnavailable as error:
             test = MailTest(result="failed", why=f"{error.reason}. Run it on {owner}: hamailctl test mail")
         return replace(test, node=owner)

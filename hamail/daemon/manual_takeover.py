@@ -55,9 +55,6 @@ HARD_DEADLINE_NS = 55 * 60 * 10**9
 # The first id for requests to the executor during a takeover. It is large so that the ids never collide with the ids of
 # the engine's requests.
 FIRST_REQUEST_ID = 1 << 40
-OLD_NODES_WARNING = (
-    "The other nodes may run an older hamail, which ignores a takeover. Upgrade them before hamaild runs there."
-)
 
 log = structlog.get_logger("hamail")
 
@@ -211,7 +208,6 @@ class ManualTakeover:
             must_be_off=tuple(node for node in servers if node not in online_peers or node in rejoining),
             rejoining=rejoining,
             source=state.config.source,
-            warnings=(OLD_NODES_WARNING,) if state.config.revision and state.edition < 2 else (),
         )
 
     def _heard_peers(self) -> dict[NodeName, NodeFacts]:
@@ -265,7 +261,7 @@ class ManualTakeover:
                 cluster=spec.name,
                 groups=groups,
                 detection_ms=spec.detection_ms,
-                reservations=reservations_for(spec, self._engine.me) if self._engine.local.knows_reservations else None,
+                reservations=reservations_for(spec, self._engine.me),
             )
             self._send(configure)
             cleaned = (await self._ask_executor(a.CleanUp(id=next(self._request_ids)), a.CleanUpResult))[-1]
@@ -383,15 +379,12 @@ class ManualTakeover:
                 await self._save({})
                 return
             await asyncio.sleep(POLL_S)
-        why = "see: hamailctl status" if self._engine.state.edition >= 2 else "it cannot until all nodes are upgraded"
-        raise http_server.not_done(f"the log has not recorded the takeover yet; {why}")
+        raise http_server.not_done("the log has not recorded the takeover yet; see: hamailctl status")
 
     def _may_forget_takeover(self) -> bool:
         state = self._engine.state
         if not self._engine.caught_up or not state.config.revision:
             return False
-        if state.edition < 2:  # Such a log cannot record a takeover, which matters only for replicated data.
-            return not any(record.promoted for record in self._takeover.groups.values())
         return all(map(self._takeover.is_recorded, self._takeover.groups))
 
     def _reaches_majority(self) -> bool:

@@ -169,10 +169,8 @@ class ReportCollector:
                 if node == engine.me:
                     await self._check_storage_and_addresses()
                 elif self._rpc.is_online(node):
-                    # Send this request for a storage and address check only to peers with protocol version 2 or later.
-                    # An older peer would ignore `troubles_only` and build a full report.
                     request = ReportRequest(nonce=0, troubles_only=True)
-                    reply = await self._rpc.ask(node, request, ReportAnswer, TROUBLES_TIMEOUT_S, edition=2)
+                    reply = await self._rpc.ask(node, request, ReportAnswer, TROUBLES_TIMEOUT_S)
                     # Wait until the peer's heartbeats show the same faults as its reply, because the decision engine
                     # learns of a peer's faults only from heartbeats.
                     while reply.report.troubles != engine.facts().node(node).troubles:  # noqa: ASYNC110
@@ -207,7 +205,7 @@ class ReportCollector:
 
     async def monitor_now(self, wait_s: int = 0) -> bool:
         """Have the executor check the storage, addresses and mail servers. Return True if all results have come."""
-        if self._executor is None or not (self._engine.local.held and self._engine.local.knows_outlets):
+        if self._executor is None or not self._engine.local.held:
             return False
         request = CheckSpare(id=self._executor.next_id(), groups=(), monitor_now=True, wait_s=wait_s)
         self._differences.refreshed.clear()

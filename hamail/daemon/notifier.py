@@ -400,7 +400,7 @@ class Notifier:
         every_ms = SHARE_MS if any(entry.waiting for entry in self.ledger.outbox.values()) else SHARE_IDLE_MS
         for node in (n for n in status.nodes if n.name != status.node):
             last, at_ms = self._shared.get(node.name, (None, 0))
-            if not node.alive or not self._rpc.understands(node.name):
+            if not node.alive:
                 self._shared.pop(node.name, None)
             elif (last != state or now_ms - at_ms >= every_ms) and self._rpc.send(
                 node.name, NotifierStateUpdate(state=state)

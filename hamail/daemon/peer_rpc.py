@@ -57,10 +57,6 @@ class PeerUnavailable(HamailError):
     """Another node could not be asked, or has not answered."""
 
 
-class PeerTooOld(PeerUnavailable):
-    """Another node was not asked, because its version does not know the request."""
-
-
 class PeerRpc:
     """Sends requests to peers and answers their requests. It fills in the request ids, so callers pass `nonce=0`."""
 
@@ -82,11 +78,6 @@ class PeerRpc:
     def is_online(self, peer: NodeName) -> bool:
         return peer in self._engine.members.peers and peer not in self._engine.missed_nodes()
 
-    def understands(self, peer: NodeName, edition: int = 1) -> bool:
-        """True if the peer is known to support this protocol version (`edition`). hamail 0.1.0 has version 0."""
-        liveness = self._engine.members.peers.get(peer)
-        return liveness is not None and upgrade_compatibility.newest_edition_supported_by(liveness.heartbeat) >= edition
-
     async def ask(
         self,
         peer: NodeName,
@@ -94,16 +85,15 @@ class PeerRpc:
         kind: type[Response],
         limit_s: float,
         *,
-        edition: int = 1,
         while_online: bool = False,
         repeatable: bool = False,
         name: str = "",
     ) -> Response:
         """Send a request to a peer and return the response, which has the type `kind`. Raises PeerUnavailable.
 
-        `edition` is the oldest protocol version that supports this request. With `while_online`, the wait ends early if
-        the peer's heartbeats stop. During such a wait, a `repeatable` request is sent again from time to time, because
-        a restart of the peer or of the link loses it. `name` is used instead of the peer's name in error messages.
+        With `while_online`, the wait ends early if the peer's heartbeats stop. During such a wait, a `repeatable`
+        request is sent again from time to time, because a restart of the peer or of the link loses it. `name` is used
+        instead of the peer's name in error messages.
         """
         name = name or peer
         liveness = self._engine.members.peers.get(peer)
@@ -113,9 +103,8 @@ class PeerRpc:
             raise PeerUnavailable(f"{name} is not a node of this cluster")
         if liveness.heartbeat is None:
             raise PeerUnavailable(f"{name} has not responded since this node started")
-        if not self.understands(peer, edition):
-            version = liveness.heartbeat.version or "of an unknown version"
-            raise PeerTooOld(f"{name} runs hamail {version}, this node {__version__}")
+        if upgrade_compatibility.is_too_old(liveness.heartbeat):
+            raise PeerUnavailable(f"{name} runs hamail {liveness.heartbeat.version}, this node {__version__}")
         limit_s = stretched_s(limit_s)
         nonce = next(self._nonces)
         key = (peer, nonce, kind)

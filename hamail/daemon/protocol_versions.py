@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import hamail
 from hamail.core.engine import upgrade_compatibility
-from hamail.core.model.base import EDITION
+from hamail.core.model.base import EDITION, OLDEST_EDITION
 from hamail.executor.message_encoding import PROTOCOL as EXECUTOR_PROTOCOL
 from hamail.system.tasks import BackgroundLoop
 
@@ -28,12 +28,9 @@ PROTOCOL_OF_EDITION = (
     "b1f388c1cd6afe76.1",
     *(f"edition {n}" for n in range(1, EDITION + 1)),
 )
-PEERS_PROTOCOL = PROTOCOL_OF_EDITION[EDITION]
-# The peer protocols that this hamaild can work with: the current protocol and all earlier ones. For how older protocols
-# are handled, see `editions` and `knows_outlets` in hamail.core.engine.
-COMPATIBLE_PEER_PROTOCOLS = frozenset(PROTOCOL_OF_EDITION)
-# The executor protocols that this hamaild can work with. The hash is the protocol's name in hamail 0.1.0.
-COMPATIBLE_EXECUTOR_PROTOCOLS = frozenset({EXECUTOR_PROTOCOL, "36d88e4e3e4ed496"})
+# The protocols that this hamaild can work with: its own and those of the newest release.
+COMPATIBLE_PEER_PROTOCOLS = frozenset(PROTOCOL_OF_EDITION[OLDEST_EDITION:])
+COMPATIBLE_EXECUTOR_PROTOCOLS = frozenset({EXECUTOR_PROTOCOL})
 
 
 def record_protocol(folder: Path, edition: int = EDITION) -> None:

@@ -100,7 +100,6 @@ def move_groups_away(client: ControlClient, how: str) -> DepartureResult:
                 return DepartureResult(False, "hamaild is not running, so the other nodes are not informed")
             time.sleep(PAUSE_S)
             continue
-        # The refusal comes from an older hamaild that is still running after an upgrade.
         except RequestRefused as error:
             return DepartureResult(False, f"not handed over: {error.reason}")
         except ControlError as error:

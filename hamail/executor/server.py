@@ -11,13 +11,11 @@ import pwd
 from collections import deque
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from hamail.core.model import executor_messages as a
-from hamail.core.model.fence_kinds import STRIP, is_unknown_agent
+from hamail.core.model.base import OLDEST_RELEASE, is_older_version
 from hamail.executor.agent_server import peer_uid
 from hamail.executor.executor import Executor
-from hamail.executor.message_encoding import WireError, encode, notice_for_version, read_request
+from hamail.executor.message_encoding import WireError, encode, read_request
 from hamail.system.patience import stretched_s
 from hamail.system.tasks import Supervisor
 
@@ -51,7 +49,6 @@ class ExecutorServer:
         self._executor = executor
         self._path = path
         self._writer: asyncio.StreamWriter | None = None
-        self._version = ""  # The version of the connected hamaild.
         self._backlog: deque[a.AnyNotice] = deque(maxlen=BACKLOG_NOTICES_MAX)
         self._server: asyncio.Server | None = None
         # An event that the executor's shutdown creates and waits on. It is set when hamaild has disconnected.
@@ -110,8 +107,7 @@ class ExecutorServer:
 
     def _write(self, writer: asyncio.StreamWriter, notice: a.AnyNotice) -> None:
         try:
-            if (readable := notice_for_version(self._version, notice)) is not None:
-                writer.write(encode(readable))
+            writer.write(encode(notice))
         except WireError as error:
             log.critical("a notice cannot be sent: %s", error)
 
@@ -128,6 +124,9 @@ class ExecutorServer:
                 hello = await read_request(reader)
             if not isinstance(hello, a.Hello):
                 log.warning("connection refused: it does not begin with a greeting")
+                return
+            if is_older_version(hello.version, OLDEST_RELEASE):
+                log.error("connection refused: hamaild %s is older than %s", hello.version, OLDEST_RELEASE)
                 return
             self._replace_connection(writer, hello)
             await self._serve(reader, writer)
@@ -150,7 +149,6 @@ class ExecutorServer:
             log.info("a newer connection replaces the previous one")
             self._writer.close()
         self._writer = writer
-        self._version = hello.version
         log.info("hamaild %s is connected", hello.version)
         self._write(writer, self._executor.welcome())
         while self._backlog:
@@ -168,10 +166,6 @@ class ExecutorServer:
                 return  # A newer connection has replaced this one, so the request is not carried out.
             if not isinstance(request, a.ExtendDeadlines):
                 self.state_changed.set()
-            if self._version == "0.1.0" and isinstance(request, a.RunFence) and is_unknown_agent(request.agent):
-                # hamaild 0.1.0 cannot send the kind of a fence device, so apply that version's rule here: a device with
-                # an unknown agent is a power strip.
-                request = replace(request, kinds={request.device: STRIP})
             refused = self._executor.handle(request)
             self.send_notice(a.Refused(id=request.id, why=refused) if refused else a.Accepted(id=request.id))
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from hamail.core.engine.upgrade_compatibility import why_gate_is_closed
 from hamail.core.model import backup_reports, stack_backups
 from hamail.core.model.base import GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import Channel, ChannelName, GroupSpec, secret_files
@@ -21,7 +22,6 @@ from hamail.core.model.group_parts import GroupParts, backup_secret_name
 from hamail.core.model.own_relays import own_relays
 from hamail.core.model.protection import (
     CA_ITEM,
-    FIRST_EDITION,
     MachineRecord,
     SecretFacts,
     StepName,
@@ -46,8 +46,8 @@ class Finding(NamedTuple):
 
 
 def list_steps(state: ClusterState, status: Status) -> tuple[StepView, ...]:
-    """Return the steps that apply to this cluster. There is no list before all nodes can report their facts."""
-    if state.edition < FIRST_EDITION or not state.config.revision:
+    """Return the steps that apply to this cluster. There is no list before the nodes can report their facts."""
+    if not state.config.revision or why_gate_is_closed(state):
         return ()
     findings = {name: find(state, status) for name, find in FINDERS.items()}
     return tuple(_view(state, name, finding) for name, finding in findings.items() if finding)

@@ -184,6 +184,10 @@ def _state_line(group: GroupView, status: Status) -> SummaryLine:
             return SummaryLine(level=Level.CRITICAL, text=text)
     if not status.quorum and not majority.is_in_short_election(status):
         return SummaryLine(level=Level.CRITICAL, text=render_reason(majority.last_known_state(group, status)))
+    own_cause = status.own_node and status.own_node.cause
+    if own_cause and own_cause.code == majority.OLD_LOG_CODE:
+        text = f"{group.name} is not watched, and would be neither started nor moved"
+        return SummaryLine(level=Level.CRITICAL, text=text, why=render_reason(own_cause))
     if stopped_alert := groups.stopped_long_alert(group, status):
         return _alert_line(stopped_alert)
     if text := groups.requested_state_text(group, status):

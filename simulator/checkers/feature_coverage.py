@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import combinations
 
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import EDITION, GroupName
+from hamail.core.model.base import GroupName
 from hamail.core.model.state import ClusterState, Phase, Trigger
 from simulator.world import World
 
@@ -74,7 +74,7 @@ class FeatureCoverage:
         used = {
             COPIES: bool(world.state.group(group).copies),  # The failover has promoted a copy.
             NODES: recent(self._used_ns.get(NODES)),
-            VERSIONS: world.state.edition < EDITION,
+            VERSIONS: len({machine.release for machine in world.machines.values()}) > 1,
             GROUPS: any(recent(at_ns) for name, at_ns in self._moving_ns.items() if name != group),
             SECOND: recent(world.uplinks.one_network_ns),
             STOPS: recent(self._used_ns.get(STOPS)),

@@ -61,8 +61,6 @@ class FenceChecker:
 
     def _array_is_to_blame(self, group: GroupName, target: NodeName, state: ClusterState) -> bool:
         """Return True if the stop failed because the array is down, and all nodes have had the chance to learn that."""
-        if state.edition < 2:
-            return False  # The nodes compare their tests of the disk only once all of them run hamail 0.3.0 or later.
         world, lun = self._findings.world, self._findings.world.lun(group)
         executor, nodes = world.machines[target].executor, state.spec.groups[group].nodes
         if lun.down_since_ns is None or world.now_ns - lun.down_since_ns < EVIDENCE_NS or world.stores_of(group):

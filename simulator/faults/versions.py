@@ -1,6 +1,6 @@
-"""In these faults, an administrator installs the current or a released version, node by node, in any order."""
+"""In these faults, an administrator installs the current version or the newest release, node by node, in any order."""
 
-from hamail.core.model.base import RELEASES, NodeName
+from hamail.core.model.base import NodeName
 from simulator.faults.catalogue import Catalogue
 from simulator.faults.injection import machine
 from simulator.faults.processes import restart_daemon, restart_executor
@@ -30,4 +30,4 @@ def upgrade_node(world: World, node: NodeName, back_ms: float) -> None:
 def downgrade_node(world: World, node: NodeName, back_ms: float) -> None:
     """Reinstall the old release. The manual allows that until the last node is upgraded."""
     if any(world.machines[name].release for name in world.members.nodes):
-        _install(world, machine(world, node), RELEASES[world.first_edition], back_ms)
+        _install(world, machine(world, node), world.first_release, back_ms)

@@ -7,11 +7,10 @@ from msgspec.structs import replace
 
 from hamail.core.engine.engine import Engine, WriteBarrier
 from hamail.core.model import executor_messages as a
-from hamail.core.model.base import EDITION, NodeName
+from hamail.core.model.base import NodeName
 from hamail.core.model.log_commands import AnyCommand, ApplyConfig, Outcome, UnknownOutcome
 from hamail.core.model.peer_messages import AnyMessage, RaftMessage
 from hamail.core.node import engine_interfaces
-from hamail.core.state.apply import empty_state
 from hamail.daemon.state_files import RevokedEpochsError, RevokedEpochsFile
 from simulator.node.disk import REVOKED_EPOCHS, Writer
 from simulator.node.host import Host
@@ -71,9 +70,8 @@ class Daemon:
             life=life,
             now_ns=host.local_ns,
             version="simulated",
+            edition=ctx.first_edition,
         )
-        if ctx.first_edition < EDITION:
-            self.engine.state = empty_state(ctx.first_edition)
         self.engine.local.older_version = host.release
         self.engine.pacer.on_earlier_wake = self._set_timer
         self.log_client = open_log_client(self)

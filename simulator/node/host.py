@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from hamail.core.executor.effects import Checkpoint
 from hamail.core.model import executor_messages as a
-from hamail.core.model.base import EDITION, RELEASES, DeviceName, GroupName, NodeName, ResourceName
+from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.log_commands import AnyCommand
 from hamail.core.model.resource_kinds import ResourceKind
@@ -65,8 +65,9 @@ class Host:
         self.witness = witness
         self.events = HostEvents()
         self.file: ClusterSpec | None = None  # This is its cluster.toml, if that differs from `ctx.spec`.
-        # This is the installed release. It is empty for the current version.
-        self.release = RELEASES[ctx.first_edition] if ctx.first_edition < EDITION else ""
+        # This is the installed release, or "" for this version. The machine only reports it, and runs the current
+        # code. The released code itself is tested in tests/cluster.
+        self.release = ctx.first_release
         self.clock = Clock(rate_ppm)
         self.wall_offset_ms = 0
         self.powered = False

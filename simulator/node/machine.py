@@ -4,9 +4,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from msgspec.structs import replace
-
-from hamail.core.engine import upgrade_compatibility
 from hamail.core.executor.effects import Checkpoint
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import GroupName, Incarnation, NodeName, ResourceName
@@ -20,23 +17,6 @@ from simulator.node.executor import Executor
 from simulator.node.host import Host, Site
 from simulator.node.host_state import ResourceInstance
 from simulator.node.watchdog import Watchdog
-
-# A simulated machine can pretend to run a released version.
-#
-# It runs the current code, but reports the old version, and its executor only offers what the old one did. The cluster
-# therefore keeps the old edition. The released code itself is tested in tests/cluster.
-
-
-def as_sent_by_release(release: str, notice: a.AnyNotice) -> a.AnyNotice:
-    """Return the notice as an executor of that release would send it; "" stands for this version."""
-    if release and isinstance(notice, a.Welcome):
-        fields = ["incarnation", "groups", "watchdog", "clean", "maintenance"]
-        fields += ["outlets", "copies", "changes"] if upgrade_compatibility.edition_of_version(release) else []
-        return a.Welcome(**{name: getattr(notice, name) for name in fields})
-    if release and isinstance(notice, a.FenceChecked) and not upgrade_compatibility.edition_of_version(release):
-        return replace(notice, off={})
-    return notice
-
 
 SOCKET_MS = 1
 
@@ -71,7 +51,6 @@ class Machine(Host):
         self.executor: Executor | None = None
         self.reboot_ms: float | None = None  # It boots this long after a watchdog reset, or stays off if None.
         self.returns_ms: float | None = None  # Someone switches it on this long after any loss of power.
-        self._executor_release = self.release
         self._boots = 0
         self._process_starts = 0
 
@@ -224,7 +203,6 @@ class Machine(Host):
         if self.executor is not None or not self.powered:
             return
         self._process_starts += 1
-        self._executor_release = self.release
         incarnation = Incarnation(
             boot_id=f"{self.name}-boot-{self._boots}", executor_id=f"b{self._boots}/x{self._process_starts}"
         )
@@ -268,7 +246,7 @@ class Machine(Host):
 
     def tell_daemon(self, notice: a.AnyNotice) -> None:
         """Send a notice to hamaild. As on a socket, it is lost if hamaild is not running."""
-        daemon, notice = self.daemon, as_sent_by_release(self._executor_release, notice)
+        daemon = self.daemon
         if daemon is not None:
             self.after_ms(SOCKET_MS, lambda: daemon.notice(notice))
 

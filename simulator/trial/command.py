@@ -170,7 +170,7 @@ def command_line() -> argparse.ArgumentParser:
     add("--gateway", action="store_true", help="check a gateway, which gets lost, flaps or ignores pings")
     add("--second-addresses", action="store_true", help="give nodes a second network, and cut either network")
     add("--clients", action="store_true", help="shut out the clients of one node or of all, while the services run")
-    add("--versions", action="store_true", help="begin with a released version, and upgrade node by node")
+    add("--versions", action="store_true", help="begin with the newest release, and upgrade node by node")
     add(
         "--crossed",
         action="store_true",

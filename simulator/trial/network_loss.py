@@ -54,17 +54,12 @@ def inject_last_loss(world: CheckedWorld, loss: Loss) -> None:
             group,
             owner,
             limit_ms,
-            accepted=REASONS_TO_STAY if loss == "gateway" else _accepted_for_first_network(world),
+            accepted=REASONS_TO_STAY if loss == "gateway" else frozenset(),
         )
     heard_by_all = world.members.nodes.keys() <= world.network.with_second
     can_stop = loss != "first network" or (heard_by_all and not world.stores)  # A primary's writes hang.
     if can_stop and _fence_times(world) != fences:
         raise _violation(world, "S16", f"a node was fenced although {owner} had only lost its {loss}")
-
-
-def _accepted_for_first_network(world: CheckedWorld) -> frozenset[str]:
-    """Return the accepted reasons not to move. The only one is that older editions refuse a target in quarantine."""
-    return frozenset({placement_vetoes.QUARANTINED} if world.state.edition < 2 else ())
 
 
 def _expect_move(

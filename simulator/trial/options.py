@@ -107,8 +107,8 @@ class Options(Struct, frozen=True, kw_only=True):
             drawn = features.with_client_faults(drawn)
         if self.crossed and pace == "rapid":
             drawn = features.thinned(drawn, count)
-        if self.versions or feature_coverage.VERSIONS in also:  # Stop and start need edition 1.
-            drawn = with_versions(drawn, 1 if feature_coverage.STOPS in also else None)
+        if self.versions or feature_coverage.VERSIONS in also:
+            drawn = with_versions(drawn)
         rng = random.Random(f"probes {seed}")  # noqa: S311 - reproducible on purpose
         probes, nights = (tuple(rng.randrange(1 << 30) for _ in range(count)) for count in (self.probes, self.nights))
         return replace(drawn, probes=probes, nights=nights)

@@ -43,7 +43,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     # Each mail server has two power supplies, on two further devices that can only fence together.
     strips: bool = False
     power_on: bool = True  # hamail switches a fenced node on again.
-    edition: int = EDITION  # With an older edition, all machines begin with the release that introduced it.
+    edition: int = EDITION  # The edition of the log's first entries.
+    release: str = ""  # All machines begin with this release; "" stands for this version.
     limited: bool = True  # The default limits on failovers and on returns of nodes apply.
     mail_every_ms: int = 0  # This is the pause between two steps of a mail client. With 0, there are no clients.
     copies: Mixture | None = None  # Each group gets these replicated stores.
@@ -91,6 +92,7 @@ class Settings(Struct, frozen=True, kw_only=True):
             log=self.log,
             outside=outside,
             edition=self.edition,
+            release=self.release,
         )
         world.log.late_share = self.late_share
         world.uplinks.never_answers = self.pings_ignored

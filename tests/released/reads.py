@@ -8,16 +8,10 @@ from typing import Any
 
 import msgspec
 
-try:
-    from hamail.core.model.executor_messages import AnyNotice, AnyRequest
-    from hamail.core.model.log_commands import AnyCommand
-    from hamail.core.model.peer_messages import AnyMessage
-    from hamail.core.model.state import ClusterState
-except ImportError:  # 0.1.0 and 0.2.0 have these types in other modules.
-    from hamail.model.actions import AnyNotice, AnyRequest
-    from hamail.model.commands import AnyCommand
-    from hamail.model.messages import AnyMessage
-    from hamail.model.state import ClusterState
+from hamail.core.model.executor_messages import AnyNotice, AnyRequest
+from hamail.core.model.log_commands import AnyCommand
+from hamail.core.model.peer_messages import AnyMessage
+from hamail.core.model.state import ClusterState
 
 KINDS = {
     "message": AnyMessage,

@@ -1,6 +1,6 @@
 """The released versions of hamail. Every test of compatibility takes them from this table.
 
-To add a release, add its row and these files:
+To add a release, add its row and these files. Only the newest release has the first two.
 
     VERSION-surface.json     the names that it offers; see surface.py
     VERSION-reads.json.xz    what its hamaild and its executor can read; see reads.py
@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 from hamail import __version__
-from tools.released_names import RELEASED_NAMES, renamed
 
 FOLDER = Path(__file__).parent
 
@@ -41,10 +40,6 @@ class Release:
     commit: str
     edition: int
     stored: Stored
-    changes_running_groups: bool = True  # its executor applies a changed resource without a restart of the group
-    held_back: tuple[
-        str, ...
-    ] = ()  # what it cannot read and is never sent; for 0.1.0 see hamail.core.engine.upgrade_compatibility
 
     def __str__(self) -> str:
         return self.version
@@ -53,10 +48,8 @@ class Release:
         return json.loads((FOLDER / f"{self.version}-surface.json").read_bytes())
 
     def reads(self) -> dict[str, Any]:
-        """Return the schema of what this release can read, with today's names of the classes."""
-        today = {released: name for name, released in RELEASED_NAMES.items()}
-        schema = renamed(json.loads(lzma.decompress((FOLDER / f"{self.version}-reads.json.xz").read_bytes())), today)
-        return {"$defs": {today.get(name, name): part for name, part in schema["$defs"].items()}}
+        """Return the schema of what this release can read."""
+        return json.loads(lzma.decompress((FOLDER / f"{self.version}-reads.json.xz").read_bytes()))
 
     @property
     def archive(self) -> Path:
@@ -93,58 +86,30 @@ def _unpack(packed: Path, folder: Path) -> None:
                 (folder / member.name).mkdir(parents=True, exist_ok=True)
 
 
-# A spare is asked to examine itself only if its heartbeats have `machine`, and only the asker gets the answer.
-EXAMINATIONS = ("message examine_ask", "message examine_told")
-
 RELEASES = (
     Release(
         "0.1.0",
         commit="3d0bdfb",
         edition=0,
         stored=Stored(last_entry=28, maintenance_since=25, events=18),
-        changes_running_groups=False,
     ),
     Release(
         "0.2.0",
         commit="060f09be",
         edition=1,
         stored=Stored(last_entry=2066, maintenance_since=2063, events=72, revoked=("n5",), waiting=("chat",)),
-        held_back=(
-            *("request run_fence.kinds", "command took_over", "command macs", "command fence_outcome"),
-            "command watchdog_reset",
-            "command report_secrets",
-            "command change_protection",
-            "command apply_config.spec.groups.requires 'copies'",
-            # The drill needs edition 2, and an executor is asked for a network loss in its place.
-            *(f"{place}.fault 'site-loss'" for place in ("command order_drill", "state.drill", "request practise")),
-            "request hold_senders",  # This is sent only to an executor that has announced it.
-            # These questions are sent only to nodes with edition 2, and so only such nodes get the answers.
-            *("message ports_ask", "message ports_told", "message digests_ask", "message digests_told"),
-            *EXAMINATIONS,
-        ),
     ),
     Release(
         "0.3.0",
         commit="f6bed05b",
         edition=2,
         stored=Stored(last_entry=2082, maintenance_since=2079, events=65, revoked=("n4", "n5"), waiting=("chat",)),
-        held_back=(
-            "command fence_outcome",
-            "command watchdog_reset",
-            "command report_secrets",
-            "command change_protection",
-            *EXAMINATIONS,
-        ),
     ),
     Release(
         "0.4.0",
         commit="653ef0bb",
         edition=3,
         stored=Stored(last_entry=2167, maintenance_since=2164, events=117, revoked=("n4", "n5"), waiting=("chat",)),
-        held_back=(
-            "command change_protection.step 'twin'",  # The control API refuses to decline or reopen this step.
-            *EXAMINATIONS,
-        ),
     ),
     Release(
         "0.5.0",
@@ -156,7 +121,6 @@ RELEASES = (
 NEWEST = RELEASES[-1]  # the only release that this code runs beside
 WITH_BACKUPS = RELEASES[2:]  # These also have jobs and sync.
 WITH_SET_ASIDE_MAIL = RELEASES[3:]  # These also have an unfinished restore, and a service that moves with the mail.
-FIRST = RELEASES[0]  # the only one that refuses unknown fields, so it has some tests of its own
 
 
 def golden_logs(edition: int) -> Path:

@@ -72,9 +72,24 @@ def _schemas() -> Iterator[tuple[str, dict[str, Any]]]:
 def json_fields() -> Iterator[str]:
     """From the published schemas. Other tests keep those, and the reference pages, equal to the code."""
     for document, schema in _schemas():
-        objects: dict[str, Any] = {"": schema} | {f"#{name}": part for name, part in schema.get("$defs", {}).items()}
-        for suffix, part in objects.items():
-            yield from (f"{document}{suffix}.{field}" for field in part.get("properties", ()))
+        yield from _field_paths(schema, document, schema.get("$defs", {}))
+
+
+def _field_paths(part: Any, path: str, definitions: dict[str, Any], outer: tuple[str, ...] = ()) -> Iterator[str]:
+    """Each field under its path in the document, because no script sees the name of a class."""
+    if not isinstance(part, dict):
+        return
+    if "$ref" in part:
+        name = part["$ref"].rpartition("/")[2]
+        if name not in outer:
+            yield from _field_paths(definitions.get(name), path, definitions, (*outer, name))
+        return
+    for field, value in part.get("properties", {}).items():
+        yield f"{path}.{field}"
+        yield from _field_paths(value, f"{path}.{field}", definitions, outer)
+    elements = (*part.get("prefixItems", ()), part.get("items"), part.get("additionalProperties"))
+    for inner in (*part.get("anyOf", ()), *elements):
+        yield from _field_paths(inner, path, definitions, outer)
 
 
 def _table_rows(page: str) -> Iterator[tuple[str, str]]:

@@ -6,9 +6,7 @@ import pytest
 
 from hamail.core.model.resource_reports import Link, Peer
 from simulator.infrastructure.replicated_storage import Store
-from simulator.node import machine
 from simulator.scenario.script import Script
-from simulator.trial.settings import Settings
 
 START = """
 cluster nodes=n1,n2 witness=n3 copies={copies} requires=copies devices=0 detection=2s
@@ -88,13 +86,3 @@ def test_a_waiting_spare_that_has_missed_a_write_is_marked_as_old(monkeypatch: p
     monkeypatch.setattr(Store, "_peer", lambda *_: Peer(link=Link.LEFT_BEHIND))
     script.run("wait 600ms")
     assert current_copies(script) == {"n1"}
-
-
-def test_nobody_waits_while_a_node_may_run_an_older_version() -> None:
-    world = Settings(seed=1, edition=2, copies="disk").world()
-    world.start_all()
-    world.run_ms(5000)
-    (store,) = world.stores_of("mail")
-    machine.shut_down(world.machines["n2"], "poweroff")
-    assert not world.run_until(lambda: store.waits("n1"), 2000)
-    assert not world.machines["n2"].powered

@@ -30,10 +30,9 @@ def test_mixture(seed: int) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("edition", "is_fenced"), [(1, True), (2, False)])
-def test_a_failed_array_causes_a_fence_only_before_edition_2(edition: int, is_fenced: bool) -> None:
-    world = Settings(seed=1, requires=RequiredProof.FENCING, edition=edition).world()
+def test_a_failed_array_causes_no_fence() -> None:
+    world = Settings(seed=1, requires=RequiredProof.FENCING).world()
     world.start_all()
     liveness.expect_served(world, "mail")
     array_fails(world, "mail", hangs=True, for_ms=120_000)
-    assert world.run_until(lambda: not world.machines["n1"].powered, 90_000) is is_fenced
+    assert not world.run_until(lambda: not world.machines["n1"].powered, 90_000)

@@ -5,7 +5,6 @@ from itertools import combinations
 import pytest
 
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import EDITION
 from simulator.checkers import liveness
 from simulator.checkers.feature_coverage import FEATURES, PAIRS
 from simulator.trial import features
@@ -20,7 +19,7 @@ def test_a_plan_has_exactly_the_features_that_its_seed_has_drawn():
     for seed in range(12):
         plan = Options(crossed=True, pace="swarm", faults=60).plan(seed)
         s, kinds = plan.settings, {fault.kind for fault in plan.faults}
-        present = (s.copies, s.outside, s.edition < EDITION, s.groups[1:], s.second, "stop_for_a_while" in kinds)
+        present = (s.copies, s.outside, s.release, s.groups[1:], s.second, "stop_for_a_while" in kinds)
         used = [name for name, there in zip(FEATURES, present, strict=True) if there]
         assert set(used) == features.draw_features(seed)
         met.update(combinations(used, 2))

@@ -102,14 +102,6 @@ def test_a_spare_in_quarantine_is_better_than_an_outage():
     moves_when_cut_off(with_spare_in_quarantine(), "n1", "n2")
 
 
-@pytest.mark.release
-def test_until_the_upgrade_is_complete_a_spare_in_quarantine_is_not_used_and_the_plan_says_so():
-    world = with_spare_in_quarantine(edition=1)
-    assert foretold(situation(world, "n2"), "node-cut-off=n1").groups[0].after is None
-    inject_last_loss(world, "first network")
-    assert world.active_on("mail") == "n1"
-
-
 @pytest.mark.parametrize("detection_ms", [1000, 5000])
 def test_an_owner_without_a_majority_gives_the_group_away_through_the_one_node_that_hears_it(detection_ms):
     world = serving(gateway=None, witnesses=("n3", "n4"), second=("n1", "n2"), detection_ms=detection_ms)

@@ -3,7 +3,6 @@
 from collections import Counter
 
 import pytest
-from msgspec.structs import replace
 
 from hamail.core.engine import wakeup_schedule
 from hamail.core.engine.engine import Engine
@@ -69,12 +68,10 @@ def test_an_idle_leader_is_replaced_within_the_detection_time():
     assert world.run_until(lambda: world.log.leader not in (None, leader), world.spec.detection_ms)
 
 
-def test_the_log_keeps_its_usual_rhythm_beside_an_old_node_and_with_a_short_detection():
+def test_the_log_keeps_its_usual_rhythm_with_a_short_detection():
     node = engine(idle_world("perfect"), "n3")
     assert wakeup_schedule.log_pause_ms(node) == 200
     node.timings = derive(600, 5)
-    assert wakeup_schedule.log_pause_ms(node) == 0
-    node.timings, node.state = derive(1000, 5), replace(node.state, edition=0)
     assert wakeup_schedule.log_pause_ms(node) == 0
 
 

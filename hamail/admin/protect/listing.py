@@ -6,15 +6,15 @@ a test of its fence devices. The cluster derives the list from what its nodes re
 
 from hamail.admin import spare_test
 from hamail.api.client import ControlClient, ControlError
-from hamail.core.model.base import RELEASES
+from hamail.core.engine.upgrade_compatibility import why_gate_is_closed
 from hamail.core.model.protection import (
-    FIRST_EDITION,
     REFRESH_PATH,
     RefreshResult,
     StepName,
     StepState,
 )
 from hamail.core.model.state import ClusterState
+from hamail.core.wording import render_reason
 from hamail.monitoring.open_steps import nodes_with_ca
 from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
@@ -24,13 +24,11 @@ POLL_S = 1.0
 
 
 def require_list(state: ClusterState) -> None:
-    """Raise SetupError unless the cluster has started, and all nodes are new enough to report open steps."""
+    """Raise SetupError unless the cluster has started, and accepts commands."""
     if not state.config.revision:
         raise SetupError("the cluster has not started yet", "Let the other nodes join first. See: hamailctl status")
-    # The edition is the version of the rules that the cluster follows. It grows only once all nodes are upgraded.
-    if state.edition < FIRST_EDITION:
-        reason = f"this needs hamail {RELEASES[FIRST_EDITION]} on every node"
-        raise SetupError(reason, "Finish the upgrade first. See: hamailctl status -v")
+    if why := why_gate_is_closed(state):
+        raise SetupError(render_reason(why), "Finish the upgrade first. See: hamailctl status -v")
 
 
 def refresh(cluster: ControlClient) -> str:

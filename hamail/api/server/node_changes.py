@@ -23,7 +23,7 @@ from hamail.core.model.log_commands import ChangeNodes
 from hamail.core.model.preflight import NodesPreview
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.state import ClusterState
-from hamail.core.model.status import NodeView, Status
+from hamail.core.model.status import Status
 from hamail.core.state.apply import apply
 from hamail.core.state.authorization import witness_refusal
 from hamail.core.state.changes.cluster_membership import NODES_MIN, VOTERS_UNSETTLED_CODE, too_few_nodes_reason
@@ -77,7 +77,7 @@ async def plan(backend: Backend, body: NodeRequest) -> NodeChangePlan:
     """
     state = backend.state()
     status = backend.status()
-    if why := _precondition_refusal(state, body):
+    if why := upgrade_compatibility.why_gate_is_closed(state) or _precondition_refusal(state, body):
         return NodeChangePlan(refusals=(why,))
     try:
         source, spec = await asyncio.to_thread(_new_configuration, state, body)
@@ -88,22 +88,9 @@ async def plan(backend: Backend, body: NodeRequest) -> NodeChangePlan:
         at_ms=backend.now_ms(), what=body.what, node=body.node, spec=spec, source=source, expected_revision=revision
     )
     down = {node.name for node in status.nodes if not node.alive}
-    if not state.edition and body.what in ("remove", "replace") and body.node in down:
-        # The cluster still uses the oldest Raft log format (edition 0), and cannot upgrade the format while a node is
-        # down. So the command that removes or replaces the dead node also upgrades the format, which requires recent
-        # software on all other nodes.
-        others = (node for node in status.nodes if node.name != body.node)
-        outdated = tuple(node.name for node in others if not _supports_log_format_upgrade(node))
-        if outdated:
-            return NodeChangePlan(
-                command=command, refusals=(reason("nodes.upgrade_first", nodes=outdated, node=body.node),)
-            )
-        command = replace(command, edition=1)
     # Try the command on the state, to see whether it would be accepted. This changes nothing.
     after, outcome = apply(state, state.applied + 1, command)
-    refusal = witness_refusal(state, status.node, command) or upgrade_compatibility.why_command_needs_upgrade(
-        state, command
-    )
+    refusal = witness_refusal(state, status.node, command)
     if refusal or not outcome.accepted:
         return NodeChangePlan(command=command, refusals=(refusal,) if refusal else outcome.reasons)
     refusals: tuple[Text, ...] = tuple(_refusals(state, after.spec, status, body))
@@ -115,8 +102,6 @@ async def plan(backend: Backend, body: NodeRequest) -> NodeChangePlan:
     if absent and may_excuse_absent:
         command = replace(command, excused=absent)
     risk = (reason("nodes.voter_down", nodes=absent, node=absent[0]),) if command.excused else ()
-    if refusal := upgrade_compatibility.why_command_needs_upgrade(state, command):
-        return NodeChangePlan(command=command, refusals=(*risk, refusal))
     unknown: tuple[str, ...] = ()  # The checks that a node could not carry out.
     # Have the nodes check the new configuration. Skip the check for a removal that comes without a configuration file,
     # so that a faulty node cannot block the removal.
@@ -159,11 +144,6 @@ def approved_command(change_plan: NodeChangePlan, body: NodeRequest, request: st
     if change_plan.warnings and not body.force:
         raise http_server.refused(replace(error, remedy=reason("remedy.force")), change_plan.warnings, request)
     return change_plan.command
-
-
-def _supports_log_format_upgrade(node: NodeView) -> bool:
-    """True if the node is online, and its hamail is new enough for a node change that also upgrades the log format."""
-    return node.alive and bool(node.version) and upgrade_compatibility.edition_of_version(node.version) >= 2
 
 
 def _precondition_refusal(state: ClusterState, body: NodeRequest) -> Reason | None:

@@ -40,7 +40,6 @@ class PreviewHandlers:
             http_server.get("preflight/{order}/{subject}", self.preflight),
             http_server.get("maintenance/leaving", self.preview_maintenance_end),
             http_server.post("config/check", self.check_config),
-            # This route is kept for hamailctl 0.1.0, which calls it in failover drills.
             http_server.post("moves/check", self.check_move),
         ]
 

@@ -1,4 +1,4 @@
-"""The GET handlers of the control API, and the conversion of their answers for older versions of hamailctl."""
+"""The GET handlers of the control API."""
 
 import asyncio
 import time
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from hamail.api import http_server
 from hamail.api.http_server import json_response, query_parameters
 from hamail.api.messages import (
-    PREFIX,
     WAIT_MS_MAX,
     ActiveAnswer,
     ConfigAnswer,
@@ -26,14 +25,9 @@ from hamail.api.messages import (
     Why,
 )
 from hamail.api.server.backend_interface import Backend
-from hamail.core.engine.upgrade_compatibility import edition_of_version
 from hamail.core.explain.group_status import is_serving
-from hamail.core.model.base import EDITION, GroupName, LogIndex
-from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
-from hamail.core.model.machine_facts import MachineFacts
-from hamail.core.model.message_compatibility import FIELDS_OF_0_1_0
-from hamail.core.model.node_report import NodeReport
-from hamail.core.model.state import EVENTS_KEPT, ClusterState, Event, Move, Trigger
+from hamail.core.model.base import GroupName, LogIndex
+from hamail.core.model.state import EVENTS_KEPT, ClusterState, Event, Move
 from hamail.core.model.status import Status, StatusChange
 from hamail.core.wording import render_reason, with_sentences
 from hamail.monitoring import metrics as monitoring_metrics
@@ -334,65 +328,3 @@ class StatusChangeFeed:
         if status is None:
             raise http_server.not_done("hamaild is stopping or restarting")
         return status
-
-
-def adapt_for_old_client(request: http_server.Request, response: http_server.Response) -> http_server.Response:
-    """Rewrite the response if the request's headers show that the client is an old hamailctl.
-
-    hamailctl 0.1.0 rejects unknown fields. It sends no User-Agent, and sends a Content-Type even with GET.
-    Later ones reject a state with a log format version (`edition`) that they do not know. The User-Agent of 0.2.0 has
-    no version.
-    """
-    if request.method != "GET" or response.status != 200 or response.content_type != "application/json":
-        return response
-    path = request.path.removeprefix(f"{PREFIX}/")
-    agent = request.headers.get("User-Agent")
-    program, _, version = (agent or "").partition("/")
-    if program == "hamailctl" and path in ("state", "situation"):
-        known = edition_of_version(version or "0.2.0")
-        return http_server.Response(body=limit_edition(response.body, known)) if known < EDITION else response
-    if not agent and request.headers.get("Content-Type"):
-        return http_server.Response(body=adapt_for_0_1_0(path, response.body))
-    return response
-
-
-def limit_edition(body: bytes, newest: int) -> bytes:
-    answer = msgspec.json.decode(body)
-    answer["state"]["edition"] = min(answer["state"]["edition"], newest)
-    return msgspec.json.encode(answer)
-
-
-def adapt_for_0_1_0(path: str, body: bytes) -> bytes:
-    body = body.replace(_trigger_json(Trigger.EXECUTOR_STOPPED), _trigger_json(Trigger.NODE_RESTARTED))
-    for ordered in (Trigger.LEFT, Trigger.STOP, Trigger.START, Trigger.FAILBACK, Trigger.GATEWAY_LOST):
-        body = body.replace(_trigger_json(ordered), _trigger_json(Trigger.SWITCHOVER))
-    answer = msgspec.json.decode(body)
-    if path in ("state", "situation"):
-        spec = answer["state"]["spec"]
-        _drop_new_fields(spec, ClusterSpec)
-        for node in spec["nodes"].values():
-            _drop_new_fields(node, NodeSpec)
-        for group in spec["groups"].values():
-            _drop_new_fields(group, GroupSpec)
-        for resource in (resource for group in spec["groups"].values() for resource in group["resources"]):
-            _drop_new_fields(resource, ResourceSpec)
-        for device in spec["fencing"].values():
-            _drop_new_fields(device, FenceDeviceSpec)
-            device["targets"] = {
-                node_name: plugs if isinstance(plugs, str) else ",".join(plugs)
-                for node_name, plugs in device["targets"].items()
-            }
-    elif path == "reports":
-        for report in answer["reports"].values():
-            _drop_new_fields(report, NodeReport)
-            _drop_new_fields(report["machine"] or {}, MachineFacts)
-    return msgspec.json.encode(answer)
-
-
-def _trigger_json(trigger: Trigger) -> bytes:
-    return b'"trigger":' + msgspec.json.encode(trigger)
-
-
-def _drop_new_fields(value: dict[str, Any], kind: type[msgspec.Struct]) -> None:
-    for name in value.keys() - FIELDS_OF_0_1_0[kind].split():
-        del value[name]

@@ -33,7 +33,7 @@ from hamail.api.server.command_handlers import (
     request_credentials,
 )
 from hamail.api.server.previews import PreviewHandlers
-from hamail.api.server.query_handlers import QueryHandlers, StatusChangeFeed, adapt_for_old_client
+from hamail.api.server.query_handlers import QueryHandlers, StatusChangeFeed
 from hamail.core.model import mailtest
 from hamail.system import patience
 from hamail.system.patience import stretched_s
@@ -359,7 +359,7 @@ class ControlServer:
             return http_server.error_response(http_server.internal_error(text))
 
     async def _dispatch(self, request: http_server.Request) -> http_server.Response:
-        return adapt_for_old_client(request, await http_server.dispatch(self._routes, request))
+        return await http_server.dispatch(self._routes, request)
 
     def _authorise(self, request: http_server.Request) -> None:
         peer = request_credentials(request)

@@ -223,8 +223,6 @@ class _Outage:
 
         Such a move must neither undo what an administrator did nor risk a greater outage.
         """
-        if self._state.edition < 4:
-            return reason("clients.upgrading")
         if any(outage.missing and not outage.partial for outage in self._outages):
             return reason("clients.removed")
         why = connectivity.why_every_fence_ends_majority(self._state.spec, self._facts, self._owner)
@@ -241,7 +239,7 @@ class _Outage:
                 reporting.discard(name)
         resources = self._state.spec.groups[self._group].resources
         waiting = [outage.name for outage in resources if outage.name in reporting and outage.name not in restarted]
-        if not waiting or self._state.edition < 4:
+        if not waiting:
             return None
         due_ms = max(restarted.values()) if restarted else self._wait_ends_ms(RESTART_AFTER_MS)
         # An administrator may just have repaired the fault, so the checks get time to notice that.
@@ -324,8 +322,6 @@ def _why_left_alone(
     troubles = facts.node(group_state.owner or "").troubles.get(group, {}).values()
     if maintenance := placement_vetoes.maintenance_reason(state, group):
         return maintenance
-    if state.edition < 2:
-        return reason("clients.upgrading")
     needed = resource_failover_rules.troubles_of_needed(state, facts, group)
     if order := resource_failover_rules.why_move_undoes_order(needed):
         return order

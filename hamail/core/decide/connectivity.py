@@ -14,7 +14,7 @@ from hamail.core.model.plan import NodeFacts
 from hamail.core.model.reason import Reason, reason, reason_code
 
 # The reason codes with which a node reports that it no longer follows the Raft log.
-STALLED_LOG_CODES = ("unready.fault", "unready.log_stalled", "unready.behind")
+STALLED_LOG_CODES = ("unready.fault", "unready.log_stalled", "unready.behind", "unready.old_log", "unready.too_old")
 
 
 class Connectivity:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hamail.core.decide import placement
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import GroupName, NodeName
+from hamail.core.model.base import EDITION, GroupName, NodeName
 from hamail.core.model.plan import NodeFacts
 from hamail.core.model.reason import Reason, Text, reason, reason_code
 from hamail.core.model.state import ClusterState
@@ -51,8 +51,8 @@ def attach_decision_facts(state: ClusterState, facts: Facts, command: c.AnyComma
             pass
     # Truncate the texts, so that a peer's long error message cannot make the command too large for the log.
     known_facts, rejected = (
-        decision_record.limit_texts(state.edition, known_facts),
-        decision_record.limit_texts(state.edition, rejected),
+        decision_record.limit_texts(EDITION, known_facts),
+        decision_record.limit_texts(EDITION, rejected),
     )
     return replace(command, basis=c.DecisionBasis(by=facts.me, facts=known_facts, rejected=rejected))
 

@@ -59,8 +59,7 @@ def configuration_obstacles(state: ClusterState, facts: Facts, new: ClusterSpec)
 
     For a running group, the same obstacle would block a failover.
     """
-    # An edition is a version of the log's rules. Before edition 2, a start does not wait for manual mounts.
-    names = manual_mount_cleanup.groups_with_new_disks(state.spec, new) if state.edition >= 2 else []
+    names = manual_mount_cleanup.groups_with_new_disks(state.spec, new)
     return tuple(
         filter(None, (expected_start_obstacle(state, facts, new.groups[name], state.applied + 1) for name in names))
     )
@@ -75,7 +74,7 @@ def _manual_mount_obstacle(
     )
     if not nodes:
         return None
-    remedy = reason("remedy.confirm_off", node=nodes[0]) if state.edition >= 2 else reason("remedy.force_if_off")
+    remedy = reason("remedy.confirm_off", node=nodes[0])
     return reason("alone.may_be_mounted", group=group, nodes=nodes, remedy=remedy)
 
 

@@ -5,7 +5,7 @@ the last one could start the group again. So a leaving node stays up for a while
 This affects no safety rule: writes wait for every copy that the log records as current.
 
 A copy is a node's replica of a disk or a database. The primary is the replica on the active node, which takes the
-writes. An edition is a version of the log's rules, and nodes wait only from edition 3 on.
+writes.
 """
 
 from hamail.core.decide.cluster_facts import Facts
@@ -28,20 +28,15 @@ def _spread_ms(node: NodeState) -> int:
 
 
 def stays_connected(state: ClusterState, facts: Facts, group: GroupName, name: NodeName) -> bool:
-    """True if the node is shutting down, but still keeps its copies of the group's data running for the primary.
-
-    Before edition 3, the node may run a version that does not wait.
-    """
+    """True if the node is shutting down, but still keeps its copies of the group's data running for the primary."""
     node = state.node(name)
-    if state.edition < 3 or node.left is None or node.incarnation is None or facts.node(name).suspected:
+    if node.left is None or node.incarnation is None or facts.node(name).suspected:
         return False
     return state.group(group).phase is Phase.STOPPING or abs(facts.at_ms - node.left.since_ms) < _spread_ms(node)
 
 
 def groups_awaited(state: ClusterState, facts: Facts, age_ms: int) -> list[GroupName]:
     """Return the groups for whose copies this node delays its shutdown, which began `age_ms` ago."""
-    if state.edition < 3:
-        return []
     return [
         group
         for group in sorted(state.spec.groups)

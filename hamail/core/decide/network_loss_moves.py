@@ -107,8 +107,6 @@ def _first_network_verdict(
     if maintenance := placement_vetoes.maintenance_reason(state, group):
         return NetworkVerdict(lost, maintenance)
     able = [node for node in failover_blockers.successors(state, facts, group) if group not in facts.node(node).unable]
-    # From edition 2 of the log's rules on, this kind of move may go to a node in quarantine. Earlier ones refuse it.
-    able = [node for node in able if state.edition >= 2 or state.node(node).quarantine is None]
     if not able:
         return NetworkVerdict(lost, failover_blockers.why_no_successor(state, facts, group))
     reached = [node for node in able if placement.is_on_first_network(facts, node)]
@@ -133,18 +131,14 @@ def _is_blocked_by_unreachable_replica(state: ClusterState, facts: Facts, group:
 
 
 def _gateway_verdict(state: ClusterState, facts: Facts, group: GroupName, owner: NodeName) -> NetworkVerdict | None:
-    """Decide whether the group moves because its owner has lost the gateway.
-
-    This can happen even if no gateway is configured, because hamail 0.2.0 then reports the loss of its main network as
-    a lost gateway.
-    """
+    """Decide whether the group moves because its owner has lost the gateway."""
     group_state, spec, check = state.group(group), state.spec.groups[group], state.spec.gateway
     if group_state.phase is not Phase.ACTIVE or facts.node(owner).gateway is not Reachability.LOST:
         return None
-    if check is None and not has_second_network(state.spec):
+    if check is None:
         return None
-    lost = reason("gateway.its_gateway") if check else reason("gateway.its_first_network")
-    if check and not check.move:
+    lost = reason("gateway.its_gateway")
+    if not check.move:
         return NetworkVerdict(lost, reason("gateway.move_off"))
     if maintenance := placement_vetoes.maintenance_reason(state, group):
         return NetworkVerdict(lost, maintenance)
@@ -163,7 +157,7 @@ def _gateway_verdict(state: ClusterState, facts: Facts, group: GroupName, owner:
         return NetworkVerdict(lost, _no_target_reason(tuple(why for why in objections.values() if why is not None)))
     if reached_limit := failure_policy.exhausted_limit(spec, group_state, facts.at_ms):
         return NetworkVerdict(lost, failure_policy.limit_reached_reason(group, reached_limit))
-    if check and (until_ms := _pause_ends_ms(state, group, facts.at_ms)) > facts.at_ms:
+    if (until_ms := _pause_ends_ms(state, group, facts.at_ms)) > facts.at_ms:
         return NetworkVerdict(lost, reason("gateway.pause", until_ms=until_ms))
     return NetworkVerdict(lost, reason("gateway.lost", node=owner, what=lost, target=target), target)
 

@@ -207,9 +207,9 @@ def has_lost_first_network(facts: Facts, node: NodeName) -> bool:
 
 
 def is_on_first_network(facts: Facts, node: NodeName) -> bool:
-    """True if the node steadily reaches a peer over the main network. hamail 0.2.0 reports that as `gateway`."""
+    """True if the node steadily reaches a peer over the main network."""
     node_facts = facts.node(node)
-    return node_facts.alive and (node_facts.first_network or node_facts.gateway) is Reachability.REACHED
+    return node_facts.alive and node_facts.first_network is Reachability.REACHED
 
 
 def is_reachable(facts: Facts, node: NodeName) -> bool:

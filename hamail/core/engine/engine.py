@@ -33,6 +33,7 @@ from hamail.core.model.peer_messages import (
     ReleaseRequest,
 )
 from hamail.core.model.preflight import MaintenanceEndPreview
+from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState, ExpiringSetting
 from hamail.core.node import boot_cleanup
 from hamail.core.node.engine_interfaces import AskExecutor, Effect, LogMessage, Propose, SaveRevokedEpochs, Send
@@ -178,7 +179,7 @@ class Engine:
             return self._take_effects()
         match message:
             case Heartbeat():
-                self._on_heartbeat(sender, message, now_ns)
+                self._on_heartbeat(sender, upgrade_compatibility.as_unready_if_too_old(message), now_ns)
             case LeaseRequest():
                 self.emit(*self._answer_lease_request(sender, message))
             case LeaseAnswer():
@@ -294,8 +295,16 @@ class Engine:
 
     @property
     def caught_up(self) -> bool:
-        """True once this process has applied the marker entry that it proposed at startup, and all earlier entries."""
+        """True once this process has applied the marker entry that it proposed at startup, and all earlier entries.
+
+        It is never true while the gate is closed.
+        """
         return self.voter.past_barrier
+
+    @property
+    def why_gate_is_closed(self) -> Reason | None:
+        """Why this node does nothing but adopt a newer edition of the log, or None. See `upgrade_compatibility`."""
+        return upgrade_compatibility.why_gate_is_closed(self.state)
 
     @property
     def reacts_at_once(self) -> bool:
@@ -313,10 +322,11 @@ class Engine:
 
     def propose(self, key: str, command: c.AnyCommand) -> None:
         """Propose the command, unless a proposal with this key is still unanswered or was just refused."""
-        may_propose = self._proposer.may_propose(key, self.now_ns)
-        if may_propose and not upgrade_compatibility.why_command_needs_upgrade(self.state, command):
+        if self.why_gate_is_closed and not isinstance(command, c.AdoptEdition):
+            return
+        if self._proposer.may_propose(key, self.now_ns):
             self._proposer.mark_sent(key, self.now_ns + 2 * self.timings.propose_ms * MS)
-            self._effects.append(Propose(key, upgrade_compatibility.downgrade_for_edition(self.state, command)))
+            self._effects.append(Propose(key, command))
 
     def ask_voters(self, request: LeaseRequest) -> None:
         """Send a lease request to all voters, including this node."""
@@ -409,7 +419,7 @@ class Engine:
             self.propose(BARRIER, c.Barrier(at_ms=self.at_ms, node=self.me, reason=self.run_id))
 
     def _mark_caught_up(self) -> None:
-        if not self.voter.past_barrier:
+        if not self.voter.past_barrier and not self.why_gate_is_closed:
             self.voter = replace(self.voter, past_barrier=True)
             self.note("info", "caught up with the log")
             self.roster.sync_with_log()
@@ -439,6 +449,9 @@ class Engine:
 
     def _reconfigure(self) -> None:
         state, spec = self.state, self.state.spec
+        if self.why_gate_is_closed:
+            # The node may have caught up with an empty log, before an older coordinator wrote the first configuration.
+            self.voter = replace(self.voter, past_barrier=False)
         if state.config.revision:
             before, self.timings = self.timings, timings_of(spec)
             self.members = failure_detector.allow_for_shorter_detection(self.members, before, self.now_ns, self.timings)
@@ -473,7 +486,13 @@ class Engine:
                 "first configuration",
                 upgrade_compatibility.initial_config_entry(self.bootstrap, self.source, self.at_ms),
             )
-        elif self.caught_up:
+            return
+        adoption = upgrade_compatibility.due_adoption(
+            self.state, self.members, self.at_ms, self.local.older_version, self.missed_nodes()
+        )
+        if adoption is not None:
+            self.propose(f"edition {adoption.edition}", adoption)
+        if self.caught_up:
             self.lead.coordinate(clock_is_sure=self.clocks.has_majority)
 
 

@@ -76,13 +76,8 @@ class HeartbeatSender:
             at_ms=wall_ms,
             served_ms=dict(self._local.served.at_ms),
         )
-        downgraded = upgrade_compatibility.downgrade_for_edition(ctx.state, beat)
-        # A node that has applied no log assumes the oldest edition, whose heartbeats have no reason code. Its peers
-        # must still learn from that code that it cannot vote, or that it has taken over by hand.
-        needs_reason_code = ctx.rejoining or bool(self._local.takeover.groups)
-        for name, peer in ctx.members.peers.items():
-            reads_reason_code = upgrade_compatibility.newest_edition_supported_by(peer.heartbeat) > 0
-            ctx.emit(Send(name, beat if needs_reason_code and reads_reason_code else downgraded))
+        for name in ctx.members.peers:
+            ctx.emit(Send(name, beat))
 
     def send_early(self) -> None:
         """Make the next heartbeat due now if half the interval has passed, to save a separate wake-up later."""

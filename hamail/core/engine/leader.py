@@ -11,7 +11,6 @@ from typing import Any
 
 from hamail.core.decide import coordinator, power_restore
 from hamail.core.decide.cluster_facts import FlapDetector
-from hamail.core.engine import upgrade_compatibility
 from hamail.core.engine.fence_pauses import FencePauses
 from hamail.core.engine.peer_view import FailbackTimers
 from hamail.core.model import log_commands as c
@@ -205,25 +204,19 @@ class Leader:
         return self._watchdogs.pending or better_coordinator(self.ctx) is not None
 
     def coordinate(self, *, clock_is_sure: bool) -> None:
-        """Propose all decisions that are due now."""
+        """Propose all decisions that are due now. Those that depend on the time need a clock that a majority shares."""
         ctx = self.ctx
         self.step()
         facts = ctx.facts()
-        # Time-based decisions need a clock that a majority agrees with. hamail 0.1.0 (log edition 0) does not report
-        # its clock, so trust the local clock while nodes may run that version.
-        timely = clock_is_sure or not ctx.state.edition
         for command in (
-            *upgrade_compatibility.adopt_newest_edition(
-                ctx.state, ctx.members, ctx.at_ms, self._host.older_version, ctx.missed_nodes()
-            ),
             *coordinator.decide(ctx.state, facts, ctx.timings),
             *self.flaps.step(ctx.state, facts),
         ):
-            if (timely or not isinstance(command, c.ExpireSetting)) and not disturbs_takeover(facts, command):
+            if (clock_is_sure or not isinstance(command, c.ExpireSetting)) and not disturbs_takeover(facts, command):
                 ctx.propose(_proposal_key(command), self._served.add_served_time(command))
-        for command in scheduled_moves.due_failbacks(ctx.state, facts, ctx.timings) if timely else ():
+        for command in scheduled_moves.due_failbacks(ctx.state, facts, ctx.timings) if clock_is_sure else ():
             ctx.propose(_proposal_key(command), command)
-        if ctx.state.scheduled and timely:
+        if ctx.state.scheduled and clock_is_sure:
             for command in scheduled_moves.due_scheduled_moves(ctx.state, ctx.facts(), ctx.timings):
                 ctx.propose(_proposal_key(command), command)
         self.transfer_leadership()

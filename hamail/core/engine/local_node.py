@@ -92,13 +92,10 @@ class LocalNode:
         self.shutdown = PlannedShutdown(ctx, self, self.maintenance)
         self.takeover = ManualTakeover(ctx, self.copies.restoration)
         self.disconnected_ns = ctx.now_ns  # When the connection to the executor was lost.
-        self.knows_outlets = False  # True if the executor supports the requests that were added in hamail 0.2.0.
-        self.knows_fence_kinds = False  # True if it supports `RunFence.kinds`.
-        self.knows_reservations = False  # True if it supports fencing through the disk.
+        self.is_executor_too_old = False  # True while an executor answers that this code does not run beside.
         # The installed hamail version if it is older than the running process (after a downgrade), or "".
         self.older_version = ""
         self.is_python_gone = False  # True if the interpreter that runs hamaild has been removed from the disk.
-        self.knows_copies = False  # True if the executor supports replicated resources.
         self.macs: tuple[str, ...] = ()  # This machine's MAC addresses, as set by `ReadingsCollector`.
         self._request = 0  # The id of the last request to the executor.
         self._pending: dict[int, a.AnyRequest] = {}  # Requests that the executor has not yet accepted or refused.
@@ -196,6 +193,7 @@ class LocalNode:
     def on_disconnected(self) -> None:
         self.disconnected_ns = self.ctx.now_ns if self.connected else self.disconnected_ns
         self.connected = False
+        self.is_executor_too_old = False
 
     def stop_all_groups(self, why: Text) -> None:
         for name, status in list(self.held.items()):
@@ -325,13 +323,11 @@ class LocalNode:
             self.held[group] = replace(status, resources={**status.resources, resource: state})
 
     def _on_welcome(self, notice: a.Welcome) -> None:
+        self.is_executor_too_old = notice.is_too_old
+        if notice.is_too_old:
+            self.ctx.note("warning", render_reason(spare_readiness.EXECUTOR_TOO_OLD))
+            return
         self.connected = True
-        self.knows_outlets = notice.outlets
-        self.knows_copies = notice.copies
-        self.knows_fence_kinds = notice.fence_kinds
-        self.expected.supported = notice.holds_senders
-        self.knows_reservations = notice.reservations
-        self.changes.supported = self.cleaning.selective = notice.changes
         self.copies.on_reconnected()
         self.restarts.on_disconnected()
         self.incarnation = notice.incarnation

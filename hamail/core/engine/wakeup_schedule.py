@@ -157,16 +157,13 @@ def next_full_tick_ns(ctx: EngineContext, local: LocalNode) -> int:
 def log_pause_ms(ctx: EngineContext) -> int:
     """Return how long the Raft leader may pause its messages, or 0. All nodes compute the same value.
 
-    A pause delays elections, so the result is 0 in three cases: a group is moving, an election could outlast
-    `detection`, or a node may run hamail 0.1.0, whose election time-outs are fixed.
+    A pause delays elections, so the result is 0 in three cases: the cluster has not started, a group is moving, or an
+    election could outlast `detection`.
     """
     timings = failure_detector.sending_timings(ctx.members, ctx.timings)
     pause_ms = failure_detector.heartbeat_interval_ms(timings)
-    return (
-        pause_ms
-        if ctx.state.edition and timings.election_max_ms + pause_ms <= timings.detection_ms and _all_groups_active(ctx)
-        else 0
-    )
+    is_election_in_time = timings.election_max_ms + pause_ms <= timings.detection_ms
+    return pause_ms if ctx.state.config.revision and is_election_in_time and _all_groups_active(ctx) else 0
 
 
 def _all_groups_active(ctx: EngineContext) -> bool:

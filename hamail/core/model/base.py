@@ -1,5 +1,6 @@
 """The names and small types that all parts of hamail share, including the executor and the agents."""
 
+import re
 from enum import StrEnum
 from typing import Annotated, TypeAlias
 
@@ -70,13 +71,26 @@ EDITION = 4
 # A version of the rules for applying log entries. The upper limit makes decoding fail if an entry names a version that
 # this node does not know.
 Edition: TypeAlias = Annotated[int, Meta(ge=0, le=EDITION)]
+# The oldest release that this code runs beside, which is the newest one that was published, and its edition. Older
+# editions are only replayed.
+OLDEST_RELEASE = "0.5.0"
+OLDEST_EDITION = 4
+
+
+def is_older_version(version: str, release: str) -> bool:
+    """True if a version such as "0.4.0~dev0" is older than the release. A version without digits is not."""
+
+    def numbers(text: str) -> list[int]:
+        return [int(number) for number in re.findall(r"\d{1,9}", text)[:3]]
+
+    return [] < numbers(version) < numbers(release)
 
 
 class Incarnation(Struct, frozen=True):
     """Identifies one run of a node. A reboot or an executor restart begins a new run; a hamaild restart does not."""
 
     boot_id: str
-    executor_id: str  # The executor's id, as "BOOT/PROCESS". hamail 0.1.0 sends only the process part.
+    executor_id: str  # The executor's id, as "BOOT/PROCESS". Entries of hamail 0.1.0 have only the process part.
 
     @property
     def boot_token(self) -> str:

@@ -46,8 +46,7 @@ class FailbackWindow(Struct, frozen=True, kw_only=True):
 class Placement(Struct, frozen=True, kw_only=True):
     """The settings for where a group prefers to run.
 
-    They are kept apart from `GroupSpec`, because the executor of hamail 0.1.0 would refuse a `GroupSpec` with unknown
-    fields.
+    They are kept apart from `GroupSpec`, because the executor does not need them.
     """
 
     spread: bool = False  # If True, prefer the node that runs the fewest other groups.
@@ -220,8 +219,7 @@ class NodeSpec(Struct, frozen=True, kw_only=True):
     witness: bool = False
     virtual: bool = False  # True for a virtual machine. Pausing such a machine stops its clocks and also its watchdog.
     watchdog_device: str | None = None
-    # The node's address in an optional second network. An UNSET value is left out of messages, because hamail 0.1.0
-    # refuses this field.
+    # The node's address in an optional second network. An UNSET value is left out of messages.
     second_address: str | UnsetType = UNSET
     site: str | UnsetType = UNSET  # The name of its data centre. It is only a label, which placement does not read.
     # The addresses at which the Internet reaches the node, separated by spaces: at most one for each IP version.
@@ -269,11 +267,10 @@ class ResourceSpec(Struct, frozen=True, kw_only=True):
     stop_timeout_ms: int | None = None
     critical: bool = True  # If False, a failure of the resource is reported but does not move the group.
     network_check: bool = True  # If False, a floating address may lie outside the nodes' networks.
-    # The replication settings, if the resource is replicated. An UNSET value is left out of messages, because hamail
-    # 0.1.0 refuses this field.
+    # The replication settings, if the resource is replicated. An UNSET value is left out of messages.
     replicated: Replication | UnsetType = UNSET
     # True if the administrator declares that the resource keeps no data outside the group's replicated storage. It is
-    # never False, so that older versions do not receive the field.
+    # never False, but UNSET, as in stored configurations.
     stateless: bool | UnsetType = UNSET
 
     @property
@@ -299,8 +296,7 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     restarts_window_ms: int = 600_000
     # The limits on how often the group may fail over, shortest time window first.
     failovers: tuple[RateLimit, ...] = DEFAULT_FAILOVERS
-    # How long hamail retries a failed start. An UNSET value is left out of messages, because hamail 0.1.0 refuses this
-    # field.
+    # How long hamail retries a failed start. An UNSET value is left out of messages.
     give_up_after_ms: int | UnsetType = UNSET
 
     @property
@@ -341,7 +337,7 @@ class Objectives(Struct, frozen=True, kw_only=True):
     rpo: int = 0  # The number of acknowledged mails that may be lost.
     availability: str = ""  # A percentage as it was written, such as "99.999".
     # The greatest acceptable age of a group's last good backup, and the longest acceptable time for a full restore. An
-    # UNSET value is left out of messages, because hamail 0.1.0 refuses these fields.
+    # UNSET value is left out of messages.
     backup_age_ms: int | UnsetType = UNSET
     restore_time_ms: int | UnsetType = UNSET
     rpo_ms: int | UnsetType = UNSET  # How far behind a far copy may be, if `rpo` was written as a duration.

@@ -27,9 +27,8 @@ DEFAULT_DETECTION_MS = 1000  # The failure detection time that the executor assu
 class Request(Struct, frozen=True, kw_only=True, tag_field="request", omit_defaults=True):
     """The base of all requests to the executor.
 
-    Fields with their default value are not sent, because hamail 0.1.0 refuses unknown fields. Newer executors ignore
-    unknown fields, except in requests that cut power. A fence request that was only partly understood must not count as
-    proof that a node is off.
+    Fields with their default value are not sent. The executor ignores unknown fields, except in requests that cut
+    power. A fence request that was only partly understood must not count as proof that a node is off.
     """
 
     id: int  # Identifies the request. The executor's reply (`Accepted` or `Refused`) carries the same id.
@@ -78,14 +77,19 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     watchdog: WatchdogStatus
     clean: bool  # True if the executor has removed all groups' leftovers (`CleanUp`) since it started.
     maintenance: bool = False
-    # True if the executor supports `SwitchOn` and nodes with several power plugs. Older executors do not.
-    outlets: bool = False
-    fence_kinds: bool = False  # True if the executor supports the field `RunFence.kinds`.
-    copies: bool = False  # True if the executor supports replicated resources.
-    changes: bool = False  # True if the executor supports `ChangeGroup` and `CleanUp.only`.
-    copies_suffice: bool = False  # True if the executor can read a group with `requires = "copies"`.
-    holds_senders: bool = False  # True if the executor supports `HoldSenders`.
-    reservations: bool = False  # True if the executor supports `Configure.reservations`.
+    # The executor sets all of these flags, because hamaild 0.5.0 uses a feature only if its flag is set.
+    outlets: bool = False  # `SwitchOn`, and nodes with several power plugs
+    fence_kinds: bool = False  # `RunFence.kinds`
+    copies: bool = False  # replicated resources
+    changes: bool = False  # `ChangeGroup` and `CleanUp.only`
+    copies_suffice: bool = False  # a group with `requires = "copies"`
+    holds_senders: bool = False  # `HoldSenders`
+    reservations: bool = False  # `Configure.reservations`
+
+    @property
+    def is_too_old(self) -> bool:
+        """True if the executor lacks a request that hamaild may send. `reservations` is the newest of its flags."""
+        return not self.reservations
 
 
 class WatchdogChanged(Notice, frozen=True, kw_only=True, tag="watchdog_changed"):

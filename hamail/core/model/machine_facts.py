@@ -119,13 +119,6 @@ class CopyFacts(Struct, frozen=True, kw_only=True):
     problem: str = ""
 
 
-# The fields of `MachineFacts` that hamail 0.1.0 knows. This list must never change.
-FACTS_OF_0_1_0 = (
-    "certificates dkim dovecot files files_left_out fstab groups hostname networks postfix problems "
-    "rivals storage units users virtual"
-)
-
-
 class MachineFacts(Struct, frozen=True, kw_only=True):
     hostname: str = ""
     virtual: str = ""  # The hypervisor's name, "none" on real hardware, or "" if unknown.
@@ -165,8 +158,7 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
         return {"postfix": self.postfix, "dovecot": self.dovecot, **(self.programs or {})}.get(name)
 
 
-# The key in `ProgramFacts.settings` that holds a JSON analysis ("survey") of the node's Postfix or Dovecot. The
-# analysis has no field of its own, because older versions of hamail refuse unknown fields. They send no analysis.
+# The key in `ProgramFacts.settings` that holds a JSON analysis ("survey") of the node's Postfix or Dovecot.
 SURVEY_KEY = "hamail_survey"
 PATHS_MAX = 30
 T = TypeVar("T")

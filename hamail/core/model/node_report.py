@@ -25,7 +25,7 @@ class LinkFacts(Struct, frozen=True, kw_only=True):
     rtt_us: int | None = None  # The shortest of a few round trips; None if the other node did not answer.
     offset_us: int | None = None  # The other node's wall clock minus this node's, accurate to rtt / 2.
     # True if the other node's address was changed, but only its old address works. An UNSET value is left out of
-    # messages, because hamail 0.1.0 refuses this field.
+    # messages.
     outdated: bool | UnsetType = UNSET
     mtu: int | UnsetType = UNSET  # The largest packet that arrived; set only if full-size packets are dropped.
 
@@ -72,7 +72,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     machine: MachineFacts | None = None
     # Why the facts about the machine could not be collected; `machine` is then None.
     machine_problem: str = ""
-    silences: Observation | None = None  # The node's record of the last weeks; None up to hamail 0.3.0.
+    silences: Observation | None = None  # The node's record of the last weeks.
     relay_tests: tuple[RelayTest, ...] | UnsetType = UNSET  # Set only while a stack runs on another node.
 
 
@@ -165,7 +165,7 @@ def _reported_ports(machines: Iterable[MachineFacts], program: str) -> list[Mail
         facts = machine.program(program)
         if facts is None:
             continue
-        # Decoding fails for a node with an older hamail, because that node reports no ports.
+        # Decoding fails if the node reports no ports.
         with contextlib.suppress(msgspec.DecodeError):
             if ports := msgspec.json.decode(facts.settings.get(PORTS_KEY, ""), type=list[MailPort]):
                 return ports

@@ -28,8 +28,7 @@ from hamail.core.model.unfinished_work import UnfinishedWork
 class Message(Struct, frozen=True, kw_only=True, tag_field="type", omit_defaults=True):
     """The base of all messages between nodes.
 
-    Unknown fields are ignored. Fields with their default value are not sent, because hamail 0.1.0 refuses fields that
-    it does not know.
+    Unknown fields are ignored. Fields with their default value are not sent.
     """
 
 
@@ -48,8 +47,7 @@ class NodeCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):
     # The sender's `detection`, if it stretches its times for it, and so bears slower messages. Otherwise 0.
     stretched_for_ms: int = 0
     version: str = ""
-    # The newest version of the log's rules that the sender supports (for hamail 0.1.0, see `upgrade_compatibility`).
-    edition: int = 1
+    edition: int = 1  # The newest version of the log's rules that the sender supports.
     # Why the sender is not ready or, if it is ready, a problem that will soon make it unready.
     detail: str = ""
     cause: Reason | None = None  # `detail` as a reason code.

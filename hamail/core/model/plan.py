@@ -113,7 +113,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     silent_ms: int = 0
     ready: bool = False  # True if the node's executor is connected and its state file is healthy.
     detail: str = ""
-    cause: Reason | None = None  # `detail` as a reason code; hamail 0.1.0 sends none.
+    cause: Reason | None = None  # `detail` as a reason code.
     watchdog_armed: bool = False
     fence_ready: dict[DeviceName, str] = {}  # The error of each fence device that the node can use; "" if it works.
     restarting: bool = False
@@ -137,8 +137,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     troubles: dict[GroupName, dict[ResourceName, Trouble]] = {}  # The problems of the resources that the node runs.
     clients: dict[GroupName, ClientAccess] = {}  # For each group that the node runs, whether clients reach it.
     gateway: Reachability = Reachability.UNKNOWN
-    # Whether the node reaches any other node over the main network. Used only if the cluster has two networks, and not
-    # sent by hamail 0.2.0.
+    # Whether the node reaches any other node over the main network. Used only if the cluster has two networks.
     first_network: Reachability = Reachability.UNKNOWN
 
     @property

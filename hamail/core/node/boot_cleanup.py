@@ -38,7 +38,6 @@ class BootCleanup:
         self.maintenance = maintenance
         self._boot_check_passed = False
         self.failed = False  # True if the search for leftovers after the executor's start has failed.
-        self.selective = False  # True if the executor can limit a search for leftovers to given groups.
         self._leftovers_reason = reason("unready.cleaning")
         self._refused = ""  # Why the executor refuses the configuration.
         # For each group, the log index of the configuration under which this node was found to have no leftover
@@ -136,7 +135,7 @@ class BootCleanup:
             self.host.ask_executor(
                 a.CleanUp(
                     id=self.host.next_id(),
-                    only=tuple(unchecked_groups) if self._boot_check_passed and self.selective else (),
+                    only=tuple(unchecked_groups) if self._boot_check_passed else (),
                 )
             )
 
@@ -159,18 +158,15 @@ class BootCleanup:
                 cluster=spec.name,
                 groups=groups,
                 config=config,
-                detection_ms=spec.detection_ms if self.host.knows_outlets else a.DEFAULT_DETECTION_MS,
+                detection_ms=spec.detection_ms,
                 hands_off=maintenance_groups,
-                reservations=reservations_for(spec, self.ctx.me) if self.host.knows_reservations else None,
+                reservations=reservations_for(spec, self.ctx.me),
             )
             self.host.ask_executor(request)
 
     def _groups_in_maintenance(self) -> tuple[GroupName, ...]:
         """Return the groups that an administrator may run here by hand, because the group or node is in maintenance."""
         state = self.ctx.state
-        # An executor older than hamail 0.2.0 would not understand a list of groups in maintenance.
-        if not self.host.knows_outlets:
-            return ()
         is_node_in_maintenance = state.node(self.ctx.me).maintenance is not None
         return tuple(
             name
@@ -225,6 +221,4 @@ def stop_outdated_group(ctx: EngineContext, host: LocalMachine, group: GroupName
     why = f"epoch {held.epoch} of {group} is over: another node owns epoch {epoch}"
     ctx.note("warning", f"{why}; {group} is stopped here at once")
     host.held[group] = replace(held, state="stopping")
-    host.ask_executor(
-        a.StopGroup(id=host.next_id(), group=group, epoch=held.epoch, why=why, at_once=host.knows_outlets)
-    )
+    host.ask_executor(a.StopGroup(id=host.next_id(), group=group, epoch=held.epoch, why=why, at_once=True))

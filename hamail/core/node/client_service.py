@@ -41,8 +41,7 @@ class ClientService:
         """For each of this node's groups, update the history, or else propose a restart or a move that is due."""
         ctx, state = self.ctx, self.ctx.state
         own_groups = [group for group in self._reports if state.group(group).owner == ctx.me]
-        # Edition 0 is the log format of hamail 0.1.0. Nothing is done about outages while the cluster still uses it.
-        if not (own_groups and state.edition):
+        if not own_groups:
             return
         facts = ctx.facts()
         # This becomes the state plus the moves proposed so far, which affect the target of the next group.

@@ -130,9 +130,6 @@ class DrillRunner:
             on=order.fault is Fault.POWER_ON,
             rehearse=order.rehearse,
         )
-        if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
-            self._refuse(order, power_requests.OLD_EXECUTOR_MESSAGE)
-            return
         self.host.ask_executor(request)
 
     def _refuse(self, order: DrillOrder, why: Text) -> None:

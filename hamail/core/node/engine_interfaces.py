@@ -20,7 +20,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, Timings
 from hamail.core.model.executor_messages import AnyRequest, GroupStatus, WatchdogStatus
 from hamail.core.model.log_commands import AnyCommand
 from hamail.core.model.peer_messages import AnyMessage
-from hamail.core.model.reason import Text
+from hamail.core.model.reason import Reason, Text
 from hamail.core.model.state import ClusterState
 from hamail.core.quorum.failure_detector import Membership
 from hamail.core.quorum.lease import OwnerLease
@@ -91,6 +91,9 @@ class EngineContext(Protocol):
     def spec(self) -> ClusterSpec: ...
     @property
     def caught_up(self) -> bool: ...
+
+    @property
+    def why_gate_is_closed(self) -> Reason | None: ...
     def majority(self) -> int: ...
     def missed_nodes(self) -> frozenset[NodeName]: ...
     def facts(self) -> Facts: ...
@@ -112,13 +115,7 @@ class LocalMachine(Protocol):
     connected: bool  # True while hamaild is connected to the executor.
     disconnected_ns: int
     incarnation: Incarnation | None  # It identifies the executor's process and the machine's boot.
-    # Each `knows_` flag is true if the executor is new enough for a feature. `knows_outlets` stands for all requests
-    # that were added in hamail 0.2.0.
-    knows_outlets: bool
-    knows_fence_kinds: bool
-    knows_reservations: bool
-    older_version: str  # The installed version after a downgrade, or "".
-    knows_copies: bool
+    is_executor_too_old: bool  # If so, hamaild sends it no requests, and `connected` is false.
     watchdog: WatchdogStatus
     held: dict[GroupName, GroupStatus]  # The groups that the executor runs here.
     leases: dict[GroupName, OwnerLease]

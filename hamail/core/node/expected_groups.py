@@ -22,7 +22,6 @@ class ExpectedGroups:
     def __init__(self, ctx: EngineContext, host: LocalMachine) -> None:
         self.ctx = ctx
         self.host = host
-        self.supported = False  # True if the executor is new enough to understand `HoldSenders`.
         self._holding: dict[GroupName, GroupSpec] = {}  # The groups for which senders are held now.
 
     def step(self) -> None:
@@ -51,5 +50,4 @@ class ExpectedGroups:
 
     def _ask(self, spec: GroupSpec, *, on: bool) -> None:
         """Ask the executor to hold (`on`) or to release the group's senders."""
-        if self.supported:
-            self.host.ask_executor(HoldSenders(id=self.host.next_id(), group=spec, on=on))
+        self.host.ask_executor(HoldSenders(id=self.host.next_id(), group=spec, on=on))

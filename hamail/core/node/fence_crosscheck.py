@@ -186,18 +186,14 @@ class DeviceCrosscheck:
                 self._unreported[key] = DeviceReport(on=True, life=boot)
 
     def has_reported_on(self, device: DeviceName, target: NodeName) -> bool:
-        """True if the fence device has reported the running target as powered on, so that a later "off" can be trusted.
-
-        The oldest log format (edition 0, hamail 0.1.0) cannot record such reports. With that format, a device is
-        trusted until this node sees it report a running node as off.
-        """
+        """True if the fence device has reported the running target as powered on, so a later "off" can be trusted."""
         report = self.ctx.state.node(target).said.get(device) or self._unreported.get((device, target))
-        return not self.ctx.state.edition if report is None else report.on
+        return report is not None and report.on
 
     @property
     def busy(self) -> bool:
         """True while a device's answer is still being checked or reported."""
-        return bool(self._claims or (self._unreported and self.ctx.state.edition))
+        return bool(self._claims or self._unreported)
 
     def step(self) -> None:
         """Verify the pending "off" reports, and propose each report that the log does not contain yet."""

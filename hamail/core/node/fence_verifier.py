@@ -119,9 +119,9 @@ class FenceVerifier:
             if fence.listened_ns < STILL_RUNNING_BEATS * ctx.timings.heartbeat_ms * MS:
                 return None
             fence.still_running = True
-        # The fence has failed. The log can record the device as faulty unless it has the oldest format (edition 0), or
-        # the target was last heard in another boot than the one that the log knows.
-        recordable = ctx.state.edition and last_heard_boot(ctx, result.target) in ("", node.boot_token)
+        # The fence has failed. The log can record the device as faulty unless the target was last heard in another
+        # boot than the one that the log knows.
+        recordable = last_heard_boot(ctx, result.target) in ("", node.boot_token)
         if recordable and self._report_wrong_devices(fence.order, node.boot_token):
             # Delay the result until the log records the fence device as faulty. Otherwise the coordinator would try the
             # same device again.

@@ -13,7 +13,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import FenceDeviceSpec
-from hamail.core.model.fence_kinds import device_kind, possible_state_when_off, uses_reservations
+from hamail.core.model.fence_kinds import device_kind, uses_reservations
 from hamail.core.model.state import FenceOrder
 from hamail.core.node import power_requests
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
@@ -62,7 +62,7 @@ class PowerOnRunner:
         ctx, spec = self.ctx, self.ctx.state.spec
         for fence, partial_cut in list(self._partial_cuts.items()):
             device = spec.fencing.get(partial_cut.device)
-            if device is None or partial_cut.target not in device.targets or not self.host.knows_outlets:
+            if device is None or partial_cut.target not in device.targets:
                 del self._partial_cuts[fence]
             elif (
                 ctx.now_ns >= partial_cut.due_ns
@@ -99,10 +99,7 @@ class PowerOnRunner:
                 self._report_failure(order.order, target, "its fence device is not configured any more")
                 continue
             request = power_requests.switch_on_request(self.host.next_id(), order.order, ctx.state.spec, device, target)
-            if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
-                self._report_failure(order.order, target, power_requests.OLD_EXECUTOR_MESSAGE)
-            else:
-                self._send(request)
+            self._send(request)
 
     def on_result(self, result: a.SwitchedOn) -> None:
         """Report the result of an ordered power-on to the log. Restoring power after a failed fence needs no report."""
@@ -130,14 +127,6 @@ class PowerOnRunner:
 REFUSED_RETRY_MS = 1_000
 # A request to check a fence device now is skipped if the device's last check is more recent than this.
 FRESH_CHECK_MS = 5_000
-OLD_EXECUTOR_MESSAGE = (
-    'the executor of this node still runs hamail 0.2.0, which misreads the "off" of this kind of device; '
-    "when it holds nothing: systemctl restart hamail-executor"
-)
-OLD_EXECUTOR_AND_DISKS = (
-    "the executor of this node still runs hamail 0.3.0 or older, which cannot prove a fence through the disk; "
-    "when it holds nothing: systemctl restart hamail-executor"
-)
 # The pause after a check that has found a key or the reservation missing, because the nodes add those within seconds.
 DISK_RECHECK_MS = 5_000
 # How long a fence waits for a target that has just rebooted. If the target joins, the fence is no longer needed.
@@ -227,22 +216,10 @@ class FenceRunner:
             return  # Ignore the result, because the fence device has been removed from the configuration.
         self._crosscheck.on_check_result(n)
         self._outcomes.on_check_result(n)
-        self._answers[n.device] = self._why_executor_too_old(n.device) if n.ok else n.detail or "no reason given"
+        self._answers[n.device] = "" if n.ok else n.detail or "no reason given"
         self.ready = power_requests.paired_device_readiness(self.ctx.state.spec, self._answers)
         if uses_reservations(self.ctx.state.spec.fencing[n.device].agent) and (not n.ok or any(n.off.values())):
             self._check_ns[n.device] = self.ctx.now_ns + DISK_RECHECK_MS * MS
-
-    def _why_executor_too_old(self, name: DeviceName) -> str:
-        """Return a warning if the executor (hamail 0.2.0) would misread the device's "off" state, or else ""."""
-        state, device = self.ctx.state, self.ctx.state.spec.fencing[name]
-        if self.host.knows_fence_kinds or not self.host.knows_outlets:
-            return ""
-        active = {group.owner for group in state.groups.values()} - {self.ctx.me}
-        kinds = {device_kind(device, state.spec.nodes[node]) for node in device.targets if node in active}
-        would_misread = any(
-            possible_state_when_off(device.agent, kind) != possible_state_when_off(device.agent) for kind in kinds
-        )
-        return OLD_EXECUTOR_MESSAGE if would_misread else ""
 
     def on_refused(self, request: int, why: str) -> None:
         """Handle a request that the executor has refused.
@@ -324,20 +301,14 @@ class FenceRunner:
         target = order.target
         device = state.spec.fencing[order.device]
         devices = state.spec.paired_devices(device, target)
-        request = power_requests.fence_request(self.host.next_id(), order.id, state.spec, device, target)
-        if self.host.knows_outlets:
-            request = replace(
-                request,
-                seen_on=all(self._crosscheck.has_reported_on(d.name, target) for d in devices),
-                never_suspended=device.never_suspended,
-                revive=proof_of_stop.may_power_cycle(state, target),
-                joined=state.node(target).joined_at,
-            )
-        if self.host.knows_fence_kinds:
-            request = replace(request, kinds={d.name: device_kind(d, state.spec.nodes[target]) for d in devices})
-        if why := self._why_executor_cannot_run(request, devices):
-            self._decline(order, why)
-            return
+        request = replace(
+            power_requests.fence_request(self.host.next_id(), order.id, state.spec, device, target),
+            seen_on=all(self._crosscheck.has_reported_on(d.name, target) for d in devices),
+            never_suspended=device.never_suspended,
+            revive=proof_of_stop.may_power_cycle(state, target),
+            joined=state.node(target).joined_at,
+            kinds={d.name: device_kind(d, state.spec.nodes[target]) for d in devices},
+        )
         self._running.add(order.id)
         self._verifier.watch(order)
         self.send_request(request)
@@ -346,13 +317,6 @@ class FenceRunner:
         """Report the fence as failed, without running it."""
         self._running.add(order.id)
         self._report_result(a.FenceResult(order=order.id, target=order.target, ok=False, detail=why, took_ms=0))
-
-    def _why_executor_cannot_run(self, request: a.RunFence | a.CheckFence, devices: tuple[FenceDeviceSpec, ...]) -> str:
-        if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
-            return power_requests.OLD_EXECUTOR_MESSAGE
-        if any(uses_reservations(device.agent) for device in devices) and not self.host.knows_reservations:
-            return OLD_EXECUTOR_AND_DISKS
-        return ""
 
     def _check_devices(self) -> None:
         """Ask the executor to check each fence device that is due and that this node may use."""
@@ -367,9 +331,6 @@ class FenceRunner:
             if not targets:
                 continue
             request = power_requests.device_check_request(self.host.next_id(), device, targets)
-            if why := self._why_executor_cannot_run(request, (device,)):
-                self.on_device_checked(a.FenceChecked(device=device.name, ok=False, detail=why))
-                continue
             self._check_requests[device.name] = request.id
             self._checked_specs[device.name] = device
             self._crosscheck.on_check_requested(device.name, tuple(targets))

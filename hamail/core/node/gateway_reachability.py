@@ -69,8 +69,8 @@ class GatewayMonitor:
     def reach(self) -> Reachability:
         """Whether the gateway is reachable.
 
-        If no gateway is configured, return whether the main network is reachable, because hamail 0.2.0 expects that in
-        this field.
+        If no gateway is configured, return whether the main network is reachable. So a node that has lost that
+        network is avoided in the same way as one that has lost its gateway.
         """
         return self._pings.reach if self.ctx.spec.gateway else self.first_network.reach
 

@@ -104,6 +104,7 @@ class GroupRunner:
         spec, group_state = self.ctx.state.spec.groups[step.group], self.ctx.state.group(step.group)
         soft_ns, hard_ns = group_actions.deadlines(self.host.leases[step.group], self.ctx.timings)
         self.host.held[step.group] = a.GroupStatus(epoch=step.epoch, state="starting", soft_ns=soft_ns, hard_ns=hard_ns)
+        partly = resource_failover_rules.may_run_partly(self.ctx.state, self.ctx.facts(), step.group, self.ctx.me)
         self.host.ask_executor(
             a.StartGroup(
                 id=self.host.next_id(),
@@ -114,8 +115,7 @@ class GroupRunner:
                 evidence=group_state.evidence,
                 copies=terms,
                 lease=self.lease_terms(step.group),
-                partly=self.host.knows_outlets
-                and resource_failover_rules.may_run_partly(self.ctx.state, self.ctx.facts(), step.group, self.ctx.me),
+                partly=partly,
             )
         )
 
@@ -174,7 +174,7 @@ class GroupRunner:
         group_state, spec = self.ctx.state.group(group), self.ctx.state.spec.groups.get(group)
         planned = group_state.phase is Phase.STOPPING and group_state.trigger in DRAINED_TRIGGERS
         drains = spec is not None and any(r.agent == DRAIN_AGENT for r in spec.resources)
-        return drains and not planned and self.host.knows_outlets  # An executor of 0.1.0 would refuse the field.
+        return drains and not planned
 
     def _set_held_state(self, group: GroupName, epoch: Epoch, state: str) -> None:
         """Set the state of a group on this node, or forget the group if `state` is "".

@@ -37,7 +37,7 @@ def report_synced_replicas_of_idle_group(
     """
     copies = asked_in.copies.get(resource, {})
     own_record = copies.get(ctx.me)
-    if ctx.state.edition < 2 or asked_in.owner is not None or own_record is None or not own_record.current:
+    if asked_in.owner is not None or own_record is None or not own_record.current:
         return
     if placement.copy_report_veto(resource, own_record, own):
         return
@@ -339,7 +339,7 @@ class CopyManager:
         If `job` is None or its retry pause is not over, request the routine status check instead, if that is due.
         """
         now_ns = self.ctx.now_ns
-        if replica.request is not None or not self.host.knows_copies:
+        if replica.request is not None:
             return
         if job is None or now_ns < replica.retry_ns:
             if now_ns < replica.next_monitor_ns:

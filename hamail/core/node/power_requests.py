@@ -6,11 +6,6 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model.base import DeviceName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec
 
-OLD_EXECUTOR_MESSAGE = (
-    "the executor of this node still runs the previous version, which cuts one plug only; "
-    "when it holds nothing: systemctl restart hamail-executor"
-)
-
 
 def outlets_to_cut(spec: ClusterSpec, device: FenceDeviceSpec, target: NodeName) -> tuple[a.DeviceOutlets, ...]:
     """Return all outlets that must be cut when `device` fences `target`."""
@@ -99,13 +94,6 @@ def device_check_request(request: int, device: FenceDeviceSpec, targets: Iterabl
     )
 
 
-def needs_new_executor(request: a.RunFence | a.SwitchPowerForDrill | a.SwitchOn | a.CheckFence) -> bool:
-    """True if the request switches a node on or uses several plugs, which needs an executor of 0.2.0 or later."""
-    if isinstance(request, a.CheckFence):
-        return any(not isinstance(plugs, str) for plugs in request.plugs.values())
-    return isinstance(request, a.SwitchOn) or bool(request.also)
-
-
 def paired_device_readiness(spec: ClusterSpec, answers: Mapping[DeviceName, str]) -> dict[DeviceName, str]:
     """Map each fence device to the reason why a fence would fail, or to "" if it would work.
 
@@ -125,7 +113,7 @@ def paired_device_readiness(spec: ClusterSpec, answers: Mapping[DeviceName, str]
 
 
 def _split_first_plug(outlets: tuple[a.DeviceOutlets, ...]) -> tuple[a.DeviceOutlets, tuple[a.DeviceOutlets, ...]]:
-    """Split the plugs into the first and the rest, because an old executor's request has room for only one plug."""
+    """Split the plugs into the first and the rest, because a request names one plug, and the others in `also`."""
     first, others = outlets[0], outlets[1:]
     if len(first.plugs) > 1:
         rest = a.DeviceOutlets(

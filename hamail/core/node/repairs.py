@@ -286,7 +286,7 @@ class RepairManager:
         if (group_state.epoch, group_state.phase) != (epoch, Phase.ACTIVE) or self.reports.has_pending(group, epoch):
             return
         for resource, copy in replica_eligibility.copies_on(group_state, ctx.me).items():
-            if copy.current and ctx.state.edition >= 2:
+            if copy.current:
                 continue  # Wait until the log marks the failed disk's replica as outdated.
             own = placement.copy_report(ctx.facts(), group, resource, ctx.me)
             if own is not None and own.diskless:

@@ -173,7 +173,7 @@ class PrimaryCopyTracker:
         if own_record is not None and not own_record.primary and not diskless:
             self._report_current(self.ctx.me, own_record, "", own)
         replaced = diskless and any(copy.current for copy in self.peers.values())
-        if own_record is not None and own_record.current and replaced and self.ctx.state.edition >= 2:
+        if own_record is not None and own_record.current and replaced:
             self._report_old(self.ctx.me, own_record, reason("copy.disk_failed"), own)
         for node, copy in self.peers.items():
             peer = self.peer_with_lag(own, node, copy)

@@ -158,8 +158,6 @@ class ChangeRunner:
         self.ctx = ctx
         self.host = host
         self.repairs = repairs
-        # True if the executor is new enough to change the resources of a running group (`ChangeGroup`).
-        self.supported = False
         # Each group's unanswered change request to the executor, with the time it was sent.
         self._requests: dict[GroupName, tuple[a.ChangeGroup, int]] = {}
         self._results: dict[GroupName, c.ResourceChangeEnded] = {}
@@ -215,11 +213,6 @@ class ChangeRunner:
 
     def _request_change(self, name: GroupName, group_state: GroupState) -> None:
         assert group_state.changes is not None
-        if not self.supported:
-            self._record_result(
-                name, group_state.changes.order, group_state.changes.running, reason("change.old_executor")
-            )
-            return
         spec, order, restart = self.ctx.state.spec.groups[name], group_state.changes.order, group_state.changes.restart
         request = a.ChangeGroup(
             id=self.host.next_id(), group=spec, epoch=group_state.epoch, order=order, restart=restart

@@ -105,14 +105,9 @@ class SharedDiskMonitor:
         )
 
     def _can_test_disk(self, group: GroupName) -> bool:
-        """True if this node can test the group's shared disk.
-
-        The tests are disabled until all nodes are upgraded to log format (edition) 2. Older nodes report no results,
-        and waiting for them would delay every failover.
-        """
+        """True if this node can test the group's shared disk."""
         state = self.ctx.state
-        able = state.edition >= 2 and self.host.connected and self.host.knows_outlets
-        return able and self.ctx.me in state.spec.groups[group].nodes and bool(self._disks(group))
+        return self.host.connected and self.ctx.me in state.spec.groups[group].nodes and bool(self._disks(group))
 
     def _requests_tests(self, group: GroupName) -> bool:
         """True if this node runs the group and needs all nodes to test: the disk has a problem, or a stop failed."""

@@ -187,7 +187,7 @@ class PlannedShutdown:
         if ctx.fatal_problem or not failure_detector.hears_majority(ctx.members, ctx.missed_nodes()):
             # Do not delay the shutdown. This node is faulty or has no majority, so it cannot inform the cluster anyway.
             return ""
-        if ctx.state.node(ctx.me).left is None and ctx.state.edition:
+        if ctx.state.node(ctx.me).left is None and ctx.state.config.revision:
             return "the other nodes do not know yet"
         if owned := [
             name

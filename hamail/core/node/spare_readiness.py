@@ -25,6 +25,7 @@ from hamail.core.wording import render_reason
 
 DISK_FULL = reason("unready.disk_full")
 PYTHON_GONE = reason("unready.python_gone")
+EXECUTOR_TOO_OLD = reason("unready.executor_too_old")
 
 
 def why_unready(ctx: EngineContext, host: LocalMachine, cleaning: BootCleanup) -> Reason | None:
@@ -34,15 +35,13 @@ def why_unready(ctx: EngineContext, host: LocalMachine, cleaning: BootCleanup) -
     if ctx.log_problem:
         return reason("unready.log_stalled", detail=ctx.log_problem, rejoining=ctx.rejoining)
     if not ctx.caught_up:
-        return reason("unready.behind")
+        return ctx.why_gate_is_closed or reason("unready.behind")
     if not failure_detector.hears_majority(ctx.members, ctx.missed_nodes()):
         return reason("unready.no_majority")
     if host.witness:
         return None
     if not host.connected:
-        return reason("unready.no_executor")
-    if not host.knows_copies and any(r.replication for spec in ctx.spec.groups.values() for r in spec.resources):
-        return reason("unready.executor_too_old")
+        return EXECUTOR_TOO_OLD if host.is_executor_too_old else reason("unready.no_executor")
     if not cleaning.done:
         return cleaning.why_not_done
     for name, status in sorted(host.held.items()):
@@ -297,8 +296,7 @@ class SpareTester:
         start_is_near = starting or (
             not blocked_groups and set(group_actions.incoming_groups(state, me)) - stranded_groups
         )
-        executor_can_test = self.host.knows_outlets  # An executor older than 0.2.0 would disconnect on a test request.
-        if start_is_near or not executor_can_test or not self.host.joined or not self.cleaning.done:
+        if start_is_near or not self.host.joined or not self.cleaning.done:
             return ()
         return tuple(
             name

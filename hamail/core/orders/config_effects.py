@@ -25,7 +25,7 @@ INTERRUPTING_EFFECTS = frozenset({"effect.needs_restart", "effect.needs_stop", "
 
 def groups_to_stop(state: ClusterState, new: ClusterSpec) -> tuple[GroupName, ...]:
     """Return the active groups that the configuration `new` removes, and that hamailctl must therefore stop first."""
-    removed_groups = (name for name in sorted(state.spec.groups) if name not in new.groups) if state.edition else ()
+    removed_groups = (name for name in sorted(state.spec.groups) if name not in new.groups)
     return tuple(name for name in removed_groups if state.group(name).phase is Phase.ACTIVE)
 
 
@@ -221,7 +221,7 @@ def _group_effects(state: ClusterState, name: GroupName, old: GroupSpec | None, 
     if new is None:
         stopped = reason("effect.group_stopped", group=name, owner=owner)
         return [stopped if owner else reason("effect.group_removed", group=name), *copies]
-    if owner is not None and state.edition and resource_changes.pending_changes(old.resources, new.resources):
+    if owner is not None and resource_changes.pending_changes(old.resources, new.resources):
         return [*resource_effects(state, name, new), *copies]
     before = {resource.name: resource for resource in old.resources}
     after = {resource.name: resource for resource in new.resources}

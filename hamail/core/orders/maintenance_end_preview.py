@@ -74,7 +74,7 @@ def _why_waits_for_silent_node(
     maintenance = group_state.maintenance if group else state.maintenance if state.maintenance.on else None
     owner = facts.node(group_state.owner or "")
     down = group_state.owner is None or (not group and not (owner.alive and name in (owner.holds or ())))
-    if state.edition < 2 or node or maintenance is None or group_state.stopped is not None or not down:
+    if node or maintenance is None or group_state.stopped is not None or not down:
         return None
     return failover_blockers.expected_start_obstacle(state, facts, state.spec.groups[name], maintenance.since)
 

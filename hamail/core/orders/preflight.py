@@ -116,7 +116,7 @@ def start_findings(
         if group_state.owner is None
         else None
     )
-    if start_obstacle and state.edition >= 2:
+    if start_obstacle:
         return [make_check("nodes", PreflightVerdict.BAD, start_obstacle)], None
     started = replace(
         group_state,
@@ -131,10 +131,6 @@ def start_findings(
         [preflight_checks.check_maintenance(state, group)],
         to or placement.choose_node(state, facts, group),
     )
-    # Warn that an unreachable node may have the storage mounted by hand. Do not refuse the start, because older log
-    # formats (before edition 2) cannot record an administrator's confirmation that the node is off.
-    if start_obstacle:
-        checks.append(make_check("nodes", PreflightVerdict.WARNING, start_obstacle))
     if target is None:
         candidates = (x for x in placement.candidates(state, facts, group) if x.node in state.spec.groups[group].nodes)
         later = reason("check.starts_later", group=group, why=tuple(x.cause_with_name for x in candidates))

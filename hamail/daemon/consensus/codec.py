@@ -5,6 +5,7 @@ PySyncObj, and only `to_pysyncobj` and `from_pysyncobj` convert between the two 
 of the sender's current run (its incarnation), a sequence number and the sender's term.
 """
 
+from functools import cache
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -12,7 +13,6 @@ from msgspec import Struct
 
 from hamail.core.model.base import LogIndex, NodeName
 from hamail.core.model.log_commands import AnyCommand
-from hamail.core.model.message_compatibility import omit_defaults
 from hamail.daemon.consensus.journal_format import NUMBER_MAX, Entry, Snapshot
 
 MAX_COMMAND_BYTES = 128 * 1024
@@ -247,7 +247,7 @@ def validate_log_command(command: bytes) -> None:
 def encode_command(proposal: Proposal) -> bytes:
     """Encode a proposal as a log entry. Raises CodecError if it is too large for the log."""
     marks = (proposal.proposer, proposal.incarnation, proposal.number)
-    data = REGULAR + _encoder.encode((*marks, omit_defaults(proposal.command), *filter(None, [proposal.voters])))
+    data = REGULAR + _encoder.encode((*marks, _omit_defaults(proposal.command), *filter(None, [proposal.voters])))
     if len(data) > MAX_COMMAND_BYTES:
         raise CodecError(f"a command of {len(data)} bytes is over the limit of {MAX_COMMAND_BYTES}")
     return data
@@ -336,3 +336,28 @@ def from_pysyncobj(message: dict[str, Any]) -> AnyRaftMessage:
                 message["term"], message["commit_index"], message["prevLogIdx"], message["prevLogTerm"], entries
             )
     raise CodecError(f"PySyncObj wants to send {message['type']!r}, which is not part of hamail's protocol")
+
+
+def _omit_defaults(value: Any) -> Any:
+    """Return the value without the fields that have their default, which keeps an entry small.
+
+    Encode the result with msgspec. Decoding gives the original value again.
+    """
+    if isinstance(value, Struct):
+        config = type(value).__struct_config__
+        encoded: dict[str, Any] = {config.tag_field: config.tag} if config.tag_field else {}
+        for name, default in _field_defaults(type(value)):
+            if (part := getattr(value, name)) != default:
+                encoded[name] = _omit_defaults(part)
+        return encoded
+    if isinstance(value, dict):
+        return {key: _omit_defaults(part) for key, part in value.items()}
+    return [_omit_defaults(part) for part in value] if isinstance(value, list | tuple) else value
+
+
+@cache
+def _field_defaults(kind: type[Struct]) -> tuple[tuple[str, Any], ...]:
+    return tuple(
+        (field.name, field.default_factory() if field.default_factory is not msgspec.NODEFAULT else field.default)
+        for field in msgspec.structs.fields(kind)
+    )

@@ -89,8 +89,6 @@ class FrameReader:
 # Large messages that are not urgent are sent in small parts, so that heartbeats and leases can overtake them.
 
 SPLITTABLE_MESSAGES = (ReportAnswer, ConfigCheckRequest, ConfigCheckResponse)
-# The first protocol version that accepts messages split into parts. An older node would close the connection.
-PARTS_EDITION = 2
 # Large messages are split into parts of this size. A part fills two TCP segments, because the receiver's kernel delays
 # its ACK for a single segment, but not for two.
 PART_BYTES = 2000

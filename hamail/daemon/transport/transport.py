@@ -99,8 +99,6 @@ class PeerConnections:
         self.incoming: dict[str, IncomingConnection] = {}
         self.filter = DuplicateFilter()
         self.bulk = transport_frames.PartSender(self.send, self._backlog_bytes)  # It sends large messages in parts.
-        # True if the peer's version is new enough to reassemble large messages that are sent in parts.
-        self.knows_parts = False
         self.parts = transport_frames.PartAssembler()
         self.identity: NodeIdentity | None = None
         self.hears_since_ns = 0
@@ -419,11 +417,7 @@ class Transport:
         except FrameError as error:
             self._log.error("message not sent", peer=peer, reason=str(error))
             return False
-        if (
-            len(frame) > transport_frames.PART_BYTES
-            and connections.knows_parts
-            and isinstance(message, transport_frames.SPLITTABLE_MESSAGES)
-        ):
+        if len(frame) > transport_frames.PART_BYTES and isinstance(message, transport_frames.SPLITTABLE_MESSAGES):
             return connections.bulk.add(frame)
         if self._batch is None:
             return connections.send([frame])
@@ -541,9 +535,6 @@ class Transport:
         incoming = peer.incoming[local_host] = IncomingConnection(channel, identity, next(self._accepted))
         peer.identity = identity
         peer.hears_since_ns = self._now_ns()
-        # Stop splitting large messages for this peer until its heartbeat shows that it supports that. The peer has
-        # reconnected, so it may have been downgraded.
-        peer.knows_parts = False
         channel.on_data = partial(self._receive, peer, incoming)
         channel.on_closed = partial(self._on_incoming_closed, peer, local_host, host)
         for dialer in list(peer.dialers.values()):
@@ -595,8 +586,6 @@ def _next_message(peer: PeerConnections, incoming: IncomingConnection) -> AnyMes
         incoming.number += 1
         if not peer.filter.should_deliver(incoming.accepted, incoming.incarnation, incoming.number - 1):
             continue
-        if isinstance(message, Heartbeat):
-            peer.knows_parts = message.edition >= transport_frames.PARTS_EDITION
         whole = peer.parts.add(message) if isinstance(message, FramePart) else message
         if whole is not None:
             return whole

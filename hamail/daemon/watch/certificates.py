@@ -104,20 +104,14 @@ class RevocationWatch(BackgroundLoop):
         revoke: Callable[[Mapping[NodeName, int]], None],
         links: Callable[[], Mapping[NodeName, LinkStatus]],
         send: Callable[[NodeName, AnyMessage], bool],
-        understands: Callable[[NodeName], bool],
         look_s: float = CHECK_INTERVAL_S,
     ) -> None:
-        """`understands(peer)` returns whether the peer's version supports revocation messages.
-
-        An older hamaild must not be sent such a message, because it would close the connection.
-        """
         self._cluster = cluster
         self._files = files
         self._saved_path = state_dir / REVOCATIONS_FILE
         self._revoke = revoke
         self._links = links
         self._send = send
-        self._understands = understands
         self._interval_s = look_s
         self._authorities = ""  # The text of `ca.pem` against which revocations are verified.
         self._last_ca_text = ""  # The content of `ca.pem` at the last check, even if it was damaged.
@@ -205,7 +199,7 @@ class RevocationWatch(BackgroundLoop):
         statements = tuple(self._statements)
         for peer, link in self._links().items():
             delivery = (link.since_ns, statements)
-            if not statements or not link.up or self._sent.get(peer) == delivery or not self._understands(peer):
+            if not statements or not link.up or self._sent.get(peer) == delivery:
                 continue
             if all([self._send(peer, RevocationMessage(statement=statement)) for statement in statements]):
                 self._sent[peer] = delivery

@@ -290,9 +290,7 @@ class GroupWatch:
         """Return the nodes that can be asked, with the spares first."""
         rpc = self._parts.rpc
         spares = self._spec.nodes
-        askable_nodes = (
-            node for node in self._engine.members.peers if rpc.is_online(node) and rpc.understands(node, 2)
-        )
+        askable_nodes = (node for node in self._engine.members.peers if rpc.is_online(node))
         return sorted(askable_nodes, key=lambda node: (node not in spares, node))
 
     async def _ask(self, node: NodeName, /, **fields: object) -> PortCheckResponse:
@@ -302,7 +300,7 @@ class GroupWatch:
             return await self._parts.prober.check(request)
         limit_s = ANSWER_S + RETEST_S if request.retest else ANSWER_S
         with contextlib.suppress(PeerUnavailable):
-            return await self._parts.rpc.ask(node, request, PortCheckResponse, limit_s, edition=2, while_online=True)
+            return await self._parts.rpc.ask(node, request, PortCheckResponse, limit_s, while_online=True)
         return PortCheckResponse(nonce=0)
 
     async def _check_ports(self, assumed: tuple[MailPort, ...] = (), *, brief: bool = False) -> None:

@@ -36,7 +36,7 @@ SYNC_S = 15.0  # This is added to LASTING_S if the active node has changed, so t
 # Automatic sync creates this file before each attempt, and deletes it after a success. It tries every two minutes.
 # While the file exists, the node's `Digests` contain this name as an extra key.
 SYNC_PENDING = "sync-pending"
-# Three further extra keys of `Digests`. They cannot be a resource's name, so older versions ignore them.
+# Three further extra keys of `Digests`. They cannot be a resource's name.
 RELEASE = "os release"  # Its only entry is the release's name.
 RELEASE_BOUND = "release-bound files"  # Its entries are the files that may differ between releases.
 ESSENTIALS = "essential settings"  # Its entries are compared in place of those files.
@@ -207,7 +207,7 @@ class DifferenceWatch(BackgroundLoop):
         """Return the active node's digests. It sends them only if they differ from those that were fetched last."""
         known = self._fetched.get(group)
         request = DigestsRequest(nonce=0, group=group, known=known.checksum if known else None)
-        answer = await self._rpc.ask(owner, request, DigestsResponse, ASK_TIMEOUT_S, edition=2)
+        answer = await self._rpc.ask(owner, request, DigestsResponse, ASK_TIMEOUT_S)
         self._fetched[group] = known if known and known.checksum == answer.checksum else answer
         return self._fetched[group].digests
 

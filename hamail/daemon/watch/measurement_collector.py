@@ -346,7 +346,7 @@ class ReadingsCollector:
             unheard = self._engine.members.peers.keys() - self._heard
             if not unheard and self._engine.caught_up:
                 return
-            for peer in unheard if self._engine.state.edition else ():
+            for peer in unheard:
                 self._send(peer, ReadingsReport(asks=True))
             await asyncio.sleep(STARTUP_RETRY_S)
 
@@ -388,10 +388,6 @@ class ReadingsCollector:
         return self.work.own
 
     def _tell_peers(self) -> None:
-        # Send measurements only if the cluster has moved past the oldest protocol version (edition 0). Before that, a
-        # peer may still run hamail 0.1.0, which would close the connection on this message.
-        if not self._engine.state.edition:
-            return
         self._sent_s = time.monotonic()
         for peer in self._engine.members.peers:
             self._send(peer, self._report(self._own))

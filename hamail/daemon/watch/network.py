@@ -195,7 +195,7 @@ class NetworkPathWatch(BackgroundLoop):
         dead = dict(down_now.items() & self._last_down.items())
         self._last_down = down_now
         self._check_count = self._check_count + 1
-        if self._engine.state.edition and (dead or self._me in self._reports):
+        if dead or self._me in self._reports:
             for peer in links:
                 self._send(peer, DeadPathsReport(networks=dead))
         self.on_peer_report(self._me, DeadPathsReport(networks=dead))

@@ -17,7 +17,6 @@ from hamail.api import http_server
 from hamail.core.model.cluster_spec import Channel, ChannelName, secret_files
 from hamail.core.model.log_commands import ReportSecrets
 from hamail.core.model.protection import (
-    FIRST_EDITION,
     REFRESH_PATH,
     RefreshResult,
     SecretFacts,
@@ -85,7 +84,7 @@ class SecretsWatch(BackgroundLoop):
 
     def _can_report(self) -> bool:
         state = self._engine.state
-        if state.edition < FIRST_EDITION or not self._engine.caught_up or self._engine.fatal_problem:
+        if not state.config.revision or not self._engine.caught_up or self._engine.fatal_problem:
             return False
         return self._engine.me in state.spec.nodes and self._shell.health().leader is not None
 

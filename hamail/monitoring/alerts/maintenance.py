@@ -18,10 +18,7 @@ MAINTENANCE_PLAN = "hamail does not act during maintenance"
 
 
 def maintenance_reason(group: GroupView) -> Text:
-    """Return why maintenance mode keeps hamail from acting on the group, or "".
-
-    The result is a Reason, or a plain sentence if the status comes from hamaild 0.1.0.
-    """
+    """Return why maintenance mode keeps hamail from acting on the group, or ""."""
     if group.policy is None:
         return ""
     return group.policy.hands_off_cause or group.policy.hands_off

@@ -21,6 +21,8 @@ from hamail.core.wording.render import quote
 from hamail.monitoring.alerts.kinds import make_alert
 
 NO_COORDINATOR = "no-coordinator"
+OLD_LOG_CODE = "unready.old_log"
+NOT_CAUGHT_UP_CODES = ("unready.behind", OLD_LOG_CODE)
 ELECTION_MS = 15_000  # An election may take this long on a machine that is short of processor time.
 
 
@@ -64,7 +66,7 @@ def _impact_on_own_groups(status: Status) -> str:
 
 def _runs_without_coordinator(status: Status) -> bool:
     """True if no group waits for a decision. A node that has not caught up with the log cannot know that."""
-    if status.own_node is None or reason_code(status.own_node.cause) == "unready.behind":
+    if status.own_node is None or reason_code(status.own_node.cause) in NOT_CAUGHT_UP_CODES:
         return False
     return bool(status.groups) and all(_needs_no_decision(group, status) for group in status.groups)
 
@@ -149,7 +151,7 @@ def last_known_state(group: GroupView, status: Status) -> Reason:
         # A server that answers without a vote has no majority either, so the group cannot be running there.
         rejoining = {node.name for node in status.nodes if node.alive and is_rejoining(node.cause)}
         others = tuple(node for node in group.nodes if node != me and node not in rejoining)
-        if status.own_node is not None and reason_code(status.own_node.cause) == "unready.behind":
+        if status.own_node is not None and reason_code(status.own_node.cause) in NOT_CAUGHT_UP_CODES:
             return reason("minority.restarted", group=name, node=me, others=others)
         if not status.fault:
             return reason("minority.stopped", group=name, node=me, others=others)

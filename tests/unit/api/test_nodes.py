@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hamail import __version__
 from hamail.api.http_server import ApiError
 from hamail.api.server import node_changes
 from hamail.config.edits import apply_node_request
@@ -18,15 +17,11 @@ from hamail.core.state.apply import apply, empty_state
 from tests.unit.api.nodes_kit import SOURCE, SPEC
 
 
-async def planned(
-    order: NodeRequest, edition: int = EDITION, old: str = "", **down: int
-) -> node_changes.NodeChangePlan:
-    """n4 was added by entry 5. `old` runs hamail 0.2.0. `down`: node -> the last entry that it has applied."""
+async def planned(order: NodeRequest, edition: int = EDITION, **down: int) -> node_changes.NodeChangePlan:
+    """n4 was added by entry 5. `down`: node -> the last entry that it has applied."""
     first = ApplyConfig(at_ms=0, spec=SPEC, source=SOURCE, expected_revision=0)
     state = replace(apply(empty_state(edition=edition), 9, first)[0], roster=Roster(changed={"n4": 5}))
     views = [SimpleNamespace(name=n, alive=n not in down, applied=down.get(n, 9)) for n in SPEC.nodes]
-    for view in views:
-        view.version = "0.2.0" if view.name == old else __version__
 
     async def elsewhere(_source: str) -> tuple[tuple[()], tuple[()]]:
         return (), ()
@@ -67,22 +62,16 @@ async def test_a_majority_is_not_left_to_a_node_that_does_not_know_the_newest() 
     assert await codes(order, n2=5) == await codes(order, n3=4) == ([], [])
 
 
-async def test_a_dead_node_is_replaced_in_the_middle_of_an_upgrade() -> None:
+async def test_nodes_are_not_changed_while_the_log_has_an_old_edition() -> None:
     order = NodeRequest(what="replace", node="n3", typed="n3", address="10.0.0.23")
-    assert await codes(order, edition=0, n3=9, old="n2") == (["nodes.upgrade_first"], [])
-    assert await codes(order, edition=0, n3=9, old="n3") == await codes(order, edition=1, n3=9, old="n2") == ([], [])
-    assert await codes(order, edition=0) == (["order.upgrading"], []), "it is not dead"
-    command = (await planned(order, edition=0, n3=9)).command
-    before = apply(empty_state(edition=0), 9, ApplyConfig(at_ms=0, spec=SPEC, source=SOURCE, expected_revision=0))[0]
-    after = apply(before, 10, command)[0]
-    assert (after.edition, after.spec.joining) == (1, ("n3",))
+    assert await codes(order, n3=9) == ([], [])
+    assert await codes(order, edition=3, n3=9) == (["unready.old_log"], [])
 
 
 async def test_adding_a_node_while_a_voter_is_down_needs_force() -> None:
     order = NodeRequest(what="add", node="n5", address="10.0.0.15", witness=True)
     assert await codes(order) == ([], [])
     assert await codes(order, n3=9) == ([], ["nodes.voter_down"])
-    assert await codes(order, edition=1, n3=9) == (["nodes.voter_down", "order.upgrading"], [])
     found = await planned(order, n3=9)
     with pytest.raises(ApiError):
         node_changes.approved_command(found, order, "request-1")

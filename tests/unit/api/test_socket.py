@@ -1,7 +1,5 @@
 """The socket of the control API: how it is created, replaced and removed."""
 
-import http.client
-import json
 import socket
 import threading
 
@@ -85,12 +83,3 @@ def test_a_refusal_before_the_log_is_kept_in_the_history(client, backend):
     ((actor, what, why),) = backend.noted
     assert (actor, what) == ("root", "switchover mail --to n2")
     assert (why.values["what"].code, why.values["why"]) == ("order.no_move", ("n2 is being fenced",))
-
-
-def test_only_hamailctl_0_1_0_gets_the_old_form_of_the_state(client, path):
-    assert "power_on_after_fence" in client.get("state", dict)["state"]["spec"]
-    old = http.client.HTTPConnection("localhost")
-    with socket.socket(socket.AF_UNIX) as old.sock:
-        old.sock.connect(str(path))
-        old.request("GET", "/v1/state", headers={"Content-Type": "application/json"})
-        assert "power_on_after_fence" not in json.load(old.getresponse())["state"]["spec"]

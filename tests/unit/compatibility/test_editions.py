@@ -1,131 +1,160 @@
-"""While a node still runs hamail 0.1.0, what is new is held back, and the cluster works as well as it did."""
+"""Under an edition older than the newest release's, a node does nothing but adopt a newer one (ADR 27)."""
 
-from functools import partial
+import ast
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from hamail.core.decide import failover_blockers
-from hamail.core.engine import engine, upgrade_compatibility
+import hamail
+from hamail.core.engine import upgrade_compatibility
 from hamail.core.engine.engine import Engine
+from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import EDITION
-from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.base import EDITION, OLDEST_EDITION, OLDEST_RELEASE, RELEASES
+from hamail.core.model.peer_messages import Heartbeat, LeaseAnswer, LeaseRequest
+from hamail.core.node.engine_interfaces import AskExecutor, Propose, Send
+from hamail.core.quorum import failure_detector
 from hamail.core.state.apply import empty_state
-from simulator import checked_world
-from simulator.checkers.checker import Checker
-from simulator.node import daemon
-from simulator.scenario.script import Script
-from tests.released.releases import FIRST
+from simulator.faults.versions import upgrade_node
+from simulator.trial.settings import Settings
+from tests.released.releases import NEWEST
+from tests.unit.core.bench import Bench
+
+NODES = ("n1", "n2", "n3")
+OLD_EDITIONS = pytest.mark.parametrize("edition", range(OLDEST_EDITION))
+BEAT = Heartbeat(sequence=1, incarnation=None, silent_ms={}, applied=0, ready=True, version=NEWEST.version)
+# The files outside core/state that may read an attribute called `edition`.
+READERS = {
+    "core/engine/upgrade_compatibility.py",  # the gate
+    "core/engine/engine.py",  # It names the proposal of an adoption.
+    "daemon/protocol_versions.py",  # It records the edition for the package's hooks.
+    "disaster_recovery/backup/repositories/repository.py",  # A backup's manifest has editions of its own.
+}
 
 
-def test_all_that_0_1_0_does_not_know_is_held_back() -> None:
-    """A new command belongs into NEWER, a new field of an old one into NEWER_FIELDS."""
-    parts = FIRST.reads()["$defs"]
-    kinds = {kind: set(kind.__struct_fields__) for kind in c.AnyCommand.__args__}
-    known = {kind: set(parts[kind.__name__]["properties"]) for kind in kinds if kind.__name__ in parts}
-    assert kinds.keys() - known.keys() == {
-        *upgrade_compatibility.KINDS_OF_EDITION_1,
-        *upgrade_compatibility.KINDS_OF_EDITION_2,
-        *upgrade_compatibility.KINDS_OF_EDITION_3,
-        c.AdoptEdition,
-    }
-    newer = {kind: kinds[kind] - fields for kind, fields in known.items() if kinds[kind] - fields}
-    del newer[c.ApplyConfig]  # says it only to a new cluster
-    assert newer == {kind: set(fields) for kind, fields in upgrade_compatibility.FIELDS_OF_EDITION_1.items()}
+def test_this_code_runs_beside_the_newest_release_only() -> None:
+    assert (NEWEST.version, NEWEST.edition) == (OLDEST_RELEASE, OLDEST_EDITION)
 
 
-@pytest.fixture
-def rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Simulated clusters go by those of 0.1.0, until `editions.EDITION` says otherwise."""
-    monkeypatch.setattr(daemon, "Engine", partial(Engine, edition=0))
-    monkeypatch.setattr(checked_world, "empty_state", partial(empty_state, edition=0))
-    monkeypatch.setattr(engine, "EDITION", 0)
-    monkeypatch.setattr(upgrade_compatibility, "EDITION", 0)
+def test_only_the_rules_of_the_log_and_the_gate_read_the_edition() -> None:
+    package = Path(hamail.__file__).parent
+    readers = set()
+    for file in package.rglob("*.py"):
+        text = file.read_text()
+        parts = ast.walk(ast.parse(text)) if ".edition" in text else ()
+        if any(isinstance(part, ast.Attribute) and part.attr == "edition" for part in parts):
+            readers.add(str(file.relative_to(package)))
+    assert {name for name in readers if not name.startswith("core/state/")} == READERS
 
 
-START = """cluster nodes=n1,n2 witness=n3 power=back
-start
-run until mail active on n1
-wait 1s
-"""
+def old_cluster(edition: int):
+    """Return a world whose log has the edition, and whose nodes all report the release that introduced it."""
+    world = Settings(seed=1, levels=1, edition=edition, release=RELEASES[edition]).world()
+    for machine in world.machines.values():
+        machine.returns_ms = None
+    world.start_all()
+    assert world.run_until(lambda: world.state.config.revision, 10_000)
+    world.run_ms(1000)
+    return world
 
 
-def test_the_cluster_goes_over_when_every_node_is_known_to_know_the_rules(
-    rules: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    script = Script()
-    script.run(START)
-    nodes = script.world.machines.values()
-    epoch = script.world.state.group("mail").epoch
-    monkeypatch.undo()
-    monkeypatch.setattr(upgrade_compatibility, "EDITION_0_VERSIONS", ("simulated",))
-    script.perform("wait 5s")
-    assert {m.daemon.engine.state.edition for m in nodes if m.daemon} == {0}, "one of them may be old"
-    monkeypatch.undo()
-    script.perform("wait 1s")
-    assert {m.daemon.engine.state.edition for m in nodes if m.daemon} == {EDITION}
-    assert script.world.state.group("mail").epoch == epoch
+def upgrade(world, *nodes: str) -> None:
+    for node in nodes:
+        upgrade_node(world, node, 300)
+        world.run_ms(2000)
 
 
-def test_what_0_1_0_does_not_know_is_refused_with_the_reason(rules: None) -> None:
-    script = Script()
-    script.run(START)
-    state = script.world.state
-    anywhere = ResourceSpec(name="vip", agent="hamail:vip", parameters={"address": "10.0.0.100/24"})
-    named = replace(anywhere, parameters={**anywhere.parameters, "interface": "eth0"})
-    group = state.spec.groups["mail"]
-    spec = replace(state.spec, groups={"mail": replace(group, resources=(named,))})
-    change = c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)
-    assert upgrade_compatibility.why_command_needs_upgrade(state, change) is None
-    for refused in (
-        c.TrustFence(at_ms=0, target="n1"),
-        c.RecordBackup(at_ms=0),
-        replace(change, spec=replace(spec, groups={"mail": replace(group, resources=(anywhere,))})),
-        replace(change, spec=replace(spec, power_on_after_fence=False)),
-        replace(change, spec=replace(spec, fencing={"pdu": replace(spec.fencing["pdu"], together="psu")})),
-    ):
-        assert upgrade_compatibility.why_command_needs_upgrade(state, refused).code == "order.upgrading"
-        assert upgrade_compatibility.why_command_needs_upgrade(replace(state, edition=1), refused) is None
+def engine_of(world, node: str) -> Engine:
+    return world.machines[node].daemon.engine
 
 
-HISTORY = """cluster nodes=n1,n2 witness=n3 power=back
-start
-run until mail active on n1
-standby n2
-wait 2s
-cut n1
-wait 10s
-unstandby n2
-expect mail active on n2 within 20s
-power on n1
-wait 10s
-maintenance on
-wait 2s
-"""
+def is_an_action(effect: object) -> bool:
+    match effect:
+        case AskExecutor(request=a.Hello()) | Propose(command=c.Barrier()):
+            return False  # A restarted node does not know the edition yet.
+        case AskExecutor() | Propose() | Send(message=LeaseRequest() | LeaseAnswer(promised=True)):
+            return True
+    return False
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("order", ["n3 n1 n2", "n1 n3 n2", "n2 n1 n3"])
-def test_an_upgrade_in_maintenance_touches_nothing(monkeypatch: pytest.MonkeyPatch, rules: None, order: str) -> None:
-    """n1 was fenced while n2 was in standby: today's rules refuse that, and whoever replays the log must not."""
-    script = Script()
+@OLD_EDITIONS
+def test_nothing_is_done_until_the_last_node_that_is_online_is_upgraded(edition: int) -> None:
+    world = old_cluster(edition)
+    effects = []
+    world.failpoints.append(lambda _, effect: effects.append(effect))
+    upgrade(world, "n1", "n3")
+    world.run_ms(5000)
+    assert effects
+    assert list(filter(is_an_action, effects)) == []
+    assert world.state.edition == edition
+    assert engine_of(world, "n1").local.why_unready().code == "unready.old_log"
+    assert engine_of(world, "n1").facts().node("n2").cause.code == "unready.too_old"
+    upgrade(world, "n2")
+    assert world.run_until(lambda: world.active_on("mail"), 20_000), world.recent()
+    assert world.state.edition == EDITION
+
+
+@OLD_EDITIONS
+def test_a_dead_node_does_not_keep_the_gate_closed(edition: int) -> None:
+    world = old_cluster(edition)
+    world.power_off("n3")
+    upgrade(world, "n1", "n2")
+    assert world.run_until(lambda: world.active_on("mail"), 60_000), world.recent()
+    assert world.state.edition == OLDEST_EDITION
+
+
+def test_an_upgrade_of_all_nodes_in_maintenance_leaves_the_group_running(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as released:
-        released.setattr(failover_blockers, "is_failover_wanted", lambda *_: True)
-        released.setattr(Checker, "found", lambda *_: None)
-        script.run(HISTORY)
-    machines, before = script.world.machines, script.world.state
-    for name in order.split():
-        machines[name].end_daemon()
-        machines[name].start_daemon()
-        for _ in range(100):
-            script.perform("wait 100ms")
-            assert script.world.active_on("mail") == "n2"
-    monkeypatch.setattr(upgrade_compatibility, "EDITION", 1)
-    script.perform("wait 5s")
-    for machine in machines.values():
-        state = machine.daemon.engine.state  # type: ignore[union-attr]
-        assert state.edition == 1 and state.maintenance.on
-        assert (state.group("mail").owner, state.group("mail").epoch) == ("n2", before.group("mail").epoch)
-        assert all(state.node(name).fenced_at == before.node(name).fenced_at for name in machines)
-        assert state.node("n1").cut is None, "it would be switched on for a fence of long ago"
+        released.setattr(upgrade_compatibility, "OLDEST_EDITION", 3)
+        released.setattr(upgrade_compatibility, "OLDEST_RELEASE", RELEASES[3])
+        world = old_cluster(3)
+        assert world.run_until(lambda: world.active_on("mail") == "n1", 10_000)
+        assert world.order(c.SetMaintenance(at_ms=0, on=True)).accepted
+        world.run_ms(3000)
+        before = world.state
+        for node in NODES:
+            world.machines[node].end_daemon()
+    for node in NODES:
+        world.machines[node].start_daemon()
+    world.run_ms(30_000)
+    assert (world.state.edition, world.active_on("mail")) == (3, "n1")
+    upgrade(world, *NODES)
+    assert world.run_until(lambda: all(engine_of(world, node).caught_up for node in NODES), 10_000)
+    assert world.order(c.SetMaintenance(at_ms=0, on=False)).accepted
+    world.run_ms(20_000)
+    assert (world.state.edition, world.active_on("mail")) == (EDITION, "n1")
+    assert world.state.group("mail").epoch == before.group("mail").epoch
+
+
+@pytest.mark.parametrize(
+    ("in_force", "known", "missed", "installed", "adopted"),
+    [
+        (4, (5, 5), (), "", 5),
+        (4, (4, 5), (), "", None),
+        (4, (5,), (), "", None),  # n3 has not been heard yet.
+        (4, (5, 5), ("n3",), "", None),
+        (4, (5, 5), (), "0.5.0", None),
+        (3, (5, 5), ("n3",), "", 4),
+        (3, (5, 5), (), "0.4.0", None),
+        (0, (1, 1), (), "", 4),  # These are the heartbeats of 0.5.0 under edition 0.
+    ],
+)
+def test_a_later_edition_waits_for_every_node(monkeypatch, in_force, known, missed, installed, adopted) -> None:
+    monkeypatch.setattr(upgrade_compatibility, "EDITION", 5)
+    monkeypatch.setattr(upgrade_compatibility, "RELEASES", (*RELEASES[:5], "0.9.0"))
+    members = failure_detector.initial_membership("n1", NODES, 0)
+    for node, edition in zip(("n2", "n3"), known, strict=False):
+        members = failure_detector.record_heartbeat(members, node, replace(BEAT, edition=edition), 0)
+    adoption = upgrade_compatibility.due_adoption(empty_state(in_force), members, 0, installed, frozenset(missed))
+    assert (adoption and adoption.edition) == adopted
+
+
+def test_an_executor_that_is_too_old_makes_its_node_unready() -> None:
+    bench = Bench().joined()
+    local = bench.e.local
+    welcome = a.Welcome(incarnation=local.incarnation, groups={}, watchdog=local.watchdog, clean=True)
+    bench.e.on_executor_lost(bench.e.now_ns, 0)
+    bench.notice(welcome)
+    assert not local.connected
+    assert local.why_unready().code == "unready.executor_too_old"

@@ -1,28 +1,22 @@
-"""During an upgrade, the hamaild and the executor of a release can read all that this version sends them."""
+"""During an upgrade, the hamaild and the executor of the newest release can read all that this version sends them."""
 
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import jsonschema
 import msgspec
 import pytest
 
-from hamail.core.engine import engine, upgrade_compatibility
-from hamail.core.engine.engine import Engine
-from hamail.core.model import executor_messages as a
+from hamail.core.engine import upgrade_compatibility
 from hamail.core.node import engine_interfaces
-from hamail.core.state.apply import empty_state
 from hamail.daemon.consensus.codec import REGULAR, Proposal, encode_command
 from hamail.daemon.engine_shell import EngineStateMachine
 from hamail.daemon.transport import frames
 from hamail.executor import message_encoding
-from simulator import checked_world
 from simulator.node import daemon
-from simulator.node.machine import as_sent_by_release
 from simulator.scenario.script import Script
 from tests.released import reads
-from tests.released.releases import FIRST, RELEASES, Release
+from tests.released.releases import NEWEST, Release
 
 START = """cluster nodes=n1,n2 witness=n3 power=back
 start
@@ -76,35 +70,27 @@ def _keys(value: Any, path: str) -> Iterator[str]:
 
 
 @pytest.fixture
-def listener(release: Release, monkeypatch: pytest.MonkeyPatch) -> Listener:
-    """Simulated clusters keep the edition of the release and have its executors. The listener reads all they say."""
-    monkeypatch.setattr(daemon, "Engine", partial(Engine, edition=release.edition))
-    monkeypatch.setattr(checked_world, "empty_state", partial(empty_state, edition=release.edition))
-    monkeypatch.setattr(engine, "EDITION", release.edition)
-    monkeypatch.setattr(upgrade_compatibility, "EDITION", release.edition)
-    listener = Listener(release)
-    perform, notice = daemon.Daemon._perform, daemon.Daemon.notice
+def listener(monkeypatch: pytest.MonkeyPatch) -> Listener:
+    """Simulated clusters keep the edition of the release. The listener reads all that they send."""
+    monkeypatch.setattr(upgrade_compatibility, "EDITION", NEWEST.edition)
+    listener = Listener(NEWEST)
+    perform = daemon.Daemon._perform
 
     def heard(self: daemon.Daemon, effect: engine_interfaces.Effect) -> None:
         listener.hear(effect)
         perform(self, effect)
 
-    def told(self: daemon.Daemon, said: a.AnyNotice) -> None:
-        notice(self, as_sent_by_release(release.version, said))
-
     monkeypatch.setattr(daemon.Daemon, "_perform", heard)
-    monkeypatch.setattr(daemon.Daemon, "notice", told)
     return listener
 
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.partition("\n")[0])
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_a_release_can_read_what_it_is_told(listener: Listener, release: Release, story: str) -> None:
+def test_a_release_can_read_what_it_is_told(listener: Listener, story: str) -> None:
     for more in ("", "config detection=300ms"):
         script = Script()
         script.run(START.format(more=more) + story)
         witness = script.world.machines["n3"].daemon.engine
-        assert witness.state.edition == release.edition
+        assert witness.state.edition == NEWEST.edition
         listener.read("state", EngineStateMachine(witness, lambda: None).snapshot())
     assert {kind for kind, _ in listener.shapes} == {"message", "command", "request", "state"}
 
@@ -154,13 +140,16 @@ def unreadable(today: dict[str, Any], then: dict[str, Any]) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("release", [release for release in RELEASES if release is not FIRST], ids=str)
-def test_all_that_a_release_cannot_read_is_known_to_be_held_back(release: Release) -> None:
-    """This also covers what no story sends. If it fails, hold the new thing back (ADR 27) and list it in the row."""
-    assert unreadable(reads.schema()["$defs"], release.reads()["$defs"]) == set(release.held_back)
+def test_the_release_can_read_all_that_this_version_can_send() -> None:
+    """This also covers what no story sends. If it fails, hold the new thing back (ADR 27) and list it here."""
+    assert unreadable(reads.schema()["$defs"], NEWEST.reads()["$defs"]) == set()
 
 
 def test_the_comparison_finds_each_kind_of_difference() -> None:
-    """0.1.0 lacks some commands, requests and values, and it refuses the new fields of a heartbeat."""
-    found = unreadable(reads.schema()["$defs"], FIRST.reads()["$defs"])
-    assert {"command adopt", "request tend_copy", "state.groups.trigger 'stop'", "message heartbeat.edition"} <= found
+    then = NEWEST.reads()["$defs"]
+    then["command"]["anyOf"].remove({"$ref": "#/$defs/AdoptEdition"})
+    then["Trigger"]["enum"].remove("stop")
+    then["Heartbeat"]["additionalProperties"] = False
+    del then["Heartbeat"]["properties"]["edition"]
+    found = unreadable(reads.schema()["$defs"], then)
+    assert {"command adopt", "state.groups.trigger 'stop'", "message heartbeat.edition"} <= found

@@ -4,8 +4,6 @@ import pytest
 
 from hamail.config import lint
 from hamail.config.cluster import parse_cluster
-from hamail.core.engine.upgrade_compatibility import edition_needed_by
-from hamail.core.model import log_commands as c
 from hamail.core.timing import derive, timings_of
 from tests.unit.config.samples import refused
 
@@ -90,10 +88,8 @@ def test_a_mirrored_pair_without_a_device_is_pointed_to_the_rule(requires):
     assert 'requires = "copies"' in cause
 
 
-def test_only_the_rule_shortens_the_lease_and_needs_upgraded_nodes():
+def test_only_the_rule_shortens_the_lease():
     new = parse_cluster(PAIR, "c.toml")
     old = parse_cluster(PAIR.replace('"copies"', '"lease"\nshared_storage = false'), "c.toml")
     assert timings_of(old) == derive(5000, 5)
     assert timings_of(new).wait_ms <= 3 * 5000
-    needed = [edition_needed_by(c.ApplyConfig(at_ms=0, spec=s, source="", expected_revision=0)) for s in (old, new)]
-    assert needed == [1, 2]

@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.config.cluster import parse_cluster
-from hamail.core.engine.upgrade_compatibility import why_command_needs_upgrade
 from hamail.core.model import log_commands as c
 from hamail.core.orders.config_effects import node_change_hints
 from tests.unit.config.node_edits_kit import after
@@ -47,7 +46,7 @@ def test_a_public_address_is_one_machine_and_belongs_to_one_node(wrong: str) -> 
 
 
 def test_config_apply_changes_both_but_nothing_else_of_a_node() -> None:
-    state = replace(roster_kit.running("n1", "n2", "n3"), edition=2)
+    state = roster_kit.running("n1", "n2", "n3")
 
     def with_n2(**changes: object) -> c.ApplyConfig:
         spec = replace(state.spec, nodes={**state.spec.nodes, "n2": replace(state.spec.nodes["n2"], **changes)})
@@ -61,7 +60,6 @@ def test_config_apply_changes_both_but_nothing_else_of_a_node() -> None:
         == located.spec.nodes
     )
     assert roster_kit.refused(state, with_n2(site="munich", port=1)) == "refused.nodes_are_fixed"
-    assert why_command_needs_upgrade(replace(state, edition=1), located)
 
 
 def test_the_node_commands_keep_take_and_remove_both() -> None:

@@ -3,18 +3,13 @@
 import re
 
 import pytest
-from msgspec.structs import replace
 
 from hamail.config.change_list import diff
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
-from hamail.core.engine import upgrade_compatibility
-from hamail.core.model import log_commands as c
 from hamail.core.model.thresholds import MEASURES, GatewaySpec, Limit, Threshold
-from hamail.core.state.apply import empty_state
 from tests import ROOT
 from tests.screens import mentions
-from tests.unit.config.samples import without_drain
 
 SAMPLE = (ROOT / "etc/cluster.toml").read_text()
 BASE = parse_cluster(SAMPLE, "f")
@@ -80,14 +75,7 @@ def test_mistakes_are_named(text, data, expect_message):
         ("", 'give_up_after = "off"', ("groups.mail.give_up_after", "24h", "off")),
     ],
 )
-def test_a_change_is_shown_and_waits_for_the_end_of_an_upgrade(more, group, named, screen):
+def test_a_change_is_shown(more, group, named, screen):
     [line] = diff(BASE, spec(more, group))
     assert mentions(line, *named)
     screen(line)
-    old = replace(empty_state(0), config=replace(empty_state().config, revision=1))
-    specs = map(without_drain, (BASE, spec(more, group)))
-    commands = [c.ApplyConfig(at_ms=0, spec=one, source="", expected_revision=1) for one in specs]
-    assert [bool(upgrade_compatibility.why_command_needs_upgrade(old, command)) for command in commands] == [
-        False,
-        True,
-    ]

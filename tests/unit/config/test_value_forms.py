@@ -9,10 +9,8 @@ import pytest
 from hamail.config.cluster import parse_cluster
 from hamail.config.lint import check_own_agents, warnings
 from hamail.config.node_settings import load_node
-from hamail.config.problem import ConfigError
 from hamail.config.toml_editor import TomlEditor
 from hamail.config.value_forms import MILLISECONDS, SECONDS, forms_of
-from hamail.core.engine.upgrade_compatibility import edition_needed_by, initial_config_entry
 from hamail.ocf import commands
 from hamail.services.backup.settings import read_policy
 from tests.unit.config.samples import GOOD, changed, refused
@@ -77,13 +75,11 @@ SPELLINGS = [
 
 
 @pytest.mark.parametrize(("text", "new", "released"), SPELLINGS, ids=[str(row[1]) for row in SPELLINGS])
-def test_a_new_spelling_means_the_same_and_waits_for_the_end_of_an_upgrade(text, new, released):
+def test_both_spellings_mean_the_same(text, new, released):
     new_text = text.replace("VALUE", json.dumps(new))
     released_text = text.replace("VALUE", json.dumps(released))
-    assert parse_cluster(new_text, "c") == parse_cluster(released_text, "c", edition=2)
+    assert parse_cluster(new_text, "c") == parse_cluster(released_text, "c")
     assert not wrong_keys(new_text)
-    with pytest.raises(ConfigError):
-        parse_cluster(new_text, "c", edition=2)
 
 
 @pytest.mark.parametrize(
@@ -166,12 +162,6 @@ def test_a_malformed_list_and_a_second_schedule_are_refused(lines):
 def test_a_string_without_a_name_does_not_let_every_node_fence(value):
     ((place, _),) = refused(changed(("level = 1", f'executors = "{value}"')))
     assert place.endswith(".executors")
-
-
-@pytest.mark.parametrize(("line", "edition"), [('at = "03:30"', 3), ("weekly = 4", 3), ("daily = 4", 2)])
-def test_a_new_parameter_never_reaches_an_older_node(line, edition):
-    text = resource("backup", line)
-    assert edition_needed_by(initial_config_entry(parse_cluster(text, "c"), text, 0)) == edition
 
 
 @pytest.mark.parametrize(("value", "is_doubtful"), [("300", True), ("0", False), ("5m", False), ("1,5h", False)])

@@ -11,7 +11,6 @@ from tests.unit.core.bench import Bench
 def spare_node():
     """n1 is the spare node; mail runs on n2."""
     made = Bench().joined()
-    made.e.local.knows_outlets = True
     grant = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
     made.commit(c.Join(at_ms=0, node="n2", incarnation=Incarnation("boot-2", "x2"), after=0))
     assert made.commit(grant).accepted

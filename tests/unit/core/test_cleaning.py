@@ -126,7 +126,6 @@ def test_an_executor_that_never_took_the_configuration_does_not_join():
 
 def test_the_executor_knows_where_somebody_may_work_by_hand():
     b = Bench().joined()
-    b.e.local.knows_outlets = True
     for scope in ({"node": "n1"}, {"group": "mail"}):
         b.forget()
         assert b.commit(c.SetScopedMaintenance(at_ms=0, on=True, **scope)).accepted

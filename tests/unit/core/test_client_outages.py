@@ -161,12 +161,10 @@ def test_no_restart_undoes_an_order_or_stops_a_service_that_would_not_start_agai
     assert client_view(in_outage(), facts(*troubles, at_ms=10**7), "mail").restart is None
 
 
-def test_a_restart_waits_for_the_checks_after_maintenance_and_for_the_end_of_an_upgrade():
+def test_a_restart_waits_for_the_checks_after_maintenance():
     known = facts(replace(MILTER, shared=True), spare=rehearsed(10**7), at_ms=10**7)
     state = run(in_outage(), c.SetMaintenance(at_ms=BEGAN, on=True), c.SetMaintenance(at_ms=10**7, on=False), start=30)
     assert client_view(state, known, "mail").restart.due_ms == 10**7 + MOVE_AFTER_MS
-    upgrading = client_view(replace(in_outage(), edition=3), known, "mail")
-    assert (upgrading.restart, upgrading.target) == (None, None)
 
 
 def test_a_move_without_a_proof_undoes_no_removed_listener_and_needs_a_fence_in_reserve():
@@ -250,9 +248,8 @@ def test_a_spare_that_merely_differs_or_fails_some_users_is_better_than_none():
     assert client_view(active(), facts(MILTER, spare=spare), "mail").target == "n2"
 
 
-def test_maintenance_an_unfinished_upgrade_and_the_limit_move_nothing():
+def test_maintenance_and_the_limit_move_nothing():
     assert stays(run(active(), c.SetMaintenance(at_ms=0, on=True), start=20), facts(MILTER)) == "hands_off.cluster"
-    assert stays(replace(active(), edition=1), facts(MILTER)) == "clients.upgrading"
     used_up = replace(active(), groups={"mail": replace(active().group("mail"), failovers=(BEGAN,) * 3)})
     assert stays(used_up, facts(MILTER)) == "policy.used_up"
 

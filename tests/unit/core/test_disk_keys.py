@@ -64,24 +64,11 @@ def test_a_section_that_cannot_work_is_refused(fencing, place):
     assert f"fencing.{place}" in [found.split()[-1] for found, _ in refused(configuration(fencing))]
 
 
-def test_an_older_executor_is_not_asked_to_fence_through_the_disk():
-    w = silence_kit.World("fence_scsi")
-    w.e.local.knows_reservations = False
-    assert w.commit(c.OrderFence(at_ms=0, target="n2", device="pdu", by="n1")).accepted
-    w.e.local.fences.reconfigure()
-    w.tick()
-    assert w.told() == [False]
-    assert not w.take(a.RunFence)
-    assert w.e.local.fences.ready["pdu"]
-
-
-@pytest.mark.parametrize("knows", [True, False])
-def test_only_an_executor_that_knows_the_keys_gets_them(knows):
+def test_the_executor_gets_the_keys():
     w = behind("fence_scsi")
-    w.e.local.knows_reservations = knows
     w.e.local.reconfigure()
     w.tick()
-    assert (w.take(a.Configure)[-1].reservations is not None) is knows
+    assert w.take(a.Configure)[-1].reservations is not None
 
 
 @pytest.mark.parametrize(("agent", "is_soon"), [("fence_scsi", True), ("fence_apc", False)])

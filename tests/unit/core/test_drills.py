@@ -147,7 +147,6 @@ def test_power_of_a_node_that_is_out_may_be_given_back() -> None:
     )
     wish = b.e.state.node("n2").power_on
     assert wish is not None and wish.is_open
-    b.e.local.knows_outlets = True
     given = c.OrderPowerOn(at_ms=0, target="n2", devices=("pdu",), by="n1", after=wish.since)
     assert b.commit(given).accepted
     (asked,) = b.take(a.SwitchOn)

@@ -306,7 +306,13 @@ def test_what_was_found_where_it_should_not_be_is_told(removed, expect_message):
 def test_why_a_watchdog_is_not_armed_is_told():
     b = Bench()
     b.notice(
-        a.Welcome(incarnation=LIFE, groups={}, watchdog=a.WatchdogStatus(detail="/dev/watchdog is busy"), clean=True)
+        a.Welcome(
+            incarnation=LIFE,
+            groups={},
+            watchdog=a.WatchdogStatus(detail="/dev/watchdog is busy"),
+            clean=True,
+            reservations=True,
+        )
     )
     assert "/dev/watchdog is busy" in notes(b)
 

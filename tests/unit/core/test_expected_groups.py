@@ -11,9 +11,8 @@ from tests.unit.core.bench import Bench
 MOVE = {"phase": Phase.STOPPING, "owner": "n2", "target": "n1", "trigger": Trigger.SWITCHOVER}
 
 
-def bench(agents=("postfix", "drain"), *, supported=True):
+def bench(agents=("postfix", "drain")):
     b = Bench().joined()
-    b.e.local.expected.supported = supported
     resources = tuple(ResourceSpec(name=agent, agent=f"hamail:{agent}") for agent in agents)
     groups = {"mail": replace(b.spec.groups["mail"], resources=resources)}
     b.e.state = replace(b.e.state, spec=replace(b.spec, groups=groups))

@@ -20,7 +20,7 @@ def ready(watchdog: a.WatchdogStatus = a.WatchdogStatus()) -> Engine:
     engine = Engine(me="n1", bootstrap=spec, source="", revoked_epochs={}, life="1", now_ns=0)
     engine.apply(1, c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=0))
     engine.apply(2, c.Barrier(at_ms=0, node="n1", reason="1"))
-    welcome = a.Welcome(incarnation=INCARNATION, groups={}, watchdog=watchdog, clean=True)
+    welcome = a.Welcome(incarnation=INCARNATION, groups={}, watchdog=watchdog, clean=True, reservations=True)
     engine.on_notice(welcome, 10 * MS, 0)
     engine.apply(3, c.Join(at_ms=0, node="n1", incarnation=INCARNATION))
     return engine
@@ -68,7 +68,9 @@ def _rejoin(watchdog: a.WatchdogStatus):
     engine = ready()
     engine.on_proposal_result("join", c.Outcome(index=3, accepted=True))
     other = Incarnation(boot_id="b", executor_id="y")
-    return engine.on_notice(a.Welcome(incarnation=other, groups={}, watchdog=watchdog, clean=True), 30 * MS, 0)
+    return engine.on_notice(
+        a.Welcome(incarnation=other, groups={}, watchdog=watchdog, clean=True, reservations=True), 30 * MS, 0
+    )
 
 
 def test_an_executor_replaced_during_maintenance_is_not_asked_to_clean_up():
@@ -80,7 +82,11 @@ def test_an_executor_replaced_during_maintenance_is_not_asked_to_clean_up():
     def asked(effects) -> list[type]:
         return [type(e.request) for e in effects if isinstance(e, AskExecutor)]
 
-    fresh = asked(engine.on_notice(a.Welcome(incarnation=other, groups={}, watchdog=WD, clean=False), 30 * MS, 0))
+    fresh = asked(
+        engine.on_notice(
+            a.Welcome(incarnation=other, groups={}, watchdog=WD, clean=False, reservations=True), 30 * MS, 0
+        )
+    )
     assert a.CleanUp not in fresh
     assert a.SetMaintenanceMode in fresh
     engine.on_notice(a.Accepted(id=_last_maintain(engine)), 31 * MS, 0)

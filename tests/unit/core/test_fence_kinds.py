@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from hamail.config.cluster import parse_cluster
 from hamail.config.lint import warnings
-from hamail.core.engine import upgrade_compatibility
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence
@@ -25,9 +24,8 @@ OWN = "fence_rack7"
 
 
 def world(agent=OWN, kind="", *, virtual=False, never_suspended=False, **state):
-    """n2 is active, and n1 has an executor of this version."""
+    """n2 is active."""
     w = World()
-    w.e.local.knows_outlets = w.e.local.knows_fence_kinds = True
     spec = w.e.state.spec
     device = replace(spec.fencing["pdu"], agent=agent, kind=kind, never_suspended=never_suspended)
     nodes = {**spec.nodes, "n2": replace(spec.nodes["n2"], virtual=virtual)}
@@ -85,12 +83,12 @@ async def test_whether_off_counts_for_a_server_that_was_off_before(tmp_path, age
 
 async def test_the_forecast_agrees_with_the_executor(tmp_path):
     names = (OWN, "fence_ipmilan", "fence_virsh", "fence_pve", "fence_gce")
-    for agent, vouched, seen_on, edition in itertools.product(names, (False, True), (False, True), (0, 2)):
-        w = world(agent, never_suspended=vouched, edition=edition)
+    for agent, vouched, seen_on in itertools.product(names, (False, True), (False, True)):
+        w = world(agent, never_suspended=vouched)
         if not seen_on:
             forget_reports(w)
         promised = forecast(w, mains_lost=False) is None
-        assert await fence_counts(w, tmp_path) is promised, (agent, vouched, seen_on, edition)
+        assert await fence_counts(w, tmp_path) is promised, (agent, vouched, seen_on)
 
 
 @pytest.mark.parametrize(("agent", "kind"), [("fence_ipmilan", ""), (OWN, BOARD)])
@@ -98,44 +96,13 @@ def test_a_management_board_cannot_confirm_a_loss_of_power(agent, kind):
     assert forecast(world(agent, kind)) == because("proof.board_without_power", device="pdu", node="n2")
 
 
-def test_no_failover_is_promised_while_0_2_0_might_run_the_fence():
-    assert forecast(world(edition=1)) == because("proof.unknown_to_0_2_0")
-    w = world()
-    w.e.local.knows_fence_kinds = False
-    w.say(on=True)
-    assert w.e.local.fences.ready["pdu"], "its own executor is the old one"
-    assert not fence_request(w).kinds, "it would hang up"
-
-
-@pytest.mark.parametrize("wrong", [False, True])
-def test_edition_0_believes_a_device_unless_this_node_has_seen_it_be_wrong(wrong):
-    w = world(edition=0)
-    forget_reports(w)
-    w.heard()
-    w.ask()
-    if wrong:
-        w.say(on=False)
-    w.heard(times=9)
-    assert fence_request(w).seen_on is not wrong
-
-
 def test_a_report_counts_that_is_still_on_its_way_into_the_log():
-    """That is so at the end of an upgrade from edition 0."""
     w = world()
     forget_reports(w)
     w.heard()
     w.ask()
     w.say(on=True)
     assert fence_request(w).seen_on
-
-
-def test_edition_0_reports_at_once_that_the_target_has_survived():
-    w = world(edition=0)
-    order = fence_request(w).order
-    w.heard()
-    w.notice(a.FenceResult(order=order, target="n2", ok=True, detail="off", took_ms=1))
-    w.heard(times=20)
-    assert {done.ok for done in w.take(c.FenceDone)} == {False}
 
 
 def configuration(agent, kind):
@@ -147,11 +114,7 @@ def test_a_wrong_declaration_is_refused(agent, kind):
     assert [place.split()[-1] for place, _ in refused(configuration(agent, kind))] == ["fencing.pdu.kind"]
 
 
-def test_a_declaration_ends_the_warning_and_waits_for_the_upgrade(screen):
+def test_a_declaration_ends_the_warning(screen):
     undeclared, declared = (parse_cluster(configuration(OWN, kind), "test") for kind in ("", STRIP))
     (warning,) = set(warnings(undeclared)) - set(warnings(declared))
     screen(warning)
-    assert (
-        upgrade_compatibility.edition_needed_by(c.ApplyConfig(at_ms=0, spec=declared, source="", expected_revision=1))
-        == 2
-    )

@@ -41,7 +41,6 @@ def test_what_may_only_be_suspended_is_not_resumed_beside_the_new_owner(agent):
 def test_who_was_off_already_is_left_to_a_person():
     """An administrator has said that nobody suspends it. If he is wrong, hamail does not make it worse."""
     w = behind("fence_vmware_rest")
-    w.e.local.knows_outlets = True
     grant = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
     assert w.commit(grant).accepted
     lost = c.OwnerLost(at_ms=0, group="mail", node="n2", epoch=w.index, silent_ms=1000, voters=("n1", "n3"))

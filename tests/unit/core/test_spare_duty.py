@@ -154,16 +154,6 @@ def test_many_words_do_not_fit_into_a_heartbeat():
     assert len(spare_readiness._truncate_errors({"mail": "x" * 500})["mail"]) == spare_readiness.GROUP_CHARS_MAX
 
 
-def test_an_executor_of_the_version_before_is_asked_for_no_test(bench):
-    """It does not know the request, and would hang up."""
-    bench.e.local.knows_outlets = False
-    assert not asked(bench, 2 * spare_readiness.TEST_INTERVAL_MS)
-    assert bench.e.local.preparation.spare.request_test() is None
-    assert not asked(bench, spare_readiness.TEST_INTERVAL_MS)
-    bench.e.local.knows_outlets = True
-    assert asked(bench)
-
-
 def test_the_end_of_a_flaw_is_sent_at_once_because_a_switchover_may_follow(bench):
     flaws = {"mail": (SpareFlaw(resource="imap", text="the key does not match", outage="tls"),)}
     answer(bench, asked(bench)[0], flaws=flaws)

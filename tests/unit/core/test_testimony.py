@@ -118,7 +118,6 @@ def test_the_word_of_a_device_found_wrong_during_the_fence_proves_nothing():
 @pytest.mark.parametrize("requires", [RequiredProof.FENCING, RequiredProof.LEASE])
 def test_who_is_off_already_may_be_switched_on_while_only_a_fence_frees_what_it_has(requires):
     w = World()
-    w.e.local.knows_outlets = True
     spec = w.e.state.spec
     groups = {name: replace(g, requires=requires) for name, g in spec.groups.items()}
     w.e.state = replace(w.e.state, spec=replace(spec, groups=groups))
@@ -165,7 +164,6 @@ def test_who_was_cut_off_from_its_storage_refutes_nothing_by_living_on(agent, li
 def test_one_plug_of_two_that_is_off_is_named():
     """A power supply is being replaced: the device has not said that the node is off."""
     w = World()
-    w.e.local.knows_outlets = True
     device = replace(w.spec.fencing["pdu"], targets={"n1": "n1", "n2": ("1", "3")})
     spec = replace(w.spec, fencing={"pdu": device})
     assert w.commit(c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)).accepted

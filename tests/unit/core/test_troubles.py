@@ -116,7 +116,6 @@ def test_it_may_run_in_part_once_every_node_has_failed():
 
 def test_the_start_says_so():
     b = Bench().joined().granted()
-    b.e.local.knows_outlets = True
     assert b.leased().take(a.StartGroup)[-1].partly
 
 

@@ -25,11 +25,12 @@ def stopped():
     return after("stop group mail", "cut n2", "wait 1500ms")
 
 
-@pytest.mark.parametrize(("edition", "verdict"), [(1, PreflightVerdict.WARNING), (2, PreflightVerdict.BAD)])
-def test_start_names_the_silent_node(stopped, edition, verdict):
+def test_start_names_the_silent_node(stopped):
     state, facts, _ = stopped
-    checks = preflight.check_start(replace(state, edition=edition), facts, "mail", None).checks
-    assert [(x.verdict, x.cause.values["nodes"]) for x in checks if x.name == "nodes"] == [(verdict, ("n2",))]
+    checks = preflight.check_start(state, facts, "mail", None).checks
+    assert [(x.verdict, x.cause.values["nodes"]) for x in checks if x.name == "nodes"] == [
+        (PreflightVerdict.BAD, ("n2",))
+    ]
 
 
 @pytest.mark.parametrize(("change", "refused"), [({"add": "web"}, True), ({"device": "/dev/b"}, True), ({}, False)])

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from hamail.core.engine.upgrade_compatibility import why_command_needs_upgrade
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.state import Phase
@@ -113,10 +112,9 @@ def test_the_history_names_each_boot_that_the_watchdog_has_caused_once():
     assert resets() == 2
 
 
-def test_a_reset_is_recorded_only_for_the_current_boot_and_when_all_nodes_can_read_it():
+def test_a_reset_is_recorded_only_for_the_current_boot():
     state = Case("n1,n2").state()
     report = c.ReportWatchdogReset(at_ms=0, node="n1", boot=state.node("n1").boot_token)
-    assert why_command_needs_upgrade(replace(state, edition=2), report)
     assert not apply(state, state.applied + 1, replace(report, boot="an earlier one"))[1].accepted
     state, outcome = apply(state, state.applied + 1, report)
     assert outcome.accepted

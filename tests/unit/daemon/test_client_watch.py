@@ -192,7 +192,7 @@ class Cluster:
         self.engine = SimpleNamespace(me="n1", spec=SPEC, state=active(SPEC), members=peers, local=local, facts=facts)
         parts = SimpleNamespace(
             shell=SimpleNamespace(engine=self.engine, time_ms=lambda: self.now_ms),
-            rpc=SimpleNamespace(is_online=lambda _: True, understands=lambda *_: True, ask=self.answer),
+            rpc=SimpleNamespace(is_online=lambda _: True, ask=self.answer),
             prober=SimpleNamespace(
                 check=lambda request: self.answer("n1", request),
                 last_ports=self.last_ports,

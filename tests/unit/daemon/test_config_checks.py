@@ -104,7 +104,7 @@ async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(
     assert not problems
     expect_message(unknown, "n2", "0.2")
     monkeypatch.setattr(peer_rpc, "__version__", "9.9")
-    monkeypatch.setattr(peer_rpc, "upgrade_compatibility", SimpleNamespace(newest_edition_supported_by=lambda _: -1))
+    monkeypatch.setattr(peer_rpc, "upgrade_compatibility", SimpleNamespace(is_too_old=lambda _: True))
     _, (unknown,) = await configs.check_on_nodes(given)
     expect_message(unknown, "9.9")
     pair.power_off("n1")
@@ -217,17 +217,6 @@ async def test_an_executor_that_does_not_answer_is_told(
     expect_message(unknown, "n2", "0.2")
 
 
-@pytest.mark.release
-async def test_an_executor_of_the_version_before_is_not_asked_what_it_does_not_know(
-    pair: World, expect_message
-) -> None:
-    pair.daemons["n2"].engine.local.knows_outlets = False
-    found = await asyncio.to_thread(client(pair, "n1").check_config, source(pair))
-    assert not found.problems
-    (unknown,) = found.unknown
-    expect_message(unknown, "n2", config_checks.OLD_EXECUTOR)
-
-
 def test_only_what_a_node_would_start_otherwise_is_tried() -> None:
     old = cluster()
     mail = old.groups["mail"]
@@ -265,15 +254,3 @@ async def test_a_fence_device_that_does_not_answer_is_refused_unless_it_does_not
     pair.daemons["n1"].engine.local.fences.ready = {"pdu": "no answer"}
     found = await pair.daemons["n1"].configs.trials.run(spec)
     assert found == ((), ("fencing.pdu: login denied",))
-
-
-@pytest.mark.release
-async def test_new_spellings_wait_until_every_node_can_read_them(
-    pair: World, monkeypatch: pytest.MonkeyPatch, expect_message
-) -> None:
-    given = source(pair) + 'monitor_interval = "30 sec"\n'
-    assert (await asyncio.to_thread(client(pair, "n1").check_config, given)).problems == ()
-    upgrading = msgspec.structs.replace(pair.daemons["n1"].engine.state, edition=0)
-    monkeypatch.setattr("hamail.daemon.api_backend.DaemonBackend.state", lambda _: upgrading)
-    (problem,) = (await asyncio.to_thread(client(pair, "n1").check_config, given)).problems
-    expect_message(problem, "30s")

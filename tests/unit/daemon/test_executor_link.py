@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import Incarnation
-from hamail.core.model.cluster_spec import GroupSpec, RequiredProof
 from hamail.daemon.executor_link import ExecutorLink
 from hamail.executor import message_encoding
 from tests.steady import PATIENCE_S
@@ -40,25 +39,29 @@ def test_a_bug_in_handling_a_notice_ends_hamaild(tmp_path):
         asyncio.run(main())
 
 
-@pytest.mark.parametrize(("knows", "sent"), [(False, RequiredProof.LEASE), (True, RequiredProof.COPIES)])
-def test_an_executor_from_before_an_upgrade_gets_only_a_rule_that_it_can_read(tmp_path, knows, sent):
-    group = GroupSpec(name="mail", nodes=("n1", "n2"), resources=(), requires=RequiredProof.COPIES)
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_nothing_but_the_greeting_is_exchanged_with_an_executor_that_is_too_old(tmp_path, is_new):
+    welcome = replace(WELCOME, reservations=is_new)
+    notices = []
+    is_sent = []
+    lost = asyncio.Event()
 
-    async def main() -> a.Configure:
-        received = asyncio.get_running_loop().create_future()
+    async def serve(reader, writer) -> None:
+        await message_encoding.read_request(reader)
+        writer.write(message_encoding.encode(welcome) + message_encoding.encode(a.Accepted(id=1)))
+        writer.write_eof()
+        await reader.read()
+        writer.close()
 
-        async def serve(reader, writer) -> None:
-            await message_encoding.read_request(reader)
-            writer.write(message_encoding.encode(replace(WELCOME, copies_suffice=knows)))
-            received.set_result(await message_encoding.read_request(reader))
-            writer.close()
+    def on_notice(notice: a.AnyNotice) -> None:
+        notices.append(notice)
+        is_sent.append(link.send(a.CleanUp(id=1)))
 
-        async with await asyncio.start_unix_server(serve, tmp_path / "socket"):
-            request = a.Configure(id=1, cluster="c", groups=(group,))
-            link = ExecutorLink(tmp_path / "socket", lambda _: link.send(request), lambda: None)
-            link.start()
-            await asyncio.wait_for(received, PATIENCE_S)
-            await link.stop()
-        return received.result()
-
-    assert asyncio.run(main()).groups[0].requires is sent
+    async with await asyncio.start_unix_server(serve, tmp_path / "socket"):
+        link = ExecutorLink(tmp_path / "socket", on_notice, lost.set)
+        link.start()
+        await asyncio.wait_for(lost.wait(), PATIENCE_S)
+        await link.stop()
+    assert notices[0] == welcome
+    assert (a.Accepted(id=1) in notices) is is_new
+    assert set(is_sent) == {is_new}

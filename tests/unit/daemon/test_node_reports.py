@@ -111,7 +111,6 @@ async def test_a_fence_device_that_has_just_died_is_waited_for(world: World, mon
     teach(world, "n2", tells("n2"))
     daemon = world.daemons["n2"]
     await world.until(lambda: "pdu" in daemon.engine.local.fences.ready)
-    daemon.engine.local.knows_fence_kinds = True
     daemon.engine.local.fences.ready = {"pdu": ""}
     monkeypatch.setattr(reports_module, "FENCE_TIMEOUT_S", 0)
     monkeypatch.setattr(daemon.engine.local.fences, "request_checks", lambda: {"pdu"})
@@ -227,7 +226,7 @@ async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch,
     await world.until_whole()
     for module in (reports_module, peer_rpc):
         monkeypatch.setattr(module, "__version__", "9.9")
-    monkeypatch.setattr(peer_rpc, "upgrade_compatibility", SimpleNamespace(newest_edition_supported_by=lambda _: 0))
+    monkeypatch.setattr(peer_rpc, "upgrade_compatibility", SimpleNamespace(is_too_old=lambda _: True))
     asked: list[AnyMessage] = []
     engine = world.daemons["n3"].engine
     rpc = peer_rpc.PeerRpc(engine, lambda _peer, m: bool(asked.append(m)) or True)

@@ -9,7 +9,7 @@ from tests.screens import mentions
 
 
 def engine(me):
-    return SimpleNamespace(me=me, state=SimpleNamespace(edition=1))
+    return SimpleNamespace(me=me)
 
 
 def test_a_lasting_fault_reaches_a_node_without_a_second_address_and_is_taken_back():

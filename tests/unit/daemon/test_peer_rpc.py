@@ -8,7 +8,7 @@ import pytest
 from hamail import __version__
 from hamail.core.model.peer_messages import ConfigCheckResponse, Ping, Pong, RaftMessage
 from hamail.daemon import peer_rpc
-from hamail.daemon.peer_rpc import PeerRpc, PeerTooOld, PeerUnavailable
+from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from tests.steady import PATIENCE_S
 
 PING = Ping(nonce=0)
@@ -16,8 +16,8 @@ PING = Ping(nonce=0)
 
 @pytest.fixture
 def node():
-    versions = {"n2": (__version__, 2), "n3": ("0.2.0", 1), "old": ("0.1.0", 1)}
-    peers = {n: SimpleNamespace(heartbeat=SimpleNamespace(version=v, edition=e)) for n, (v, e) in versions.items()}
+    versions = {"n2": __version__, "n3": "0.5.0", "old": "0.4.0"}
+    peers = {name: SimpleNamespace(heartbeat=SimpleNamespace(version=version)) for name, version in versions.items()}
     peers["unheard"] = SimpleNamespace(heartbeat=None)
     sent, missed = [], set()
     engine = SimpleNamespace(me="n1", members=SimpleNamespace(peers=peers), missed_nodes=lambda: missed)
@@ -37,14 +37,11 @@ async def test_only_the_matching_response_of_the_asked_node_counts(node):
     assert not node.rpc.receive("n2", RaftMessage(payload=b""))
 
 
-@pytest.mark.parametrize(
-    ("peer", "edition", "error"),
-    [("old", 1, PeerTooOld), ("n3", 2, PeerTooOld), ("unheard", 1, PeerUnavailable), ("n9", 1, PeerUnavailable)],
-)
-async def test_a_node_that_might_not_know_the_request_is_sent_nothing(node, peer, edition, error):
-    with pytest.raises(PeerUnavailable) as raised:
-        await node.rpc.ask(peer, PING, Pong, PATIENCE_S, edition=edition)
-    assert raised.type is error and not node.sent
+@pytest.mark.parametrize("peer", ["old", "unheard", "n9"])
+async def test_a_node_that_might_not_know_the_request_is_sent_nothing(node, peer):
+    with pytest.raises(PeerUnavailable):
+        await node.rpc.ask(peer, PING, Pong, PATIENCE_S)
+    assert not node.sent
 
 
 async def test_the_wait_can_end_when_the_node_is_lost(node, monkeypatch):

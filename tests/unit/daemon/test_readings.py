@@ -106,13 +106,13 @@ def test_network_errors_are_a_rate_on_the_worst_interface(tmp_path):
     assert found == [(10, "eth0"), (30, "eth0"), (0, ""), (0, "")]
 
 
-def node(name: str, nodes: dict[str, ReadingsCollector], folder: Path, edition: int = 1) -> ReadingsCollector:
+def node(name: str, nodes: dict[str, ReadingsCollector], folder: Path) -> ReadingsCollector:
     engine = SimpleNamespace(
         me=name,
         at_ms=0,
         caught_up=True,
         spec=cluster(("n1", "n2"), ("n3",)),
-        state=empty_state(edition),
+        state=empty_state(),
         local=SimpleNamespace(held={}, gateway=SimpleNamespace(reach="")),
         members=SimpleNamespace(peers=dict.fromkeys({"n1", "n3"} - {name})),
         clocks=SimpleNamespace(is_own_offset_certain=True, ahead_ms=lambda _: 0),
@@ -144,7 +144,9 @@ def test_the_witness_knows_the_levels_and_a_restart_ends_no_alert(tmp_path):
 
 def clock_levels(folder: Path, seconds: int, *, ahead_ms: int = 0, delays_ms: dict[int, int]) -> list[str]:
     """Return the level of the clock of n1 in each second. `delays_ms` has the seconds in which heartbeats are late."""
-    n1 = node("n1", {}, folder, edition=0)
+    nodes: dict[str, ReadingsCollector] = {}
+    n1 = node("n1", nodes, folder)
+    node("n3", nodes, folder)
     clocks = n1._engine.clocks = ClusterClock("n1", 3)
 
     async def measure(second: int) -> str:
@@ -175,13 +177,6 @@ def test_making_room_on_a_full_storage_raises_no_alert_from_an_old_reading(tmp_p
         n1._engine.local.troubles = SimpleNamespace(by_group=troubles.copy)
         found.append(n1._with_alert_level(Reading(measure="storage_free", value=free, total=100, group="mail")).level)
     assert found == ["", "", "critical"]
-
-
-def test_nothing_is_sent_while_a_node_may_run_the_first_release(tmp_path):
-    nodes: dict[str, ReadingsCollector] = {}
-    n1, witness = node("n1", nodes, tmp_path, edition=0), node("n3", nodes, tmp_path)
-    asyncio.run(n1.measure())
-    assert Reading(measure="clock_offset", value=0, node="n1") in n1.current() and not witness.current()
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def without_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
 class Member:
     """A node as hamaild composes it."""
 
-    def __init__(self, folder: Path, name: str, understands: bool = True) -> None:
+    def __init__(self, folder: Path, name: str) -> None:
         self.folder, self.name = folder / name, name
         self.node = Node(folder, name, PORTS, on_message=self._message)
         self.revocations = RevocationWatch(
@@ -74,7 +74,6 @@ class Member:
             revoke=self.node.transport.revoke,
             links=self.node.transport.links,
             send=self.node.transport.send,
-            understands=lambda _: understands,
             look_s=0.02,
         )
 
@@ -152,16 +151,6 @@ async def test_a_restarted_node_remembers_what_another_one_has_told(
         await until(lambda: mentions(n2.link("n3").why, "n3") and mentions(n2.link("n3").why, "n2"))
         expect_message(n2.link("n3").why)
         assert n3.cut("n2")
-
-
-async def test_an_older_hamaild_is_not_told(keep: CaStore, tmp_path: Path) -> None:
-    """It would drop the link."""
-    keep.revoke("n2", "stolen")
-    write(tmp_path / "n1" / "ca.pem", keep.bundle().encode(), 0o644)
-    async with Member(tmp_path, "n1", understands=False) as n1, Member(tmp_path, "n3") as n3:
-        await until(lambda: n1.node.up("n3") and n3.node.up("n1"))
-        await asyncio.sleep(0.1)
-        assert not n3.revocations.revoked_below and n3.link("n1").received == 0
 
 
 async def test_who_is_told_after_the_link_comes_up(keep: CaStore, tmp_path: Path) -> None:

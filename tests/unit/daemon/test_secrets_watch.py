@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
 from hamail.core.model.protection import SecretFacts
 from hamail.core.state.apply import apply
@@ -66,9 +65,9 @@ async def test_a_delivery_outlasts_a_lost_entry_and_a_restart_but_not_a_rejectio
     assert not shell.record.delivered
 
 
-async def test_nothing_is_proposed_without_an_answer_or_during_an_upgrade(folder):
+async def test_nothing_is_proposed_without_an_answer_or_before_the_node_has_caught_up(folder):
     shell = Shell()
     assert await SecretsWatch(shell, folder / "elsewhere").refresh()
-    shell.engine.state = replace(shell.engine.state, edition=2)
+    shell.engine.caught_up = False
     assert await SecretsWatch(shell, folder).refresh()
     assert not shell.proposed

@@ -7,7 +7,6 @@ import pytest
 
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
-from hamail.core.engine.upgrade_compatibility import _needs_edition_2
 from hamail.core.model.cluster_spec import Objectives, ResourceSpec
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.monitoring import metrics
@@ -88,7 +87,7 @@ def test_a_takeover_is_remembered_until_the_far_server_denies_it(cluster):
 @pytest.mark.parametrize(("text", "mails", "ms"), [("3", 3, 0), ("90s", 0, 90_000), ("5 min", 0, 300_000)])
 def test_rpo_is_a_number_of_mails_or_a_duration(text, mails, ms):
     spec = parse_cluster(f'{CLUSTER}[objectives]\nrpo = "{text}"\n', "cluster.toml")
-    assert (spec.objectives.rpo, spec.objectives.rpo_ms or 0, _needs_edition_2(spec)) == (mails, ms, bool(ms))
+    assert (spec.objectives.rpo, spec.objectives.rpo_ms or 0) == (mails, ms)
 
 
 @pytest.mark.parametrize("text", ["1s", "3 mails", "-1", "soon"])

@@ -8,10 +8,8 @@ from msgspec.structs import replace
 
 from hamail.cli.page import status_html
 from hamail.config.cluster import parse_cluster
-from hamail.core.engine.upgrade_compatibility import edition_needed_by
 from hamail.core.model.base import DAY_MS
 from hamail.core.model.cluster_spec import Objectives, ResourceSpec
-from hamail.core.model.log_commands import ApplyConfig
 from hamail.core.model.state import Maintenance, Phase
 from hamail.core.model.thresholds import Limit, Threshold
 from hamail.monitoring.status_summary import Level, summarize
@@ -215,19 +213,8 @@ def test_a_missed_objective_is_a_warning(cluster, age_ms, restore_s, level):
 
 
 @pytest.mark.parametrize("key", ["backup_age", "restore_time"])
-def test_the_objectives_for_backups_wait_until_every_node_knows_them(key):
+def test_the_objectives_for_backups_are_stored_only_if_they_are_set(key):
     sample = (ROOT / "etc/cluster.toml").read_text()
     without, given = (without_drain(parse_cluster(sample + more, "f")) for more in ("", f'[objectives]\n{key} = "2h"'))
     assert key.encode() not in msgspec.json.encode(without.objectives)
     assert getattr(given.objectives, f"{key}_ms") == 2 * HOUR_MS
-    needed = [edition_needed_by(ApplyConfig(at_ms=0, spec=s, source="", expected_revision=1)) for s in (without, given)]
-    assert needed[0] < needed[1] == 2
-
-
-@pytest.mark.parametrize(
-    "lines", ['agent = "hamail:backup"', 'agent = "hamail:job"\nparameters = { unit = "a", every = "1h" }']
-)
-def test_a_job_waits_until_every_node_has_its_agent(lines):
-    """Otherwise a spare with an older release could no longer start the group."""
-    text = (ROOT / "etc/cluster.toml").read_text() + f'[groups.mail.resources.extra]\nafter = ["storage"]\n{lines}\n'
-    assert edition_needed_by(ApplyConfig(at_ms=0, spec=parse_cluster(text, "f"), source="", expected_revision=1)) == 2

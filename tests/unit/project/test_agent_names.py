@@ -18,7 +18,6 @@ ALLOWED = {
     # What a log entry does must never change, so it must not depend on a view that may learn new agents.
     "core/state/",
     "core/model/machine_facts.py",
-    "core/engine/upgrade_compatibility.py",
     # The core's decisions about hamail's own drain and time limits, which the simulator has proved in this form.
     "core/node/group_runner.py",
     "core/node/expected_groups.py",

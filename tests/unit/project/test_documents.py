@@ -154,4 +154,4 @@ def test_the_reference_knows_every_kind_of_key():
     """What it does not know would be left out without a word."""
     readers = {name for name, member in vars(TomlSection).items() if "key" in getattr(member, "__annotations__", {})}
     missing = {name for name in readers if not name.startswith("_")} - vars(config_key_reference.KeyRecorder).keys()
-    assert missing <= {"has", "add_problem", "read_duration", "name_list"}
+    assert missing <= {"has", "add_problem", "name_list"}

@@ -13,7 +13,7 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, Evidence, GroupName, Milestone, NodeName, ResourceName
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.reason import Reason, Text, reason
-from hamail.core.model.state import Phase, Severity, TimedSetting, Trigger
+from hamail.core.model.state import GroupState, Phase, Severity, TimedSetting, Trigger
 from hamail.core.state import edition_0, manual_mount_cleanup
 from hamail.core.state.changes import failure_records, replica_records
 from hamail.core.state.changes.failure_records import node_refusal
@@ -33,6 +33,18 @@ from hamail.core.state.proof_of_stop import (
 )
 from hamail.core.state.replica_eligibility import copies_on, why_not_current
 from hamail.core.state.transaction import Rejected, Transaction
+
+
+def require_epoch(tx: Transaction, group: GroupName, expected_epoch: Epoch) -> GroupState:
+    """Return the group's state. Raise Rejected if the group is unknown, or has been reassigned since the command."""
+    if group not in tx.spec.groups:
+        raise Rejected(reason("refused.unknown_group", group=group))
+    group_state = tx.group(group)
+    if group_state.epoch != expected_epoch:
+        raise Rejected(
+            reason("refused.other_epoch", group=group, epoch=group_state.epoch, expected_epoch=expected_epoch)
+        )
+    return group_state
 
 
 def require_owner(tx: Transaction, group: GroupName, node: NodeName, epoch: Epoch) -> None:
@@ -110,13 +122,7 @@ def seek_proof_of_stop(tx: Transaction, group: GroupName, why: Text) -> None:
 def grant(tx: Transaction, command: c.Grant) -> None:
     """Give the group to a new owner under a new epoch. Raises Rejected unless its former owner has provably stopped."""
     name, node = command.group, command.node
-    if name not in tx.spec.groups:
-        raise Rejected(reason("refused.unknown_group", group=name))
-    group_state = tx.group(name)
-    if group_state.epoch != command.expected_epoch:
-        raise Rejected(
-            reason("refused.other_epoch", group=name, epoch=group_state.epoch, expected_epoch=command.expected_epoch)
-        )
+    group_state = require_epoch(tx, name, command.expected_epoch)
     if why := node_refusal(tx, name, node, SOFT_VETOES):
         raise Rejected(why)
     uncleaned_nodes = set(nodes_needing_cleanup(tx.spec.groups[name], name, group_state, tx.node)) - set(
@@ -181,13 +187,7 @@ def _why_not_chosen(choice: Text, node: NodeName) -> Text:
 def retry_start(tx: Transaction, command: c.RetryStart) -> None:
     """Let the group be tried again on the nodes where its start has failed."""
     name = command.group
-    if name not in tx.spec.groups:
-        raise Rejected(reason("refused.unknown_group", group=name))
-    group_state = tx.group(name)
-    if group_state.epoch != command.expected_epoch:
-        raise Rejected(
-            reason("refused.other_epoch", group=name, epoch=group_state.epoch, expected_epoch=command.expected_epoch)
-        )
+    group_state = require_epoch(tx, name, command.expected_epoch)
     # True if the group may be paused for moving too often. Only hamail 0.1.0's log rules have such a pause.
     moved_often = tx.edition == 0 and bool(group_state.failures) and not group_state.pardoned
     if group_state.phase is not Phase.IDLE or not (group_state.failed_on or moved_often):

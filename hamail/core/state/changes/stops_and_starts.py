@@ -16,6 +16,7 @@ from hamail.core.state import manual_mount_cleanup, placement_vetoes
 from hamail.core.state.changes import failure_records
 from hamail.core.state.changes.admin_commands import initial_milestones, ordered_by_reason, require_eligible_target
 from hamail.core.state.changes.failure_records import maintenance_refusal
+from hamail.core.state.changes.group_ownership import require_epoch
 from hamail.core.state.changes.joins_and_fences import require_node
 from hamail.core.state.changes.replica_records import record_out_of_date, update_copy, withdraw_accepted_loss
 from hamail.core.state.group_transitions import GroupEvent
@@ -95,11 +96,7 @@ def _open_move(tx: Transaction, name: GroupName, trigger: Trigger, command: c.Co
 def failback(tx: Transaction, command: c.Failback) -> None:
     """Begin to move an active group to a node that it prefers over its owner."""
     name, target = command.group, command.target
-    group_state = _require_group(tx, name)
-    if group_state.epoch != command.expected_epoch:
-        raise Rejected(
-            reason("refused.other_epoch", group=name, epoch=group_state.epoch, expected_epoch=command.expected_epoch)
-        )
+    group_state = require_epoch(tx, name, command.expected_epoch)
     require_eligible_target(tx, name, target)
     if why := failure_records.failback_obstacle(name, group_state):
         raise Rejected(why)
@@ -188,13 +185,7 @@ def record_takeover(tx: Transaction, command: c.ReportTakeover) -> None:
     """
     name, node = command.group, command.node
     require_node(tx, node)
-    if name not in tx.spec.groups:
-        raise Rejected(reason("refused.unknown_group", group=name))
-    group_state = tx.group(name)
-    if group_state.epoch != command.expected_epoch:
-        raise Rejected(
-            reason("refused.other_epoch", group=name, epoch=group_state.epoch, expected_epoch=command.expected_epoch)
-        )
+    group_state = require_epoch(tx, name, command.expected_epoch)
     resources = [resource for resource in command.taken.promoted if node in group_state.copies.get(resource, {})]
     if command.taken.overruled:
         text = reason("event.takeover_overruled", node=node, group=name)

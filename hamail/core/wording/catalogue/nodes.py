@@ -96,6 +96,11 @@ WORDING = {
     "unready.fault": "{detail}",
     "unready.log_stalled": "{detail}<<{rejoining:|}>>",
     "unready.behind": "it has not caught up with the log since it started",
+    "unready.old_log": (
+        "the log still follows the rules of hamail {version}, so hamail does nothing until a majority of the nodes, "
+        "and every node that is online, runs hamail {needed} or later"
+    ),
+    "unready.too_old": "it runs hamail {version}, and must be upgraded to {needed} or later",
     "unready.no_majority": "it cannot reach a majority of the nodes",
     "unready.no_executor": "its executor is not running (systemctl status hamail-executor)",
     "unready.taken_over": (

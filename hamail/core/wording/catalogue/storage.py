@@ -13,7 +13,7 @@ WORDING = {
     "veto.copy_unusable": "its copy of {resource} is {data}<< ({detail:quoted})>>",
     "veto.copy_down": "its copy of {resource} is not running<< ({detail:quoted})>>",
     "veto.copy_restarted": "its copy of {resource} was restarted, and may have dropped writes that it had received",
-    "unready.executor_too_old": "its executor is too old for replicated resources; restart hamail-executor there",
+    "unready.executor_too_old": "its executor is too old for this version of hamail; restart hamail-executor there",
     "veto.copy_suspended": "its copy of {resource} is suspended",
     "remedy.resume": "hamailctl copies resume {group} {node} lifts it",
     "remedy.seed": "hamailctl copies seed {group} {node} {resource} replaces it",

@@ -5,10 +5,9 @@ from msgspec.structs import replace
 
 from hamail.cli.page import status_html
 from hamail.cli.views.status import render_compact_status
-from hamail.core.engine.upgrade_compatibility import why_command_needs_upgrade
 from hamail.core.model import log_commands as c
 from hamail.core.model.jobs import BackupFacts, JobView
-from hamail.core.model.protection import SecretFacts, StepName
+from hamail.core.model.protection import StepName
 from hamail.core.state.changes.fence_trust_and_power_on import why_needs_manual_power_on
 from hamail.monitoring.open_steps import channel_fingerprint, list_steps, untested_fences
 from hamail.monitoring.status_summary import summarize
@@ -35,13 +34,10 @@ def test_steps_that_do_not_apply_are_left_out():
     assert [log.step(name) for name in ("backups", "saved-secret", "saved-ca", "fence-test")] == ["done", *[None] * 3]
 
 
-def test_nothing_new_enters_the_log_while_a_node_has_an_older_version():
+def test_there_is_no_list_while_the_log_has_an_old_edition():
     log = Log()
     older = replace(log.state, edition=2)
     assert list_steps(older, log.status) == ()
-    assert why_command_needs_upgrade(older, c.ReportSecrets(at_ms=0, node="n1", secrets=SecretFacts()))
-    assert why_command_needs_upgrade(older, c.RequestFence(at_ms=0, target="n1", switch_on=True))
-    assert not why_command_needs_upgrade(older, c.RequestFence(at_ms=0, target="n1"))
 
 
 def test_a_step_stays_declined_until_it_is_reopened():

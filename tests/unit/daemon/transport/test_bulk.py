@@ -5,7 +5,7 @@ import socket
 import pytest
 from structlog.testing import capture_logs
 
-from hamail.core.model.peer_messages import ConfigCheckRequest, Heartbeat
+from hamail.core.model.peer_messages import ConfigCheckRequest
 from hamail.daemon.transport import dialer
 from hamail.daemon.transport import frames as transport_frames
 from hamail.daemon.transport.frames import FramePart, encode
@@ -18,16 +18,12 @@ PORTS = dict.fromkeys(("n1", "n2"), reserve_port())
 LARGE = ConfigCheckRequest(nonce=1, source="x" * 20_000)
 
 
-@pytest.mark.parametrize("edition", [1, 2])
-async def test_a_lease_passes_a_large_message_if_the_peer_knows_parts(pki, edition):
+async def test_a_lease_passes_a_large_message(pki):
     async with Node(pki, "n1", PORTS) as one, Node(pki, "n2", PORTS) as two:
         await until(lambda: one.up("n2") and two.up("n1"))
-        beat = Heartbeat(sequence=1, incarnation=None, silent_ms={}, applied=0, ready=True, edition=edition)
-        assert two.transport.send("n1", beat)
-        await until(lambda: one.received)
         assert one.transport.send("n2", LARGE) and one.transport.send("n2", message(2))
         await until(lambda: len(two.received) == 2)
-        assert [m for _, m in two.received] == ([message(2), LARGE] if edition == 2 else [LARGE, message(2)])
+        assert [m for _, m in two.received] == [message(2), LARGE]
         for incoming in two.transport._peers["n1"].incoming.values():
             assert incoming.channel.tls.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= SEGMENT_BYTES
 

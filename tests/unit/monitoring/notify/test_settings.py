@@ -4,22 +4,18 @@ import os
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
 from hamail.admin.doctor.checklist import run_checks
 from hamail.config.change_list import diff
 from hamail.config.cluster import parse_cluster
 from hamail.config.lint import warnings
 from hamail.config.problem import ConfigError
-from hamail.core.engine import upgrade_compatibility
 from hamail.core.model.cluster_spec import ChannelView, NotifyView
-from hamail.core.model.log_commands import ApplyConfig
 from hamail.core.timing import derive
 from hamail.monitoring.alerts.pending import pending_alerts
 from hamail.services.base.checks import Findings
 from hamail.system import log_priority
 from tests.screens import mentions
-from tests.unit.api.fake import FakeBackend
 from tests.unit.cli.status_samples import status
 from tests.unit.config.samples import GOOD
 
@@ -80,16 +76,8 @@ def test_diff_uses_the_words_of_the_file(screen):
     ]
 
 
-def test_the_previous_version_never_sees_the_settings():
+def test_default_settings_are_not_stored():
     assert "notify" not in msgspec.to_builtins(read("\n[notify]"))
-    old = replace(FakeBackend().state(), edition=0)
-    refusals = [
-        upgrade_compatibility.why_command_needs_upgrade(
-            old, ApplyConfig(at_ms=0, spec=read(t), source="", expected_revision=1)
-        )
-        for t in ("", HOOK)
-    ]
-    assert refusals[0] is None and refusals[1] is not None
 
 
 def test_a_failing_channel_is_an_alert_and_a_line_of_doctor(screen):
