@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec import Struct
 
-from hamail.core.engine.upgrade_compatibility import KINDS_OF_EDITION_1, KINDS_OF_EDITION_2, KINDS_OF_EDITION_3
+from hamail.core.model import log_commands as c
 from hamail.core.model.base import EDITION
 from hamail.core.model.log_commands import AdoptEdition, AnyCommand
 from hamail.core.model.state import ClusterState
@@ -16,6 +16,39 @@ from tests.released.record import without_old_history
 from tests.released.releases import golden_logs
 
 WORDS = {"sentence", "detail", "reason", "fence_failure"}  # only shown: nothing is decided by them
+# The kinds of command that each edition has added.
+ADDED_COMMANDS = (
+    (),
+    (
+        c.Leave,
+        c.CancelLeave,
+        c.OwnerLostWithoutSpare,
+        c.OwnerHeardAgain,
+        c.FenceDeviceReported,
+        c.FenceRefuted,
+        c.TrustFence,
+        c.WatchdogReported,
+        c.RecordBackup,
+        c.RequestPowerOn,
+        c.OrderPowerOn,
+        c.PowerOnDone,
+        c.MarkCopyOld,
+        c.MarkCopyCurrent,
+        c.ChangeCopy,
+        c.SeedEnded,
+        c.RequestStop,
+        c.RequestStart,
+        c.ActivateConfig,
+        c.ResourceChangeEnded,
+        c.Failback,
+        c.ChangeNodes,
+        c.GiveVote,
+        c.AckVoters,
+        c.AdoptEdition,
+    ),
+    (c.ReportTakeover, c.ReportMacs),
+    (c.FenceOutcomeFound, c.ReportWatchdogReset, c.ReportSecrets, c.ChangeProtection),
+)
 
 
 class Entry(Struct):
@@ -65,8 +98,7 @@ def test_every_entry_has_the_result_that_it_had(edition: int, logs: list[Log]) -
 
 def test_all_that_the_release_could_say_is_recorded(edition: int, logs: list[Log]) -> None:
     recorded = {type(entry.command) for log in logs for entry in log.entries}
-    added = ((), (*KINDS_OF_EDITION_1, AdoptEdition), KINDS_OF_EDITION_2, KINDS_OF_EDITION_3)
-    assert recorded == set(HANDLERS).difference(*added[edition + 1 :])
+    assert recorded == set(HANDLERS).difference(*ADDED_COMMANDS[edition + 1 :])
 
 
 def test_a_cluster_goes_over_to_the_newest_edition_once_and_never_back() -> None:

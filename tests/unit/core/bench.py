@@ -83,7 +83,14 @@ class Bench:
         self.hear("n2", LeaseAnswer(group="mail", epoch=self.epoch, nonce=request.nonce, promised=True))
         return self
 
+    def disk_passes(self):
+        """The executor answers the last test of the shared disk."""
+        self.tick()
+        self.notice(a.SpareChecked(id=self.take(a.CheckSpare)[-1].id, faults={"mail": ()}))
+        self.tick()
+
     def up(self):
+        self.notice(a.ResourceUp(group="mail", epoch=self.epoch, resource="store", agent="", at_ms=0, took_ms=1))
         self.notice(a.GroupUp(group="mail", epoch=self.epoch, took_ms=1))
         self.commit(self.take(c.GroupStarted)[-1])
         self.forget()

@@ -138,14 +138,6 @@ def test_the_executor_knows_where_somebody_may_work_by_hand():
         assert bool(b.take(a.CleanUp)) == ("group" in scope), "a group that was down may have been started by hand"
 
 
-def test_an_executor_of_the_version_before_is_not_told():
-    b = Bench().joined()
-    b.forget()
-    b.commit(c.SetScopedMaintenance(at_ms=0, on=True, group="mail"))
-    b.tick()
-    assert not b.take(a.Configure)
-
-
 def test_answers_about_another_configuration_cause_one_search_at_once_and_then_pauses():
     b = Bench().joined()
     added(b)

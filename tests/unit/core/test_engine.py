@@ -119,7 +119,7 @@ def test_a_silent_executor_counts_as_a_failed_stop():
 def test_a_lost_report_of_a_failed_stop_is_made_up_for():
     b = Bench().joined().granted().leased().up()
     b.welcome(groups={"mail": a.GroupStatus(epoch=b.epoch, state="stop_failed")})
-    b.tick()
+    b.disk_passes()
     assert b.take(c.StopFailed)
 
 
@@ -131,7 +131,7 @@ def test_a_grant_on_top_of_what_cannot_be_stopped_is_reported_and_can_be_cleared
     assert b.e.local.why_unready(), "it is no candidate"
     b.granted().leased()
     b.notice(a.GroupStopFailed(group="mail", epoch=1, resource="store", detail="busy"))
-    b.tick()
+    b.disk_passes()
     assert not b.take(a.StartGroup)
     failed = next(f for f in b.take(c.StopFailed) if f.epoch == b.epoch)
     assert b.commit(failed).accepted and b.e.state.group("mail").stuck

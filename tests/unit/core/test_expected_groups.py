@@ -42,7 +42,3 @@ def test_senders_are_not_held_if_the_group_is_not_coming(move):
 @pytest.mark.parametrize("agents", [("postfix", "vip", "drain"), ("postfix",), ("dovecot", "drain")])
 def test_only_a_drained_postfix_without_an_address_needs_it(agents):
     assert not requests(bench(agents), **MOVE)
-
-
-def test_an_older_executor_is_not_asked():
-    assert not requests(bench(supported=False), **MOVE)

@@ -108,6 +108,7 @@ def test_what_an_operator_has_repaired_during_maintenance_is_left_alone():
     engine = ready()
     request = granted(engine)
     engine.on_message("n2", promise(request), 25 * MS, 0)
+    engine.on_notice(a.ResourceUp(group="mail", epoch=4, resource="store", agent="", at_ms=0, took_ms=0), 26 * MS, 0)
     engine.on_notice(a.GroupUp(group="mail", epoch=4, took_ms=1), 26 * MS, 0)
     engine.apply(5, c.GroupStarted(at_ms=0, group="mail", node="n1", epoch=4))
     engine.apply(6, c.SetMaintenance(at_ms=0, on=True))

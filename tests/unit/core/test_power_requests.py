@@ -26,18 +26,15 @@ def test_the_first_plug_is_in_the_old_place_and_the_rest_beside_it():
     assert request.plug == "1" and [(o.device, o.plugs, o.never_suspended) for o in request.also] == [
         ("pdu", ("3",), True)
     ]
-    assert power_requests.needs_new_executor(request)
 
 
 def test_one_plug_is_asked_for_as_ever():
     """An executor of the version before must be able to read it."""
     request = power_requests.fence_request(7, 9, SPEC, TWO, "n2")
-    assert not request.also and not power_requests.needs_new_executor(request)
+    assert not request.also
     assert msgspec.to_builtins(request).keys() == {
         "request", "id", "order", "device", "agent", "target", "plug", "parameters", "secret_files", "timeout_ms",
     }  # fmt: skip
-    assert not power_requests.needs_new_executor(power_requests.device_check_request(7, TWO, ["n2"]))
-    assert power_requests.needs_new_executor(power_requests.device_check_request(7, TWO, ["n1", "n2"]))
 
 
 @pytest.mark.parametrize("strip", ["strip-a", "strip-b"])

@@ -117,7 +117,3 @@ def test_it_may_run_in_part_once_every_node_has_failed():
 def test_the_start_says_so():
     b = Bench().joined().granted()
     assert b.leased().take(a.StartGroup)[-1].partly
-
-
-def test_an_executor_of_the_version_before_is_not_told_what_it_does_not_know():
-    assert not Bench().joined().granted().leased().take(a.StartGroup)[-1].partly
