@@ -14,6 +14,7 @@ import msgspec
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError, Problem
 from hamail.core.model.api_requests import NodeRequest
+from hamail.core.model.base import OLDEST_EDITION
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.entry_points import EntryPoint
 from hamail.system import memory_footprint
@@ -29,7 +30,8 @@ def parse_in_child(text: str, place: str) -> ClusterSpec:
     """Run `parse_cluster`, in a child if the text is long. This blocks, so call it in a thread."""
     if len(text) <= SHORT_CHARS:
         return parse_cluster(text, place)
-    return _run_child(EntryPoint.PARSE_CONFIG, (text, place), ClusterSpec, place, "could not be read")
+    # After an upgrade or a downgrade, the other side may be hamail 0.5.0, whose question includes an edition.
+    return _run_child(EntryPoint.PARSE_CONFIG, (text, place, OLDEST_EDITION), ClusterSpec, place, "could not be read")
 
 
 def edit_in_child(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
@@ -52,7 +54,7 @@ def _run_child(program: EntryPoint, question: object, kind: type[T], place: str,
 
 def main() -> None:
     """Run as the child: parse the configuration from standard input, and print the ClusterSpec or the problems."""
-    text, place = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, str])
+    text, place, _ = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, str, int])
     try:
         answer = msgspec.msgpack.encode(parse_cluster(text, place))
     except ConfigError as error:

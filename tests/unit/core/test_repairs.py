@@ -150,7 +150,9 @@ def test_a_late_word_about_another_epoch_means_nothing():
 
 def test_a_failure_that_an_earlier_hamaild_was_told_of_is_still_one(expect_message):
     b = up()
-    found = a.GroupStatus(epoch=b.epoch, state="up", resources={"postfix": "failed"}, soft_ns=0, hard_ns=0)
+    found = a.GroupStatus(
+        epoch=b.epoch, state="up", resources={"store": "up", "postfix": "failed"}, soft_ns=0, hard_ns=0
+    )
     b.welcome(LIFE, groups={"mail": found})
     assert asked(b) == ["postfix"]
     restarted(b, ok=True)

@@ -121,7 +121,9 @@ async def test_a_trail_that_was_rewritten_meanwhile_begins_anew_for_all_to_see(
 
     async def reported(trail: TrailWriter, known: AuditHead) -> list[bool]:
         said: list[bool] = []
-        engine = SimpleNamespace(me="n1", fatal_problem="", state=SimpleNamespace(audit={"n1": known}))
+        engine = SimpleNamespace(
+            me="n1", fatal_problem="", why_gate_is_closed=None, state=SimpleNamespace(audit={"n1": known})
+        )
         shell = SimpleNamespace(
             engine=engine,
             consensus=True,
