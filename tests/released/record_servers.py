@@ -52,8 +52,18 @@ PAIR_PLACES = f"""{OWN_PLACES}
 etc/postfix/main.cf etc/postfix/master.cf etc/dovecot/dovecot.conf etc/mysql var/lib/mysql/hamail-* var/mail* var/vmail
 """
 STACK_PLACES = f"{OWN_PLACES} etc/docker etc/containerd opt/mail data/docker var/lib/docker var/lib/containerd"
-SECRETS = ("*.key", "*/key", "*/secrets/*", "*.password", "*/debian.cnf", "*/dovecot-sql.conf.ext", "*.sql")
-TAR = "tar -c --sort=name --warning=no-file-ignored --exclude='*/overlay2/*' -T -"
+SECRETS = (
+    "*.key",
+    "*/key",
+    "*/secrets/*",
+    "*.password",
+    "*/debian.cnf",
+    "*/dovecot-sql.conf.ext",
+    "*.sql",
+    "*.aof",
+    "*.rdb",
+)
+TAR = "tar -c --sort=name --warning=no-file-ignored --exclude='*/docker/overlay2/*' -T -"
 PRIVATE_KEY = re.compile(rb"(?s)-----BEGIN ([A-Z ]*PRIVATE KEY)-----.*?-----END \1-----\n")  # node.pem has one too
 ARCHIVE_BYTES_MAX = 1_000_000
 
@@ -117,11 +127,12 @@ def save(lab: Lab, kind: str, places: str, documents: Mapping[str, Any]) -> None
     for name, document in {**reports, **documents}.items():
         files.append((tarfile.TarInfo(f"{name}.json"), json.dumps(document, indent=1).encode()))
 
-    secrets = {content.strip() for member, content in files if matches(member.name, SECRETS)} - {b""}
+    secrets = {content.strip() for member, content in files if matches(member.name, SECRETS)}
+    secrets -= {b"", profile.PASSWORD.encode()}  # The users' password is an ordinary word.
     target = Path(__file__).with_name(f"{__version__}-{kind}.tar.xz")
     with tarfile.open(target, "w:xz", preset=9) as archive:
         for member, content in files:
-            if matches(member.name, SECRETS):
+            if matches(member.name, SECRETS) or member.isdev():
                 continue
             public = PRIVATE_KEY.sub(b"", content)
             assert not any(secret in public for secret in secrets), f"{member.name} has a secret"
@@ -209,7 +220,7 @@ def add_far_copy(lab: Lab) -> None:
     wait_until_copied(lab)
 
 
-def set_mail_aside(lab: Lab) -> None:
+def take_over_and_merge(lab: Lab) -> None:
     """Bob deletes two mails after a takeover, and the merge sets them aside on the main site."""
     run(lab, FAR, "hamailctl far takeover --yes")
     with Client(main_site(lab).netns, lab.addresses.v4(FAR), SUITE).imap(BOB) as imap:
@@ -244,7 +255,7 @@ def record_pair(lab: Lab) -> None:
 
     add_far_copy(lab)
     mails = served_mails(main_site(lab), FAR_USERS)
-    set_mail_aside(lab)
+    take_over_and_merge(lab)
     lose_mail(lab)
     save(lab, "far", PAIR_PLACES, {"mails": mails, "far-mails": far_mails(lab)})
 
