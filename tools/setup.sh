@@ -68,7 +68,7 @@ redis-check-aof:redis-tools
 slapd:slapd
 ldapadd:ldap-utils
 /usr/lib/dovecot/modules/auth/libauthdb_ldap.so:dovecot-ldap
-mariadb-install-db:mariadb-server-core
+/usr/lib/mysql/plugin/auth_ed25519.so:mariadb-server
 mariadb-dump:mariadb-client
 /usr/share/doc/postgresql:postgresql
 "

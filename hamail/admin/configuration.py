@@ -37,15 +37,6 @@ def groups_affected_by(effects: Sequence[Reason], *codes: str) -> list[str]:
     return sorted({str(effect.values["group"]) for effect in effects if effect.code in codes})
 
 
-def waits_for_new_executor(cause: Reason | None) -> bool:
-    """True if a change must wait for the group's next start, only because the running executor is too old."""
-    if cause is None:
-        return False
-    # A reason can contain another reason among its values. Here the inner one says why the change has to wait.
-    problem = cause.values.get("problem")
-    return isinstance(problem, Reason) and problem.code == "change.old_executor"
-
-
 class Draft:
     """An edited copy of the applied configuration. The cluster rejects it if someone else has made a change since.
 
@@ -203,7 +194,7 @@ def _is_changing(state: ClusterState, group: str) -> bool:
 
 
 def _is_failure(event: Event, groups: Sequence[str]) -> bool:
-    return event.kind == "change failed" and event.group in groups and not waits_for_new_executor(event.cause)
+    return event.kind == "change failed" and event.group in groups
 
 
 def _change_failed(error: str, failures: Sequence[Event]) -> CommandFailed:

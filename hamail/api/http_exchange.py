@@ -33,7 +33,7 @@ class HttpExchange:
     def send(self, method: str, target: str, body: bytes) -> None:
         """Send a request. `target` is the URL's path and query, which must already be URL-quoted."""
         headers = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
-        # Send the version, because hamaild treats a client that sends no version as an old hamailctl.
+        # Send the version, because hamaild 0.5.0 leaves out fields for a client that sends none.
         headers += f"User-Agent: hamailctl/{__version__}\r\n"
         self.sock.sendall(f"{method} {target} HTTP/1.0\r\n{headers}\r\n".encode() + body)
 

@@ -19,7 +19,6 @@ from hamail.admin.configuration import (
     INTERRUPTING_EFFECTS,
     Configuration,
     groups_affected_by,
-    waits_for_new_executor,
 )
 from hamail.admin.orders import StillUnderWay
 from hamail.admin.output_files import save_under_random_name
@@ -152,7 +151,7 @@ def handle_pending_changes(
         if interrupt and state.group(group).phase == "active" and not maintenance_reason(state, group):
             order = ActivateRequest(group=group, expected_revision=state.config.revision, reason=reason)
             pending += _wait_for_changes(app, app.client.send_order(order), [group], error)
-        elif strict and why.values.get("problem") and not waits_for_new_executor(why):
+        elif strict and why.values.get("problem"):
             app.abort(ExitCode.FAILED, error, [render_reason(why)], causes=[why])
         else:
             pending.append(render_reason(why))

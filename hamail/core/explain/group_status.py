@@ -15,7 +15,7 @@ from hamail.core.model.base import GroupName, Milestone, NodeName, ResourceName
 from hamail.core.model.client_access import describe_outages
 from hamail.core.model.cluster_spec import GroupSpec, RateLimit
 from hamail.core.model.group_parts import GroupParts
-from hamail.core.model.reason import Reason, Text, reason, reason_code
+from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
 from hamail.core.model.resource_reports import CopyReport, Data, Link, Peer, Role, without_resource_name
 from hamail.core.model.state import ClusterState, CopyRecord, FailureRecord, Phase
@@ -211,7 +211,6 @@ def pending_changes(state: ClusterState, group: GroupName) -> Reason | None:
     if group_state.changes.order:
         return reason("change.under_way", owner=group_state.owner, group=group, resources=names)
     needs_start = bool(resource_changes.deferred_to_next_start(group_state.changes.running, configured))
-    needs_start = needs_start or reason_code(group_state.changes.problem) == "change.old_executor"
     step = reason("remedy.start_anew", group=group) if needs_start else reason("remedy.activate", group=group)
     return reason(
         "change.pending",

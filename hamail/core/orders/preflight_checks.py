@@ -13,7 +13,7 @@ from hamail.core.model.cluster_spec import RequiredProof, ResourceSpec, Timings
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.plan import NodeFacts
 from hamail.core.model.preflight import PreflightCheck, PreflightVerdict
-from hamail.core.model.reason import Reason, reason, reason_code
+from hamail.core.model.reason import Reason, reason
 from hamail.core.model.rehearsals import SpareProof
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import (
@@ -338,7 +338,7 @@ def check_pending_changes(state: ClusterState, group: GroupName, name: str = "ch
         names := resource_changes.pending_changes(changes.running, state.spec.groups[group].resources)
     ):
         return []
-    if changes.problem and reason_code(changes.problem) != "change.old_executor":
+    if changes.problem:
         cause = reason("check.change_failed", group=group, problem=changes.problem)
         return [make_check(name, PreflightVerdict.WARNING, cause, reason("advice.change_failed", group=group))]
     return [make_check(name, PreflightVerdict.NOTE, reason("check.applies_changes", resources=names))]

@@ -323,8 +323,7 @@ def _is_recent_without_failures(group: GroupView, status: Status) -> bool:
 def change_alert_name(group: GroupView, status: Status) -> str:
     """Return the alert name for the group's failed or overdue configuration change, or "" if there is none."""
     values = group.changes_cause.values if group.changes_cause is not None else {}
-    problem = values.get("problem")
-    if problem and not (isinstance(problem, Reason) and problem.code == "change.old_executor"):
+    if values.get("problem"):
         return "change-failed"
     since_ms = values.get("since_ms")
     return "change-pending-long" if isinstance(since_ms, int) and status.at_ms - since_ms >= CHANGE_LONG_MS else ""

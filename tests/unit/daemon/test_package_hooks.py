@@ -166,7 +166,7 @@ def test_0_1_0_is_known(tmp_path: Path) -> None:
 def test_the_daemon_leaves_what_it_speaks(tmp_path: Path) -> None:
     assert protocol_versions.read_daemon_protocol_file(tmp_path) == ""
     protocol_versions.record_protocol(tmp_path)
-    assert protocol_versions.read_daemon_protocol_file(tmp_path) == protocol_versions.PEERS_PROTOCOL
+    assert protocol_versions.read_daemon_protocol_file(tmp_path) == protocol_versions.PROTOCOL_OF_EDITION[-1]
     protocol_versions.record_protocol(tmp_path / "missing")  # costs an upgrade by hand, not a start
 
 

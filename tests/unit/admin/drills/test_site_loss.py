@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.admin.drills import names, plan
-from hamail.core.engine.upgrade_compatibility import edition_needed_by
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence
@@ -69,10 +68,9 @@ def test_a_neighbour_rehearses_but_cannot_begin_the_drill() -> None:
     assert [one.rehearse for one in b.take(a.InjectFault)] == [True]
 
 
-def test_it_needs_a_site_and_nodes_that_know_the_drill() -> None:
+def test_it_needs_a_site() -> None:
     b = n2_is_active("")
     assert refused(b, order(b, Fault.SITE_LOSS, node="n2")) == because("refused.drill_other_site")
-    assert edition_needed_by(order(b, Fault.SITE_LOSS)) > edition_needed_by(order(b, Fault.NETWORK_LOSS))
 
 
 @pytest.mark.release
