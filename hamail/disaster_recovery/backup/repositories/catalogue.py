@@ -198,7 +198,7 @@ class Catalogue:
         former_ids = tag_values(snapshot, FORMERLY)
         ids = {snapshot["id"], *former_ids}
         was_complete = GOOD in snapshot["tags"] and ids.isdisjoint(self._overruled)
-        lost = [unquote(path, errors="surrogateescape") for path in tag_values(snapshot, LOST)]
+        lost = [unquote(path) for path in tag_values(snapshot, LOST)]
         is_damaged = was_complete and (bool(lost) or self._shares_damage(snapshot))
         names = tag_values(snapshot, NAME)
         return Backup(

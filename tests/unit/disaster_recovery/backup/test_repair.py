@@ -5,6 +5,7 @@ import shutil
 import threading
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from hamail.disaster_recovery.backup.manifest import FOLDER
@@ -94,8 +95,9 @@ def test_what_is_lost_is_taken_out_and_named_by_the_repair_and_by_each_restore(p
     assert (old_now.good, old_now.name, old_now.at_ms, new_now) == (False, "kept", old.at_ms, new)
     assert pair.repository.choose("example", "mail", name=old.short_id) == old_now
     assert_sound(pair)
-    lost = sorted(map(pair.in_backup, (gone, archived.parent)))
+    lost = sorted(map(pair.in_backup, (Path(bytes(gone).decode(errors="replace")), archived.parent)))
     assert pair.restored(old_now) == (without(files, gone, archived), lost)
+    assert msgspec.json.encode([result, old_now])
     assert pair.repository.manifest(old_now).users and pair.back_up().backup.good
     again = pair.repair()
     assert (again.found, again.has_lost_more, again.losses) == ("", False, result.losses)
