@@ -137,12 +137,12 @@ async def test_start_again_under_the_same_epoch_is_answered_again(folder, expect
         expect_message(w.start(group, epoch=4), "3")
 
 
-async def test_no_greeting_no_service(folder, monkeypatch):
+async def test_nobody_is_served_without_the_greeting_of_a_supported_version(folder, monkeypatch):
     monkeypatch.setattr(server_module, "GREETING_TIMEOUT_S", 0.1)
     async with world(folder) as w:
         path = folder / "executor.sock"
         server = await serve(w.executor, path)
-        for data in (encode(CleanUp(id=1)), b"GET / HTTP/1.1\r\n\r\n", b""):
+        for data in (encode(CleanUp(id=1)), encode(Hello(id=0, version="0.4.0")), b"GET / HTTP/1.1\r\n\r\n", b""):
             reader, writer = await asyncio.open_unix_connection(path)
             writer.write(data)
             assert await asyncio.wait_for(reader.read(), 1) == b""
