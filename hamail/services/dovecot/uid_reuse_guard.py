@@ -28,6 +28,7 @@ from typing import NamedTuple
 from hamail.services.dovecot import index_files, index_log, uidlist, versions
 from hamail.services.dovecot.index_files import NEXT_UID_OFFSET, VALIDITY_OFFSET
 from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
+from hamail.system.libc import libc
 
 UIDLIST = uidlist.UIDLIST
 INDEX = index_files.FOLDER_INDEX
@@ -194,7 +195,7 @@ def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0)
 def _sync(root: str) -> None:
     handle = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(handle):
+        if libc.syncfs(handle):
             raise OSError(ctypes.get_errno(), f"{root} cannot be synced")
     finally:
         os.close(handle)

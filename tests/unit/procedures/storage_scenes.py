@@ -163,7 +163,7 @@ class ReclaimScene(StorageScene):
         # These two would wait for the whole file system of the machine that runs the test.
         patch.setattr(claim_file, "checkpoint_journal", lambda _: None)
         libc = SimpleNamespace(syncfs=lambda _: 0)
-        patch.setattr(uid_reuse_guard, "ctypes", SimpleNamespace(CDLL=lambda *_, **__: libc))
+        patch.setattr(uid_reuse_guard, "libc", libc)
         claim_file.store(str(self.mount), FOREIGN)
         patch.setattr(flag_files, "PERSISTENT_FOLDER", self.root / "agents")
         patch.setattr(double_mount_detection, "our_claim", lambda _: self.ours)

@@ -429,7 +429,7 @@ class Sites:
         patch.setattr(os, "fsync", lambda _: None)
         patch.setattr(os, "fdatasync", lambda _: None)
         library = SimpleNamespace(syncfs=lambda _: 0)
-        patch.setattr(uid_reuse_guard, "ctypes", SimpleNamespace(CDLL=lambda *_, **__: library))
+        patch.setattr(uid_reuse_guard, "libc", library)
 
     def _test_live(self, _state):
         return Readiness(failures=self.live_failures if self.far.serves() else ["mail does not run"])
