@@ -248,8 +248,8 @@ MUTANTS = [
         name="rename_before_data",
         breaks="A new file takes the place of the old one only when its content is durable.",
         plant=write_whole_edited(
-            "        if durable:\n            file.sync()\n",
-            "        disk.replace(new, path)\n        if durable:\n            file.sync()\n        return\n",
+            "            if durable:\n                file.sync()\n",
+            "            disk.replace(draft, path)\n            file.sync()\n            return\n",
         ),
         hunt=hunt_barred,
         seeds_max=3,
