@@ -105,7 +105,7 @@ class BackupRepair(Procedure[RepairResult]):
         self._version = self._repository.restic_version()
         self._can_repair = restic_versions.can_repair(self._version)
         self._refuse_what_restic_cannot_repair()
-        self._planned_losses = {} if survey.has_faulty_index else self._own_losses()
+        self._planned_losses = {} if survey.inventory.damaged_indexes else self._own_losses()
         steps = [
             Step("Waiting for other backups", self._take_turn, changes=False),
             Step("Noting the damage", self._record_result),
@@ -157,7 +157,7 @@ class BackupRepair(Procedure[RepairResult]):
         return actions
 
     def _warnings(self) -> list[str]:
-        if self._survey.has_faulty_index:
+        if self._survey.inventory.damaged_indexes:
             warnings = ["What is lost is known only once the index is rebuilt. This run changes no backup."]
             if self._survey.inventory.damaged_packs:
                 warnings.append("Rebuilding the index gives up all data in a damaged pack that is cut off.")
@@ -171,6 +171,8 @@ class BackupRepair(Procedure[RepairResult]):
             warnings.append(f"{what} is lost from {len(loss.backups)} of the backups, unless this server still has it.")
         if len(losses) > LOSSES_IN_PLAN_MAX:
             warnings.append(f"{len(losses):,} files and folders are affected. --dry-run lists them all.")
+        if losses and self._survey.has_faulty_index:
+            warnings.append("The index lacks some intact data, so rebuilding it may bring these files back.")
         if losses and not self._can_repair:
             warnings.append(self._advice_on_version())
         return warnings

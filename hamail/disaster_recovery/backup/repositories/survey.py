@@ -28,7 +28,7 @@ class Survey:
             if lost:
                 self.lost[snapshot["id"]] = [ROOT / path for path in lost]
         has_unlisted_blob = not all(map(inventory.packs_with, self._lost_blobs))
-        # True if the index lacks intact data. What is really lost is known only after it has been rebuilt.
+        # True if the index lacks intact data. Less may be lost once it has been rebuilt.
         self.has_faulty_index = bool(inventory.damaged_indexes) or (
             has_unlisted_blob and inventory.has_intact_pack_outside_index()
         )

@@ -103,6 +103,20 @@ def test_what_is_lost_is_taken_out_and_named_by_the_repair_and_by_each_restore(p
     assert (again.found, again.has_lost_more, again.losses) == ("", False, result.losses)
 
 
+def test_a_pack_that_an_interrupted_backup_has_left_does_not_delay_the_repair(pair):
+    backup = pair.back_up().backup
+    pair.break_pack(backup, pair.inbox[0], "missing")
+    delete(pair, pair.inbox[0])
+    pair.repository.restic("rebuild-index")
+    finished = {*pair.vault_folder.glob("index/*"), *pair.vault_folder.glob("snapshots/*")}
+    pair.repository.save_without_backup(["interrupted"], pair.inbox[1])
+    for file in {*pair.vault_folder.glob("index/*"), *pair.vault_folder.glob("snapshots/*")} - finished:
+        file.unlink()
+    result = pair.repair()
+    assert result.has_lost_more and not result.remaining
+    assert_sound(pair)
+
+
 def test_a_backup_that_has_lost_everything_is_removed(pair):
     backup = pair.back_up().backup
     pair.break_pack(backup, pair.inbox[0].parent, "missing")
