@@ -196,7 +196,7 @@ def wait_until_copied(lab: Lab) -> None:
     def has_caught_up() -> bool:
         return any(job.far and job.far.good_ms > now_ms for job in witness(lab).status().jobs)
 
-    until(has_caught_up, "the far copy has caught up", PATIENCE_S)
+    until(has_caught_up, "all mail is copied", PATIENCE_S)
 
 
 def put_script(lab: Lab, user: str, word: str) -> None:
