@@ -1,35 +1,35 @@
 """Ask hamaild for the names of nodes, groups and resources, which the shell's completion offers.
 
-This reads only a few fields of the status, so that a press of Tab need not load the API's client and the core's model.
+This picks a few fields from the status, so that a press of Tab loads neither the API's client, nor the core's model,
+nor msgspec.
 """
 
+import json
 from contextlib import closing
 from pathlib import Path
-
-import msgspec
-from msgspec import Struct
+from typing import NamedTuple
 
 from hamail.api.address import PREFIX
 from hamail.api.http_exchange import HttpExchange
 from hamail.system.patience import stretched_s
 
 
-class NodeNames(Struct, frozen=True, kw_only=True):
+class NodeNames(NamedTuple):
     name: str
     witness: bool
     fence_devices: dict[str, str]
 
 
-class GroupNames(Struct, frozen=True, kw_only=True):
+class GroupNames(NamedTuple):
     name: str
     owner: str | None
-    nodes: tuple[str, ...]
+    nodes: list[str]
     resources: dict[str, str]
 
 
-class ClusterNames(Struct, frozen=True, kw_only=True):
-    nodes: tuple[NodeNames, ...]
-    groups: tuple[GroupNames, ...]
+class ClusterNames(NamedTuple):
+    nodes: list[NodeNames]
+    groups: list[GroupNames]
 
 
 def fetch_names(socket: str, timeout_ms: int) -> ClusterNames | None:
@@ -39,6 +39,11 @@ def fetch_names(socket: str, timeout_ms: int) -> ClusterNames | None:
             exchange.connect()
             exchange.send("GET", f"{PREFIX}/status", b"")
             _, answer = exchange.receive()
-        return msgspec.json.decode(answer, type=ClusterNames)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        status = json.loads(answer)
+        nodes = [NodeNames(node["name"], node["witness"], node["fence_devices"]) for node in status["nodes"]]
+        groups = [
+            GroupNames(group["name"], group["owner"], group["nodes"], group["resources"]) for group in status["groups"]
+        ]
+        return ClusterNames(nodes, groups)
+    except (OSError, ValueError, KeyError, TypeError):
         return None

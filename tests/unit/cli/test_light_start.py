@@ -33,9 +33,9 @@ COMPLETION = (
     "hamail.cli.cluster_names",
     "hamail.cli.completion",
     "hamail.api.http_exchange",
+    "hamail.system.disk",
     "hamail.system.patience",
     "hamail.system.processes",
-    "msgspec",
 )
 # Runs `hamailctl` for each line of its input, and prints the modules that this has loaded from outside Python's own.
 PROGRAM = """
@@ -71,7 +71,7 @@ def run_all(lines, **environment):
 
 def outside(allowed, loaded):
     """Return the loaded modules that are not allowed. A module's parts and its packages are allowed with it."""
-    allowed = [f"{name}." for name in (*allowed, "typing_extensions")]  # msgspec loads that if it is installed.
+    allowed = [f"{name}." for name in allowed]
     return sorted(
         name for name in loaded if not any(f"{name}.".startswith(one) or one.startswith(f"{name}.") for one in allowed)
     )
