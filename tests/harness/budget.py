@@ -17,6 +17,7 @@ from tests.released.releases import NEWEST
 # `.ci/run` may take 45 minutes on two slow cores. This is what its other parts and the lab's images leave of that, in
 # the seconds of the faster machine on which the durations are recorded.
 CI_BUDGET_S = 14 * 60
+CI_PROCESSOR_BUDGET_S = 18 * 60  # Slow cores stretch the work more than the waiting, so the work has its own limit.
 # A group always runs in CI if its name begins with one of these.
 ALWAYS = (
     "tests/unit/compatibility/",
@@ -92,11 +93,15 @@ def planned_s(costs: Collection[Cost]) -> float:
     return max(labs_s, others_s, processors_s) + sum(cost.seconds for cost in costs if cost.alone)
 
 
-def choose(costs: Mapping[str, Cost], commit: str, budget_s: float = CI_BUDGET_S) -> set[str]:
+def fits_into_ci(costs: Collection[Cost]) -> bool:
+    return planned_s(costs) <= CI_BUDGET_S and sum(cost.processor_seconds for cost in costs) <= CI_PROCESSOR_BUDGET_S
+
+
+def choose(costs: Mapping[str, Cost], commit: str) -> set[str]:
     """Return the groups that always run, and each further one that still fits when its turn comes."""
     chosen = {group: cost for group, cost in costs.items() if group.startswith(ALWAYS)}
     for group in sorted(costs.keys() - chosen, key=lambda group: hashlib.sha256(f"{commit} {group}".encode()).digest()):
-        if planned_s([*chosen.values(), costs[group]]) <= budget_s:
+        if fits_into_ci([*chosen.values(), costs[group]]):
             chosen[group] = costs[group]
     return set(chosen)
 

@@ -40,11 +40,7 @@ def test_the_proof_fits_its_budget(costs):
 @pytest.mark.slow
 def test_every_group_fits_into_ci_beside_those_that_always_run(costs):
     always = {group: cost for group, cost in costs.items() if group.startswith(budget.ALWAYS)}
-    too_long = [
-        group
-        for group, cost in costs.items()
-        if budget.planned_s((always | {group: cost}).values()) > budget.CI_BUDGET_S
-    ]
+    too_long = [group for group, cost in costs.items() if not budget.fits_into_ci((always | {group: cost}).values())]
     assert too_long == [], "split these groups, or record their real durations"
 
 
@@ -70,8 +66,10 @@ def test_the_plan_counts_waiting_as_well_as_work(group_costs, seconds):
 
 
 def test_no_commit_exceeds_the_budget_and_every_group_has_its_turns():
-    choices = [budget.choose(EXAMPLE, commit, budget_s=800) for commit in COMMITS]
-    assert max(budget.planned_s([EXAMPLE[group] for group in chosen]) for chosen in choices) <= 800
+    choices = [budget.choose(EXAMPLE, commit) for commit in COMMITS]
+    for chosen in choices:
+        assert budget.planned_s([EXAMPLE[group] for group in chosen]) <= budget.CI_BUDGET_S
+        assert sum(EXAMPLE[group].processor_seconds for group in chosen) <= budget.CI_PROCESSOR_BUDGET_S
     turns = Counter(group for chosen in choices for group in chosen)
     assert turns.keys() == EXAMPLE.keys()
     assert turns[ALWAYS] == len(COMMITS)
