@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,6 +32,11 @@ def far_server_with(sites: Mirror, source: str, *, has_taken_over: bool = False)
     far = sites.far
     sites.kill_copier()
     far.run("mount", "--bind", source, ROOT / "hamail")
+    python = far.path(f"{HOME}/bin/python")
+    python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    entry_point = python.with_name("hamail-run")  # No release has it yet.
+    hidden = entry_point.rename(python.with_name("hidden"))
     gate = far.path(FAR_PLAN.parent / "gate")
     if has_taken_over:
         gate.write_text(sites.released_gate)
@@ -41,6 +47,7 @@ def far_server_with(sites: Mirror, source: str, *, has_taken_over: bool = False)
         sites.released_gate = gate.read_text()
     yield
     sites.kill_copier()
+    hidden.rename(entry_point)
     far.run("umount", "--lazy", ROOT / "hamail")
 
 
