@@ -70,7 +70,6 @@ ldapadd:ldap-utils
 /usr/lib/dovecot/modules/auth/libauthdb_ldap.so:dovecot-ldap
 /usr/lib/mysql/plugin/auth_ed25519.so:mariadb-server
 mariadb-dump:mariadb-client
-/usr/lib/mysql/plugin/auth_ed25519.so:mariadb-server
 /usr/share/doc/postgresql:postgresql
 "
 

@@ -77,7 +77,6 @@ SPLIT_TESTS = {
 
 # These tests need a newer program than Debian 12 has. The levels that allow no skip leave them out.
 UNPACKAGED_TESTS = (
-    "tests/unit/disaster_recovery/backup/test_repair_backends.py::test_s3",
     "tests/unit/disaster_recovery/backup/test_setup_repositories.py::test_a_repository_is_created_used_and_guarded[s3]",
 )
 

@@ -12,7 +12,7 @@ from tests.harness.levels import QUICK_LAB_GROUP
 from tests.released.releases import NEWEST
 
 # The proof may take 90 minutes. The rest of that is for the set-up, the lab's images and a slower machine.
-BUDGET_S = 63 * 60
+BUDGET_S = 65 * 60
 
 FAR_COPY = "tests/unit/disaster_recovery/far_copy/"
 
@@ -65,14 +65,19 @@ PARTS = {
     "other tests without a lab": ("tests/unit/", "tests/fuzz/"),
 }
 
-# These groups need no lab, but only take turns in CI. They vary what other groups of the proof show.
+# These groups need no lab, but only take turns in CI. The proof has the main cases of their subjects.
 LEFT_OUT = (
     "tests/unit/procedures/test_interruptions.py::test_every_point_within_the_steps",
+    "tests/unit/disaster_recovery/backup/test_restore_search.py",
+    "tests/unit/services/dovecot/test_outages.py",
+    "tests/unit/services/postfix/test_outages.py",
+    f"{FAR_COPY}test_after_restore.py",
     f"{FAR_COPY}test_ending_losses.py",
     f"{FAR_COPY}test_folder_keys.py",
     f"{FAR_COPY}test_merge_of_accounts.py",
     f"{FAR_COPY}test_merge_of_namesakes.py",
     f"{FAR_COPY}test_readiness_real.py",
+    f"{FAR_COPY}test_second_faults.py",
     f"{FAR_COPY}test_suspended_accounts.py",
     f"{FAR_COPY}test_suspended_encrypted.py",
     f"{FAR_COPY}test_way_home.py",

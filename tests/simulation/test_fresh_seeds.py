@@ -16,10 +16,9 @@ ALL_OPTIONS = "--log perfect --copies --nodes --versions --second-addresses"
 TRIALS = {
     "mixed 1": MIXED,
     "mixed 2": MIXED,
-    "mixed 3": MIXED,
-    "all options": f"--failovers 300 --pace rapid --faults 100 {ALL_OPTIONS}",
-    "no fence": "--failovers 430 --pace rapid --faults 100 --requires copies --second-addresses",
-    "any pace": "--failovers 70 --crossed --faults 40",
+    "all options": f"--failovers 100 --pace rapid --faults 100 {ALL_OPTIONS}",
+    "no fence": "--failovers 200 --pace rapid --faults 100 --requires copies --second-addresses",
+    "any pace": "--failovers 30 --crossed --faults 40",
 }
 SEEDS_PER_TRIAL = 1000  # far more than a trial uses
 

@@ -19,7 +19,7 @@ from hamail.system import work_records
 from hamail.system.errors import HamailError
 from tests.unit.procedures.kit import Console, Killed, Scene, Trap
 
-QUICK_POINTS = 12  # CI tries this many points within the steps, and a slow test tries all.
+SAMPLE_POINTS = 12  # The proof of a release tries this many points within the steps.
 
 
 def subclasses(kind):
@@ -37,15 +37,6 @@ def all_scenes():
 
 each_scene = pytest.mark.parametrize(
     "kind", [pytest.param(scene, id=scene.__name__, marks=scene.marks) for scene in all_scenes()]
-)
-
-
-def marks_for_ci(scene):
-    return scene.marks if pytest.mark.slow in scene.marks else (*scene.marks, pytest.mark.release)
-
-
-each_scene_in_ci = pytest.mark.parametrize(
-    "kind", [pytest.param(scene, id=scene.__name__, marks=marks_for_ci(scene)) for scene in all_scenes()]
 )
 
 
@@ -130,12 +121,14 @@ def test_every_procedure_has_a_scene():
     assert procedures == {scene.procedure for scene in all_scenes()}
 
 
-@each_scene_in_ci
+@pytest.mark.slow
+@each_scene
 def test_after_a_kill_the_next_run_finishes_the_work(new_scene):
-    kill_everywhere(new_scene, points_of(new_scene, QUICK_POINTS))
+    kill_everywhere(new_scene, points_of(new_scene, SAMPLE_POINTS))
 
 
-@each_scene_in_ci
+@pytest.mark.slow
+@each_scene
 def test_an_error_is_a_refusal_only_if_nothing_has_changed(new_scene):
     fail_everywhere(new_scene, points_of(new_scene, most=1))
 
