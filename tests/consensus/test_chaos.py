@@ -90,7 +90,7 @@ class Chaos:
         assert len({text for _, text in history}) == len(history), "a command was applied twice"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_chaos(seed, size):

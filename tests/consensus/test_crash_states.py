@@ -29,7 +29,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consensus_journal, "GROW_BYTES", 1024)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_every_crash_of_a_life_of_the_journal_gives_old_or_new(capsys: pytest.CaptureFixture[str]) -> None:
     states = sum(everything(shift) for shift in range(0, 512, SHIFT_STEP))
     assert states >= STATES_MIN

@@ -55,7 +55,7 @@ class StockCluster:
         self.cut |= {pair for other in self.names for pair in ((name, other), (other, name))}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_isolated_follower_comes_back(monkeypatch):
     """Stock: it has raised its term meanwhile and deposes a healthy leader. Ours: nobody notices."""
     stock = StockCluster(monkeypatch)
@@ -98,7 +98,7 @@ def test_one_bad_link_moves_nothing():
         assert c.nodes[deaf].health().leader is None
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_paused_follower_does_not_depose():
     for seed in range(10):
         c = Cluster(seed=seed)
@@ -127,7 +127,7 @@ def test_isolated_leader_steps_down_and_another_takes_over():
     assert c.leader() == new and c.nodes[old].health().leader == new
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_takeover_after_a_crash_is_fast():
     times = []
     for seed in range(20):

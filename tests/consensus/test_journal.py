@@ -132,7 +132,7 @@ def test_second_process_is_refused(expect_message):
     expect_message(raised.value)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_each_cut_of_the_last_write_gives_old_or_new():
     """The last batch is torn at each byte, and with each of its sectors missing: it is dropped whole, never more."""
     disk = fresh()
@@ -317,7 +317,7 @@ def test_power_cut_at_each_operation_of_a_compaction_gives_old_or_new():
     assert len(seen) == 2
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_power_cut_at_each_operation_of_appending_keeps_a_prefix():
     for operation in range(60):
         for seed in range(8):

@@ -150,7 +150,7 @@ print(c.trace.hexdigest(), c.now_ns)
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_runs_are_equal_for_equal_seeds_in_any_process():
     def trace(seed, hash_seed):
         return subprocess.run(
@@ -172,7 +172,7 @@ def address_after(module: str) -> str:
     return done.stdout.strip()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_stock_breaks_addresses_of_the_whole_process_and_ours_does_not():
     assert address_after("pysyncobj") != "192.0.2.1"
     assert address_after("hamail.daemon.consensus.raft_log") == "192.0.2.1"

@@ -182,7 +182,7 @@ def kill_while_compacting(script: str, path: Path, delay_ms: float) -> None:
     child.stdin.close()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_kill_during_compaction(tmp_path):
     kill_while_compacting(KILLED_STOCK, tmp_path / "stock", 0)
     assert len(FileJournal(str(tmp_path / "stock"))) < 5000, "stock: acknowledged entries are gone without a word"

@@ -1,6 +1,6 @@
 """Says which tests belong to which level. This module is also the pytest plugin that marks and groups them.
 
-A test that needs no lab is part of `make test` unless it has the marker `slow` or `release`, or is listed in
+A test that needs no lab is part of `make test` unless it has the marker `slow`, or is listed in
 LONG_TESTS. A test on real nodes is slow unless its file is listed in QUICK_LAB_FILES.
 """
 
@@ -149,7 +149,7 @@ def add_markers(item: pytest.Item) -> None:
         item.add_marker("lab")
         if item.path.name not in QUICK_LAB_FILES:
             item.add_marker("slow")
-    if item.nodeid.startswith(LONG_TESTS) or item.get_closest_marker("release"):
+    if item.nodeid.startswith(LONG_TESTS):
         item.add_marker("slow")
     if item.nodeid.startswith(UNPACKAGED_TESTS):
         item.add_marker("unpackaged")

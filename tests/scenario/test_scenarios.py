@@ -28,7 +28,7 @@ QUICK = ("by_hand", "cold_start", "executor", "failover", "partition", "power_cu
 def marks_of(name):
     if name in LONG:
         return [pytest.mark.slow]
-    return [] if name.startswith(QUICK) else [pytest.mark.release]
+    return [] if name.startswith(QUICK) else [pytest.mark.slow]
 
 
 @pytest.mark.parametrize("story", [pytest.param(story, id=story.stem, marks=marks_of(story.stem)) for story in STORIES])

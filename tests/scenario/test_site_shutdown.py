@@ -30,7 +30,7 @@ def current_copies(script: Script) -> set[str]:
     return {node for node, copy in copies.items() if copy.current}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("gap", ["0ms", "300ms", "8s"])
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_mail_server_that_began_its_shutdown_first_can_start_mail(order: str, gap: str) -> None:
@@ -40,7 +40,7 @@ def test_the_mail_server_that_began_its_shutdown_first_can_start_mail(order: str
     script.run(f"start {first},n3\nexpect mail active on {first} within 30s\nexpect writes to mail in 2000ms")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "gap"), [("n2,n3,n1", "8s"), ("n1,n2,n3", "0ms"), ("n1,n2,n3", "300ms")])
 def test_a_database_stays_current_too(order: str, gap: str) -> None:
     script = shut_down("database", order, gap)
@@ -49,7 +49,7 @@ def test_a_database_stays_current_too(order: str, gap: str) -> None:
     script.run(f"start {first},n3\nexpect mail active on {first} within 30s")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_spare_waits_for_a_slow_stop() -> None:
     script = Script()
     script.run(START.format(copies="disk"))
@@ -58,7 +58,7 @@ def test_the_spare_waits_for_a_slow_stop() -> None:
     assert current_copies(script) == {"n1", "n2"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "limit_ms"), [("poweroff", 23_000), ("reboot", 3000)])
 @pytest.mark.parametrize("copies", ["disk", "database", "relay"])
 def test_no_write_waits_for_a_spare_that_is_shut_down_alone(copies: str, how: str, limit_ms: int) -> None:

@@ -21,7 +21,7 @@ def with_two_addresses(*given, **named):
     return replace(spec, groups={"mail": replace(group, resources=(*group.resources, second))})
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_one_address_of_two_fails(monkeypatch):
     monkeypatch.setattr(setting_up, "cluster", with_two_addresses)
     story = play(Script(), "cluster nodes=n1,n2", "start", "run until mail active on n1")
@@ -30,7 +30,7 @@ def test_one_address_of_two_fails(monkeypatch):
     assert story.world.state.group("mail").owner == "n1"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_harmless_fault_does_not_hide_a_full_disk():
     story = play(Script(), "cluster nodes=n1,n2 uncritical=dovecot", "start", "run until mail active on n1")
     story.world.machines["n2"].spare_faults |= {"": "/var is full", "dovecot": "typo"}

@@ -44,7 +44,7 @@ def hand_back(world, duty):
     assert world.run_until(lambda: world.active_on("mail") == "n2", 20_000), world.recent()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("active", ["n1", "n2"])
 @pytest.mark.parametrize("returning", [("n1", "n3"), ("n3",), ("n1",)], ids="+".join)
 def test_nothing_starts_elsewhere_and_the_other_copy_catches_up_afterwards(active, returning):
@@ -70,7 +70,7 @@ def test_the_heartbeats_protect_it_until_the_log_knows():
     assert world.run_until(lambda: world.active_on("mail") == "n1", 8000), "nothing else has held it back"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_log_protects_it_while_that_server_is_off():
     world, duty = last_server()
     duty.groups = {"mail": PROMOTED}
@@ -139,7 +139,7 @@ def test_an_earlier_order_to_seed_does_not_erase_what_an_overruled_takeover_has_
     assert copies(world)["n2"] == (False, True)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_of_two_takeovers_the_recorded_one_stands():
     world, first = last_server()
     first.groups = {"mail": PROMOTED}

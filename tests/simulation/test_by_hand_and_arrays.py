@@ -29,7 +29,7 @@ def test_mixture(seed: int) -> None:
     run(focused(settings, MIXTURES[seed % 2], faults=10))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_failed_array_causes_no_fence() -> None:
     world = Settings(seed=1, requires=RequiredProof.FENCING).world()
     world.start_all()

@@ -199,7 +199,7 @@ def _shift(clients, lun):
     lun.durable["box", uid], lun.durable["box", uid + 1] = lun.durable["box", uid + 1], lun.durable["box", uid]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harm", "word"),
     [(_lose, "lost"), (_damage, "corrupt"), (_alter, "corrupt"), (_invent, "phantom"), (_shift, "uid reused")],
@@ -221,7 +221,7 @@ def test_two_writers_damage_each_other():
     assert audit_mail(world.checker, clients).corrupt
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_power_cut_loses_what_was_not_synced_and_nothing_else():
     world = running()
     clients = world.begin_mail("mail")
@@ -377,7 +377,7 @@ def test_what_needs_no_fence_is_priced_only_where_there_is_none():
         assert not excused_rules(RequiredProof.FENCING, {hazard})
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("stop_ms", "noted"), [(300, False), (1000, False), (1600, True)])
 def test_stops_longer_than_the_stop_budget_are_noted_and_no_others(stop_ms, noted):
     """Detection of 1 s makes a stop budget of 1.25 s."""
@@ -391,7 +391,7 @@ def test_stops_longer_than_the_stop_budget_are_noted_and_no_others(stop_ms, note
     )
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("requires", [RequiredProof.WATCHDOG, RequiredProof.LEASE])
 def test_a_paused_guest_really_pays_that_price(requires):
     """The table is honest: its owner comes back with a live lease by its own clock, and writes."""
@@ -442,7 +442,7 @@ def test_an_out_of_date_owner_does_not_get_past_the_claim():
 # ---- L1 to L9 -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_l1_it_does_not_come_up():
     world = running()
     for machine in world.machines.values():

@@ -28,19 +28,19 @@ def move_to_n2(broken):
     return Run(Plan(settings=SETTINGS, faults=(move,), chaos_ms=5060, broken={"n2": broken}))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_owner_that_never_saw_its_grant_gets_no_minute():
     assert move_to_n2("disk").go().recovered_ms[0] < HUNG_OWNER_MS / 2
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_owner_whose_disk_hangs_gets_no_second_minute(monkeypatch):
     monkeypatch.setattr(cluster_facts, "STUCK_EMPTY_OWNER_MS", 2 * HUNG_OWNER_MS)
     with pytest.raises(NoProgress):
         move_to_n2("disk").go()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_there_is_no_extra_minute_for_an_owner_with_a_healthy_disk(monkeypatch):
     run, start = move_to_n2("off"), GroupRunner.start
 

@@ -11,7 +11,7 @@ from simulator.trial.run import Run
 from simulator.trial.settings import Settings
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "given", "moves"),
     [

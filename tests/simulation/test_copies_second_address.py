@@ -17,7 +17,7 @@ def serving(copies):
     return world
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("copies", ["disk", "database"])
 def test_a_primary_that_is_cut_off_does_not_make_its_only_successor_old(copies):
     world = serving(copies)
@@ -25,7 +25,7 @@ def test_a_primary_that_is_cut_off_does_not_make_its_only_successor_old(copies):
     assert world.run_until(lambda: world.active_on("mail") == "n2", 12_000), world.recent()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_primary_that_was_fenced_for_that_is_switched_on_again_and_can_take_the_group_back():
     world = serving("disk")
     world.machines["n1"].returns_ms = None  # Nobody switches it on by hand.

@@ -8,7 +8,7 @@ from simulator.scenario.script import Script
 from simulator.spec import cluster
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", ["n1", "n3"])
 def test_the_survivor_is_found_and_fenced_again_whichever_node_coordinates(coordinator):
     world = CheckedWorld(cluster(levels=2))
@@ -29,7 +29,7 @@ def test_the_survivor_is_found_and_fenced_again_whichever_node_coordinates(coord
     assert world.run_until(lambda: not world.machines["n1"].powered, 5000), world.recent()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_corrected_device_stays_trusted_although_the_survivor_has_not_rebooted():
     script = Script()
     script.run("""

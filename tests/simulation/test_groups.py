@@ -47,7 +47,7 @@ def test_faults_with_so_many_groups_that_events_wait_for_the_tick(seed: int) -> 
     run(focused(Settings(seed=seed, groups=names), FAULTS[seed], faults=4))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_failover_of_many_groups_begins_with_mail_and_looks_at_them_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     others = tuple(f"extra{number:02}" for number in range(40))
     spec = cluster(groups=(*others, "mail"))

@@ -67,7 +67,7 @@ def recovers(world):
     return world.run_until(lambda: world.state.group("mail").phase is Phase.ACTIVE, 120_000)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("requires", list(RequiredProof))
 def test_an_outsider_can_do_nothing(requires):
     """Whatever it says and whatever it has overheard: not even a move."""

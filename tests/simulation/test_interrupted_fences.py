@@ -5,7 +5,7 @@ import pytest
 from hamail.core.model.log_commands import FenceDone
 from simulator.scenario.script import Script
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 FALSE_OFF_THAT_ONLY_THE_WITNESS_HEARS = ("device pdu lies", "link n1 - n2 breaks", "wait 5s")
 

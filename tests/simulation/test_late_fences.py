@@ -10,7 +10,7 @@ from simulator.trial.run import run
 from simulator.trial.settings import Settings
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [{}, {"requires": RequiredProof.COPIES, "copies": "disk"}], ids=["fencing", "copies"])
 def test_late_fences_are_found_and_break_no_rule(kind, monkeypatch):
     found, apply_outcome = [], HANDLERS[c.FenceOutcomeFound]

@@ -42,7 +42,7 @@ def annotate(world, text, node=None):
     return results[0] if results else None
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["perfect", "raft"])
 def test_start_power_cut_switchover(log):
     world = started(log)
@@ -67,7 +67,7 @@ def test_storm(seed):
     assert storm.world.checker.log.newest > 20, "it must have done something"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_node_that_lags_gets_a_snapshot():
     world = started()
     late = next(n for n in ("n1", "n2", "n3") if n not in (world.log.leader, world.active_on("mail")))
@@ -108,7 +108,7 @@ def fails(machine):
     return machine.daemon is not None and machine.daemon.engine.fatal_problem
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
@@ -145,7 +145,7 @@ def test_a_hanging_disk_is_told_to_the_engine():
     assert world.run_until(lambda: victim.daemon.engine.stalled_ms == 0 and not victim.daemon.engine.log_problem, 3000)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [JOURNAL, REVOKED_EPOCHS], ids=["journal", "barred"])
 @pytest.mark.parametrize("log", ["raft", "perfect"])
 def test_a_flipped_bit_is_found_at_the_next_start(path, log):
@@ -184,7 +184,7 @@ def test_a_barred_epoch_waits_for_a_slow_disk():
 
 
 # ---- the log that lies -----------------------------------------------------------------------------------------------
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_liar_lies_and_only_the_storage_holds():
     forks = leaders = 0
     for seed in range(3):
@@ -310,7 +310,7 @@ def test_an_old_copy_of_a_disk_does_not_vote(starts, new_life):
     s.world.checker.log.check_converged()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_old_copy_of_a_disk_is_found_when_it_hears_the_one_that_knows():
     """It could not ask: the leader was away, and the other one had nothing to tell. It followed nobody meanwhile."""
     s = OldCopy()

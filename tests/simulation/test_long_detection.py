@@ -86,7 +86,7 @@ def test_a_change_of_detection_changes_the_pace_and_nothing_else(detection_ms, f
     assert (terms(world), world.state.group("mail").epoch) == before
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_forecast_is_judged_only_after_the_rarer_test_of_the_spare():
     world = serving(LONG_MS)
     world.run_ms(OBSERVED_MS)

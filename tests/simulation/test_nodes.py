@@ -11,7 +11,7 @@ from simulator.trial.settings import Settings
 KINDS = (*(kind.name for kind in nodes.kinds), "add_or_remove_node", "power_cut", "kill_daemon", "isolate")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_majorities_overlap_on_the_real_log():
     settings = Settings(
         seed=1,

@@ -28,7 +28,7 @@ def test_both_strips_cut_and_the_other_node_takes_over():
     world.checker.check()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("strip", ["strip-a", "strip-b"])
 def test_with_one_strip_broken_nobody_takes_over_until_it_works(strip):
     world = running()

@@ -17,7 +17,7 @@ def fenced(for_ms: int, apart_ms: int) -> bool:
     return lost
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("for_ms", "apart_ms"), [(900, 600), (3000, 1500), (20_000, 6000)])
 def test_the_owners_port_comes_up_last(for_ms, apart_ms):
     assert not fenced(for_ms, apart_ms)
@@ -38,7 +38,7 @@ def paused_while_the_owners_hamaild_ends(how: str, pause_ms: int, ends_after_ms:
     return world
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["restart_daemon", "kill_daemon"])
 def test_a_restart_that_is_heard_of_late_is_not_excused_anew(how):
     world = paused_while_the_owners_hamaild_ends(how, 30_000, 1000)
@@ -47,7 +47,7 @@ def test_a_restart_that_is_heard_of_late_is_not_excused_anew(how):
     assert "n1" in world.machines["n2"].daemon.engine.missed_nodes()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["restart_daemon", "kill_daemon"])
 def test_a_restart_at_the_end_of_a_pause_gets_its_time(how):
     world = paused_while_the_owners_hamaild_ends(how, 30_000, 29_000)

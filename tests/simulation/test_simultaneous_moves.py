@@ -40,7 +40,7 @@ CAUSES["scheduled_moves"] = scheduled_moves
 CAUSES["power_cut"] = lambda world: world.power_off("n1")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [Placement(avoid=("lists",)), Placement(spread=True)], ids=["avoid", "spread"])
 @pytest.mark.parametrize("cause", CAUSES)
 def test_two_groups_go_to_different_nodes(cause, rule):
@@ -59,7 +59,7 @@ def test_two_groups_go_to_different_nodes(cause, rule):
     assert places() == {"n2", "n3"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_node_is_not_free_until_an_incompatible_group_has_left_it():
     world = Settings(seed=1, mail=(*SERVERS, "n4"), witnesses=(), groups=GROUPS).world()
     world.start_all()

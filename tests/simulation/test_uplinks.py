@@ -27,7 +27,7 @@ def serving(**changes):
     return world
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "owner"), [("gateway", "n2"), ("gateway of all", "n1"), ("first network", "n2"), ("second network", "n1")]
 )
@@ -61,7 +61,7 @@ def moves_when_cut_off(world, source, target):
     world.run_ms(6000)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [{"gateway": GatewaySpec(move=False)}, {"pings_ignored": True}, {"gateway": None, "second": ("n1", "n2")}],
@@ -70,7 +70,7 @@ def test_a_lost_first_network_moves_the_group_whatever_the_gateway_settings_are(
     moves_when_cut_off(serving(**changes), "n1", "n2")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_neither_the_pause_nor_the_limit_of_failovers_holds_it_back():
     world = serving()
     for source, target in [("n1", "n2"), ("n2", "n1")] * 2:
@@ -97,7 +97,7 @@ def with_spare_in_quarantine(**changes):
     return world
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_spare_in_quarantine_is_better_than_an_outage():
     moves_when_cut_off(with_spare_in_quarantine(), "n1", "n2")
 
@@ -120,7 +120,7 @@ def test_a_spare_that_failed_its_test_is_tried_as_late_as_for_a_lost_node():
     assert world.run_until(lambda: world.active_on("mail") == "n2", 9000)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_group_does_not_go_back_to_a_node_that_clients_cannot_reach():
     world = serving()
     world.machines["n2"].start_fails.add("store")
@@ -143,7 +143,7 @@ def test_no_brake_excuses_an_outage_on_a_lost_first_network(monkeypatch):
         inject_last_loss(serving(gateway=GatewaySpec(move=False)), "first network")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["n1", "n3"])
 @pytest.mark.parametrize("broken", ["n1", "n2", "n3"])
 @pytest.mark.parametrize("copies", ["", "database"])
@@ -154,7 +154,7 @@ def test_the_plan_knows_that_a_second_network_is_down(copies, broken, asked):
     assert list(probes.one_fault(world, asked, hypotheses.parse("node-cut-off=n1", world.spec)))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_lost_gateway_moves_the_group_across_a_broken_link_and_the_forecast_stays_true():
     world = serving()
     world.network.cut("n1", "n2")

@@ -33,7 +33,7 @@ def fails_over(world):
     return world.run_until(lambda: world.active_on("mail") == "n2", 5000)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "upgraded", [some for n in (1, 2, 3) for some in itertools.combinations(NODES, n)], ids="+".join
 )

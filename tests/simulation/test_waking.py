@@ -30,7 +30,7 @@ def engine(world, name):
     return world.machines[name].daemon.engine
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_idle_cluster_only_beats_and_keeps_its_leader(monkeypatch):
     world, sent = idle_world(), Counter()
     leader, send = world.log.leader, world.network.send
@@ -103,7 +103,7 @@ def watch_idle_ticks(monkeypatch):
     return found
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("planted", [False, True])
 def test_the_ticks_that_are_left_out_would_do_nothing(monkeypatch, planted):
     if planted:

@@ -84,7 +84,7 @@ def test_each_value_in_a_secret_file_is_known(tmp_path, content):
     assert redacted.startswith("ovh-eu services rejected") and "canary" not in redacted
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("piece", ["a.", "a-", "pass.", "a@", "='", "user=<", "imap(", "://a:", 'pass=\\"', '"', "$1$"])
 def test_a_long_line_is_read_to_its_end(piece):
     """With a quadratic pattern, this takes hours."""

@@ -75,7 +75,7 @@ def holders(names: tuple[str, ...]) -> list[str]:
     return found
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_a_fence_device_s_password(process: Process) -> None:
     client = await Client.connect(process.socket)

@@ -56,7 +56,7 @@ def alerts(backend):
     return {f"{alert.name} {alert.subject}": alert for alert in backend.status().alerts}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_table_shows_role_lag_and_state(run, backend, screen):
     backend.play("replication link of mail breaks\nwait 20s")
     code, out, _ = run("copies")
@@ -85,7 +85,7 @@ def test_plan_knows_that_an_old_copy_takes_nothing_over(run, backend, screen):
     screen(out)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend, screen):
     backend.play(ONLY_OLD)
     code, out, _ = run("status", columns=400)
@@ -96,7 +96,7 @@ def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend,
     assert mentions(step, "n1", "hamailctl copies use mail n2")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_use_tells_the_loss_and_asks(run, backend, screen):
     backend.play(ONLY_OLD)
     code, out, _ = run("copies", "use", "mail", "n2", typed="n\n")
@@ -115,7 +115,7 @@ def test_use_tells_the_loss_and_asks(run, backend, screen):
     assert not alerts(backend)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monkeypatch, screen):
     """A node that has just started gives the others ten seconds to be heard."""
     backend.play("cut n2\nwait 3s\ncut n1\npower on n2\nwait 4s")
@@ -132,7 +132,7 @@ def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monke
     assert backend.script.world.active_on("mail") == "n2"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_use_is_refused_while_the_current_data_is_there(run, backend, screen):
     backend.play("replication link of mail breaks\nwait 5s\nstandby n1\nwait 5s")
     code, _, err = run("copies", "use", "mail", "n2", "--yes", columns=400)
@@ -141,14 +141,14 @@ def test_use_is_refused_while_the_current_data_is_there(run, backend, screen):
     screen(err)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_group_goes_back_when_it_has_never_served_on_the_successor(backend):
     backend.play("store cannot start on n2\ncut n1\nwait 5s\npower on n1\nwait 20s")
     assert backend.script.world.active_on("mail") == "n1"
     assert "only-old-copy mail" not in alerts(backend)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_former_primary_can_be_used_when_its_successor_has_served_and_cannot_start_again(run, backend, screen):
     backend.play("cut n1\nrun until mail active on n2\nexpect writes to mail in 5000ms\nstore cannot start on n2")
     backend.play("cut n2\nwait 3s\npower on n2\nwait 30s\npower on n1\nwait 20s")
@@ -166,7 +166,7 @@ def test_a_seed_that_fails_is_told(run, backend, monkeypatch):
     assert "no room" in err
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_suspend_and_resume(run, backend):
     assert run("copies", "suspend", "mail", "n2", "data")[0] == 0
     assert "copy-suspended mail/data@n2" in alerts(backend)
@@ -174,7 +174,7 @@ def test_suspend_and_resume(run, backend):
     assert not alerts(backend)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "named"),
     [

@@ -160,7 +160,7 @@ def test_without_hamaild_it_says_how_to_go_on(tmp_path: Path) -> None:
     assert result.exit_code == 4 and "hamailctl doctor --before-start" in result.output
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen) -> None:
     """On this very machine, as n1 of a cluster on loopback addresses."""
     source = (ROOT / "etc/cluster.toml").read_text()
@@ -190,7 +190,7 @@ def test_a_look_that_fails_is_told(monkeypatch: pytest.MonkeyPatch, screen) -> N
     screen(found.machine_problem)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_look_at_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_facts, "INSPECTION_TIMEOUT_S", PATIENCE_S)
     assert isinstance(local_facts.inspect_machine(SPEC).machine, MachineFacts)

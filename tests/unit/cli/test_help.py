@@ -133,7 +133,7 @@ def test_completion_is_silent_without_hamaild(offered, tmp_path, capsys):
     assert capsys.readouterr() == ("", "")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_bash_gets_the_part_after_the_equals_sign(run, path):
     source = BashComplete(cli, {}, "hamailctl", "_HAMAILCTL_COMPLETE").source()
     typed = "COMP_WORDS=(hamailctl plan --if standby = n); COMP_CWORD=5"

@@ -20,7 +20,7 @@ def shown(block, width, **how):
     return [line.plain for line in layout.render_lines([block], width, **how)]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @STEADY
 @given(WORDS, WORDS, st.integers(20, 100))
 def test_wrapping_keeps_every_character_with_its_style_and_fits_the_screen(red, green, width):

@@ -42,7 +42,7 @@ def test_the_line(run, backend, scene, code, screen):
     screen(result[1])
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("story", "code"),
     [
@@ -60,7 +60,7 @@ def test_what_has_happened(run, backend, story, code):
     assert verdict(*run("status", "--nagios")) == code
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_switchover_is_never_critical(run, backend, monkeypatch):
     script = Script()
     monkeypatch.setattr(
@@ -110,7 +110,7 @@ def test_a_hamaild_that_hangs_is_unknown(run, tmp_path, monkeypatch):
         assert verdict(*run("--socket", str(tmp_path / "deaf"), "status", "--nagios")) == UNKNOWN
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_as_a_process(run, path, tmp_path):
     for place, code in ((path, OK), (tmp_path / "none", UNKNOWN)):
         words = [sys.executable, "-m", "hamail.cli.main", "--socket", place, "status", "--nagios"]

@@ -187,7 +187,7 @@ def test_the_screen_shows_how_far_a_move_is(backend, screen):
     screen(text)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [b"q", None])
 def test_the_live_view_leaves_the_terminal_as_it_was(backend, path, key):
     master, slave = pty.openpty()

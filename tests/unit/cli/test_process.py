@@ -70,7 +70,7 @@ def test_closed_pipe_is_not_a_traceback(backend, path):
         assert process.returncode == 1 and "Traceback" not in err and "Exception" not in err
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_watch_shows_changes(backend, path):
     command, env = hamailctl(path, "status", "--watch", "--json")
     with serving(backend, path):

@@ -88,7 +88,7 @@ def number(folder: Path) -> int:
     return serial_issue_number(x509.load_pem_x509_certificate((folder / "node.pem").read_bytes()).serial_number)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen) -> None:
     room.token(node="n2")
     refused = run("pki", "revoke", "n2", *OPTIONS, "--yes")
@@ -129,7 +129,7 @@ def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.
     screen(*(line for line in run("pki", "status").output.splitlines() if "stolen" in line), replace=VARYING)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_status_tells_of_an_old_certificate(
     room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen
 ) -> None:
@@ -198,7 +198,7 @@ def test_what_it_would_do(screen) -> None:
     screen(warning.name, warning.reason, name="without a majority")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_used_token_is_no_way_back(room: Room, screen) -> None:
     """Its request would be answered again, with a certificate that counts."""
     from hamail.pki.authority import new_request

@@ -106,7 +106,7 @@ def test_a_field_that_does_not_apply_is_left_out(path):
     assert set(json.loads(printed(path, "standby", "n2", "--yes", "--no-wait")[1])) == {*always, "moved"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_every_event_is_a_document(path, backend):
     decision = Decision(rule="order_fence", facts={"n1": "heard"}, rejected={"wait": "no"})
     told = msgspec.structs.replace(backend.st.events[0], decision=decision)

@@ -11,7 +11,7 @@ from tests.unit.cli.status_stories_kit import BEGIN, backend, seen
 from tests.unit.monitoring.alert_rules import assert_reads_well, printout
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("story", "named", "alerts"),
     [
@@ -114,20 +114,20 @@ def test_one_cause_is_told_once_and_truly(story: str, named: tuple[str, ...], al
     ]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_owner_that_is_left_alone_has_what_brings_mail_back_as_its_next_step() -> None:
     (alert,) = seen("standby n2\nwait 1s\ncut n1\nwait 20s").alerts
     assert mentions(alert.next_step, "n1", "hamailctl unstandby n2")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_broken_link_is_no_lost_standby(screen) -> None:
     status = seen("link n1 - n2 breaks\nwait 20s", by="n1")
     assert [a.name for a in status.alerts] == ["link-broken"]
     screen(headline(status.groups[0], status).text)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_server_that_came_back_in_maintenance_is_not_being_restarted_for_good(screen) -> None:
     status = seen("maintenance on\nreboot of n1, back after 20s\nwait 45s")
     (n1,) = [node for node in status.nodes if node.name == "n1"]
@@ -142,7 +142,7 @@ def causes(status: Status) -> list[tuple[str, str]]:
     return [(line.whole_text.replace("2026-01-01 ", ""), line.step) for line in summarize(status).causes]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_ordered_reboot_is_one_line_without_alarm(screen) -> None:
     summary = summarize(seen("reboot of n1, back after 180s\nwait 20s"))
     (cause,) = summary.causes
@@ -163,7 +163,7 @@ def test_who_has_cut_the_power_and_how_it_comes_back(screen) -> None:
     assert step == "hamailctl fence on n1"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_error_of_a_service_is_told_until_it_is_cleared(screen) -> None:
     story = "postfix cannot start on n1\npostfix of mail dies on n1\nwait 20s"
     ((text, step),) = causes(seen(story))
@@ -175,7 +175,7 @@ def test_the_error_of_a_service_is_told_until_it_is_cleared(screen) -> None:
     screen(text, name="restarted")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_group_that_starts_nowhere_has_the_error_of_each_node(screen) -> None:
     status = seen("store cannot start on n1\nstore cannot start on n2\nswitchover mail to n2\nwait 5s")
     (alert,) = status.alerts
@@ -184,7 +184,7 @@ def test_a_group_that_starts_nowhere_has_the_error_of_each_node(screen) -> None:
     screen(printout(status))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_nothing_is_up_above_a_storage_that_has_failed(screen) -> None:
     status = seen("standby n2\nwait 1s\nstore cannot start on n1\nstore of mail dies on n1\nwait 22s")
     (group,) = status.groups
@@ -196,7 +196,7 @@ def test_nothing_is_up_above_a_storage_that_has_failed(screen) -> None:
     screen(printout(status))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_why_without_a_majority_says_what_status_says(screen) -> None:
     there = backend("cut n3\nwait 20s\ncut n2\nwait 30s", by="n1")
     why, summary = [render_reason(line) for line in there.why("mail")], summarize(there.status())
@@ -205,7 +205,7 @@ def test_why_without_a_majority_says_what_status_says(screen) -> None:
     screen(*why[:4])
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("story", "cause"),
     [
@@ -221,7 +221,7 @@ def test_a_node_without_a_majority_claims_only_what_it_knows(story: str, cause: 
     screen(summarize(status).headlines[0].text)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_owner_that_was_never_fenced_is_not_called_down(screen) -> None:
     status = seen("device pdu fails\ncut n1\nwait 30s\ncut n3\nwait 5s", by="n2")
     assert majority.last_known_state(status.groups[0], status).code == "minority.was_in_doubt"
@@ -235,7 +235,7 @@ def test_groups_that_lack_the_same_spare_share_a_line() -> None:
     assert len(status.alerts) == 3 and "b, mail" in text and step == "hamailctl fence on n1"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_standby_that_the_alert_names_gets_no_line_of_its_own() -> None:
     assert not causes(seen("standby n2\nwait 1s\ncut n1\nwait 20s"))
 
@@ -259,7 +259,7 @@ def test_a_server_that_has_never_joined_is_not_reported_as_switched_off() -> Non
     assert not any("token" in alert.next_step for alert in seen("cut n2\nwait 20s").alerts)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_witness_that_has_never_joined_is_not_reported_as_silent() -> None:
     begin = "cluster nodes=n1,n2 witness=n3 devices=1\nstart n1,n2\nrun until mail active on n1\n"
     (alert,) = backend("wait 20s", by="n1", begin=begin).status().alerts

@@ -31,7 +31,7 @@ def unread(socket: Path, *words: str, deaf: bool = False) -> subprocess.Complete
         os.close(writer)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("deaf", [False, True])
 @pytest.mark.parametrize(
     "words",
@@ -53,7 +53,7 @@ def test_what_only_looks_ends_without_a_word(tmp_path):
     assert (done.returncode, done.stderr) == (1, "")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [">&-", "<&- >&- 2>&-"])
 @pytest.mark.parametrize("words", [f"config apply {CONFIG} --yes", "standby n2 --yes", "clear mail --json"])
 def test_an_order_is_carried_out_without_any_output(tmp_path, words, closed):

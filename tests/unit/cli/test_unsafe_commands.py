@@ -147,7 +147,7 @@ def test_a_drill_cuts_no_power_in_a_cluster_that_is_unwell(stage, outcome, troub
     assert outcome("drill --abort --dry-run") == (USAGE, [])
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_node_that_was_not_fenced_is_replaced_only_when_its_name_is_typed(stage, outcome):
     scenes.four_nodes(stage)
     assert outcome("node replace n2 --yes --force") == (REFUSED, [])
@@ -175,7 +175,7 @@ class TestChangesOfTheNodes:
         stage.backend.node_changes["n3"] = {"alive": False}
         assert outcome(f"node remove n4 --yes --force {retry}") == (REFUSED, [])
 
-    @pytest.mark.release
+    @pytest.mark.slow
     def test_a_power_supply_is_forgotten_only_by_force(self, stage, outcome, retry):
         scenes.four_nodes(stage)
         stage.backend.config_effects = lambda spec: ((), config_effects.predict_effects(stage.backend.st, spec))

@@ -73,7 +73,7 @@ def test_no_private_key_or_secret_is_stored(release: Release, data: Path) -> Non
     assert files and [f for f in files if f.parent.name == "secrets" or b"PRIVATE KEY" in f.read_bytes()] == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("node", NODES)
 def test_each_journal_leads_to_the_reported_state(release: Release, data: Path, node: str) -> None:
     reported = release.reported("situation")["state"]
@@ -90,7 +90,7 @@ def test_each_journal_leads_to_the_reported_state(release: Release, data: Path, 
     assert "[groups.mail]" in state.config.source
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("node", NODES)
 def test_the_other_files_of_each_node_are_read(release: Release, data: Path, node: str) -> None:
     etc, state_dir = data / node / "etc", data / node / "state"
@@ -166,7 +166,7 @@ async def upgraded(
         executor.server.close()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_cluster_goes_on_where_it_was(release: Release, upgraded: World) -> None:
     held = {name: dict(executor.held) for name, executor in upgraded.executors.items()}
     daemons, stored = upgraded.daemons.values(), release.stored

@@ -29,7 +29,7 @@ from tests.unit.disaster_recovery.backup.room_commands import RoomNode
 from tests.unit.services.support import sh
 
 pytestmark = [
-    pytest.mark.release,
+    pytest.mark.slow,
     pytest.mark.needs("restic", "dovecot"),
     pytest.mark.parametrize("release", WITH_SET_ASIDE_MAIL, ids=str),
 ]

@@ -25,7 +25,7 @@ from tests.unit.disaster_recovery.backup.room_commands import RoomNode
 from tests.unit.disaster_recovery.far_copy.two_rooms import FAR_RESOURCE, SERVER, FarServer, TwoRooms
 from tests.unit.services.support import sh
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("restic", "dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("restic", "dovecot")]
 
 WITH_MDBOX = "dora@example.test"
 SCRIPTS = "/var/lib/hamail-far/scripts"

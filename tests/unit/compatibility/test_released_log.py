@@ -81,7 +81,7 @@ def decided(value: Any) -> Any:
     return [decided(v) for v in value] if isinstance(value, tuple | list) else value
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_every_entry_has_the_result_that_it_had(edition: int, logs: list[Log]) -> None:
     """If this fails, make the change for a new edition (ADR 27). An unreleased one: python -m tests.released.record"""
     for log in logs:

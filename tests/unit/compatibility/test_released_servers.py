@@ -44,7 +44,7 @@ from hamail.services.mail.missed_mails import MissedMail
 from tests.released.servers import FAR_COPIES, STACKS, TWINS
 from tests.unit.compatibility.released_data_kit import differences
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 EVERYTHING = (*TWINS, *FAR_COPIES, *STACKS)
 MAIL_SERVERS = ("n1", "n2")

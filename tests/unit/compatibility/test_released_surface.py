@@ -8,7 +8,7 @@ from tests.released.surface import AREAS
 OFFERED = NEWEST.surface()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("area", sorted(OFFERED))
 def test_every_released_name_still_exists(area: str) -> None:
     assert sorted(set(OFFERED[area]) - set(AREAS[area]())) == []

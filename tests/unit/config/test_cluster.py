@@ -525,7 +525,7 @@ def test_warnings(text, data, expect_message):
     expect_message(warnings(parse_cluster(text, "c.toml")), *data)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_no_text_makes_it_fail_otherwise(data):

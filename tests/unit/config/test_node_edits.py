@@ -53,7 +53,7 @@ def comments(text: str) -> set[str]:
     return {line.partition("#")[2].strip() for line in text.splitlines()}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_server_is_added_renumbered_and_another_removed(layout: str) -> None:
     text = after(LAYOUTS[layout], **ADD)
@@ -141,7 +141,7 @@ def test_an_edit_that_would_change_other_values_is_refused() -> None:
         editor.text()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_child_process_gives_the_same_text_and_the_same_problems() -> None:
     spec = parse_cluster(EXAMPLE, "before")
     assert edit_in_child(EXAMPLE, spec, NodeRequest(**ADD)) == after(EXAMPLE, **ADD)

@@ -96,7 +96,7 @@ def test_every_command_has_a_handler():
     assert set(HANDLERS) == set(c.AnyCommand.__args__)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(HISTORIES, st.booleans())
 def test_apply_is_total_and_leaves_no_trace_of_what_it_rejects(history, configured):
@@ -132,7 +132,7 @@ def check(before: ClusterState, state: ClusterState, index: int) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(state), type=ClusterState) == state
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(HISTORIES)
 def test_nothing_is_granted_away_from_an_owner_without_proof(history):

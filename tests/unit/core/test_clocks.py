@@ -125,7 +125,7 @@ def wrong_clock(order, by_ms):
     return script, leader
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("by_ms", [2 * HOUR_MS, -2 * HOUR_MS])
 @pytest.mark.parametrize("change", [False, True])
 def test_a_coordinator_with_a_wrong_clock_ends_no_maintenance_early_and_none_late(by_ms, change):

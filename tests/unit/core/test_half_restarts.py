@@ -40,13 +40,13 @@ def heal(world):
     world.lun("mail").hung.clear()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_storage_recovers(script):
     storage_hangs_and_dovecot_does_not_end(script.world)
     heal(script.world)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_storage_is_repaired_in_maintenance(script):
     storage_hangs_and_dovecot_does_not_end(script.world)
     script.run("maintenance on\nwait 5s")
@@ -54,7 +54,7 @@ def test_the_storage_is_repaired_in_maintenance(script):
     script.run("wait 5s\nmaintenance off")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_hamaild_is_restarted_after_an_ordered_restart_has_failed(script):
     script.world.machines["n1"].agents.add("dovecot", AgentFault.UNKILLABLE)
     script.run("restart store of mail\nwait 5s")
@@ -62,14 +62,14 @@ def test_hamaild_is_restarted_after_an_ordered_restart_has_failed(script):
     script.run(RESTART_HAMAILD)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_hamaild_is_restarted_after_a_service_did_not_follow_the_storage(script):
     script.run("postfix cannot start on n1\nrestart store of mail")
     until_a_pause(script.world)
     script.run(f"starts work on n1\n{RESTART_HAMAILD}")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_restart_of_one_service_brings_the_storage_back(script):
     script.run("store cannot start on n1\nrestart store of mail\nwait 8s")
     until_a_pause(script.world)

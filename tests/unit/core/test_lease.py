@@ -97,7 +97,7 @@ def test_an_answer_to_a_request_that_is_forgotten_says_nothing():
     assert answered(o, "n2", first).until_ns == 0
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(data=st.data())
 def test_no_lease_outlives_the_promises_of_a_majority(data):
     """Answers in any order and lost, detection changed in between: while a lease lives, a majority is bound to it."""

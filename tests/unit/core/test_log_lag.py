@@ -52,7 +52,7 @@ def test_it_is_stuck_only_when_there_is_something_to_follow():
     assert not b.is_stuck()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_one_that_follows_slowly_is_not_stuck():
     b = Leader()
     for _ in range(10):

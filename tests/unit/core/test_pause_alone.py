@@ -25,7 +25,7 @@ def woken(requires: RequiredProof, *, stop_fails: bool = False) -> CheckedWorld:
     return world
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_where_others_wait_for_a_fence_it_carries_on():
     world = woken(RequiredProof.FENCING)
     epoch = world.state.group("mail").epoch
@@ -34,7 +34,7 @@ def test_where_others_wait_for_a_fence_it_carries_on():
     assert world.machines["n1"].powered and world.active_on("mail") == "n1", world.recent()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("requires", "stop_fails"),
     [(RequiredProof.FENCING, True), (RequiredProof.WATCHDOG, False), (RequiredProof.WATCHDOG, True)],

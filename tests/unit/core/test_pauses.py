@@ -9,7 +9,7 @@ from simulator.checked_world import CheckedWorld
 from simulator.spec import cluster
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("requires", [RequiredProof.FENCING, RequiredProof.WATCHDOG])
 @pytest.mark.parametrize("guest", [False, True], ids=["clock-runs-on", "clock-stands-still"])
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])

@@ -102,7 +102,7 @@ def resources(draw):
     )
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(resources())
 def test_everything_starts_after_what_it_needs_and_stops_before_it(found):
     started = [n for wave in resource_order.start_batches(found) for n in wave]

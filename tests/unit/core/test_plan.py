@@ -166,7 +166,7 @@ def test_one_failure_away():
     assert not next(iter(risks.values())).continues, "the worst first"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_link_between_two_others_that_is_down_now_is_down_in_the_plan():
     world = running()
     world.network.cut("n1", "n2")
@@ -230,7 +230,7 @@ def test_a_plan_goes_on_when_maintenance_ends():
     assert told.groups[0].service is ServiceImpact.DOWN and told.at_rest
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_node_that_has_just_failed_the_group_is_no_standby():
     world = running()
     world.machines["n2"].start_fails.add("postfix")
@@ -250,7 +250,7 @@ def test_a_node_that_has_just_failed_the_group_is_no_standby():
     assert risk(world, "node-down=n1").continues, "it has run there since"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_node_that_failed_its_test_is_no_standby_but_is_tried():
     world = running()
     world.machines["n2"].spare_faults["postfix"] = "bad value: ipv8"
@@ -317,7 +317,7 @@ def test_suppositions_are_written_as_they_are_read(text):
     assert hypotheses.describe(h)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("story", ["power_cut", "stop_fails", "both_lost", "target_fails", "lease_only"])
 def test_at_any_moment_of_a_story_plans_come_to_rest(story):
     script = Script()
@@ -353,7 +353,7 @@ def calls(function, *arguments) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("supposed", ["node-down=n1", "standby=n1", "node-cut-off=n1 fence-fails=pdu"])
 def test_the_work_of_a_plan_grows_linearly_with_the_groups(supposed):
     seen = situation(running())
@@ -361,7 +361,7 @@ def test_the_work_of_a_plan_grows_linearly_with_the_groups(supposed):
     assert many < 9 * few
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_work_of_the_risks_grows_linearly_with_the_groups():
     seen = situation(running())
     two, twelve = (
@@ -382,7 +382,7 @@ def test_groups_that_move_together_fare_as_each_would_alone():
     assert [(f.after, f.outage_ms) for f in together] == [("n2", alone + slower_ms) for slower_ms in range(5)]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("since_the_cut_ms", [0, 1150, 10_000])
 def test_the_risk_of_a_resource_agrees_with_the_plan_for_all_groups(since_the_cut_ms):
     world = running(cluster(groups=("mail", "lists")))
@@ -432,7 +432,7 @@ def mirrored(story: str) -> CheckedWorld:
     return script.world
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_after_a_failed_promotion_the_spare_is_not_promised_until_somebody_has_looked():
     """No test can try a promotion, so only a person or a successful move can show that it works again."""
     world = mirrored("promotion of data of mail fails at once on n2\nswitchover mail to n2\nwait 5s")
@@ -454,7 +454,7 @@ def test_after_a_failed_promotion_the_spare_is_not_promised_until_somebody_has_l
 DISKLESS = "ban mail n2 for 60s\ndisk under data of mail fails on n1\nwait 3s"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("supposed", ["node-down=n2", "node-cut-off=n2", "link-down=n1-n2", "node-down=n3"])
 def test_a_primary_without_its_disk_depends_on_the_other_node(supposed):
     world = mirrored(DISKLESS)

@@ -154,7 +154,7 @@ def test_an_agent_that_nobody_here_knows_has_no_limit(seen):
     assert phase_durations.stop_timeout_ms(replace(r, stop_timeout_ms=7)) == 7
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("agent", sorted(p.name for p in AGENTS.iterdir() if p.is_file() and p.name != "drill"))
 def test_the_known_limits_are_those_of_the_agents(agent):
     found = run([sys.executable, AGENTS / agent, "meta-data"], capture_output=True, text=True, check=True, timeout=20)

@@ -47,7 +47,7 @@ def state() -> ClusterState:
     return played()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_other_wording_leads_to_the_same_state(state, monkeypatch):
     before = with_sentences(state)
     for code in TEMPLATES:

@@ -237,7 +237,7 @@ def test_a_cause_that_every_node_shares_moves_nothing():
     assert told.sentence == because("stay.shared")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_service_that_cannot_start_anywhere_does_not_take_the_others_along():
     b = up()
     n2_joins(b)
@@ -261,7 +261,7 @@ def test_it_moves_at_once_where_nothing_speaks_against_the_other_node():
     assert b.take(c.GroupFailed)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_it_does_not_move_to_a_node_that_failed_its_test():
     b = up()
     n2_joins(b)

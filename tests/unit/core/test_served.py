@@ -96,7 +96,7 @@ def test_hamaild_hangs_while_the_deadline_passes():
     assert told_ms > true_ms - BEAT_MS
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_group_that_nobody_may_have_is_stopped_until_somebody_may():
     script, world = begun()
     script.run("standby n2\nstandby n1\nwait 20s\n")
@@ -152,7 +152,7 @@ def unnoticed_s(script, resource):
     return round((failed_ms - script.world.state.moves[-1].served_ms) / 1000)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("resource", "causes", "seconds"),  # 10 s for each cause; the monitor before the first one was 10 s earlier
     [

@@ -53,7 +53,7 @@ def test_a_maintenance_that_has_just_ended_protects_nobody() -> None:
     assert script.world.machines["n1"].powered
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [0, 1, 2, 5, 20])
 @pytest.mark.parametrize("how", ["reboot", "stop"])
 def test_a_hamaild_that_has_just_started_finds_out_first_what_runs_here(after_ms: int, how: str) -> None:

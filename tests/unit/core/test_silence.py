@@ -58,7 +58,7 @@ def test_a_node_that_is_heard_on_was_not_cut_off(only_by_the_witness, expect_mes
     assert w.commit(again).accepted
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_what_was_cut_of_a_node_that_runs_on_is_switched_on_again():
     w = World(levels=2)
     w.heard(5)

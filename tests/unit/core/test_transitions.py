@@ -96,7 +96,7 @@ def rare_histories():
     yield watched, [*owned, on, ended, lists_lost, c.AckMaintenance(at_ms=0, node="n1", on=False, since=15), stuck]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_every_row_can_be_reached(monkeypatch):
     seen: set[tuple[Phase, GroupEvent]] = set()
 

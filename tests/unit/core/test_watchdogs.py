@@ -46,7 +46,7 @@ class Case:
         return self.script.run(text)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_watchdog_that_has_fallen_silent_proves_nothing():
     case = Case("n1,n2")
     case.dog_of_n1(armed=False)
@@ -64,7 +64,7 @@ def test_the_last_word_of_a_lost_node_counts():
     assert peer.heartbeat is not None and peer.heartbeat.watchdog_armed
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_watchdog_that_answers_late_counts_from_then_on():
     case = Case("n2")
     case.dog_of_n1(armed=True)
@@ -82,7 +82,7 @@ def test_one_that_is_not_fed_any_more_resets_the_machine_all_the_same():
     assert case.state().node("n1").watchdog_armed
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", [Phase.WAITING, Phase.BLOCKED])
 def test_what_is_in_doubt_follows_the_watchdog(phase):
     """n1 is heard, cannot stop mail, and has no fence device."""

@@ -26,7 +26,7 @@ def literals(node):
     return [node.value] if isinstance(node, ast.Constant) else []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_every_code_has_wording_and_is_given_its_values():
     faults = []
     for path, source in sources().items():

@@ -14,7 +14,7 @@ from hamail.system import tasks
 from tests.unit.daemon.world import World
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_preferred_node_gets_the_group_and_a_switchover_moves_it(world: World) -> None:
     await world.until_whole()
     epoch = world.daemons["n2"].engine.state.group("mail").epoch
@@ -28,7 +28,7 @@ async def test_the_preferred_node_gets_the_group_and_a_switchover_moves_it(world
     assert (move.result, move.source, move.target, move.actor) == ("done", "n1", "n2", "root")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_dead_owner_is_fenced_and_the_standby_takes_over(world: World) -> None:
     await world.until_whole()
     world.power_off("n1")
@@ -37,7 +37,7 @@ async def test_a_dead_owner_is_fenced_and_the_standby_takes_over(world: World) -
     assert {"detected", "decided", "fenced", "granted", "done"} <= set(move.stamps)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_owner_whose_certificate_is_revoked_is_fenced_and_comes_back_with_a_new_one(world: World) -> None:
     """One other node is told, by its file; the word goes round before the links end."""
     await world.until_whole()
@@ -63,7 +63,7 @@ async def test_an_owner_whose_certificate_is_revoked_is_fenced_and_comes_back_wi
     assert world.on("n2", "n3")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_new_connection_carries_a_heartbeat_at_once(world: World) -> None:
     """The heartbeats that were lost with the old connection already count toward a failover."""
     await world.until_whole()
@@ -81,7 +81,7 @@ async def test_a_new_connection_carries_a_heartbeat_at_once(world: World) -> Non
         assert heard_ns() > regular_ns
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_restart_of_hamaild_moves_nothing(world: World) -> None:
     await world.until_whole()
     epoch = world.daemons["n2"].engine.state.group("mail").epoch
@@ -95,7 +95,7 @@ async def test_a_restart_of_hamaild_moves_nothing(world: World) -> None:
     assert world.daemons["n2"].engine.state.group("mail").epoch == epoch
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_stop_of_hamaild_hands_over_and_asks_systemd_for_the_time(world: World) -> None:
     await world.until_whole()
     leaving, told = world.daemons["n1"], list[str]()
@@ -109,7 +109,7 @@ async def test_a_stop_of_hamaild_hands_over_and_asks_systemd_for_the_time(world:
     assert ["fenced" in m.stamps for m in world.daemons["n3"].engine.state.moves] == [False, False]  # the first start
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_is_only_for_display_cannot_stop_the_ticks(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.until_whole()
     asked: list[int] = []
@@ -123,7 +123,7 @@ async def test_what_is_only_for_display_cannot_stop_the_ticks(world: World, monk
     assert world.on("n1", "n2") and world.daemons["n2"].engine.facts().node("n1").alive
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_target_that_cannot_start_gives_the_group_back(world: World) -> None:
     await world.until_whole()
     world.executors["n2"].refuse_start = "no such device"
@@ -141,7 +141,7 @@ def test_the_state_survives_the_snapshot_codec() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(state), type=ClusterState) == state
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["stop", "vital task", "journal"])
 async def test_every_stop_announces_the_restart_before_anything_can_fail(world: World, monkeypatch, cause: str) -> None:
     await world.until_whole()

@@ -61,7 +61,7 @@ def client(world: World, name: str) -> ControlClient:
     return ControlClient(world.root / name / "control.sock")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pair: World, expect_message) -> None:
     given = source(pair)
     for asked in ("n1", "n3"):
@@ -82,7 +82,7 @@ async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pa
     expect_message(found.problems[0], "n2", "groups.mail.resources.x", "lab:thing")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_the_log_cannot_take_is_refused_when_it_is_checked(pair: World, expect_message, monkeypatch) -> None:
     monkeypatch.setattr(
         "hamail.config.in_child.SHORT_CHARS", 1 << 20
@@ -93,7 +93,7 @@ async def test_what_the_log_cannot_take_is_refused_when_it_is_checked(pair: Worl
     expect_message(found.problems[0], "124 KiB")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(
     pair: World, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
@@ -110,7 +110,7 @@ async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(
     pair.power_off("n1")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_change_of_comments_is_a_revision(pair: World, expect_message) -> None:
     given = source(pair)
     done = await asyncio.to_thread(client(pair, "n1").send_order, ConfigRequest(source=given))
@@ -143,7 +143,7 @@ async def test_a_flood_of_questions_is_bounded_and_a_false_answer_changes_nothin
     )
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_could_not_be_started_anywhere_is_refused_in_the_words_of_its_agent(pair: World) -> None:
     def device(group: GroupSpec) -> tuple[SpareFault, ...]:
         wrong = [r.name for r in group.resources if r.agent == "lab:thing"]
@@ -161,7 +161,7 @@ async def test_what_could_not_be_started_anywhere_is_refused_in_the_words_of_its
     assert not found.problems and not found.unknown
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_fails_on_a_node_already_is_no_fault_of_the_change(pair: World, expect_message) -> None:
     """Its storage is out of reach, say: people must be able to go on changing things, and are told."""
     pair.executors["n2"].unfit = lambda group: tuple(
@@ -174,7 +174,7 @@ async def test_what_fails_on_a_node_already_is_no_fault_of_the_change(pair: Worl
     assert found.unknown[0].endswith("the disk does not answer")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [False, True])
 async def test_an_old_error_excuses_no_new_one(pair: World, late: bool) -> None:
     pair.executors["n2"].unfit = lambda group: tuple(
@@ -185,7 +185,7 @@ async def test_an_old_error_excuses_no_new_one(pair: World, late: bool) -> None:
     assert found.problems and found.problems[0].endswith("lab:thing")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["silent", "disturbed", "disturbed once"])
 async def test_what_was_not_tried_does_not_pass(pair: World, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
     before, asked = pair.executors["n2"].answer, []
@@ -204,7 +204,7 @@ async def test_what_was_not_tried_does_not_pass(pair: World, monkeypatch: pytest
     assert not found.doubts and bool(found.problems) == (how != "disturbed once")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_executor_that_does_not_answer_is_told(
     pair: World, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
@@ -233,7 +233,7 @@ def test_only_what_a_node_would_start_otherwise_is_tried() -> None:
     assert config_checks.changed_resources(moved, old, "n1") == {"mail": {r.name for r in mail.resources}}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_fence_device_that_does_not_answer_is_refused_unless_it_does_not_today(pair: World) -> None:
     silent = ["pdu as proposed"]
 

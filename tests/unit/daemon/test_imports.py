@@ -36,7 +36,7 @@ def loaded(process: str) -> dict[str, str]:
     return ast.literal_eval(python(f"import sys; before = set(sys.modules)\n{STARTS[process]}\n{show}"))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("process", STARTS)
 def test_a_process_loads_only_its_own_libraries(process: str) -> None:
     modules = loaded(process)
@@ -55,7 +55,7 @@ def daemon_sources() -> dict[str, str]:
     return {name: Path(file).read_text() for name, file in files.items() if name.startswith("hamail.")}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_only_the_supervisor_creates_tasks() -> None:
     found = [name for name, text in daemon_sources().items() if re.search(r"\.(create_task|run_in_executor)\(", text)]
     # `connect_to_any` has collected all of its own tasks when it returns.

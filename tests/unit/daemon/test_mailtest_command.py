@@ -16,7 +16,7 @@ from tests.unit.daemon.world import World
 from tools.schemas import schema
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_every_node_gets_the_result_of_the_active_one(world: World, expect_message):
     async def run(node, *words):
         line = ["--socket", str(world.root / node / "control.sock"), "test", "mail", *words]

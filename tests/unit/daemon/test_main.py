@@ -15,7 +15,7 @@ from hamail.daemon.command_line import main
 SOMEBODY = 12345
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 def test_root_makes_the_journal_as_the_owner_of_the_state_directory(request: pytest.FixtureRequest) -> None:
     state = Path(tempfile.mkdtemp())  # Other users cannot reach pytest's own folders.

@@ -35,7 +35,7 @@ def tells(name: str) -> Callable[[a.GatherFacts], list[a.AnyNotice]]:
     return lambda r: [a.Accepted(id=r.id), a.FactsGathered(facts=MachineFacts(hostname=f"host-{name}"))]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_every_node_tells_of_itself_and_of_its_links(world: World, expect_message) -> None:
     await world.until_whole()
     teach(world, "n1", tells("n1"))
@@ -53,7 +53,7 @@ async def test_every_node_tells_of_itself_and_of_its_links(world: World, expect_
         assert report.fence_ready == ({} if name == "n3" else {"pdu": ""})
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, monkeypatch, expect_message) -> None:
     await world.until_whole()
     monkeypatch.setattr(reports_module, "GATHER_TIMEOUT_S", 0.2)
@@ -81,14 +81,14 @@ async def begin_slow_inspection(world: World, monkeypatch) -> asyncio.Task[NodeR
     return asking
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_slow_inspection_is_waited_for(world: World, monkeypatch) -> None:
     asking = await begin_slow_inspection(world, monkeypatch)
     world.daemons["n2"].reports.on_notice(a.FactsGathered(facts=MachineFacts(hostname="slow")))
     assert (await asking).machine == MachineFacts(hostname="slow")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_wait_ends_when_the_node_dies(world: World, monkeypatch) -> None:
     asking = await begin_slow_inspection(world, monkeypatch)
     monkeypatch.setattr(peer_rpc.PeerRpc, "_is_heard_by", lambda *_: True)
@@ -97,7 +97,7 @@ async def test_the_wait_ends_when_the_node_dies(world: World, monkeypatch) -> No
     assert asking.result().machine_problem and not asking.result().version
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_wait_ends_when_the_executor_goes(world: World, monkeypatch) -> None:
     asking = await begin_slow_inspection(world, monkeypatch)
     world.executors["n2"].writer.close()
@@ -105,7 +105,7 @@ async def test_the_wait_ends_when_the_executor_goes(world: World, monkeypatch) -
     assert asking.result().machine_problem and asking.result().version
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_fence_device_that_has_just_died_is_waited_for(world: World, monkeypatch) -> None:
     await world.until_whole()
     teach(world, "n2", tells("n2"))
@@ -133,7 +133,7 @@ async def test_a_fence_device_that_has_just_died_is_waited_for(world: World, mon
         assert (report.fence_ready, report.fence_check_ms) == (errors, durations)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_link_is_not_called_slow_because_of_the_inspection(world: World, monkeypatch) -> None:
     reports = world.daemons["n2"].reports
     round_trip = AsyncMock(return_value=(300_000, 0))
@@ -144,7 +144,7 @@ async def test_a_link_is_not_called_slow_because_of_the_inspection(world: World,
     assert {link.rtt_us for link in (await asking).links.values()} == {400}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_lost_request_is_sent_again(world: World, monkeypatch) -> None:
     await world.until_whole()
     monkeypatch.setattr(peer_rpc, "REPEAT_S", 0.1)
@@ -161,7 +161,7 @@ async def test_a_lost_request_is_sent_again(world: World, monkeypatch) -> None:
     assert asking.result().at_ms == 7
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_interrupted_test_is_repeated_and_finds_a_new_fault(world: World) -> None:
     await world.until_whole()
     await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
@@ -187,7 +187,7 @@ async def verdict_of_the_spares_test(world: World) -> str:
     return next(check.verdict for check in preflight.checks if check.name == "tested")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("time_outs", "verdict"), [(1, "good"), (99, "warning")])
 async def test_a_time_out_before_a_switchover_is_settled_by_a_second_test(world: World, time_outs, verdict) -> None:
     await world.until_whole()
@@ -198,7 +198,7 @@ async def test_a_time_out_before_a_switchover_is_settled_by_a_second_test(world:
     assert await verdict_of_the_spares_test(world) == verdict
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_old_pass_is_not_shown_as_a_fresh_one(world: World, monkeypatch) -> None:
     await world.until_whole()
     await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
@@ -207,7 +207,7 @@ async def test_an_old_pass_is_not_shown_as_a_fresh_one(world: World, monkeypatch
     assert await verdict_of_the_spares_test(world) == "unknown"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_test_that_is_always_interrupted_does_not_count(world: World, monkeypatch) -> None:
     monkeypatch.setattr(reports_module, "SPARE_REPEAT_S", 1)
     await world.until_whole()
@@ -220,7 +220,7 @@ async def test_a_test_that_is_always_interrupted_does_not_count(world: World, mo
     assert not testing.result()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch, expect_message) -> None:
     """An older hamaild drops its link at a message that it does not know: that would look like a lost node."""
     await world.until_whole()
@@ -296,7 +296,7 @@ async def test_what_nobody_asked_for_changes_nothing() -> None:
     assert peer == "n2" and isinstance(pong, Pong) and before_us <= pong.at_us <= time.time_ns() // 1000
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_come_up(world: World) -> None:
     await world.until_whole()
     await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
@@ -313,7 +313,7 @@ async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_co
     assert candidates["n2"].doubt == "smtp: bad value: ipv8" and not candidates["n2"].can_take_over
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_before_a_move_only_a_passed_test_replaces_the_inspection(world: World, monkeypatch) -> None:
     monkeypatch.setattr(reports_module, "PROMPT_TEST_S", 60)
     await world.until_whole()

@@ -80,7 +80,7 @@ async def until_stuck(world, survivor):
     await world.until(lambda: all(survivor in daemon.consensus.recovery.log_ends for daemon in empty))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_of_two_reservations_only_the_first_counts(world: World):
     await world.until_whole()
     first, second = await asyncio.gather(reserve(world, "n2"), reserve(world, "n3"))
@@ -94,7 +94,7 @@ async def test_of_two_reservations_only_the_first_counts(world: World):
     assert await is_adoption_refused(world, "n2", "n1"), "all can vote"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_after_a_takeover_the_empty_nodes_adopt_the_log_with_its_history(world: World):
     await world.until_whole()
     history = world.daemons["n1"].engine.state.events
@@ -130,7 +130,7 @@ async def test_after_a_takeover_the_empty_nodes_adopt_the_log_with_its_history(w
     assert not (await take_over(world, "n1", "end")).groups
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_no_log_is_adopted_while_an_empty_node_has_mail_or_a_node_is_silent(world: World):
     await world.until_whole()
     await reset(world, "n1", "n3")
@@ -151,7 +151,7 @@ async def test_no_log_is_adopted_while_an_empty_node_has_mail_or_a_node_is_silen
     assert await is_adoption_refused(world, "n1", "n2")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_log_that_lacks_an_epoch_is_not_adopted(world: World):
     await world.until_whole()
     world.power_off("n3")

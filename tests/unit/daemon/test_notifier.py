@@ -79,7 +79,7 @@ async def channel(world: World, monkeypatch):
         yield channel
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_another_node_steps_in_and_each_message_is_sent_once(world: World, channel: Channel):
     def waiting():
         return [
@@ -102,7 +102,7 @@ async def test_another_node_steps_in_and_each_message_is_sent_once(world: World,
     await world.until(lambda: not any(witness.backend.status().notify.channels[0].nodes.values()))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_notify_test_names_each_node_s_own_error(world: World, channel: Channel, expect_message):
     async def run(*words):
         line = ["--socket", str(world.root / "n2" / "control.sock"), "notify", *words]
@@ -164,7 +164,7 @@ def backlog(world):
     return {n.id for d in world.daemons.values() for n in ledger.waiting_notifications(d.notifications.ledger, "chat")}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_slow_receiver_gets_each_message_once_and_a_critical_one_at_once(world: World, channel: Channel):
     confirm = asyncio.Event()
     channel.held = dict.fromkeys(("a", "b", "c", "d", "DOWN"), confirm)
@@ -178,7 +178,7 @@ async def test_a_slow_receiver_gets_each_message_once_and_a_critical_one_at_once
     assert channel.tried == ["a", "b", "c", "DOWN", "d"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_unconfirmed_message_is_repeated_only_a_few_times(world: World, channel: Channel, monkeypatch):
     monkeypatch.setattr(ledger, "REPEAT_PAUSES_MS", (0, 0, 0, 0))
     lost = SendResult(error="no answer", obstacle=SendFailureKind.RECEIVER, unconfirmed=True)
@@ -194,7 +194,7 @@ async def test_an_unconfirmed_message_is_repeated_only_a_few_times(world: World,
     assert channel.tried[6:] == ["c", "a", "b"], "each gets a last attempt once the channel works"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_messages_pass_those_that_the_receiver_keeps_deferring(world: World, channel: Channel):
     channel.answers = dict.fromkeys("AB", SendResult(error="451", obstacle=SendFailureKind.RECEIVER))
     queue(world, "A", "B", "c", "D")
@@ -202,7 +202,7 @@ async def test_messages_pass_those_that_the_receiver_keeps_deferring(world: Worl
     assert [name for _, name in channel.sent] == ["D", "c"] and backlog(world) == {"A", "B"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_after_a_repair_the_waiting_messages_have_their_text(world: World, channel: Channel):
     channel.failing, channel.obstacle = set(NODES), SendFailureKind.MESSAGE
     queue(world, "a", "b", "C")
@@ -213,7 +213,7 @@ async def test_after_a_repair_the_waiting_messages_have_their_text(world: World,
     assert all("the cause" in channel.texts[name] for name in "abC")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_no_node_sends_during_the_pause_that_the_receiver_asked_for(world: World, channel: Channel, monkeypatch):
     channel.answers = {"a": SendResult(error="429", obstacle=SendFailureKind.RECEIVER, retry_after_s=3000)}
     queue(world, "a")
@@ -228,7 +228,7 @@ async def test_no_node_sends_during_the_pause_that_the_receiver_asked_for(world:
     assert channel.tried[:3] == ["a", "B", "a"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_all_clear_that_arrives_after_a_newer_alarm_is_marked(world: World, channel: Channel):
     witness = world.daemons["n3"]
     status, alert = witness.backend.status(), make_alert("service-slow", "mail", "logins are slow", node="n1", where="")

@@ -13,7 +13,7 @@ from hamail.monitoring.status_summary import Level, summarize
 from tests.unit.daemon.world import World
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_status_is_critical_and_commands_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.until_whole()
     monkeypatch.setattr("hamail.core.engine.upgrade_compatibility.due_adoption", lambda *_: None)

@@ -113,7 +113,7 @@ async def cluster(folder: Path) -> AsyncIterator[dict[str, Member]]:
         yield members
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_links_end_everywhere_although_one_node_only_was_told(
     keep: CaStore, tmp_path: Path, expect_message
 ) -> None:
@@ -348,7 +348,7 @@ async def test_a_damaged_ca_pem_forgets_nothing(keep: CaStore, tmp_path: Path) -
     assert again.revoked_below == known and "n2" in known
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_statement_is_checked_again_after_the_child_process_failed(
     keep: CaStore, tmp_path: Path, monkeypatch, expect_message
 ) -> None:

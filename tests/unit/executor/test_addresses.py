@@ -67,7 +67,7 @@ async def up(w, folder):
     await w.wait_for(GroupUp)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_it_is_put_back_and_nobody_is_told_of_a_failure(folder) -> None:
     async with world(folder) as w:
         await up(w, folder)
@@ -81,7 +81,7 @@ async def test_it_is_put_back_and_nobody_is_told_of_a_failure(folder) -> None:
         assert w.executor.welcome().groups["mail"].resources == {"vip": "up"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_cannot_be_put_back_is_a_failure(folder, expect_message) -> None:
     async with world(folder) as w:
         await up(w, folder)
@@ -92,7 +92,7 @@ async def test_what_cannot_be_put_back_is_a_failure(folder, expect_message) -> N
         expect_message(failed.detail, "1")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_log_names_a_program_that_removes_addresses(folder, caplog) -> None:
     """As a network manager would: it lives on. `ip` has ended before anybody can ask for its name."""
     caplog.set_level(logging.INFO)

@@ -81,7 +81,7 @@ async def run(processes: JobRunner, folder: Path) -> str:
         _remove_cgroups(sets)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_executor_is_served_and_the_next_one_gets_a_fresh_server(activated: Activated) -> None:
     for _executor in range(2):
         server = activated.start()
@@ -92,7 +92,7 @@ async def test_an_executor_is_served_and_the_next_one_gets_a_fresh_server(activa
         assert await asyncio.to_thread(server.wait, PATIENCE_S) == 0
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_server_that_dies_is_replaced_at_the_next_run(activated: Activated) -> None:
     server = activated.start()
     processes = JobRunner.connect(activated.address)
@@ -106,7 +106,7 @@ async def test_a_server_that_dies_is_replaced_at_the_next_run(activated: Activat
     processes.close()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_without_any_server_a_run_says_that_it_was_not_begun(activated: Activated, expect_message) -> None:
     server = activated.start()
     processes = JobRunner.connect(activated.address)
@@ -119,7 +119,7 @@ async def test_without_any_server_a_run_says_that_it_was_not_begun(activated: Ac
     expect_message(await run(processes, activated.folder))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_server_hangs_up_on_whoever_is_not_root(activated: Activated, expect_message) -> None:
     activated.address.chmod(0o666)  # as if the file's own mode had failed to keep them out
     server = activated.start()
@@ -152,7 +152,7 @@ async def test_the_executor_does_not_talk_to_a_server_that_is_not_root_s(tmp_pat
         expect_message(raised.value, NOBODY)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("spoil", [lambda d: d.chmod(0o777), lambda d: os.chown(d, NOBODY, 0)], ids=["mode", "owner"])
 def test_a_folder_that_others_can_write_is_refused(spoil: Callable[[Path], None], expect_message) -> None:
     """They could put a link there that root follows, or a note that root believes."""
@@ -228,7 +228,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "code", "said"),
     [
@@ -334,7 +334,7 @@ def test_a_child_that_has_no_group_of_its_own_yet_ends_with_the_server_too() -> 
     assert child.wait(PATIENCE_S) == -signal.SIGKILL
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_replaced_agents_are_imported_again_by_the_same_process(activated: Activated) -> None:
     def install(version: str) -> Path:
         main = f"def main(*_):\n    print('{version}', __name__)\nif __name__ == '__main__':\n    main()\n"
@@ -420,7 +420,7 @@ def test_actions_are_killed_if_the_executor_goes_right_after_an_order(monkeypatc
             os.waitpid(pid, 0)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_server_that_is_told_to_end_finishes_its_action_and_hands_over(activated: Activated) -> None:
     server, sets = activated.start(), detect_process_sets(activated.folder)
     path = write_agent(activated.folder, "agents/x", "end", f"#!/bin/sh\nkill {server.pid}\necho done\n")

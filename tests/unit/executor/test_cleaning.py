@@ -15,7 +15,7 @@ async def clean(w, config, *groups) -> CleanUpResult:
     return await w.wait_for(CleanUpResult)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_is_held_under_the_old_configuration_is_not_called_clean(folder):
     async with world(folder) as w:
         mail, web = w.group(w.resource("a")), w.group(w.resource("b"), name="web")

@@ -234,7 +234,7 @@ async def test_group_is_stopped_at_its_soft_deadline(folder):
         assert len(fake.fed_at) > count  # a verified stop: the machine lives on
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_what_has_opened_a_volume_is_stopped_after_its_file_system(folder):
     """It is a service by its agent, and would close the volume under the mount."""
@@ -251,7 +251,7 @@ async def test_what_has_opened_a_volume_is_stopped_after_its_file_system(folder)
     assert stopped_s("smtp") < stopped_s("disk") < stopped_s("key") - 0.2
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("requires", RequiredProof)
 async def test_a_node_that_stood_still_lives_on_where_others_wait_for_a_fence(folder, requires, virtual_clock):  # noqa: F811
@@ -323,7 +323,7 @@ async def test_extended_group_lives_on(folder):
         assert not [n for n in w.notices if isinstance(n, DeadlinePassed)]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_hung_and_stubborn_services_are_killed_before_the_hard_deadline(folder):
     async with world(folder) as w:
@@ -335,7 +335,7 @@ async def test_hung_and_stubborn_services_are_killed_before_the_hard_deadline(fo
         assert not [p for p in pids if os.path.exists(f"/proc/{p}") and "Z" not in open(f"/proc/{p}/stat").read()]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch, expect_message):
     monkeypatch.setattr(

@@ -103,7 +103,7 @@ async def test_a_restart_under_way_ends_with_the_stop(folder):
         assert not runs(w.pid("storage")) and not [n for n in w.notices if isinstance(n, ResourceRestarted)]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_was_left_running_in_maintenance_does_not_go_on_after_it(folder):
     pid = start_by_hand(folder, "smtp")
     spec = ResourceSpec(
@@ -150,7 +150,7 @@ async def test_what_cannot_be_stopped_after_maintenance_starves_the_watchdog(fol
         expect_message(w.executor.watchdog.status().detail, "other:none")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_without_free_descriptors_nothing_is_called_stopped(folder):
     async with world(folder) as w:
         await up(w, w.resource("smtp"))
@@ -168,7 +168,7 @@ async def test_without_free_descriptors_nothing_is_called_stopped(folder):
         assert not runs(pid)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_without_free_descriptors_nothing_is_called_clean(folder):
     async with world(folder) as w:
         group = w.group(w.resource("smtp"))
@@ -198,7 +198,7 @@ def test_a_process_that_cannot_be_seen_is_not_dead(monkeypatch):
         kernel_checks.pids_below(Path("/sys/fs/cgroup"))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_epochs_that_are_over_stay_over_in_the_next_life(folder, expect_message):
     async with world(folder) as w:
         group = await up(w, w.resource("smtp"))
@@ -212,7 +212,7 @@ async def test_epochs_that_are_over_stay_over_in_the_next_life(folder, expect_me
         await w.wait_for(GroupUp)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel_agrees(folder, expect_message):
     agent = write_agent(folder / "agents", "other", "service")
     async with world(folder) as w:
@@ -385,7 +385,7 @@ async def test_a_stop_does_not_replace_an_emergency_stop(folder, monkeypatch):
         assert (await w.wait_for(GroupDown)).epoch == 4
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_end_of_the_executor_does_not_replace_an_emergency_stop(folder, monkeypatch):
     async with world(folder) as w:
         stuck = await past_its_deadline_and_stuck(w, monkeypatch)
@@ -446,7 +446,7 @@ async def test_names_whose_process_sets_could_be_those_of_others_are_refused(fol
     sets.remove()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_agents_that_change_or_go_are_asked_again(folder, monkeypatch, expect_message):
     """Their meta-data is kept for as long as the file is the same one, and not for ever."""
     monkeypatch.setattr("hamail.executor.runner.agents.CACHED_AGENTS_MAX", 2)

@@ -87,7 +87,7 @@ async def test_each_order_is_carried_out_once(w: World, expect_message) -> None:
     assert w.pid("b")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "data"),
     [
@@ -105,14 +105,14 @@ async def test_what_is_refused(w: World, given: dict[str, object], data, expect_
     assert marks(w) == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_nothing_in_maintenance(w: World, expect_message) -> None:
     w.ask(SetMaintenanceMode, on=True)
     expect_message(ask(w))
     w.ask(SetMaintenanceMode, on=False)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_network_comes_back_by_the_timer(w: World, expect_message) -> None:
     assert ask(w, Fault.NETWORK_LOSS) == ""
     await w.wait_for(FaultResult, lambda n: n.result == "done")
@@ -121,7 +121,7 @@ async def test_the_network_comes_back_by_the_timer(w: World, expect_message) -> 
     assert marks(w) == ["start network-loss 1", "stop network-loss 1"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_network_comes_back_at_once_when_told(w: World) -> None:
     assert ask(w, Fault.NETWORK_LOSS, duration_ms=100_000) == ""
     await w.wait_for(FaultResult, lambda n: n.result == "done")

@@ -236,7 +236,7 @@ async def test_fence_through_the_executor(fence):
         assert (fence / "fence.log").read_text() == "off \nstatus \n"  # nothing on the command line
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("parameters", "data"),
@@ -300,7 +300,7 @@ async def test_check_through_the_executor(fence, expect_message):
         expect_message(checked.detail)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_a_check_reports_its_duration(fence):
     async with world(fence) as w:
@@ -311,7 +311,7 @@ async def test_a_check_reports_its_duration(fence):
         assert (await w.wait_for(FenceChecked)).took_ms >= 2000
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_fence_goes_before_a_running_check(fence):
     async with world(fence) as w:

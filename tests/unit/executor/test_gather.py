@@ -32,7 +32,7 @@ def group(*resources: ResourceSpec) -> GroupSpec:
     return GroupSpec(name="mail", nodes=("n1",), resources=resources)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_real_look() -> None:
     notices: list[FactsGathered] = []
     gatherer = FactGatherer(ALLOW_ALL, notices.append)

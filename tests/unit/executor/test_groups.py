@@ -66,7 +66,7 @@ async def started(w, *resources, epoch=1, **deadlines):
     return await w.wait_for(GroupUp)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_resources_start_in_parallel_waves(folder):
     async with world(folder) as w:
         group = w.group(w.resource("a"), w.resource("b"), w.resource("c", after=("a", "b")))
@@ -82,7 +82,7 @@ async def test_resources_start_in_parallel_waves(folder):
         assert w.log("c")[-1] == "start"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "data", "fatal"),
     [
@@ -144,7 +144,7 @@ async def test_writable_agent_is_not_run(folder, expect_message):
         expect_message(cleaned.detail)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_killed_service_is_noticed_without_a_monitor_and_restarted(folder, expect_message):
     async with world(folder) as w:
         await started(w, w.resource("storage"), w.resource("smtp", after=("storage",)))
@@ -164,7 +164,7 @@ async def test_killed_service_is_noticed_without_a_monitor_and_restarted(folder,
         assert noticed_ms < 10
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_restart_takes_along_only_what_went_down(folder):
     async with world(folder) as w:
         await started(w, w.resource("base"), w.resource("one", after=("base",)), w.resource("two", after=("base",)))
@@ -178,7 +178,7 @@ async def test_restart_takes_along_only_what_went_down(folder):
         assert w.pid("two") == kept
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_restart_that_fails_says_so(folder):
     async with world(folder) as w:
         await started(w, w.resource("smtp", mode="monitor-77"))
@@ -197,7 +197,7 @@ async def test_restart_that_fails_says_so(folder):
         assert (await w.wait_for(ResourceRestarted)).ok
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_nothing_is_started_again_without_the_storage_on_which_it_stands(folder):
     """The restart of the storage has failed, no move is possible: a service that fails next brings it up first."""
     async with world(folder) as w:
@@ -218,7 +218,7 @@ async def test_nothing_is_started_again_without_the_storage_on_which_it_stands(f
         assert (await w.wait_for(ResourceRestarted)).ok
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_does_not_come_back_with_its_storage_is_told(folder):
     """The second restart of the storage succeeds without the service, which nobody else would look after."""
     async with world(folder) as w:
@@ -233,7 +233,7 @@ async def test_what_does_not_come_back_with_its_storage_is_told(folder):
         assert (await w.wait_for(ResourceFailed, lambda n: n.resource == "imap")).detail
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_restart_waits_for_the_one_of_its_storage(folder):
     """Else the service is started while its storage is being taken away."""
     async with world(folder) as w:
@@ -292,7 +292,7 @@ async def test_a_stop_at_once_waits_for_no_agent(folder):
         assert gone(pid)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_lying_stop_of_an_agent_that_tells_nothing_is_seen_in_the_cgroup(folder):
     write_agent(folder / "agents", "other", "service")
     async with world(folder) as w:
@@ -303,7 +303,7 @@ async def test_lying_stop_of_an_agent_that_tells_nothing_is_seen_in_the_cgroup(f
         assert gone(pid)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_stop_that_cannot_be_verified_keeps_the_group_held(folder, expect_message):
     text = """\
         #!/bin/sh
@@ -329,7 +329,7 @@ async def test_stop_that_cannot_be_verified_keeps_the_group_held(folder, expect_
         expect_message((await w.wait_for(GroupStopFailed)).detail, "ghost stays")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_clean_up_finds_and_stops_leftovers(folder):
     async with world(folder) as w:
         await started(w, w.resource("a"), w.resource("b", after=("a",)))
@@ -378,7 +378,7 @@ async def test_stop_during_start(folder, expect_message):
         assert gone(pid)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_children_left_by_a_monitor_are_killed(folder):
     async with world(folder) as w:
         await started(w, w.resource("x"))
@@ -403,7 +403,7 @@ async def test_a_resource_that_is_not_critical_does_not_fail_the_group(folder):
         assert w.executor.welcome().groups["mail"].resources["extra"] == "failed"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_death_of_the_agent_server_is_survived(folder, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.getcwd())
     async with world(folder) as w:

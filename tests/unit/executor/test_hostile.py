@@ -245,7 +245,7 @@ async def test_no_new_line_in_the_executor_s_log(process: Process, hostile: Clie
     assert "\nCRITICAL forged" not in process.log() and "\x1b" not in process.log()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_flood_of_requests_is_bounded(process: Process, hostile: Client, expect_message) -> None:
     """Each would fork an agent: they are refused long before the machine is full of them."""
     spec = group(slow={"agent": "hamail:service", "state": str(process.folder / "f"), "mode": "ok", "delay": "1"})

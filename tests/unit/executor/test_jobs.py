@@ -22,7 +22,7 @@ def test_a_job_runs_only_an_allowed_unit(allowed):
     assert [bool(refusal(unit)) for unit in ("purge", "purge.service", "other", "auto")] == [False, False, True, True]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["missing", "start-6", "stop-77"])
 async def test_a_broken_job_does_not_hold_up_its_group(folder, mode):
     if mode != "missing":

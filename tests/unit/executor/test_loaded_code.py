@@ -10,7 +10,7 @@ from tests import ROOT
 NEVER = ("wording", "state.transaction", "model.state", "model.log_commands", "model.peer_messages", "model.status")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("modules", "unwanted"),
     [

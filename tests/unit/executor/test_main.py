@@ -82,7 +82,7 @@ def gone(pid: int) -> bool:
     return not psutil.pid_exists(pid) or psutil.Process(pid).status() == "zombie"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_sigterm_stops_what_is_held_and_closes_the_watchdog(process, expect_message):
     pid = await bring_up(process)
     assert process.stop() == 0
@@ -91,7 +91,7 @@ async def test_sigterm_stops_what_is_held_and_closes_the_watchdog(process, expec
     assert not process.socket.exists()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_crash_leaves_services_and_the_next_life_cleans_up(process):
     pid = await bring_up(process)
     first = (await Client.connect(process.socket)).welcome.incarnation
@@ -110,7 +110,7 @@ async def test_crash_leaves_services_and_the_next_life_cleans_up(process):
     await bring_up(process, epoch=2)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_restarted_executor_does_not_feed_a_watchdog_that_was_given_up(process, expect_message):
     await bring_up(process)
     process.stop(signal.SIGKILL)
@@ -132,7 +132,7 @@ async def test_a_restarted_executor_does_not_feed_a_watchdog_that_was_given_up(p
     expect_message((await Client.connect(process.socket)).welcome.watchdog.detail)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 async def test_an_executor_replaced_during_maintenance_touches_nothing(process, number, expect_message):
     pid = await bring_up(process)
@@ -158,7 +158,7 @@ async def test_an_executor_replaced_during_maintenance_touches_nothing(process, 
     assert gone(pid)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_only_one_executor_per_node(process, expect_message):
     second = subprocess.run(
         [sys.executable, "-m", "hamail.executor", "--config", str(process.folder / "node.toml"), "--no-systemd"],
@@ -172,7 +172,7 @@ async def test_only_one_executor_per_node(process, expect_message):
     expect_message(second.stderr)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 async def test_size_of_executor_and_agent_server(process):
     await bring_up(process)
@@ -191,7 +191,7 @@ def test_only_root_runs_it(monkeypatch, expect_message):
     expect_message(done.output)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_what_is_wrong_with_its_configuration_is_told(tmp_path):
     (tmp_path / "node.toml").write_text('node = "n1"\nwatchdog_timeout = "soon"\ncolour = "blue"\n')
     done = subprocess.run(

@@ -122,7 +122,7 @@ esac
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_leftover_that_cannot_be_stopped_lets_nothing_start(folder, expect_message):
     mark = folder / "mark"
     meta = META.format(name="sticky")
@@ -209,7 +209,7 @@ async def test_what_is_being_started_is_not_monitored(folder):
         assert w.log("smtp").count("monitor") == before + 1
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_restart_brings_up_everything_that_went_down_below_it(folder):
     """The storage was restarted and did not come back, so what stands on it is down; the topmost is asked for next."""
     write_agent(folder / "agents", "hamail", "lvm")

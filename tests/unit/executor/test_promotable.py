@@ -85,7 +85,7 @@ async def test_a_primary_that_is_left_over_is_demoted(folder):
         assert role(w) == "copy"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_promotion_and_later_actions_go_by_the_newest_terms(folder):
     async with world(folder) as w:
         group, _ = await prepared(w)
@@ -121,7 +121,7 @@ async def test_only_looks_and_replicate_are_done_on_a_primary(folder, expect_mes
         assert tend(w, CopyJob.REPLICATE, epoch=1) == ""
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_job_that_hangs_gives_way_to_the_start(folder):
     async with world(folder) as w:
         group, _ = await prepared(w)
@@ -177,7 +177,7 @@ async def test_a_disk_is_demoted_only_when_the_kernel_says_so(folder, read_only)
         subprocess.run(["losetup", "-d", device], check=True)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_dead_mans_switch_aborts_waiting_writes_first(folder):
     async with world(folder) as w:
         group, _ = await prepared(w)
@@ -197,7 +197,7 @@ async def test_an_agent_that_cannot_keep_the_rule_is_refused(folder, actions, li
         expect_message(cleaned.detail, *data)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_plain_promotable_agent_runs_with_any_loss(folder):
     async with world(folder) as w:
         group, _ = await prepared(w, actions=ALL[:2], limit=Replication(any_loss=True))

@@ -45,7 +45,7 @@ def failures(w: World):
     return [n for n in w.notices if isinstance(n, ResourceFailed)]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_end_of_the_agent_server_is_no_failure_of_a_service(folder):
     async with world(folder) as w:
         await up(w, w.resource("smtp", monitor_interval_ms=500))
@@ -97,7 +97,7 @@ async def test_a_service_that_is_silent_for_long_has_failed(folder, slow, monkey
         await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.usefixtures("starved")
 async def test_a_starved_monitor_does_not_make_its_service_fail(folder, slow, monkeypatch):
     monkeypatch.setattr(monitoring, "SILENCE_MAX_S", 0.1)
@@ -140,7 +140,7 @@ async def test_a_monitor_that_looked_before_the_process_ended_does_not_revive_it
         assert w.executor.welcome().groups["mail"].resources == {"smtp": "failed"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_stands_on_a_restarted_service_is_not_restarted_for_a_late_monitor(folder, slow):
     async with world(folder) as w:
         await up(w, w.resource("db"), w.resource("smtp", after=("db",), **slow))

@@ -75,7 +75,7 @@ async def test_what_may_not_run_here_is_told(folder, expect_message):
         expect_message(told["mail"][1].detail, "colour")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_agent_of_others_is_not_blamed_for_missing_storage(folder):
     """Without the storage its validate-all says no on a healthy node as well; a probe is made for such nodes."""
     async with world(folder) as w:

@@ -94,7 +94,7 @@ async def outcome(w, agent, **parameters):
 # -- addresses ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 async def test_an_address_that_is_not_there_was_not_started(network, folder, expect_message):
     async with world(folder) as w:
@@ -131,7 +131,7 @@ def claimed(folder, node, epoch=1):
     return f"printf %s '{text}' > {folder}/mail/{claim_file.CLAIM_FILE}"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(folder, expect_message):
     here = folder / "mail"
@@ -156,7 +156,7 @@ async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(fol
             assert await start(f"{mounted}; {claimed(folder, 'n1', w.epoch + 1)}") == "up"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 async def test_our_own_agent_claims_it_for_this_grant(folder):
     """The real agent below the real executor: what the one says is what the other looks for."""
@@ -170,7 +170,7 @@ async def test_our_own_agent_claims_it_for_this_grant(folder):
         assert claim_file.read_unmounted(a, "ext4") == Claim(cluster="test", group="mail", epoch=1, node="n1")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 async def test_what_claims_nothing_is_not_asked_for_a_claim(folder):
     here = folder / "mail"
@@ -186,7 +186,7 @@ async def test_what_claims_nothing_is_not_asked_for_a_claim(folder):
             assert await outcome(w, "hamail:filesystem", **given) == "up"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_mount_of_others_that_the_kernel_does_not_show_is_asked_for(folder, expect_message):
     async with world(folder) as w:
         await script(w, "heartbeat", "Filesystem")
@@ -250,7 +250,7 @@ def unshared_mounts():
 # -- services ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_service_of_ours_lives_after_its_start(folder, expect_message):
     async with world(folder) as w:
         await script(w, "hamail", "thing")
@@ -260,7 +260,7 @@ async def test_a_service_of_ours_lives_after_its_start(folder, expect_message):
         assert await outcome(w, "hamail:thing", does="echo hamail-cgroup: x.target") == "up"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_service_of_others_is_asked_once_where_the_kernel_shows_nothing(folder, expect_message):
     async with world(folder) as w:
         await script(w, "heartbeat", "thing")

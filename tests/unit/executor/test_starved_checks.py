@@ -28,7 +28,7 @@ test -n "${OVERTIME_VARIABLE}"
 EMPTY_FACTS = r"\200"  # An empty map in msgpack.
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_inspection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inspection, "TIMEOUT_S", 0.5)
     notices: list[FactsGathered] = []
@@ -37,7 +37,7 @@ async def test_the_inspection(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await told(gatherer, notices)).facts is not None
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 async def test_the_test_of_a_spare(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_test, "ACTION_TIMEOUT_MS", 500)

@@ -71,7 +71,7 @@ async def stays_stopped(w: World):
     assert not failures(w)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("critical", "outage"), [(True, "mail"), (False, "")])
 async def test_it_stays_stopped_and_is_an_outage_after_the_grace(folder, critical, outage):
     async with world(folder) as w:
@@ -81,7 +81,7 @@ async def test_it_stays_stopped_and_is_an_outage_after_the_grace(folder, critica
         assert state_of(w).troubles["smtp"].outage == outage
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_stop_through_systemd_stays_too(folder, systemd):
     async with world(folder) as w:
         await up(w, smtp(w))
@@ -165,7 +165,7 @@ async def test_it_outlasts_a_hold_and_can_then_be_started_by_hand(folder):
         assert not (folder / unit_inhibit.MARK.format(service="smtp")).exists()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("agent", ["hamail:told", "hamail:lvm"])
 async def test_it_outlasts_the_restart_of_what_it_needs(folder, agent):
     async with world(folder) as w:
@@ -187,7 +187,7 @@ async def test_a_service_that_fails_without_it_is_not_restarted_unless_it_crashe
         await w.wait_for(ResourceFailed)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_short", "runs"), [(True, 2), (False, 4)])
 async def test_a_slow_monitor_runs_less_often_while_processor_time_is_short(folder, monkeypatch, is_short, runs):
     monkeypatch.setattr(unresponsive, "is_short_of_processor", lambda: is_short)

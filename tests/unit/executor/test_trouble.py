@@ -31,7 +31,7 @@ __all__ = ["folder", "systemd"]  # The tests use these fixtures.
 pytestmark = pytest.mark.root
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_ails_it_is_told_with_its_cause_and_is_no_failure(folder):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
@@ -54,7 +54,7 @@ async def test_an_outage_is_passed_on(folder):
         assert (await w.wait_for(ResourceDegraded)).trouble.outage == "login"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_agents_of_others_have_their_own_words(folder):
     async with world(folder) as w:
         await up(w, told(w, "smtp", agent="heartbeat:told"))
@@ -101,7 +101,7 @@ def test_warnings_of_others_are_those_that_they_log_as_such():
 # -- in part -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_what_can_run_runs_where_no_other_node_could_run_all(folder, expect_message):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1, "", "ocf-exit-reason:fatal: unknown inet_protocols")
@@ -123,7 +123,7 @@ async def test_what_can_run_runs_where_no_other_node_could_run_all(folder, expec
         assert set(state_of(w).resources.values()) == {"up"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_it_goes_elsewhere_where_another_node_may_run_all(folder):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1)
@@ -133,7 +133,7 @@ async def test_it_goes_elsewhere_where_another_node_may_run_all(folder):
         assert failed.resource == "smtp" and failed.clean
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_cause_that_the_other_node_shares_moves_nothing(folder):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1, "hamail-cause: storage-full", "ocf-exit-reason:no room")
@@ -142,7 +142,7 @@ async def test_a_cause_that_the_other_node_shares_moves_nothing(folder):
         assert failed.resource == "smtp" and failed.shared and failed.cause == "storage-full"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", ["store", "vip"])
 async def test_without_storage_or_address_nothing_is_of_use(folder, broken):
     async with world(folder) as w:
@@ -214,7 +214,7 @@ async def test_what_systemd_has_already_restarted_is_taken_over(folder, systemd)
         assert not failures(w)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd, expect_message):
     async with world(folder) as w:
         await up(w, told(w, "smtp", monitor_interval_ms=60_000))
@@ -244,7 +244,7 @@ async def test_a_crash_that_systemd_gives_up_on_is_a_failure_that_counts(folder,
         expect_message(failed.detail)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_stop_that_the_agent_cannot_judge_is_ended_after_a_while(folder, systemd, monkeypatch, expect_message):
     monkeypatch.setattr(external_restart, "STOPPED_WAIT_S", 3.0)
     async with world(folder) as w:
@@ -261,7 +261,7 @@ async def test_a_stop_that_the_agent_cannot_judge_is_ended_after_a_while(folder,
         assert (await w.wait_for(ResourceRestarted)).ok
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, systemd, monkeypatch, expect_message):
     """Without commands of its own for a stop a unit is down as soon as its process has ended."""
     monkeypatch.setattr(external_restart, "STOPPED_WAIT_S", 4.0)
@@ -275,7 +275,7 @@ async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, sy
         expect_message(failed.detail)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_an_upgrade_has_its_time_and_what_it_leaves_stopped_is_started(folder, systemd, monkeypatch):
     monkeypatch.setattr(external_restart, "STOPPED_WAIT_S", 0.5)
     async with world(folder) as w:
@@ -306,7 +306,7 @@ async def test_a_stop_by_hamail_does_not_wait_for_others(folder, systemd):
         assert not failures(w)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_end_of_a_restart_during_maintenance_is_told_after_it(folder, systemd):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
@@ -322,7 +322,7 @@ async def test_the_end_of_a_restart_during_maintenance_is_told_after_it(folder, 
         assert state_of(w).resources == {"smtp": "up"} and not failures(w)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_stop_in_maintenance_that_the_agent_cannot_judge_is_ended_and_not_counted(folder, systemd):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))

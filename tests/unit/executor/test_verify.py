@@ -69,7 +69,7 @@ def vip(w, name="vip", **fields):
     return w.resource(name, agent="hamail:vip", parameters=parameters, **fields)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_lost_address_is_put_back_at_once(network, folder):
     async with world(folder) as w:
         group = w.group(w.resource("smtp"), vip(w, after=("smtp",)))
@@ -100,7 +100,7 @@ async def test_stray_address_is_removed_at_once(network, folder):
         assert "192.0.2.1" in kernel_checks.local_addresses()  # what is not ours stays
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_patrols_rest_until_something_is_mounted(network, folder, monkeypatch, expect_message):
     monkeypatch.setattr("hamail.executor.resources.strays.SERVICE_SCAN_S", 3600)
     write_agent(folder / "agents", "other", "Filesystem", LYING)
@@ -128,7 +128,7 @@ async def test_maintenance_leaves_a_stray_address_alone(network, folder):
         await until(lambda: VIP not in kernel_checks.local_addresses())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_stray_that_cannot_be_removed_is_told_once(network, folder):
     write_agent(folder / "agents", "other", "IPaddr2", LYING)
     async with world(folder) as w:
@@ -145,7 +145,7 @@ async def test_stray_that_cannot_be_removed_is_told_once(network, folder):
         ip("address", "del", f"{VIP}/24", "dev", "v0")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_emergency_stop_takes_the_address_away_first(network, folder):
     async with world(folder) as w:
         # the service stands on the address and its stop hangs: in a planned stop the address would have to wait for it
@@ -160,7 +160,7 @@ async def test_emergency_stop_takes_the_address_away_first(network, folder):
         await w.wait_for(GroupDown)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_emergency_stop_does_not_wait_for_an_address_that_stays(network, folder):
     """The services and the storage have the rest of the lease: no time of theirs is spent on looking again."""
     write_agent(folder / "agents", "other", "IPaddr2", STAYING)
@@ -176,7 +176,7 @@ async def test_emergency_stop_does_not_wait_for_an_address_that_stays(network, f
         await w.wait_for(GroupDown)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_emergency_stop_gives_a_slow_agent_its_time_in_the_end(network, folder):
     """Past the hard deadline nothing is won by hurry: a stop that takes 0.6 s must succeed at some time."""
     slow = STAYING.replace("monitor)", f"stop) sleep 0.6; ip address del {VIP}/24 dev v0;;\nmonitor)")
@@ -406,7 +406,7 @@ def test_a_mount_is_found_whatever_its_name_contains(point):
         assert mentions(mounted, "/dev/lun") and point in mounted
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 async def test_a_stop_is_not_verified_while_a_directory_with_an_unusual_name_is_mounted(folder, monkeypatch):
     """Only the directory gives this mount away, because its source is not the configured device."""

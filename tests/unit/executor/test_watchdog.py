@@ -84,7 +84,7 @@ def test_real_ioctls_feed_and_magic_close(device):
     assert not watchdog.status().armed
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 def test_starved_watchdog_expires_and_cannot_be_disarmed(device, expect_message):
     path, log = device

@@ -25,7 +25,7 @@ def test_algebra_agrees_with_sets_of_points(a, b):
     assert total_ns(a) == len(points(a))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(spans, spans, spans)
 def test_overlap_is_where_two_nodes_hold(a, b, c):
     expected = (points(a) & points(b)) | (points(a) & points(c)) | (points(b) & points(c))

@@ -99,7 +99,7 @@ class Greeter:
         self.thread.join()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 def test_the_prober_measures_a_real_outage(netns, tmp_path):
     smtp, imap = Greeter(netns, 25, b"220 mail.test\r\n"), Greeter(netns, 143, b"* OK ready\r\n")
@@ -127,7 +127,7 @@ def test_the_prober_measures_a_real_outage(netns, tmp_path):
     imap.close()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 def test_a_wrong_or_silent_answer_is_no_success(netns, tmp_path):
     wrong = Greeter(netns, 25, b"421 too busy\r\n")

@@ -116,7 +116,7 @@ def holding(recorder, node):
     return {h.component for h in recorder.read().holds if h.node == node}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_recorder_sees_what_nodes_hold(lab):
     n1, n2, recorder, _ = lab
     start = time.monotonic_ns()
@@ -143,7 +143,7 @@ def test_recorder_sees_what_nodes_hold(lab):
     assert len([h for h in evidence.holds if h.node == "n2" and h.component == f"vip {VIP}"]) == 2  # the flap was seen
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_recorder_follows_unmount_and_a_killed_service(lab):
     n1, _, recorder, _ = lab
     n1.run(f"mount $(cat /opt/loop) /mnt; {FAKE_DOVECOT}")
@@ -160,7 +160,7 @@ def test_recorder_follows_unmount_and_a_killed_service(lab):
     assert all(killed < end < evidence.until for end in ends.values())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("age_ns", [0, YOUNG_NS], ids=["young", "old"])
 def test_a_process_that_turns_into_a_service_is_seen_from_then_on(lab, age_ns):
     n1, _, recorder, _ = lab
@@ -224,7 +224,7 @@ def test_a_dead_recorder_gives_no_evidence(lab):
         recorder.stop()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.needs("arping")
 def test_announcements_are_recorded(tmp_path):
     tag = uuid.uuid4().hex[:6]

@@ -238,7 +238,7 @@ group_views = st.fixed_dictionaries(
 )  # fmt: skip
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.dictionaries(st.sampled_from(("n1", "n2", "n3")), node_views), group_views, st.booleans(), st.booleans())
 def test_whatever_there_is_no_two_have_the_same_name_and_subject(nodes, group, quorum, maintenance):

@@ -66,7 +66,7 @@ def test_the_drop_ins_ask_for_these_marks() -> None:
         assert "ConditionPathExists=|!/run/hamail-executor/executor.sock\n" in said
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "code"), [("start", Code.GENERIC), ("monitor", Code.UNKNOWN)])
 def test_an_agent_names_the_process_that_keeps_the_lock(action: str, code: Code) -> None:
     agent = answering(lambda given: start_guard.before_start(given, "x"))

@@ -128,7 +128,7 @@ def run(*arguments):
     return subprocess.run(command, check=False, capture_output=True, text=True, cwd=ROOT)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_command_line(tmp_path, expect_message):
     ca, out = str(tmp_path / "ca"), str(tmp_path / "n1")
     assert run("init", "--cluster", "mail", "--out", ca).returncode == 0

@@ -73,7 +73,7 @@ def test_only_a_node_with_a_database_gets_one_and_then_no_longer_shares_its_own(
     assert not list(key_mistakes(own.folder, "MariaDB"))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_neither_the_transport_nor_the_issuer_accepts_it(room: Room, own: CertificateFolder) -> None:
     renewed(room, own)
     own.database_key.chmod(0o600)
@@ -89,7 +89,7 @@ def test_neither_the_transport_nor_the_issuer_accepts_it(room: Room, own: Certif
         assert raised.value.refused
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_it_is_replaced_exactly_when_the_node_s_key_is(room: Room, own: CertificateFolder) -> None:
     seen = []
     for force in (False, False, True):
@@ -103,7 +103,7 @@ def test_it_is_replaced_exactly_when_the_node_s_key_is(room: Room, own: Certific
     assert own.database_key.read_text() not in seen
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_change_of_the_ca_waits_for_it(room: Room, own: CertificateFolder, monkeypatch) -> None:
     advance = room.keep.advance_rotation
     monkeypatch.setattr(room.keep, "advance_rotation", lambda _: advance(("n2",)))

@@ -64,7 +64,7 @@ def serial(certificate: str) -> int:
 # Who has a copy of a key
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_stolen_key_does_not_renew_itself_after_the_node_has(room: Room, expect_message) -> None:
     stolen = true = node(room)
     true = renewed(room, true)
@@ -87,7 +87,7 @@ def test_a_node_notices_that_its_key_was_used_by_another(room: Room) -> None:
     assert not checks(true) and alarms(room)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_answer_that_was_lost_locks_nobody_out(room: Room) -> None:
     true = node(room)
     for _ in range(3):
@@ -97,7 +97,7 @@ def test_an_answer_that_was_lost_locks_nobody_out(room: Room) -> None:
     assert checks(after) and checks(renewed(room, after))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_try_to_join_that_failed_takes_nothing_from_the_node(room: Room) -> None:
     """Only when the new machine has shown its certificate is that of the old machine an old one."""
     old = node(room)
@@ -108,7 +108,7 @@ def test_a_try_to_join_that_failed_takes_nothing_from_the_node(room: Room) -> No
     assert checks(new) and not checks(old)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_also_a_renewal_to_another_authority_keeps_to_the_line(room: Room, expect_message) -> None:
     """That is how a stolen key would live on for ever."""
     stolen = node(room)

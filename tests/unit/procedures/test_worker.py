@@ -69,7 +69,7 @@ def stopping(start, tmp_path):
     return command
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP])
 def test_whatever_happens_to_the_terminal_the_work_is_finished(stopping, tmp_path, number):
     stopping.signal_from_terminal(number)
@@ -82,7 +82,7 @@ def test_whatever_happens_to_the_terminal_the_work_is_finished(stopping, tmp_pat
     assert work_records.read_all() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_repeated_command_follows_the_work_and_reports_its_result(start, stopping, tmp_path):
     stopping.signal_from_terminal(signal.SIGHUP)
     repeated = start()
@@ -91,7 +91,7 @@ def test_a_repeated_command_follows_the_work_and_reports_its_result(start, stopp
     assert repeated.end() == (ExitCode.DONE, ["prepare stop"])
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_result_that_nobody_has_seen_is_reported_once_in_place_of_new_work(start, stopping, tmp_path):
     stopping.signal_from_terminal(signal.SIGKILL)
     stopping.end()
@@ -119,7 +119,7 @@ def test_a_hang_up_at_the_question_is_no_yes(start, tmp_path):
     assert not (tmp_path / "steps").exists()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_killed_worker_is_reported_and_its_work_stays_on_record(stopping):
     (worker,) = stopping.workers
     worker.kill()

@@ -120,7 +120,7 @@ def comparisons(node: ast.AST, function: str = "") -> Iterator[tuple[str, ast.AS
         yield from comparisons(child, function)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_no_code_outside_the_view_examines_the_name_of_an_agent():
     found = []
     unused = set(ALLOWED)

@@ -20,7 +20,7 @@ def test_every_path_that_it_names_exists():
     assert [p for p in paths if not any(ROOT.glob(p)) and not any((ROOT / "hamail").glob(p))] == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["hamail", "simulator"])
 def test_there_is_no_import_circle(package):
     """Imports inside functions, and those that only the type checker reads, count too."""

@@ -91,7 +91,7 @@ def test_the_quick_tests_build_only_one_release():
     assert releases_in(levels.QUICK_LAB_FILES) == {debian.DEFAULT.number}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("suite", "expected"), [("", "13 12 12"), ("trixie", "13 13 12")])
 def test_a_marker_reaches_the_fixtures_of_its_own_file_and_the_variable_chooses_for_the_rest(tmp_path, suite, expected):
     markers = {"a": "pytestmark = pytest.mark.debian(13)", "b": "", "c": "pytestmark = pytest.mark.debian(12)"}
@@ -100,7 +100,7 @@ def test_a_marker_reaches_the_fixtures_of_its_own_file_and_the_variable_chooses_
     assert (tmp_path / "ran").read_text().split() == expected.split(), done.stdout
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "marker", ["pytestmark = pytest.mark.debian(11)", "@pytest.mark.debian(13)\ndef test_in_the_same_group(): pass"]
 )

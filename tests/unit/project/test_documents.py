@@ -134,7 +134,7 @@ def test_every_row_of_the_failure_catalogue_has_its_test():
             assert f"def {name}(" in (ROOT / "tests" / file).read_text(), f"{file}::{name}"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_example_of_an_agent_works(tmp_path):
     code = re.search(r"```python\n(.*?)```", (ROOT / "docs/dev/agents.md").read_text(), re.DOTALL)
     agent = tmp_path / "spool"

@@ -92,12 +92,12 @@ def run(project, *arguments, chosen=""):
     return sorted((project / "ran").read_text().split()), status
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_run_is_complete_without_the_groups_that_were_not_chosen(project):
     assert run(project, chosen="tests/unit/test_a.py other") == (["a", "c"], 0)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_failure_is_shown_while_its_job_still_runs(project):
     (project / "tests/unit/test_a.py").write_text(FAILS_AND_WAITS)
     with start(project, "tests/unit", stdout=subprocess.PIPE, text=True) as harness:
@@ -108,13 +108,13 @@ def test_a_failure_is_shown_while_its_job_still_runs(project):
     assert (project / "ran").read_text().split() == ["goes_on"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "ran"), [((), "abc"), (("-k", "test_a or test_c"), "ac")])
 def test_each_selected_test_runs_once(project, arguments, ran):
     assert run(project, *arguments) == (list(ran), 0)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_test_that_ends_its_process_fails_the_run_and_only_its_group_runs_again(project):
     (project / "tests/cluster/test_d.py").write_text("import os\ndef test_d(step): os._exit(0)")
     assert run(project) == (list("abcd"), 1)
@@ -123,14 +123,14 @@ def test_a_test_that_ends_its_process_fails_the_run_and_only_its_group_runs_agai
     assert set(durations.measured(stages)) == {"tests/unit/test_a.py", "tests/cluster/test_b.py", "other"}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["unit", "cluster"])
 def test_a_file_that_cannot_be_imported_fails_the_run(project, folder):
     (project / f"tests/{folder}/test_d.py").write_text("import no_such_module")
     assert run(project)[1] == 1
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_pytest_does_not_outlive_a_harness_that_is_killed(project):
     os.mkfifo(project / "pid")
     (project / "tests/unit/test_a.py").write_text(OUTLIVES_ITS_PARENT)

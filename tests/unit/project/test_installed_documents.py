@@ -57,14 +57,14 @@ def test_comments_for_tests_are_left_out(share: Path) -> None:
     assert [page.name for page in pages if "<!-- test" in page.read_text()] == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_every_page_that_the_source_names_is_installed(share: Path) -> None:
     named = {(str(file), found[2]) for file, text in shipped() for found in PAGE.finditer(text)}
     assert len(named) > 20
     assert sorted(pair for pair in named if not (share / install_docs.DOC_FOLDER / pair[1]).is_file()) == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_messages_give_the_installed_path() -> None:
     bare = [
         f"{file}: {found[2]}"

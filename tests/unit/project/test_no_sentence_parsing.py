@@ -93,7 +93,7 @@ def findings(source, deciding=True):
     return [ast.unparse(node) for node in ast.walk(ast.parse(source)) if parses(node, deciding)]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_nothing_parses_a_sentence():
     root = Path(hamail.__file__).parent
     found = [
@@ -106,7 +106,7 @@ def test_nothing_parses_a_sentence():
     assert not found, "\n".join(found)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_core_has_no_pattern_for_words():
     """A pattern with a space between two words can only be meant for a sentence, whatever its variable is called."""
     found = []

@@ -25,7 +25,7 @@ def texts() -> list[str]:
     return found
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("message", MESSAGES)
 def test_the_product_has_the_message(message: str) -> None:
     assert any(message in text for text in texts())

@@ -65,7 +65,7 @@ def files(pattern: str) -> Iterator[Path]:
             yield file
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PLACES)
 def test_plain_words(pattern: str) -> None:
     found = [

@@ -48,7 +48,7 @@ def heard(a: str, address: str = "10.9.8.2") -> bool:
     return subprocess.run(words, capture_output=True, check=False).returncode == 0
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 def test_the_kernel_gives_the_network_back_by_itself(pair: tuple[str, str]) -> None:
     a, b = pair
@@ -66,7 +66,7 @@ def test_the_kernel_gives_the_network_back_by_itself(pair: tuple[str, str]) -> N
     assert heard(a) and heard(b, "10.9.8.1"), "nobody was told to open it"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 def test_it_is_opened_at_once_when_told(pair: tuple[str, str]) -> None:
     a, _ = pair

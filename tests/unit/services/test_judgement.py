@@ -196,7 +196,7 @@ def test_a_full_disk_keeps_no_command_from_running(monkeypatch: pytest.MonkeyPat
     assert (done.code, done.stdout, done.stderr) == (3, "well", "not quite")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dovecot", "postfix"])
 def test_a_full_disk_of_the_active_node_is_named(
     name: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -246,7 +246,7 @@ def late(client: socket.socket) -> None:
     client.recv(100)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dovecot", "postfix"])
 def test_a_search_that_fails_has_found_nothing(
     name: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch

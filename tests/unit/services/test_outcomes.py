@@ -40,7 +40,7 @@ def test_an_only_user_stands_for_all_but_one_of_several_does_not():
     assert [is_broken(failures, parties_min=parties_needed(known)) for known in (0, 1, 2)] == [False, True, False]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(st.lists(st.builds(SPAM._replace, error=st.text(min_size=1), mail=st.text(), step=st.text())))
 def test_no_amount_of_what_strangers_can_cause_is_an_outage(attempts):
     assert not is_broken(failures_since_success(attempts), Trial.PASSED)

@@ -115,7 +115,7 @@ def story_of_repeated_tests(room: str) -> None:
         assert "smptd" in fault_of("postfix")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_repeated_test_runs_fewer_programs_and_still_finds_each_new_fault() -> None:
     with open_folder() as folder, mail_room(folder) as environ:
         done = inside(environ, sys.executable, __file__, folder, "repeated")

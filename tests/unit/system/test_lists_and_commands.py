@@ -67,7 +67,7 @@ def unquoted_values(text: ast.JoinedStr):
             yield ast.unparse(part.value)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_code_quotes_and_shortens_only_through_these_functions():
     found = []
     for file in sorted((ROOT / "hamail").rglob("*.py")):

@@ -79,7 +79,7 @@ def test_a_delay_within_a_measurement_does_not_end_a_program(held_up: None) -> N
     assert programs.run(["sleep", "1.2"], 0.5).code == 0
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_agent_keeps_its_limits_unless_the_executor_grants_overtime(starved: None, monkeypatch) -> None:
     monkeypatch.setenv(patience.ACTION_LIMIT_VARIABLE, "20000")
     with pytest.raises(programs.TimedOut):
@@ -88,7 +88,7 @@ def test_an_agent_keeps_its_limits_unless_the_executor_grants_overtime(starved: 
     assert programs.run(["sleep", "0.5"], 0.2).code == 0
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_limit_of_asyncio_is_postponed_as_well(starved: None) -> None:
     async with asyncio.timeout(0.6) as limit:
         with granting_overtime(limit, lambda: 1):
@@ -96,7 +96,7 @@ async def test_a_limit_of_asyncio_is_postponed_as_well(starved: None) -> None:
     assert not limit.expired()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_a_delay_within_a_measurement_does_not_end_a_limit_of_asyncio(held_up: None) -> None:
     async with asyncio.timeout(0.5) as limit:
         with granting_overtime(limit, lambda: 1):

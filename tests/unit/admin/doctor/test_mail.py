@@ -35,7 +35,7 @@ def complaints(pair: list[Server], check: str = "") -> list[str]:
     return [f"{line.verdict} {line.check} {line.subject}" for line in lines if check in line.check]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_doctor_agrees_with_init_until_something_changes(pair: list[Server]) -> None:
     for server in pair:
         server.add_user("anna", 1000)

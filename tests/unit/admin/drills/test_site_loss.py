@@ -73,7 +73,7 @@ def test_it_needs_a_site() -> None:
     assert refused(b, order(b, Fault.SITE_LOSS, node="n2")) == because("refused.drill_other_site")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "requires", "evidence"),
     [

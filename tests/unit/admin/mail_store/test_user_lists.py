@@ -143,7 +143,7 @@ def growing_directory() -> None:
 
 
 @pytest.mark.privileged
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.needs("dovecot", "slapadd")
 def test_users_beyond_the_size_limit_of_openldap_are_backed_up_and_copied() -> None:
     inside(growing_directory, suite="")  # The programs of another suite have no LDAP driver.

@@ -46,7 +46,7 @@ TOGETHER = tag("rsc_colocation id=t score=INFINITY", members("abc"))
 DRBD = tag("master id=m", tag("primitive id=d class=ocf provider=linbit type=drbd"))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("addition", ["attribute", "element", "pair"])
 def test_something_unknown_is_listed_wherever_it_stands(addition: str) -> None:
     text = (HERE / "pair.xml").read_text()

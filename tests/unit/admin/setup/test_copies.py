@@ -44,7 +44,7 @@ def test_the_first_copy_is_good_and_down_at_the_hand_over(server: Server, monkey
     assert (server.root / FILE).stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_switch_that_is_cut_off_or_fails_leads_back(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     for steps in itertools.count(1):
         server, uncut = fresh(server, monkeypatch), True

@@ -51,7 +51,7 @@ def test_a_wrong_password_shows_at_once_and_is_not_repeated(agent: str, expect_m
     expect_message(why, "n1")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_agent_that_is_not_there(tmp_path: Path, expect_message) -> None:
     expect_message(fence_test.query_device(device("fence_not_here", "1")).why, "fence_not_here")
     assert fence_test.query_device(device(str(tmp_path / "fence_gone"), "1")).why

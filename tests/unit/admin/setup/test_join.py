@@ -231,7 +231,7 @@ def test_certificate_and_key_in_two_files_become_one(room: Room, member: Certifi
     assert own_identity(CertificateFiles.in_directory(member.folder)).node == "n2"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_another_authority_is_followed_step_by_step(room: Room, member: CertificateFolder) -> None:
     one = parse_cluster(room.cluster_file.read_text(), "x")
     room.keep.begin_rotation()

@@ -77,7 +77,7 @@ def test_sockets_follow_the_queue_through_every_include(server: Server) -> None:
     assert server.path("/etc/site/a.ext").is_symlink()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("main", "expected"),
     [
@@ -193,7 +193,7 @@ def test_the_replicator_is_named_but_does_not_block(server: Server, lines: str, 
     assert any(setting in remark for remark in plan.by_hand)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 def test_users_are_listed_while_dovecot_is_stopped(server: Server) -> None:
     server.add("/etc/users", "a@x:x:5000:5000::/data/v/x/a::\nb@x:x:5000:5000::/data/v/x/b::userdb_mail=mdbox:/big/b\n")

@@ -30,7 +30,7 @@ def test_unused_storage_leads_back_to_the_originals(server: Server) -> None:
     server.assert_as_before()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_new_mail_survives_a_return_that_is_cut_off_anywhere(server: Server) -> None:
     for steps in itertools.count(1):
         shutil.rmtree(root := server.root)

@@ -17,7 +17,7 @@ from hamail.system.errors import SetupError
 from tests.unit.admin.setup.migration_kit import FOLDERS, MAIL, QUEUE, Killed, Server, write
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_killed_at_every_step(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     def counted(real):
         return lambda *words, **options: server.step() or real(*words, **options)

@@ -87,7 +87,7 @@ def play(story: Script, *lines: str) -> Script:
     return story
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_it_warns_of_a_switchover_but_keeps_no_failing_node_active(expect_message) -> None:
     story = play(Script(), "cluster nodes=n1,n2", "start", "run until mail active on n1")
     story.world.machines["n2"].spare_faults[MAIL_FOLDERS_LABEL] = "no link"

@@ -67,7 +67,7 @@ def test_a_server_ends_when_its_client_is_silent():
         os.close(writing)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "request_"),
     [

@@ -22,7 +22,7 @@ def taken(reader):
     return found
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 50_000), max_size=8))
 def test_frames_survive_any_cutting(cuts):
     stream = b"".join(encode(m) for m in MESSAGES)

@@ -85,7 +85,7 @@ BAD_CERTIFICATES = {
 }
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("who", "data"), BAD_CERTIFICATES.items())
 async def test_wrong_certificates(nodes, pki, who, data, expect_message):
     async with Unharmed(nodes) as check:

@@ -96,7 +96,7 @@ async def test_nothing_is_sent_without_a_link(pki):
             assert two.nonces("n1") == [2]  # what was refused does not come later
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_order_holds_and_nothing_comes_twice_across_reconnects(pki):
     async with contextlib.AsyncExitStack() as stack:
         one, two = await pair(stack, pki)
@@ -252,7 +252,7 @@ async def test_an_exception_in_the_receiver_closes_that_link_only(pki):
         assert one.transport.links()["n3"].hears_since_ns == since
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_two_nodes_with_one_certificate_do_not_spin(pki):
     """A cloned machine: each supersedes the other, in growing intervals and with a log line that shows it."""
     clone = Node(pki, "n2", PORTS | {"n2": reserve_port()})

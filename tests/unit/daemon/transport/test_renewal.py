@@ -90,7 +90,7 @@ async def test_renewed_without_a_gap(pki: Path) -> None:
         await watch.stop()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["half a file", "another node", "expired", "of strangers"])
 async def test_what_cannot_be_used_changes_nothing(pki: Path, what: str) -> None:
     async with Node(pki, "n1", PORTS) as one, Node(pki, "n2", PORTS) as two:
@@ -117,7 +117,7 @@ async def test_what_cannot_be_used_changes_nothing(pki: Path, what: str) -> None
         await watch.stop()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_another_authority_under_running_links(pki: Path) -> None:
     """Both trusted first, then certified by the new one, then the old one forgotten."""
     both = (pki / "ca" / "ca.pem").read_bytes() + (pki / "next" / "ca.pem").read_bytes()

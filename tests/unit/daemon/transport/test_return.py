@@ -118,7 +118,7 @@ async def test_a_healthy_link_is_not_dialled(pki, path):
         assert path.connects == before
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["unanswered", "unreachable"])
 async def test_a_peer_that_has_been_away_for_long_is_dialled_slowly(pki, path, fault):
     path.connect = getattr(path, fault)

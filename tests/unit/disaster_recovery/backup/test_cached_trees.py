@@ -16,7 +16,7 @@ from tests.unit.disaster_recovery.backup.restore_user_kit import back_up_room, e
 from tests.unit.disaster_recovery.backup.room import FORMS, UID, Room, inside, quiet
 from tests.unit.disaster_recovery.backup.spoil import flip, locate
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 ODD_NAMES = ("a*", "ab", "a", 'Größe "50%"', "back\\slash", "\\u00e4", "[a]", "tab\tand\nline", "<&>", "\u00ad😀")
 LOST = ("first", "second", "third")

@@ -11,7 +11,7 @@ from tests.unit.disaster_recovery.backup.pair import failure_of
 from tests.unit.disaster_recovery.backup.real_restic import REPAIRING_SUITE, RealPair, without
 from tests.unit.disaster_recovery.backup.spoil import flip, spoil
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["", REPAIRING_SUITE], ids=["own restic", "new restic"])

@@ -77,7 +77,7 @@ def contents_and_guards() -> None:
     assert refuses(lambda: run.take_snapshot(store, [], quiet))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_contents_and_guards() -> None:
     inside(contents_and_guards)
 
@@ -90,6 +90,6 @@ def latin_1_home() -> list[object]:
     return [backup.good, sum(file.endswith(":2,S") for file in room.repository().files(backup, [MOUNT]))]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_home_whose_name_is_not_utf_8_does_not_prevent_backups() -> None:
     assert inside(latin_1_home) == [True, 2]

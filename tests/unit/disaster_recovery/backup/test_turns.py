@@ -121,7 +121,7 @@ def test_old_backups_are_not_removed_while_a_restore_reads(mail, monkeypatch):
     assert [before.value.kind, during.value.kind] == ["locked", "locked"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_full_restore_interrupts_a_backup_that_hangs(mail, monkeypatch):
     monkeypatch.setattr(turns, "GIVE_WAY_S", 0)
     with hanging_command(mail, "backup", "run") as command:
@@ -132,7 +132,7 @@ def test_a_full_restore_interrupts_a_backup_that_hangs(mail, monkeypatch):
         assert command.wait()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_full_restore_does_not_interrupt_another_restore(mail, monkeypatch):
     monkeypatch.setattr(turns, "GIVE_WAY_S", 0)
     with hanging_command(mail, "restore", "ann", "--repository", "backup") as command:

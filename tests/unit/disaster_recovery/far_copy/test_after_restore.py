@@ -14,7 +14,7 @@ from tests.unit.disaster_recovery.backup.room import MOUNT, inside
 from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror, follow_advice, lose_mail, mail_files, noted
 from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 PRECIOUS = ("body", "TOKEN-precious")
 RESTORE = ("restore", "ann", "--backup", "far-copy", "--in-place", "--yes")
 

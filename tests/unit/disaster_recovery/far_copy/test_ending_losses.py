@@ -17,7 +17,7 @@ from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror, lose_mail
 from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE
 from tests.unit.disaster_recovery.restore.kit import leave_only
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 
 
 def noted() -> dict[tuple[str, str], int]:

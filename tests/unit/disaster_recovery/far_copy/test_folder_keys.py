@@ -12,7 +12,7 @@ from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror
 from tests.unit.disaster_recovery.far_copy.usual_server import folder_keys
 from tests.unit.disaster_recovery.restore.kit import append, back_up, restore
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 
 
 def encrypted_sites(form: str) -> Mirror:

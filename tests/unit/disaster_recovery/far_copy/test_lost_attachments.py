@@ -14,7 +14,7 @@ from tests.unit.disaster_recovery.backup.room_commands import RoomNode
 from tests.unit.disaster_recovery.far_copy.mirror_rooms import Mirror
 from tests.unit.disaster_recovery.restore.kit import back_up, leave_only, restore
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 FOLDER = MOUNT / "home/attachments"
 SETTINGS_2_3 = f"mail_attachment_dir = {FOLDER}\nmail_attachment_fs = sis posix"
 SETTINGS_2_4 = f"mail_ext_attachment_path = {FOLDER}\nmail_ext_attachment {{\n fs posix {{\n }}\n}}"

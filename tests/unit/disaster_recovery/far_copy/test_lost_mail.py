@@ -24,7 +24,7 @@ from tests.unit.disaster_recovery.far_copy.mirror_rooms import (
 from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE
 from tests.unit.services.support import sh
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 ONE_FILE_EACH = "mdbox_rotate_size = 100"
 USERS = ["ann", "bob", "carl", "dora", "eva"]
 

@@ -10,7 +10,7 @@ from hamail.services.far.agent import FAR_PLAN
 from tests.unit.disaster_recovery.backup.room import inside
 from tests.unit.disaster_recovery.far_copy.usual_server import doveadm_with_input, usual_sites
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot"), pytest.mark.needs("restic")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot"), pytest.mark.needs("restic")]
 
 
 def lost_home() -> None:

@@ -15,7 +15,7 @@ from tests.unit.disaster_recovery.far_copy.usual_server import (
     usual_sites,
 )
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 SIDES = ("here", "there")
 
 

@@ -10,7 +10,7 @@ from tests.unit.disaster_recovery.backup.room import inside, mail
 from tests.unit.disaster_recovery.far_copy.two_rooms import TwoRooms
 from tests.unit.disaster_recovery.far_copy.usual_server import doveadm_with_input, folder_keys, merge
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 
 def deliver(sites, side, token, folder):

@@ -21,7 +21,7 @@ from tests.unit.disaster_recovery.far_copy.released_source import source_of
 from tests.unit.disaster_recovery.far_copy.two_rooms import SERVER
 from tests.unit.disaster_recovery.far_copy.usual_server import merge, save
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 UNSUPPORTED = [release for release in RELEASES if release.version in ("0.3.0", "0.4.0")]
 RELEASED_SERVER = f"{HOME}/bin/python -I -m hamail.admin.far.server"
 

@@ -26,7 +26,7 @@ from tests.unit.disaster_recovery.far_copy.mirror_rooms import (
 )
 from tests.unit.services.support import sh
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 
 
 def damaged_beside_last_copy(form: str, is_restore_killed: bool) -> None:

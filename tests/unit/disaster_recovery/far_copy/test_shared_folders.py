@@ -8,7 +8,7 @@ from hamail.services.dovecot import uid_raise
 from tests.unit.disaster_recovery.backup.room import MOUNT, Room, inside, quiet, tokens_in
 from tests.unit.disaster_recovery.far_copy.usual_server import merge, save, usual_sites
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 SHARED = "Shared/ann/Projects"
 
 

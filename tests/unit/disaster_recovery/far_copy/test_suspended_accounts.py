@@ -30,7 +30,7 @@ from tests.unit.disaster_recovery.backup.room import (
 from tests.unit.disaster_recovery.far_copy.two_rooms import TwoRooms
 from tests.unit.services.support import sh
 
-pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot"), pytest.mark.release]
+pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot"), pytest.mark.slow]
 NAMES = ("ann", "bob", "cleo")
 
 

@@ -12,7 +12,7 @@ from tests.unit.disaster_recovery.far_copy.two_rooms import FAR_DISK
 from tests.unit.disaster_recovery.far_copy.usual_server import merge, save
 from tests.unit.services.support import sh
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("dovecot")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("dovecot")]
 FOLDER_KEYS_2_3 = """mail_attribute_dict = file:%h/attributes
 plugin {
   mail_crypt_curve = prime256v1

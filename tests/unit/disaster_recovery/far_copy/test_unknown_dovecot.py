@@ -13,7 +13,7 @@ from tests.unit.disaster_recovery.backup.room_commands import RoomNode
 from tests.unit.disaster_recovery.far_copy.two_rooms import FarServer, TwoRooms
 from tests.unit.services.support import sh
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 PROGRAM = "/usr/sbin/dovecot"
 FUTURE = "2.9.0"
 

@@ -66,7 +66,7 @@ def changed_password() -> None:
 
 
 @pytest.mark.privileged
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.needs("dovecot")
 def test_a_changed_password_is_named_until_it_is_on_the_far_server() -> None:
     inside(changed_password)

@@ -94,7 +94,7 @@ def blocked_for_one_user():
     assert failing() == [EVERYBODY]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_blocked_way_home_shows_before_a_takeover():
     inside(blocked_for_one_user)
 
@@ -145,7 +145,7 @@ def without_room(form):
     assert main.tokens("bob") == far.tokens("bob") == [*large, "later", "old"] and not losses.current(MOUNT)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_a_merge_leaves_the_reserve_and_what_does_not_fit_stays_on_the_far_server(form):
     inside(without_room, form)
@@ -179,7 +179,7 @@ def given_up():
     assert not losses.current(MOUNT)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_far_mail_of_users_who_are_given_up_can_still_be_restored():
     inside(given_up)
 
@@ -197,7 +197,7 @@ def uncounted():
     assert (code, list(result["unmerged"]), sites.main.tokens("bob")) == (1, ["ann"], ["new", "old"]), result
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_plan_shows_no_zeros_for_mail_that_it_cannot_count():
     inside(uncounted)
 
@@ -234,7 +234,7 @@ def beyond_the_mailboxes():
     assert far_losses() == {str(PUBLIC / ".Board"): 1} and far.path(forward).exists() and any(board.glob("new/*"))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_whatever_else_has_changed_on_the_far_server_is_named_and_stays():
     inside(beyond_the_mailboxes)
 
@@ -262,7 +262,7 @@ def suspended(form):
     assert [main.tokens(user) for user in users] == [["new", "old"]] * 3
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_the_far_mail_of_suspended_accounts_comes_home(form):
     inside(suspended, form)
@@ -280,6 +280,6 @@ def second_names():
     assert (code, result["mails"]["added"], sites.main.tokens("ann")) == (0, 1, ["new", "old"]), result
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_inbox_is_merged_beside_a_hidden_namespace_below_it():
     inside(second_names)

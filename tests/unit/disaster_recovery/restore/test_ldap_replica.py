@@ -76,7 +76,7 @@ def replica_follows(server: int) -> list[str]:
     return sorted(replica.names())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [0, 17])
 def test_a_replica_gets_the_entries_that_a_restore_adds(server):
     assert inside(replica_follows, server, disk_mb=8, suite="") == ["anna", "bob", "carol"]

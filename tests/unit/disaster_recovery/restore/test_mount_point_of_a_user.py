@@ -59,7 +59,7 @@ def backup_and_restore(is_from_released_version: bool) -> None:
     assert_protected()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("is_from_released_version", [False, True])
 def test_after_a_restore_the_user_can_add_mailboxes_but_cannot_replace_root_s_folders(is_from_released_version):
     inside(backup_and_restore, is_from_released_version, disk_mb=32)
@@ -85,7 +85,7 @@ def setgid_mount_point() -> None:
     assert not any(path.stat().st_mode & stat.S_IWGRP for path in (MOUNT / "new", *(MOUNT / "new").rglob("*")))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_below_a_setgid_mount_point_dovecot_creates_mailboxes_that_the_group_may_not_write_to():
     inside(setgid_mount_point, disk_mb=32)
 
@@ -107,7 +107,7 @@ def mbox_spool() -> None:
     assert not list(MOUNT.glob("*.lock"))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_dovecot_locks_creates_and_fills_mailboxes_in_a_spool_that_has_become_sticky():
     inside(mbox_spool, disk_mb=32)
 
@@ -134,6 +134,6 @@ def mount_point_with_readers() -> None:
     assert not is_unprotected(MOUNT)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_mount_point_that_cannot_be_protected_is_reported_but_still_backed_up_and_restored():
     inside(mount_point_with_readers, disk_mb=32)

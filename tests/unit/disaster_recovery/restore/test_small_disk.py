@@ -25,7 +25,7 @@ from tests.unit.disaster_recovery.restore.kit import (
     restore,
 )
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 MB = 1_000_000
 
 

@@ -169,7 +169,7 @@ def changes_since_the_backup(form: str, place: str) -> None:
     assert read_in_shared_folder(room)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "place"), LAYOUTS)
 def test_a_full_restore_carries_over_what_users_have_set_up_since(form, place):
     inside(changes_since_the_backup, form, place, disk_mb=32)
@@ -190,7 +190,7 @@ def lost_home(form: str, place: str) -> None:
     assert not any(restore(node, "ann", "--in-place")["extras"].values())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "place"), LAYOUTS)
 def test_a_lost_mailbox_comes_back_with_all_that_its_user_has_set_up(form, place):
     inside(lost_home, form, place, disk_mb=32)
@@ -220,7 +220,7 @@ def disabled_during_the_restore() -> None:
     assert all_tokens(room) == expected
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_disabled_account_is_restored_like_any_other():
     inside(disabled_during_the_restore, disk_mb=32)
 
@@ -243,7 +243,7 @@ def note_under_a_path() -> None:
     back_up(node)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_note_that_is_filed_under_a_path_ends_when_its_mail_is_in_the_mailbox():
     inside(note_under_a_path, disk_mb=32)
 

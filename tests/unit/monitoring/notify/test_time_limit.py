@@ -47,7 +47,7 @@ notify.main()
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_slow_receiver_is_reported_first_and_its_confirmation_later():
     web, confirm = receivers.Server(receivers.Web), threading.Event()
     web.before_confirming = confirm.wait

@@ -180,7 +180,7 @@ async def test_a_password_does_not_go_without_tls(screen) -> None:
     assert "hush" not in repr(account)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_the_prober_sees_an_outage_and_writes_it_down(
     steady_clock: SteadyClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

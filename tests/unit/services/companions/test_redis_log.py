@@ -13,7 +13,7 @@ import pytest
 from hamail.services.companions.redis_log import BLOCK_BYTES, COPIES_MAX, COPY_BYTES_MAX
 from tests.unit.services.companions.redis_room import RedisRoom, command, redis_room
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release, pytest.mark.needs("redis-check-aof")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("redis-check-aof")]
 
 NEWER = command("SET", "newer", "file")
 

@@ -13,7 +13,7 @@ from hamail.services.systemd import folders
 from tests.unit.services.companions.redis_room import Disk, ext4_disk
 from tests.unit.services.support import meta, open_folder, sh, unmounted_after
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow]
 
 LEFTOVERS = ("server.pid", "0735c1.hs.unser", "temp-77.rdb", "bayes.lock.n1.77", ".spamassassin/bayes.lock")
 EMPTY_LOCKS = ("lock/master.lock", "locks/master.lck")

@@ -47,7 +47,7 @@ def seen() -> dict:
     return json.loads(done.stdout)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("server", "greeted"),
@@ -63,7 +63,7 @@ def test_it_is_checked_where_it_listens(seen: dict, server: str, greeted: list) 
     assert seen[server] == {"errors": [], "greeted": greeted, "left": []}
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("evidence", ["released", "fenced"])
 def test_a_locked_mailbox_behind_a_link_opens_after_a_move(seen: dict, evidence: str) -> None:

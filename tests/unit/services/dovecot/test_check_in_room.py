@@ -22,7 +22,7 @@ from hamail.system.processes import boottime_s
 from tests.unit.disaster_recovery.backup.room import CONFIG, MOUNT, PASSWORD, SUITE, UID, WORK, Room, inside, mail
 from tests.unit.services.support import Answer, call, load, meta, on_an_idle_machine, sh, until
 
-pytestmark = [pytest.mark.root, pytest.mark.release]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 FREEZE, THAW = 0xC0045877, 0xC0045878
 USERS = ["ann", "bob", "cat"]
 

@@ -19,7 +19,7 @@ from hamail.system.mounts import parse_line
 from tests.unit.services.disk import Disk, make_disk
 from tests.unit.services.support import PATIENCE_S, meta, sh, until
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow]
 
 # This gives a shell a root of its own, as an engine does. $BINDS mounts the volumes below $ROOT.
 CONTAINER = """

@@ -40,7 +40,7 @@ def started_with_a_mailbox(disk):
     return lambda: (disk.directory / "dovecot-uidlist").read_text() != UIDLIST
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "foreign",
     [Claim(cluster="c", group="mail", epoch=900, node="n2"), Claim(cluster="old", group="mail", epoch=1, node="n1")],
@@ -60,7 +60,7 @@ def test_a_foreign_claim_is_reported_and_overruled_only_on_command(disk, foreign
     assert disk.call("start", epoch=8).code == Code.GENERIC, "the permission is used up"
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_damaged_claim_that_has_stopped_a_start_can_be_overruled(disk):
     raised = started_with_a_mailbox(disk)
     restore_claim(disk, b"restored\n" * 1000)
@@ -97,7 +97,7 @@ def test_a_storage_that_was_reclaimed_by_hand_gets_new_uids_on_a_node_that_has_n
     assert (disk.directory / "dovecot-uidlist").read_text() != UIDLIST
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize(("epoch", "age_s"), [(2, 0), (5, 100)])
 def test_an_older_claim_is_repaired_at_once_and_the_uids_at_the_next_start(disk, epoch, age_s):
     raised = started_with_a_mailbox(disk)
@@ -125,7 +125,7 @@ def test_a_claim_that_was_deleted_or_replaced_guards_the_storage_again(disk, rep
     ) == OURS and not double_mount_detection.claim_file_offset_changed(str(disk.directory))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_only_a_disk_that_went_back_while_it_was_unmounted_gets_new_uids(disk):
     raised = started_with_a_mailbox(disk)
     assert disk.call("stop").code == 0

@@ -10,7 +10,7 @@ from hamail.services.filesystem import spool_locks, tidying
 from tests.unit.services.disk import Disk, make_disk
 from tests.unit.services.support import PATIENCE_S
 
-pytestmark = [pytest.mark.privileged, pytest.mark.release]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ def spare(disk: Disk, **given: str) -> str:
     return answer.reason
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["disk", "xfs"])
 def test_a_healthy_device_and_its_options(kind: str, request: pytest.FixtureRequest, expect_message) -> None:
     found: Disk = request.getfixturevalue(kind)

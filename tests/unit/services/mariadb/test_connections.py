@@ -44,7 +44,7 @@ assert is_open(alive) and is_open(unrelated)
 """.lstrip()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.privileged
 @pytest.mark.needs("ss")
 @pytest.mark.parametrize("addresses", [("10.9.7.1", "10.9.7.2", "32"), ("fd00::1", "fd00::2", "128")], ids=["4", "6"])

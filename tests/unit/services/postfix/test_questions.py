@@ -67,7 +67,7 @@ def story(room: str) -> None:
     print(json.dumps(seen))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.root
 def test_settings_are_read_once_until_they_change() -> None:
     with open_folder() as folder, mail_room(folder) as environ:

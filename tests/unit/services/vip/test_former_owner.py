@@ -79,7 +79,7 @@ def pair() -> Iterator[Successor]:
         shutil.rmtree(made.notes)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_only_the_former_owner_may_answer_and_only_until_it_has_rejoined(pair: Successor) -> None:
     pair.other_side("add")
     for macs, epoch in (((), 5), ((WRONG_MAC,), 5), ((pair.mac(pair.b),), 4)):
@@ -94,7 +94,7 @@ def test_only_the_former_owner_may_answer_and_only_until_it_has_rejoined(pair: S
     assert pair.act("monitor", "10", conflict_wait_ms="1000") == 190
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_nothing_is_restored_or_announced_without_a_new_renewal(pair: Successor) -> None:
     hurry = {"CRM_meta_timeout": "2500"}
     assert pair.act("start") == 0
@@ -110,7 +110,7 @@ def test_nothing_is_restored_or_announced_without_a_new_renewal(pair: Successor)
     assert pair.act("start", conflict_wait_ms="0") == 0 and not pair.is_misled()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_an_announcement_against_another_machine_waits_for_a_renewal(pair: Successor) -> None:
     sh("ip", "-n", pair.b, "addr", "add", "fd09:7::100/64", "dev", "eth0", "nodad")
     pair.renewed = False
