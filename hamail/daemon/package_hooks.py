@@ -331,4 +331,4 @@ if __name__ == "__main__":
         case [hook]:
             sys.exit(main(hook))
         case _:
-            sys.exit(__doc__)
+            sys.exit("hamail: only the scripts of the package run this program")

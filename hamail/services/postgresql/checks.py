@@ -102,7 +102,7 @@ def _file_mistakes(cluster: PostgresCluster) -> Iterator[Mistake]:
     ]
     if "manual" not in words or any(UNITS.glob(f"*.wants/{cluster.unit}")):
         text = f"the start of {cluster} is not controlled by hamail"
-        disable = shell_words("systemctl", "disable", cluster.unit)
+        disable = f"systemctl disable {shell_words(cluster.unit)}"
         remedy = f"Write manual into {cluster.config_folder}/start.conf, and run: {disable}"
         yield Mistake("postgresql-boot", text, remedy)
     if not cluster.drop_in.exists():

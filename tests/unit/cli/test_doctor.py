@@ -184,7 +184,7 @@ def test_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scree
 
 
 def test_a_look_that_fails_is_told(monkeypatch: pytest.MonkeyPatch, screen) -> None:
-    monkeypatch.setattr(local_facts.sys, "executable", "/bin/false")
+    monkeypatch.setattr("hamail.entry_points.PYTHON", ("/bin/false",))
     found = local_facts.inspect_machine(SPEC)
     assert found.machine is None
     screen(found.machine_problem)

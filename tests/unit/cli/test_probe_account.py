@@ -1,5 +1,6 @@
 """`hamailctl init` offers a test account, tries its login, and stores its password."""
 
+import os
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -125,10 +126,11 @@ def test_the_password_is_stored_for_root_and_removed_by_a_cancel(
     monkeypatch.setattr(probe_account, "PASSWORD_FILE", str(file))
     monkeypatch.setattr(MailPlanner, "plan", lambda _: MailPlan())
     groups = {}  # Only root could really give a file to root's group.
-    monkeypatch.setattr("os.chown", lambda path, _user, group: groups.update({path: group}))
+    monkeypatch.setattr("os.fchown", lambda opened, _user, group: groups.update({os.fstat(opened).st_ino: group}))
+    monkeypatch.setattr("os.chown", lambda *_: None)
     account = probe_account.ProbeAccount(user=USER, address="", password=PASSWORD)
     plan = init.plan_init(kit.answers(tmp_path, fences=(), unsafe_reason="a test", probe=account), bench, layout)
     init.apply_plan(plan, layout, keep=keep)
-    assert (file.read_text(), file.stat().st_mode & 0o777, groups[file]) == (f"{PASSWORD}\n", 0o600, 0)
+    assert (file.read_text(), file.stat().st_mode & 0o777, groups[file.stat().st_ino]) == (f"{PASSWORD}\n", 0o600, 0)
     init.undo_init(plan.spec, layout, keep=keep)
     assert not file.exists()

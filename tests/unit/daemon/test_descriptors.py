@@ -20,7 +20,7 @@ CASES = {
     ),
     "os.write": lambda _: job_runner._Streams(JOB),
     "fcntl.fcntl": lambda _: job_runner._Streams(JOB),
-    "hamail.system.disk.RealFile.set_mode": lambda folder: write_atomically(RealDisk(), folder / "file", b""),
+    "os.fchmod": lambda folder: write_atomically(RealDisk(), folder / "file", b""),
 }
 
 

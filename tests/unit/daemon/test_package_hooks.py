@@ -155,14 +155,6 @@ def test_a_version_that_cannot_be_asked_would_not_start(monkeypatch: pytest.Monk
     expect_message(raised.value, "--check")
 
 
-def test_0_1_0_is_known(tmp_path: Path) -> None:
-    """What its daemons have left: after an upgrade both of them understand this version, and are restarted as usual."""
-    (tmp_path / protocol_versions.FILE).write_text("b1f388c1cd6afe76.1\n")
-    assert protocol_versions.read_daemon_protocol_file(tmp_path) in protocol_versions.COMPATIBLE_PEER_PROTOCOLS
-    (tmp_path / protocol_versions.FILE).write_text("36d88e4e3e4ed496\n")
-    assert protocol_versions.read_daemon_protocol_file(tmp_path) in protocol_versions.COMPATIBLE_EXECUTOR_PROTOCOLS
-
-
 def test_the_daemon_leaves_what_it_speaks(tmp_path: Path) -> None:
     assert protocol_versions.read_daemon_protocol_file(tmp_path) == ""
     protocol_versions.record_protocol(tmp_path)

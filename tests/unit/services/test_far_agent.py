@@ -8,7 +8,6 @@ import pytest
 
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy import copier
-from hamail.moved_programs import MOVED
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.services.far import agent
@@ -49,7 +48,7 @@ def test_a_silent_copier_fails_the_job_and_a_dead_one_is_started_again(world):
     assert world.error and not world.far["merge_running"] and not world.launched
     world.is_running = False
     agent.monitor(world.call)
-    assert [MOVED[name] for name in world.launched] == [copier.__name__]
+    assert [program.value for program in world.launched] == [copier.__name__]
 
 
 def test_a_copier_is_ended_once_an_upgrade_is_over_and_not_otherwise(world, tmp_path, monkeypatch):

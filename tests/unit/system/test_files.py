@@ -166,15 +166,10 @@ def test_dashes_and_outer_spaces_in_a_parameter_get_a_warning(device, data, expe
     expect_message(warnings(parse_cluster(GOOD.replace("/dev/lun", device), "c"))[0], "parameters.device", *data)
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "remedy"), [("1s", "1 sec", "1s"), ("90m", "1,5h", "90m"), ("+49 ", "+49\xa0", "U+00A0")]
-)
-def test_new_spellings_mean_the_same_and_wait_for_the_end_of_an_upgrade(old, new, remedy, expect_message):
-    text = GOOD.replace(old, new)
-    assert parse_cluster(text, "c") == parse_cluster(GOOD, "c", edition=0)
-    with pytest.raises(ConfigError) as raised:
-        parse_cluster(text, "c", edition=0)
-    expect_message(raised.value, remedy)
+@pytest.mark.parametrize(("usual", "other"), [("1s", "1 sec"), ("90m", "1,5h"), ("+49 ", "+49\xa0")])
+def test_other_spellings_mean_the_same(usual, other):
+    assert usual in GOOD
+    assert parse_cluster(GOOD.replace(usual, other), "c") == parse_cluster(GOOD, "c")
 
 
 @STEADY

@@ -90,7 +90,7 @@ def _refuse_dbox(path: str, file: str) -> None:
     if DBOX_MAIL.fullmatch(file):
         driver = "mdbox" if file.startswith("m") else "sdbox"
         rename = shell_words("mv", path, f"{path}.local")
-        take_in = shell_words("doveadm", "import", "-u", "USER", f"{driver}:{path}.local", "", "all")
+        take_in = f"doveadm import -u USER {shell_words(f'{driver}:{path}.local')} '' all"
         raise SetupError(
             f"{path} and its place on the storage both hold {driver} mail, which only Dovecot can merge",
             f"Run `{rename}`, then this command again, then for each user's mailbox in it `{take_in}`",
