@@ -60,9 +60,8 @@ class Loss(Struct, frozen=True, kw_only=True):
     @property
     def remedy(self) -> str:
         """The smallest command that brings the mail back."""
-        user = shell_words(self.user) if self.user else "USER"
-        source = shell_words("--backup", self.kept_in) if self.kept_in else "--since 30d"
-        return self.command or f"hamailctl restore {user} {source} --in-place"
+        source = ("--backup", self.kept_in) if self.kept_in else ("--since", "30d")
+        return self.command or shell_words("hamailctl", "restore", self.user or "USER", *source, "--in-place")
 
     @property
     def whereabouts(self) -> str:

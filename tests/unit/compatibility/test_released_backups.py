@@ -23,7 +23,7 @@ from tests.unit.compatibility.released_room import (
 from tests.unit.disaster_recovery.backup.room import UID, WORK, context_for, inside, quiet
 from tests.unit.services.support import sh
 
-pytestmark = [pytest.mark.slow, pytest.mark.slow, pytest.mark.needs("restic", "dovecot")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("restic", "dovecot")]
 
 
 def remove_all_mail(room):

@@ -16,7 +16,6 @@ from tests.unit.executor.agent_room import AgentRoom, agent_room
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.slow,
     pytest.mark.privileged,
     pytest.mark.needs("ipmi_sim", "openssl", "mmdebstrap"),
 ]

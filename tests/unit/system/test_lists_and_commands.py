@@ -19,7 +19,7 @@ PROGRAMS = "hamailctl|systemctl|journalctl|doveadm|docker|mv|rm|cp|ln|ls|chown|c
 OFFERED = re.compile(rf"(?:^|[:;`&] ?|\b[Rr]un )(?:{PROGRAMS}) (?:[^\s.;,:`]+ )*\0$")
 # Matches the names of values that may contain any character, unlike the names of nodes, groups and resources.
 FREE_TEXT = re.compile(r"(.*[._])?(path|file|folder|directory|device|mount|user|unit|timer|link)")
-NOT_AN_OFFER = re.compile(r":? (has )?failed")
+REPORT = re.compile(r" (has|failed)\b")  # Matches a message that tells what a command has done.
 
 
 @pytest.mark.parametrize(
@@ -62,8 +62,9 @@ def unquoted_values(text: ast.JoinedStr):
             before += part.value
             continue
         before += "\0"
-        is_report = NOT_AN_OFFER.match(str(getattr(following, "value", "")))
-        if OFFERED.search(before) and FREE_TEXT.fullmatch(ast.unparse(part.value)) and not is_report:
+        offer = OFFERED.search(before)
+        is_report = offer and REPORT.search(offer[0] + str(getattr(following, "value", ""))[:11])
+        if offer and not is_report and FREE_TEXT.fullmatch(ast.unparse(part.value)):
             yield ast.unparse(part.value)
 
 
