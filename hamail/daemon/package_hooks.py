@@ -176,19 +176,25 @@ def prepare_replacement(version: str) -> int:
         return EXIT_TOO_OLD
     if not WITHOUT_ENTRY_POINTS.match(version):
         return 0
-    if _is_active(EXECUTOR):
-        daemons = inspect_daemons(load_node(CONFIG))
-        if daemons.held and not daemons.maintenance:
-            print_lines(
-                f"Version {version} is not installed: this node holds {', '.join(daemons.held)}, and its executor",
-                "cannot keep running on the files of that version. Nothing was changed. First run:",
-                f"  hamailctl standby {daemons.node}",
-            )
-            return EXIT_TOO_OLD
+    if _may_hold_groups():
+        print_lines(
+            f"Version {version} is not installed: this node's executor holds a group, and cannot keep running on the",
+            "files of that version. Nothing was changed. First put this node in standby: hamailctl standby NODE",
+        )
+        return EXIT_TOO_OLD
     if not migrate_commands(back=True):
         print_lines(f"Version {version} is not installed, because it could not run the commands in that file.")
         return EXIT_TOO_OLD
     return 0
+
+
+def _may_hold_groups() -> bool:
+    if not _is_active(EXECUTOR):
+        return False
+    try:
+        return bool(inspect_daemons(load_node(CONFIG)).held)
+    except (ConfigError, OSError):
+        return bool(groups_from_unit_status())
 
 
 def migrate_commands(*, back: bool = False) -> bool:

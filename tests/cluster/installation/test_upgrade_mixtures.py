@@ -112,7 +112,7 @@ def go_back_on_the_active_node(world: MixedWorld) -> None:
     node, boots = world.active, world.boots()
     assert world.installed[node] == NEW
     refused = world.nodes[node].run(f"dpkg --force-unsafe-io -i {OLD_PACKAGE}", check=False, timeout_s=DPKG_S)
-    assert refused.returncode and f"hamailctl standby {node}" in refused.stderr
+    assert refused.returncode and "hamailctl standby" in refused.stderr
     assert world.nodes[node].run("dpkg-query -W -f '${db:Status-Abbrev}' hamail").stdout.startswith("ii")
     world.ctl(node, f"standby {node} --yes --force", timeout_s=DPKG_S)
     world.until_active(other(node), HEALTHY_S)

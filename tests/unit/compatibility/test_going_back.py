@@ -83,7 +83,7 @@ def test_going_back_restores_every_byte(node):
     ("version", "held", "maintenance", "code", "restores"),
     [
         (str(NEWEST), ("mail",), False, EXIT_TOO_OLD, False),
-        (str(NEWEST), ("mail",), True, 0, True),
+        (str(NEWEST), ("mail",), True, EXIT_TOO_OLD, False),
         (str(RELEASES[-2]), (), False, EXIT_TOO_OLD, False),
         ("0.6.1", ("mail",), False, 0, False),
     ],
@@ -97,6 +97,17 @@ def test_a_version_is_refused_if_it_cannot_read_the_log_or_serve_the_executor(
     node.maintenance = maintenance
     assert package_hooks.prepare_replacement(version) == code
     assert (files(node) != migrated) is restores
+
+
+@pytest.mark.parametrize(("groups", "code"), [((), 0), (("mail",), EXIT_TOO_OLD)])
+def test_without_a_readable_configuration_systemd_shows_whether_the_executor_holds_a_group(
+    node, monkeypatch, groups, code
+):
+    package_hooks.migrate_commands()
+    monkeypatch.setattr(package_hooks, "load_node", Mock(side_effect=OSError))
+    monkeypatch.setattr(package_hooks, "groups_from_unit_status", lambda: groups)
+    assert package_hooks.prepare_replacement(str(NEWEST)) == code
+    assert ("hamail-run" in (node.root / DROP_IN).read_text()) is bool(code)
 
 
 def test_a_file_that_cannot_be_changed_prevents_going_back_but_not_the_other_changes(node):
