@@ -217,7 +217,7 @@ class History:
     def repair(self, kill_at: Interruption) -> None:
         if self._is_repository_damaged:
             done = self.admin.run_with_room("backup", "repair", "--yes", kill_at=kill_at)
-            self._require_success(done, may_refuse=True)  # Debian 12's restic cannot replace a pack.
+            self._require_success(done)
             self.users.look_at_all(MAIN)
 
     def _backup(self, pick: int) -> str:

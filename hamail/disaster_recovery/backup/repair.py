@@ -28,6 +28,7 @@ from hamail.disaster_recovery.backup.repositories.inventory import ROOT, Invento
 from hamail.disaster_recovery.backup.repositories.restic_errors import MAY_BE_DAMAGE, RepositoryError
 from hamail.services.backup import restic_versions
 from hamail.services.backup.settings import changing_record, load_record
+from hamail.system.text.shell import shell_words
 
 LOSSES_IN_PLAN_MAX = 20
 PASSING_TAGS = (catalogue.TAG, catalogue.PASSING)
@@ -104,38 +105,48 @@ class BackupRepair(Procedure[RepairResult]):
         self._survey = survey
         self._version = self._repository.restic_version()
         self._can_repair = restic_versions.can_repair(self._version)
-        self._refuse_what_restic_cannot_repair()
         self._planned_losses = {} if survey.inventory.damaged_indexes else self._own_losses()
-        steps = [
+        self._planned_packs = set(survey.inventory.damaged_packs)
+        heading = f"The repository {self._repository.address} is damaged ({self._found_damage.text}). The repair will:"
+        note_damage = [
             Step("Waiting for other backups", self._take_turn, changes=False),
             Step("Noting the damage", self._record_result),
+        ]
+        self._advice = self._obstacle()
+        if self._advice:  # Even then, no backup that has the damage may go on counting as good.
+            return Plan(steps=note_damage, heading=heading, actions=["only note the damage"], warnings=[self._advice])
+        steps = [
+            *note_damage,
             Step("Letting restic repair", self._let_restic_repair),
             Step("Saving the live mail again", self._save_live_files),
             Step("Taking lost files out of the backups", self._give_up_losses),
             Step("Checking the result", self._check_result),
             Step("Recording the result", self._record_result),
         ]
-        heading = f"The repository {self._repository.address} is damaged ({self._found_damage.text}). The repair will:"
         warnings = self._warnings()
         return Plan(steps=steps, heading=heading, actions=self._actions(), warnings=warnings, question="Repair it?")
 
-    def _refuse_what_restic_cannot_repair(self) -> None:
+    def _obstacle(self) -> str:
+        """Return why restic must not or cannot repair now, and what to do about it, or ""."""
         survey = self._survey
         inventory = survey.inventory
         if inventory.unavailable_packs:  # restic would give up their data, although the fault may pass.
-            reason = f"the repository's server cannot read the pack {min(inventory.unavailable_packs)}"
-            hint = "Check its disk and its permissions. If the file is beyond help, move it out of the repository"
-            raise RepositoryError("damaged", reason, hint)
+            return (
+                f"The repository's server cannot read the pack {min(inventory.unavailable_packs)}. "
+                "Check its disk and its permissions. If the file is beyond help, move it out of the repository."
+            )
+        if copies := inventory.cached_copies_of_lost_packs():
+            return (
+                "restic's cache still has intact copies of lost packs, which a repair would discard. Copy each to the "
+                "same place below `data` in the repository, and run this command again: " + shell_words(*copies)
+            )
         if survey.unreadable and not survey.lost and not survey.has_damaged_files:
-            reason = f"the repository {self._repository.address} is damaged ({self._found_damage.text})"
-            raise RepositoryError("damaged", reason, self._advice_on_unreadable())
+            return self._advice_on_unreadable()
         # Rebuilding the index would give up the readable part of a pack that is cut off. But nothing can be read while
         # an index file is damaged.
         if inventory.damaged_packs and not inventory.damaged_indexes and not self._can_repair:
-            reason = f"the repository {self._repository.address} is damaged ({self._found_damage.text})"
-            reason += f", and its repair {restic_versions.describe_too_old(self._version)}"
-            raise RepositoryError("restic", reason, restic_versions.HOW_TO_UPGRADE)
-        restic_repairs.require_room_for_copies(self._repository, inventory.damaged_packs)
+            return self._advice_on_version()
+        return restic_repairs.lack_of_room_for_copies(self._repository, inventory.damaged_packs)
 
     def _advice_on_unreadable(self) -> str:
         names = ", ".join(self._survey.unreadable)
@@ -198,9 +209,11 @@ class BackupRepair(Procedure[RepairResult]):
         self._repository.unlock()
 
     def _survey_again(self) -> None:
+        """Read every pack that is not known to be intact, such as one that a rebuilt index lists for the first time."""
         before = self._survey.inventory
+        intact = before.stored_packs - before.packs_outside_index - before.damaged_packs - before.unavailable_packs
         inventory = Inventory(self._repository, " ".join(before.damaged_indexes))
-        inventory.examine(before.damaged_packs | (inventory.stored_packs - before.stored_packs))
+        inventory.examine(inventory.stored_packs - intact)
         self._survey = self._repository.survey(inventory)
 
     def _let_restic_repair(self) -> None:
@@ -217,12 +230,12 @@ class BackupRepair(Procedure[RepairResult]):
             restic_repairs.rebuild_index(self._repository)
             self._survey_again()
         inventory = self._survey.inventory
-        if inventory.damaged_indexes or (inventory.damaged_packs and not self._can_repair):
+        if inventory.damaged_indexes or self._obstacle():
             return
         if inventory.damaged_packs:
             self._copies = restic_repairs.new_folder_for_copies(self._repository)
             restic_repairs.repair_packs(self._repository, inventory.damaged_packs, self._copies)
-        if self._survey.has_damaged_files:
+        if self._survey.has_damaged_files or (self._survey.lost and inventory.packs_outside_index):
             restic_repairs.rebuild_index(self._repository)
             self._survey_again()
 
@@ -259,8 +272,11 @@ class BackupRepair(Procedure[RepairResult]):
 
     def _give_up_losses(self) -> None:
         losses = self._own_losses()
-        if not self._can_repair and (losses or self._survey.inventory.damaged_packs):
+        damaged_packs = self._survey.inventory.damaged_packs
+        if not self._can_repair and (losses or damaged_packs):
             self._advice = self._advice_on_version()
+        elif damaged_packs - self._planned_packs:
+            self._advice = NOT_IN_PLAN
         elif self._survey.has_damaged_files or (losses and not self._may_remove_snapshots()):
             self._advice = APPEND_ONLY
         else:
@@ -291,7 +307,7 @@ class BackupRepair(Procedure[RepairResult]):
         self._survey_again()
         self._remaining_damage = self._survey.damage()
         if not self._remaining_damage.text:
-            # restic must agree. All data was read at the start, so checking one part of it is enough.
+            # restic must agree. All data has been read by now, so checking one part of it is enough.
             self._remaining_damage = self._repository.find_damage(0)
         snapshots = self._survey.snapshots
         self._remains = [key for key, snapshot in snapshots.items() if catalogue.REMAINS in snapshot.get("tags", ())]

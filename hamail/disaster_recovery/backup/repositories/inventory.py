@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from hamail.disaster_recovery.backup.repositories import formats
-from hamail.disaster_recovery.backup.repositories.cached_trees import CachedTrees, NotCached
+from hamail.disaster_recovery.backup.repositories.cached_trees import PACKS, CachedTrees, NotCached
 from hamail.disaster_recovery.backup.repositories.catalogue import ID_CHARACTERS
 from hamail.disaster_recovery.backup.repositories.connection import Connection
 from hamail.disaster_recovery.backup.repositories.formats import TREE, Blob, Entry, Index, Node
@@ -76,7 +76,8 @@ class Inventory:
         self.missing_packs = self._entries.keys() - self.stored_packs
 
     def _list(self, kind: str) -> set[str]:
-        return set(self._connection.restic("list", kind, "--no-lock").output.decode().split())
+        """With its cache, restic would remove the copies of missing files from it, which may be the last ones."""
+        return set(self._connection.restic("list", kind, "--no-lock", "--no-cache").output.decode().split())
 
     def _read_index(self, index_id: str, *, is_suspect: bool) -> None:
         text = None
@@ -117,9 +118,20 @@ class Inventory:
         elif not self._is_intact[pack_id] and pack_id in self._entries:
             self.damaged_packs.add(pack_id)
 
+    @property
+    def packs_outside_index(self) -> set[str]:
+        """The stored packs that the index does not list. restic neither reads nor checks them."""
+        return self.stored_packs - self._entries.keys()
+
+    def cached_copies_of_lost_packs(self) -> list[Path]:
+        """Return the intact copies that restic's cache has of missing and damaged packs. It keeps those of trees."""
+        folder = self._connection.cache_folder / PACKS
+        files = (folder / pack_id[:2] / pack_id for pack_id in sorted(self.missing_packs | self.damaged_packs))
+        return [file for file in files if file.is_file() and formats.id_of(file.read_bytes()) == file.name]
+
     def has_intact_pack_outside_index(self) -> bool:
         """True if rebuilding the index would add data to it."""
-        for pack_id in sorted(self.stored_packs - self._entries.keys()):
+        for pack_id in sorted(self.packs_outside_index):
             self._examine(pack_id)
             if self._is_intact[pack_id]:
                 return True

@@ -11,20 +11,18 @@ from hamail.core.wording.render import format_bytes
 from hamail.disaster_recovery.backup.repositories import catalogue
 from hamail.disaster_recovery.backup.repositories.connection import PATHS_AT_ONCE, pattern_of
 from hamail.disaster_recovery.backup.repositories.repository import Repository
-from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 
 LOST_TAGS_MAX = 200  # The most lost paths that one repair names in a backup's tags.
 ROOM_FOR_A_PACK = 32 << 20  # restic's packs have about 16 MB.
 
 
-def require_room_for_copies(repository: Repository, pack_ids: Collection[str]) -> None:
-    if not pack_ids:
-        return
+def lack_of_room_for_copies(repository: Repository, pack_ids: Collection[str]) -> str:
+    """Return the advice to free some space if restic's copies of these packs would not fit, and otherwise ""."""
     cache = repository.cache_folder.parent
     needed = len(pack_ids) * ROOM_FOR_A_PACK
-    if shutil.disk_usage(cache).free < needed:
-        reason = f"restic needs {format_bytes(needed)} in {cache} for copies of the damaged packs"
-        raise RepositoryError("full", reason, "Free some space there")
+    if needed and shutil.disk_usage(cache).free < needed:
+        return f"restic needs {format_bytes(needed)} in {cache} for copies of the damaged packs. Free some space there."
+    return ""
 
 
 def new_folder_for_copies(repository: Repository) -> Path:

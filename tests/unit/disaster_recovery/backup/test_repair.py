@@ -14,7 +14,6 @@ from hamail.disaster_recovery.backup.repositories import restic_repairs
 from hamail.disaster_recovery.backup.repositories.connection import Connection
 from hamail.services.backup import restic_versions
 from tests.lab.rest_server import Server
-from tests.unit.disaster_recovery.backup.pair import REFUSED, exit_code
 from tests.unit.disaster_recovery.backup.real_restic import REPAIRING_SUITE, RealPair, without
 from tests.unit.disaster_recovery.backup.spoil import flip, locate
 from tests.unit.procedures.kit import files_in
@@ -41,10 +40,13 @@ def assert_sound(pair):
     assert not pair.record.damage
 
 
-def assert_refused(pair):
-    before = files_in(pair.vault_folder)
-    assert exit_code(pair.repair) == REFUSED
-    assert files_in(pair.vault_folder) == before
+def assert_only_noted(pair):
+    """The repair removes and changes nothing in the repository, and the damage is on record."""
+    before = set(files_in(pair.vault_folder / "data"))
+    result = pair.repair()
+    assert result.remaining and result.advice and pair.record.damage == result.remaining
+    assert before <= set(files_in(pair.vault_folder / "data"))
+    return result
 
 
 def delete(pair, mail):
@@ -69,7 +71,8 @@ def test_what_the_server_still_has_makes_the_backup_whole_again(pair, fault):
         shutil.rmtree(pair.mount / FOLDER)
         pair.inbox[1].rename(pair.inbox[1].with_name(f"{pair.inbox[1].name}S"))
     if not pair.can_repair and fault not in ("missing", "index", "no index"):
-        assert_refused(pair)
+        assert_only_noted(pair)
+        assert not any(listed.good for listed in pair.backups())
         return
     result = pair.repair()
     assert result.found and (result.remaining, result.losses, result.has_lost_more) == ("", [], False)
@@ -101,6 +104,50 @@ def test_what_is_lost_is_taken_out_and_named_by_the_repair_and_by_each_restore(p
     assert pair.repository.manifest(old_now).users and pair.back_up().backup.good
     again = pair.repair()
     assert (again.found, again.has_lost_more, again.losses) == ("", False, result.losses)
+
+
+def test_a_backup_that_shares_damage_which_restic_is_too_old_to_repair_is_not_good(pair, monkeypatch):
+    monkeypatch.setattr(restic_versions, "can_repair", lambda _: False)
+    pair.break_pack(pair.back_up().backup, pair.inbox[1], "wrong byte")
+    assert_only_noted(pair)
+    assert not pair.back_up().backup.good
+
+
+@pytest.mark.parametrize("suite", ["", REPAIRING_SUITE], ids=["own restic", "new restic"])
+@pytest.mark.parametrize("index", ["damaged", "missing"])
+def test_a_damaged_pack_is_found_although_its_index_was_lost_too(pair, index):
+    backup = pair.back_up().backup
+    files = pair.live_files()
+    pair.break_pack(backup, pair.inbox[1], "wrong byte")
+    if index == "damaged":
+        flip(pair.only_file("index"), 40)
+    else:
+        pair.only_file("index").unlink()
+    result = pair.repair()
+    if result.advice == NOT_IN_PLAN:
+        result = pair.repair()
+    if pair.can_repair:
+        assert_sound(pair)
+        assert pair.restored(backup) == (files, [])
+    else:
+        assert result.remaining and pair.record.damage
+        assert not pair.back_up().backup.good
+
+
+@pytest.mark.parametrize("suite", ["", REPAIRING_SUITE], ids=["own restic", "new restic"])
+def test_the_last_copy_of_a_pack_in_the_cache_is_named_and_not_discarded(pair):
+    backup = pair.back_up().backup
+    files = pair.live_files()
+    pack, _ = pair.locate(backup, pair.inbox[0].parent)
+    pack.unlink()
+    delete(pair, pair.inbox[0])
+    advice = assert_only_noted(pair).advice
+    (cached,) = (pair.folder / "cache").rglob(pack.name)
+    assert str(cached) in advice
+    shutil.copyfile(cached, pack)
+    assert not pair.repair().found
+    assert_sound(pair)
+    assert pair.restored(backup) == (files, [])
 
 
 def test_a_pack_that_an_interrupted_backup_has_left_does_not_delay_the_repair(pair):
@@ -162,7 +209,7 @@ def test_an_unreadable_snapshot_is_listed_and_left_to_the_administrator(pair):
     assert (repository.backups(), repository.unreadable) == ([], [backup.short_id])
     newer = pair.back_up().backup
     assert pair.restored(newer) == (pair.live_files(), []) and pair.record.damage
-    assert_refused(pair)
+    assert_only_noted(pair)
     file.unlink()
     assert not pair.repair().found
     assert_sound(pair)
@@ -214,7 +261,7 @@ def test_a_pack_that_cannot_be_fetched_is_not_given_up(pair, monkeypatch):
     pack = pair.spoil(pair.back_up().backup, pair.inbox[0])
     real_read = Connection.read
     monkeypatch.setattr(Connection, "read", lambda own, *words: None if pack.name in words else real_read(own, *words))
-    assert_refused(pair)
+    assert_only_noted(pair)
 
 
 def test_too_many_lost_files_are_named_by_their_folders():
