@@ -13,6 +13,7 @@ from hamail.daemon.package_hooks import EXIT_TOO_OLD, RunningDaemons
 from hamail.entry_points import EntryPoint
 from hamail.system import install_record
 from tests.released.releases import NEWEST, RELEASES, WITH_BACKUPS
+from tests.released.servers import FAR_COPIES, TWINS
 
 KEYS = "root/.ssh/authorized_keys"
 OWN_LINES = (
@@ -116,3 +117,28 @@ def test_a_file_that_cannot_be_changed_prevents_going_back_but_not_the_other_cha
     assert not package_hooks.migrate_commands()
     assert "hamail-run" in (node.root / DROP_IN).read_text()
     assert package_hooks.prepare_replacement(str(NEWEST)) == EXIT_TOO_OLD
+
+
+@pytest.mark.root
+def test_every_command_on_the_recorded_servers_of_the_release_is_migrated_and_restored(tmp_path):
+    for servers in (TWINS[-1], FAR_COPIES[-1]):
+        (tmp_path / servers.kind).mkdir()
+        servers.unpack(tmp_path / servers.kind)
+
+    def contents():
+        return {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file() and not file.is_symlink()}
+
+    def naming_modules():
+        return {file.name for file, content in contents().items() if b" -m hamail" in content}
+
+    def migrate(*, back):
+        for root in tmp_path.glob("*/n?"):
+            for path in written_commands.WRITTEN:
+                written_commands.migrate(root, path, back=back)
+
+    released = contents()
+    assert naming_modules() >= {"authorized_keys", "gate", "hamail.conf", "mariadb.conf", "hamail-far-recovery.service"}
+    migrate(back=False)
+    assert naming_modules() <= {"during-init.json"}  # That is the recorder's own note.
+    migrate(back=True)
+    assert contents() == released
