@@ -15,7 +15,7 @@ from hamail.admin.procedure.exit_codes import CANCELLED, NOBODY_ANSWERED, exit_c
 from hamail.admin.procedure.exit_codes import ExitCode as ExitCode  # noqa: PLC0414 - Commands import it from here.
 from hamail.api.client import ControlClient, ControlError, OutcomeUnknown
 from hamail.cli import waiting
-from hamail.cli.usage.base import asks_for_nagios
+from hamail.cli.option_values import asks_for_nagios
 from hamail.cli.views import layout
 from hamail.cli.views.text_formatting import LocalTimeConverter
 from hamail.core.model.base import RequestId

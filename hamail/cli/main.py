@@ -13,7 +13,8 @@ from click.shell_completion import CompletionItem
 
 from hamail import __version__
 from hamail.api.address import DEFAULT_SOCKET
-from hamail.cli.usage.base import LazyCommands, asks_for_nagios, current_app, format_examples
+from hamail.cli.option_values import asks_for_nagios
+from hamail.cli.usage.base import LazyCommands, current_app, format_examples
 from hamail.system.errors import HamailError
 
 # The commands, grouped into the sections of `help --all` and the manual. Each section maps a command's name to

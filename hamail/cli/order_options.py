@@ -6,7 +6,7 @@ An "order" is such a command. Its "preflight" is hamaild's check of whether it w
 from msgspec import Struct
 
 from hamail.cli.app import App
-from hamail.cli.usage.options import MOVE_TIMEOUT_MS
+from hamail.cli.option_values import MOVE_TIMEOUT_MS
 
 
 class OrderOptions(Struct, frozen=True, kw_only=True):

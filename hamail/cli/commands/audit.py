@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode
-from hamail.cli.usage.audit import DEFAULT_FILE
+from hamail.cli.option_values import AUDIT_FILE
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.monitoring.audit_trail import DamagedTrail, Entry, encode_entry, existing_files, unverified_entries
 from hamail.monitoring.audit_trail import verify as check
@@ -50,7 +50,7 @@ def export(app: App, output: Path | None, file: Path) -> None:
 def verify(app: App, file: Path, node: str | None) -> None:
     sequence, digest, cluster_note = _last_entry_known_to_cluster(app, node)
     try:
-        last = check(file, sequence, digest, live=file == Path(DEFAULT_FILE))
+        last = check(file, sequence, digest, live=file == Path(AUDIT_FILE))
     except DamagedTrail as error:
         app.abort(ExitCode.FAILED, f"the audit trail is not intact: {error}")
     except OSError as error:

@@ -15,15 +15,15 @@ from hamail.admin.drills.report import PASSED
 from hamail.admin.drills.session import DrillOptions, DrillResult, DrillSession
 from hamail.cli.app import App, ExitCode, redirect_to_devnull
 from hamail.cli.commands.probe import account_from_options
+from hamail.cli.option_values import ALL_DRILLS, FAR_TAKEOVER_DRILL, RESTORE_DRILL
 from hamail.cli.procedures import Terminal
-from hamail.cli.usage.drill import ALL_NAMES, FAR_TAKEOVER, RESTORE
 from hamail.core.model.base import NodeName
 from hamail.core.model.node_report import MailPort
 from hamail.monitoring.probe.connection import NEEDS_LOGIN
 from hamail.monitoring.probe.delivery_check import ProbeAccount
 
 # The drills that cause no fault have only these options.
-OWN_OPTIONS = {RESTORE: {"into", "repository", "dry_run"}, FAR_TAKEOVER: {"dry_run"}}
+OWN_OPTIONS = {RESTORE_DRILL: {"into", "repository", "dry_run"}, FAR_TAKEOVER_DRILL: {"dry_run"}}
 DURATION_MS_MAX = 120_000  # The limit of --duration.
 
 
@@ -42,17 +42,17 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
         app.print_json(DrillAbortDocument(result="done", fault=ended.fault, node=ended.target), "drill-abort")
         return
     if name is None:
-        names = ", ".join(ALL_NAMES)
+        names = ", ".join(ALL_DRILLS)
         app.abort(ExitCode.USAGE, f"which drill? {names}", hint="Example: hamailctl drill switchover")
     _refuse_options_of_other_drills(name, set(given))
-    if name == RESTORE:
+    if name == RESTORE_DRILL:
         from hamail.cli.commands import drill_restore  # Imported late, so that the other drills start faster.
 
         drill_restore.run(
             app, group or "", given["repository"], given["into"], yes=given["yes"], dry_run=given["dry_run"]
         )
         return
-    if name == FAR_TAKEOVER:
+    if name == FAR_TAKEOVER_DRILL:
         from hamail.cli.commands import drill_far
 
         drill_far.run(app, group or "", yes=given["yes"], dry_run=given["dry_run"])

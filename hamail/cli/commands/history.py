@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from hamail.api.client import BadAnswer, SurelyNotDone
 from hamail.cli.app import App, ExitCode
+from hamail.cli.option_values import SEVERITIES
 from hamail.cli.order_progress import MoveRecord, move_document
-from hamail.cli.usage.history import SEVERITIES
 from hamail.cli.views import layout
 from hamail.cli.views import moves as views_moves
 from hamail.cli.views.layout import Table, Text

@@ -9,7 +9,7 @@ from typing import IO
 import click
 
 from hamail.cli.app import App, ExitCode
-from hamail.cli.usage.probe import SERVICE_FLAGS
+from hamail.cli.option_values import SERVICE_FLAGS
 from hamail.cli.views.text_formatting import format_local_time, pluralize
 from hamail.core.wording.render import format_elapsed
 from hamail.monitoring.probe.connection import PROTOCOLS, ProbedService

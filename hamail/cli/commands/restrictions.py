@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hamail.api.messages import DURATION_MS_MAX, OrderResult
 from hamail.cli.app import App, ExitCode
+from hamail.cli.option_values import MAINTENANCE_TIMEOUT_MS
 from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import (
     ProgressLine,
@@ -21,7 +22,6 @@ from hamail.cli.order_progress import (
     send_order,
     wait_with_progress,
 )
-from hamail.cli.usage.restrictions import TIMEOUT_MS
 from hamail.cli.views.text_formatting import format_local_time, join_with_and, pluralize
 from hamail.core.model.api_requests import (
     BanRequest,
@@ -77,7 +77,7 @@ class LeavingDocument(Struct, frozen=True, kw_only=True):
 
 def maintenance(app: App, options: OrderOptions, state: str, group: str, node: str, for_ms: int) -> None:
     if state == "status":
-        default_options = OrderOptions(timeout_ms=stretched_limit_ms(TIMEOUT_MS))
+        default_options = OrderOptions(timeout_ms=stretched_limit_ms(MAINTENANCE_TIMEOUT_MS))
         if group or node or for_ms or options != default_options:
             app.abort(ExitCode.USAGE, "`maintenance status` lists all maintenance, and takes no option but --json")
         _show_maintenance(app)

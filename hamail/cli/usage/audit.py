@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamail.cli.option_values import AUDIT_FILE
 from hamail.cli.usage.base import format_examples, json_command, pass_app
 from hamail.cli.usage.options import output_option
 
@@ -14,11 +15,10 @@ if TYPE_CHECKING:
     from hamail.cli.app import App
 
 
-DEFAULT_FILE = "/var/lib/hamail/audit.jsonl"
 DEFAULT_ENTRY_COUNT = 50
 
 file_option = click.option(
-    "--file", type=click.Path(path_type=Path), default=DEFAULT_FILE, show_default=True, help="The trail."
+    "--file", type=click.Path(path_type=Path), default=AUDIT_FILE, show_default=True, help="The trail."
 )
 
 

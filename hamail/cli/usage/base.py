@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import UserDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -35,11 +35,6 @@ def format_examples(*lines: str) -> str:
     """Return example command lines for a help text. The backspace keeps click from wrapping them."""
     heading = EXAMPLES_HEADING if len(lines) > 1 else EXAMPLE_HEADING
     return "\b\n" + "\n".join([heading, *(f"  {line}" for line in lines)])
-
-
-def asks_for_nagios(argv: Sequence[str]) -> bool:
-    """True if the command line has --nagios, even if it cannot be parsed."""
-    return any(word.partition("=")[0] == "--nagios" for word in argv)
 
 
 def stack_decorators(*decorators: Decorator) -> Decorator:

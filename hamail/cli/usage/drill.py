@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hamail.admin.drills.kinds import DRILL_NAMES
+from hamail.cli.option_values import ALL_DRILLS
 from hamail.cli.usage.base import format_examples, json_command
 from hamail.cli.usage.options import DurationMs, yes_option
 from hamail.cli.usage.probe import password_options
@@ -16,9 +16,6 @@ if TYPE_CHECKING:
     from hamail.cli.app import App
 
 
-RESTORE = "restore"
-FAR_TAKEOVER = "far-takeover"
-ALL_NAMES = (*DRILL_NAMES, RESTORE, FAR_TAKEOVER)
 EVERY_MS = 20  # The default time between two connections of the probe.
 MAIL_EVERY_MS = 200  # The default time between two of its mails.
 DRILLS_HELP = """\b
@@ -53,7 +50,7 @@ is 1 if the drill does not pass.
         "hamailctl drill --abort",
     ),
 )
-@click.argument("name", required=False, type=click.Choice(ALL_NAMES), metavar="[NAME]")
+@click.argument("name", required=False, type=click.Choice(ALL_DRILLS), metavar="[NAME]")
 @click.argument("group", required=False)
 @click.option("--abort", is_flag=True, help="End the running drill, from any terminal.")
 @click.option(

@@ -6,13 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamail.cli.option_values import SEVERITIES
 from hamail.cli.usage.base import format_examples, json_command
 from hamail.cli.usage.options import TimestampMs, default_to_only_group
 
 if TYPE_CHECKING:
     from hamail.cli.app import App
-
-SEVERITIES = ("info", "warning", "critical")
 
 
 @click.command(

@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamail.cli.option_values import MOVE_TIMEOUT_MS
 from hamail.cli.usage.base import Decorator, current_app, json_command, stack_decorators
 from hamail.services.base import companion_table
 from hamail.system.text.durations import parse_duration
 
 if TYPE_CHECKING:
     from hamail.cli.app import App
-
-MOVE_TIMEOUT_MS = 120_000
 
 
 class TimestampMs(click.ParamType):  # type: ignore[type-arg]  # ParamType is generic only in newer click.

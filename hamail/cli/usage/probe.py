@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamail.cli.option_values import SERVICE_FLAGS
 from hamail.cli.usage.base import format_examples, pass_app, stack_decorators
 from hamail.cli.usage.options import DurationMs
 
@@ -14,13 +15,6 @@ if TYPE_CHECKING:
     from hamail.cli.app import App
 
 
-SERVICE_FLAGS = {
-    "smtp": "SMTP, port 25.",
-    "submission": "Submission, port 587 (STARTTLS).",
-    "submissions": "Submission over TLS, port 465.",
-    "imap": "IMAP, port 143; with --user mail is read back.",
-    "imaps": "IMAP over TLS, port 993.",
-}
 password_options = stack_decorators(
     click.option("--password-file", type=click.Path(path_type=Path), help="File whose first line is the password."),
     click.option("--plain", is_flag=True, help="Send the password even without TLS."),

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamail.cli.option_values import MAINTENANCE_TIMEOUT_MS
 from hamail.cli.usage.base import format_examples
 from hamail.cli.usage.options import (
     DurationMs,
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from hamail.cli.order_options import OrderOptions
 
 
-TIMEOUT_MS = 20_000  # How long to wait for the nodes to acknowledge a change of maintenance.
 for_option = click.option(
     "--for",
     "for_ms",
@@ -45,7 +45,7 @@ for_option = click.option(
 @click.option("--node", metavar="NODE", default="", help="Only this node: it gets no group and is not fenced.")
 @for_option
 @click.option("--dry-run", is_flag=True, help="With off: only show what would happen.")
-@with_cluster_change_options(yes_option, timeout_option(TIMEOUT_MS))
+@with_cluster_change_options(yes_option, timeout_option(MAINTENANCE_TIMEOUT_MS))
 def maintenance(app: App, options: OrderOptions, /, **given: Any) -> None:
     """While maintenance is on, hamail starts, stops, fences and moves nothing, whatever happens.
 

@@ -24,7 +24,6 @@ def test_upgrade_of_the_active_node(world: World) -> None:
     active, epoch = world.active, world.epoch()
     node = world.nodes[active]
     package = make_later(node)
-    node.run("systemctl stop hamail-mailtest.socket")  # 0.1.0 does not have it
     hamaild, executor = (world.main_pid(active, unit) for unit in ("hamaild", "hamail-executor"))
     world.keep_smtp_servers_running()
     with world.probing("package-upgrade") as probe:

@@ -13,6 +13,7 @@ from tests.unit.cli.command_lines import all_commands
 # The declarations of the commands, and the constants that their options need.
 DECLARATIONS = (
     "hamail.cli.main",
+    "hamail.cli.option_values",
     "hamail.cli.usage",
     "hamail.admin.drills.kinds",
     "hamail.api.address",

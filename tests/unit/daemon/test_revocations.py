@@ -356,7 +356,7 @@ async def test_a_statement_is_checked_again_after_the_child_process_failed(
     monkeypatch.setattr("hamail.daemon.watch.certificates.verify", revocation_verifier.verify)
     async with Member(tmp_path, "n3") as n3:
         with monkeypatch.context() as patch, capture_logs() as logs:
-            patch.setattr("hamail.system.memory_footprint.PYTHON", (sys.executable, "-Sc", "raise SystemExit(1)"))
+            patch.setattr("hamail.entry_points.PYTHON", (sys.executable, "-Sc", "raise SystemExit(1)"))
             n3.revocations.on_peer_statement("n1", RevocationMessage(statement=keep.state.statement))
             await until(lambda: any(line["log_level"] == "warning" and set(line) == FAILURE_FIELDS for line in logs))
             expect_message(next(line["event"] for line in logs if set(line) == FAILURE_FIELDS))

@@ -39,7 +39,8 @@ PAGES |= {
 }  # fmt: skip
 EXPECTED = {
     *(f"usr/bin/{program}" for program in PROGRAMS),
-    *(f"usr/lib/hamail/bin/{program}" for program in (*PROGRAMS, "python", "hamail-drbd-fence-peer", "hamail-examine")),
+    *(f"usr/lib/hamail/bin/{program}" for program in (*PROGRAMS, "python", "hamail-run")),
+    *(f"usr/lib/hamail/bin/{script}" for script in ("hamail-drbd-fence-peer", "hamail-examine")),
     "usr/lib/hamail/pyvenv.cfg",
     *(f"usr/lib/ocf/resource.d/hamail/{agent}" for agent in AGENTS),
     *(f"usr/lib/systemd/system/{unit.name}" for unit in (ROOT / "systemd").iterdir() if unit.suffix in KINDS),
@@ -190,7 +191,8 @@ def test_the_scripts_of_the_package_are_understood(root: Path, script: str) -> N
     file = root / "DEBIAN" / script
     assert file.stat().st_mode & 0o777 == 0o755
     run("sh", "-n", file)
-    started = re.findall(r"systemctl (?:enable|start) (?:--\S+ )*(\S+)", file.read_text())
+    commands = re.sub(r'(?m)^ *".*', "", file.read_text())  # A line that begins with a quote is part of a message.
+    started = re.findall(r"systemctl (?:enable|start) (?:--\S+ )*(\S+)", commands)
     assert set(started) <= {"hamail-renew.service"}, "the package starts nothing but the renewal of keys"
 
 

@@ -60,7 +60,8 @@ def lost_with_limits(form):
     backup = back_up_room(room)
     shutil.rmtree(room.home("ann") / "mail")
     CONFIG.write_text(CONFIG.read_text() + (LIMITS_2_4 if is_2_4() else LIMITS_2_3))
-    room.doveadm("reload")
+    room.stop()  # A reload would return early, and end the next command's connection.
+    room.start()
     room.doveadm("mailbox", "create", "-u", "ann", "Archive")
     room.doveadm("acl", "set", "-u", "ann", "Archive", "owner", "lookup", "read")
     for expected in (11, 0):
