@@ -264,8 +264,8 @@ class BackupRepair(Procedure[RepairResult]):
         live = _live_path(lost)
         if live.is_file():
             sources = [lost, live]
-        elif live.parent.name in ("new", "cur"):  # A Maildir's mail gets another name when its flags change.
-            sources = [lost, live.parent.with_name("cur")]
+        elif live.parent.name in ("new", "cur"):  # A Maildir's mail gets another name with new flags, or in a restore.
+            sources = [lost, live.parent.with_name("new"), live.parent.with_name("cur")]
         else:
             sources = [lost]
         return [source for source in sources if source.exists()]
