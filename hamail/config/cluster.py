@@ -17,6 +17,7 @@ from hamail.config.value_forms import FENCE_FORMS, forms_of
 from hamail.core.model import dns_names
 from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import (
+    FAILOVER_PROOFS,
     ClusterSpec,
     FenceDeviceSpec,
     GroupSpec,
@@ -140,7 +141,8 @@ def _read_fence_device(name: DeviceName, section: TomlSection) -> FenceDeviceSpe
 
 def _read_group(name: GroupName, section: TomlSection, nodes: dict[NodeName, NodeSpec]) -> GroupSpec:
     restarts, window_ms = _read_restarts(section)
-    requires = RequiredProof(section.one_of("requires", tuple(RequiredProof), RequiredProof.FENCING))
+    proofs = (RequiredProof.NOTHING,) if len(nodes) == 1 and not section.has("requires") else FAILOVER_PROOFS
+    requires = RequiredProof(section.one_of("requires", proofs, proofs[0]))
     members = section.name_list("nodes", required=True)
     assignments = []
     for node in sorted(nodes.keys() & members):
@@ -154,7 +156,7 @@ def _read_group(name: GroupName, section: TomlSection, nodes: dict[NodeName, Nod
             for resource_name, table in section.tables("resources", required=True)
         ),
         requires=requires,
-        shared_storage=section.boolean("shared_storage", requires is not RequiredProof.COPIES),
+        shared_storage=section.boolean("shared_storage", requires not in (RequiredProof.COPIES, RequiredProof.NOTHING)),
         unsafe_reason=section.optional_text("unsafe_reason", free=True),
         restarts=restarts,
         restarts_window_ms=window_ms,

@@ -151,6 +151,11 @@ class Call:
         return _parse_number(self.meta("hamail_epoch"))
 
     @property
+    def is_single(self) -> bool:
+        """True on a single server, where systemd starts the services at boot, and hamail adopts them."""
+        return bool(self.meta("hamail_single"))
+
+    @property
     def fenced(self) -> bool:
         """True if the previous active node was fenced, or an administrator has confirmed that it is off."""
         return self.meta("hamail_evidence") in FENCED

@@ -13,7 +13,7 @@ With `requires = "copies"`, no clock, pause or failed stop excuses anything: `fo
 may run on. A false proof of a stop lets two nodes run, but even that must not lose an acknowledged write.
 """
 
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from simulator.context import Hazard
 
 _SPLIT_BRAIN = frozenset({"S1", "S2", "S4", "S5", "S7"})  # Two active nodes break these rules.
@@ -23,8 +23,8 @@ _F, _W, _L, _C = RequiredProof.FENCING, RequiredProof.WATCHDOG, RequiredProof.LE
 
 EXCUSED_RULES: dict[Hazard, dict[RequiredProof, frozenset[str]]] = {
     Hazard.FENCE_LIES: {_F: _SPLIT_BRAIN, _W: _SPLIT_BRAIN, _L: _SPLIT_BRAIN, _C: _RUNS_ON},
-    Hazard.FENCE_WRONG: {r: frozenset({"S12"}) for r in RequiredProof},
-    Hazard.FENCE_LATE: {r: frozenset({"S12"}) for r in RequiredProof},
+    Hazard.FENCE_WRONG: {r: frozenset({"S12"}) for r in FAILOVER_PROOFS},
+    Hazard.FENCE_LATE: {r: frozenset({"S12"}) for r in FAILOVER_PROOFS},
     Hazard.FALSE_CONFIRMATION: {_F: _SPLIT_BRAIN, _W: _SPLIT_BRAIN, _L: _SPLIT_BRAIN, _C: _RUNS_ON},
     Hazard.BY_HAND: {
         _F: _SPLIT_BRAIN | {"S6"},
@@ -41,9 +41,9 @@ EXCUSED_RULES: dict[Hazard, dict[RequiredProof, frozenset[str]]] = {
     Hazard.STOPPED_NODE: {_F: _NONE, _W: _NONE, _L: _SPLIT_BRAIN, _C: _NONE},
     Hazard.WILD_CLOCK: {_F: _NONE, _W: _SPLIT_BRAIN, _L: _SPLIT_BRAIN, _C: _NONE},
     # Leases and fences prove nothing if the log grants a group twice. The claim only stops a node that has not mounted.
-    Hazard.FORKED_LOG: {r: _SPLIT_BRAIN | {"S3", "S10", "S12", "S14", "O2"} for r in RequiredProof},
+    Hazard.FORKED_LOG: {r: _SPLIT_BRAIN | {"S3", "S10", "S12", "S14", "O2"} for r in FAILOVER_PROOFS},
     # The executor verifies the result of a start, but has to trust what a monitor reports about a service.
-    Hazard.MONITOR_LIES: {r: frozenset({"O2"}) for r in RequiredProof},
+    Hazard.MONITOR_LIES: {r: frozenset({"O2"}) for r in FAILOVER_PROOFS},
 }
 
 

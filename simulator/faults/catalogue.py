@@ -7,7 +7,7 @@ from typing import Any, TypeAlias, TypeVar
 from msgspec import Struct
 
 from hamail.core.model.base import NodeName
-from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, ClusterSpec, RequiredProof
 from hamail.core.timing import timings_of
 
 # This module draws the random parameters of faults.
@@ -71,7 +71,7 @@ class FaultRandom:
 Parameters: TypeAlias = dict[str, Any]
 Draw: TypeAlias = Callable[[FaultRandom], Parameters]
 Inject: TypeAlias = Callable[..., None]
-ALL = frozenset(RequiredProof)
+ALL = frozenset(FAILOVER_PROOFS)
 # The copies are a fence too: they need no clock, and no stop.
 FENCE_ONLY = frozenset({RequiredProof.FENCING, RequiredProof.COPIES})
 # With these, a node does no harm even if its executor cannot stop it.

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from hamail.system import programs
 from simulator.checkers.findings import Crash, Violation
 from simulator.logs.raft import silence_logging
@@ -156,7 +156,7 @@ def command_line() -> argparse.ArgumentParser:
     add("--failovers", type=positive, help="this many failovers")
     add = parser.add_argument_group("kind of trial", "These combine. What is not given, each seed draws.").add_argument
     add("--log", choices=("perfect", "raft", "malicious"), help="an ideal log, the real one, or one that forks")
-    add("--requires", type=RequiredProof, choices=list(RequiredProof), help="the proof that a takeover needs")
+    add("--requires", type=RequiredProof, choices=list(FAILOVER_PROOFS), help="the proof that a takeover needs")
     add("--pace", choices=PACES, help="any mixture, one takeover after another, minutes apart, or as fast as possible")
     add("--only", nargs="+", metavar="KIND", help="only these kinds of faults, plus those that the options below add")
     add(

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from hamail.core.model.resource_kinds import ResourceKind
 from hamail.core.model.state import FenceOrder, Maintenance, NodeState, Phase
 from hamail.services.storage_safety.claim_file import Claim
@@ -365,7 +365,7 @@ def test_o2_status_does_not_know_what_runs_here():
 
 def test_every_hazard_has_its_price_for_every_requirement():
     assert set(EXCUSED_RULES) == set(Hazard)
-    assert all(set(prices) == set(RequiredProof) for prices in EXCUSED_RULES.values())
+    assert all(set(prices) == set(FAILOVER_PROOFS) for prices in EXCUSED_RULES.values())
 
 
 def test_the_claim_never_has_a_price():
@@ -478,7 +478,7 @@ def test_l4_another_leader_is_no_move():
         world.run_ms(10_000)
 
 
-@pytest.mark.parametrize("requires", list(RequiredProof))
+@pytest.mark.parametrize("requires", list(FAILOVER_PROOFS))
 def test_l5_a_holder_cut_off_lets_go(requires):
     world = running(requires)
     for device in world.devices.values():

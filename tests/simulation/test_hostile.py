@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from hamail.core.model.peer_messages import Heartbeat, ReleaseAnswer
 from hamail.core.model.state import Phase
 from hamail.core.quorum import lease
@@ -68,7 +68,7 @@ def recovers(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("requires", list(RequiredProof))
+@pytest.mark.parametrize("requires", list(FAILOVER_PROOFS))
 def test_an_outsider_can_do_nothing(requires):
     """Whatever it says and whatever it has overheard: not even a move."""
     world = world_of(1, requires)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from simulator.faults import kinds_for
 from simulator.trial.draw import focused
 from simulator.trial.run import Run
@@ -20,7 +20,7 @@ def tried(seed, requires, kinds):
     return run
 
 
-@pytest.mark.parametrize("requires", list(RequiredProof))
+@pytest.mark.parametrize("requires", list(FAILOVER_PROOFS))
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 6), marks=pytest.mark.slow)], ids=str)
 def test_nothing_breaks_that_is_claimed(requires, seeds):
     total = Tally()
@@ -30,7 +30,7 @@ def test_nothing_breaks_that_is_claimed(requires, seeds):
     assert total.mails > 100 * len(seeds)
 
 
-@pytest.mark.parametrize("requires", list(RequiredProof))
+@pytest.mark.parametrize("requires", list(FAILOVER_PROOFS))
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_faults_beyond_the_claim_cost_only_their_declared_price(requires, seed):

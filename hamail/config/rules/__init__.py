@@ -2,12 +2,14 @@
 
 from hamail.config import group_settings
 from hamail.config.problem import ProblemCollector
-from hamail.config.rules import addresses, cluster, copies, fencing, groups, names, stacks
+from hamail.config.rules import addresses, cluster, copies, fencing, groups, names, single, stacks
 from hamail.config.rules.cluster import check_gateway_is_external
 from hamail.core.model.cluster_spec import ClusterSpec
 
 RULES = (
     cluster.check_voter_count,
+    single.check_single_server,
+    single.check_plain_disks,
     cluster.check_timings,
     cluster.check_node_addresses,
     fencing.check_agent_names,

@@ -16,12 +16,12 @@ VOTERS_MAX = 7
 
 def check_voter_count(spec: ClusterSpec, problems: ProblemCollector) -> None:
     count = len(spec.nodes)
-    if not count:
+    if count <= 1:
         return
     if count < VOTERS_MIN:
         problems.add(
             ("nodes",),
-            f"{count} {'node' if count == 1 else 'nodes'}: the loss of one would leave no majority; "
+            f"{count} nodes: the loss of one would leave no majority; "
             "add a witness (a small third machine that only votes)",
         )
     elif count > VOTERS_MAX:

@@ -180,11 +180,17 @@ class RequiredProof(StrEnum):
     # Accept the same as LEASE, but only for a successor whose synchronous copies are all up to date. The former owner
     # may still run, but it can acknowledge nothing without these copies.
     COPIES = "copies"
+    # The group of a single server. No other node can start it, so hamail stops it only on an administrator's order.
+    NOTHING = "nothing"
+
+
+# What `requires` may be in a cluster of several nodes.
+FAILOVER_PROOFS = (RequiredProof.FENCING, RequiredProof.WATCHDOG, RequiredProof.LEASE, RequiredProof.COPIES)
 
 
 def accepts_lease_expiry(requires: RequiredProof) -> bool:
     """True if the group may start on another node once the owner's lease has expired."""
-    return requires is not RequiredProof.FENCING
+    return requires in (RequiredProof.WATCHDOG, RequiredProof.LEASE, RequiredProof.COPIES)
 
 
 def relies_on_deadline(requires: RequiredProof) -> bool:
@@ -300,6 +306,11 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     give_up_after_ms: int | UnsetType = UNSET
 
     @property
+    def is_single(self) -> bool:
+        """True for a group of a single server, whose services systemd starts at boot."""
+        return self.requires is RequiredProof.NOTHING
+
+    @property
     def give_up_ms(self) -> int:
         """Return how long hamail keeps trying to start a resource, or 0 if there is no limit."""
         return DEFAULT_GIVE_UP_MS if self.give_up_after_ms is UNSET else self.give_up_after_ms
@@ -370,6 +381,11 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
 
     # The nodes that do not vote yet. Log entries set this field, never cluster.toml.
     non_voters: tuple[NodeName, ...] | UnsetType = UNSET
+
+    @property
+    def is_single(self) -> bool:
+        """True for a single server, which is a cluster of one node."""
+        return len(self.nodes) == 1
 
     @property
     def joining(self) -> tuple[NodeName, ...]:

@@ -74,6 +74,11 @@ def is_own_file_system(resource: ResourceSpec) -> bool:
     return _is_run_by(resource, "filesystem")
 
 
+def is_plain_disk(resource: ResourceSpec) -> bool:
+    """True for a single server's disk, which hamail never mounts or unmounts. Only the mail on it is the storage."""
+    return is_own_file_system(resource) and not resource.parameters.get("device")
+
+
 def is_mirror(resource: ResourceSpec) -> bool:
     """True for a disk that hamail mirrors with DRBD."""
     return _is_run_by(resource, "drbd")
@@ -181,6 +186,10 @@ class FileSystem(NamedTuple):
     resource: ResourceSpec
     device: str
     directory: str
+
+    @property
+    def is_plain(self) -> bool:
+        return is_plain_disk(self.resource)
 
 
 class MailServer(NamedTuple):

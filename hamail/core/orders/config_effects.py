@@ -119,7 +119,13 @@ def placement_effects(state: ClusterState, new: ClusterSpec, group: GroupName) -
 
 
 # Ranks the kinds of proof that a lost node has stopped. A higher number is safer.
-STRICTNESS = {RequiredProof.LEASE: 0, RequiredProof.WATCHDOG: 1, RequiredProof.COPIES: 2, RequiredProof.FENCING: 2}
+STRICTNESS = {
+    RequiredProof.NOTHING: 0,
+    RequiredProof.LEASE: 0,
+    RequiredProof.WATCHDOG: 1,
+    RequiredProof.COPIES: 2,
+    RequiredProof.FENCING: 2,
+}
 # The codes of the effects that move a group or touch its replicas, so that "no interruption" is not promised.
 ACTING_EFFECTS = ("effect.failback", "effect.copies_stopped", "effect.copies_left", "effect.copies_changed")
 

@@ -26,7 +26,7 @@ def addresses_of(spec: ResourceSpec) -> frozenset[str]:
 def mount_of(spec: ResourceSpec) -> MountPoint | None:
     """Return the device and directory of a file system resource, or None if the resource mounts nothing."""
     directory = spec.parameters.get("directory", "")
-    if resource_kind(spec) is not ResourceKind.STORAGE or not directory:
+    if resource_kind(spec) is not ResourceKind.STORAGE or not directory or group_parts.is_plain_disk(spec):
         return None
     return MountPoint(spec.parameters.get("device", ""), directory)
 

@@ -121,10 +121,12 @@ class AgentContext:
     resources: tuple[str, ...] = ()  # The agent of each of the group's resources, or the unit if it is hamail:systemd.
     postfix: tuple[str, ...] = ()  # The configuration folders of the group's Postfix instances.
     leaving: str = ""  # For the stop of a drain, why the group stops: "planned" or "failure". Otherwise "".
+    is_single: bool = False  # True on a single server, whose services systemd starts at boot.
 
     def with_mounts(self, group: GroupSpec) -> "AgentContext":
         """Return this context with the group's mount points, folders, addresses, resources and Postfix instances."""
-        points = (mount.directory for mount in map(mount_of, group.resources) if mount is not None)
+        points = [mount.directory for mount in map(mount_of, group.resources) if mount is not None]
+        points += [disk.directory for disk in GroupParts(group).file_systems if disk.is_plain]
         mounts = tuple(point for point in points if point.isprintable())
         resources = tuple(
             resource.parameters.get("unit", "?") if is_unit(resource) else resource.agent
@@ -134,7 +136,15 @@ class AgentContext:
         postfix = tuple(instance.parameters.get("config_dir") or POSTFIX_FOLDER for instance in instances)
         addresses = tuple(sorted(addresses_of_group(group)))
         folders = GroupParts(group).moved_folders
-        return replace(self, mounts=mounts, folders=folders, addresses=addresses, resources=resources, postfix=postfix)
+        return replace(
+            self,
+            mounts=mounts,
+            folders=folders,
+            addresses=addresses,
+            resources=resources,
+            postfix=postfix,
+            is_single=group.is_single,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -326,6 +336,7 @@ def action_environment(
         "OCF_RESKEY_CRM_meta_hamail_addresses": " ".join(context.addresses),
         "OCF_RESKEY_CRM_meta_hamail_resources": " ".join(context.resources),
         "OCF_RESKEY_CRM_meta_hamail_progress": "1",
+        **({"OCF_RESKEY_CRM_meta_hamail_single": "yes"} if context.is_single else {}),
         **(_replica_environment(context.copy or CopyInstructions()) if spec.replication is not None else {}),
         **(_drain_environment(context) if is_drain(spec) else {}),
         **{f"OCF_RESKEY_{key}": value for key, value in spec.parameters.items()},

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamail.core.engine.engine import Engine
 from hamail.core.model import log_commands as c
-from hamail.core.model.cluster_spec import FenceDeviceSpec, GroupSpec, RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, FenceDeviceSpec, GroupSpec, RequiredProof
 from hamail.core.model.executor_messages import AnyNotice
 from hamail.core.model.peer_messages import Heartbeat, LeaseAnswer, LeaseRequest, ReleaseAnswer, ReleaseRequest
 from hamail.core.model.state import ClusterState
@@ -19,7 +19,7 @@ INSTRUMENT = ("hamail.core",)
 LENGTH_MAX = 400
 EVENTS_MAX = 16
 MS = 1_000_000
-REQUIRES = tuple(RequiredProof)
+REQUIRES = FAILOVER_PROOFS
 Message = Heartbeat | LeaseRequest | LeaseAnswer | ReleaseRequest | ReleaseAnswer
 
 

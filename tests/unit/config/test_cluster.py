@@ -141,10 +141,10 @@ REFUSED = {
         "groups.mail.resources.Vip",
         ("'Vip'",),
     ),
-    "one voter": (
+    "a floating address on a single server": (
         [('[nodes.n2]\naddress = "10.0.0.12"\n', ""), (WITNESS, "")],
-        "nodes",
-        ("1",),
+        "groups.mail.resources.vip",
+        (),
     ),
     "two voters": ([(WITNESS, "")], "nodes", ("2",)),
     "nine voters": ([(WITNESS, more_nodes(4, 5, 6, 7, 8, 9))], "nodes", ("9", "7")),

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence, Incarnation
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState, ExpiringSetting, Phase, Trigger
 from hamail.core.state import group_transitions
@@ -28,7 +28,7 @@ WHY = TEXT | st.sampled_from([Reason(code, ODD) for code in ("grant.chosen", "mo
 SPECS = st.sampled_from(
     [
         cluster(requires=r, levels=n, groups=g)
-        for r in RequiredProof
+        for r in FAILOVER_PROOFS
         for n in (0, 2)
         for g in (("mail",), ("mail", "lists"))
     ]

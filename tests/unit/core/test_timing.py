@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamail.core import timing
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from simulator.spec import cluster
 from tests.unit.reasons import because
 
@@ -36,7 +36,7 @@ def test_a_quick_lease_bears_a_silence_of_detection_and_leaves_the_services_thei
 
 
 def test_only_a_cluster_that_has_chosen_it_and_relies_on_copies_gets_the_quick_lease():
-    for requires in RequiredProof:
+    for requires in FAILOVER_PROOFS:
         spec = cluster(requires=requires, detection_ms=5000)
         gain_ms = timing.timings_of(spec).wait_ms - timing.timings_of(replace(spec, quick_failover=True)).wait_ms
         assert (gain_ms > 0) == (requires is RequiredProof.COPIES)

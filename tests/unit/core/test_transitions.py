@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence, Incarnation
-from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.cluster_spec import FAILOVER_PROOFS, RequiredProof
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state import group_transitions, transaction
 from hamail.core.state.apply import apply
@@ -17,7 +17,7 @@ from simulator.spec import cluster
 from tests.unit.core.states import began, fitting
 
 WALKS, STEPS = 1200, 40
-REQUIREMENTS = tuple(RequiredProof)
+REQUIREMENTS = FAILOVER_PROOFS
 
 
 def some_command(rng: random.Random, state: ClusterState) -> c.AnyCommand:
