@@ -136,6 +136,24 @@ def mount_of(path: str) -> Mount | None:
     return best
 
 
+class Disks:
+    """Tells on which file system a path lies, by the mount table at this object's creation."""
+
+    def __init__(self) -> None:
+        self._points = {Path(mount.point) for mount in mounts()}
+
+    def top_of(self, path: Path) -> Path:
+        """Return the highest folder within which a real path can be linked and renamed. The path need not exist.
+
+        That is its mount point, or its subvolume on btrfs, which has a device number of its own without being mounted.
+        """
+        for folder in (path, *path.parents):
+            # Only folders are compared, because the files of an overlay have the device numbers of its layers.
+            if folder in self._points or (os.path.isdir(folder) and os.path.ismount(folder)):  # noqa: PTH112 - It never raises.
+                return folder
+        return Path("/")
+
+
 def is_root_of_mount(folder: int, parent: int) -> bool:
     """True if something is mounted on the open folder, which is an entry of the open folder `parent`."""
     return _mount_id(folder) != _mount_id(parent)

@@ -97,8 +97,8 @@ class Census:
             walk.begin(path)
         return walk.result()
 
-    def count_store(self, users: Mapping[str, User], mounts: Iterable[str]) -> dict[str, Count]:
-        """Count each user's mail, and under the key NOBODY all other mail on these mount points.
+    def count_store(self, users: Mapping[str, User], places: Iterable[str]) -> dict[str, Count]:
+        """Count each user's mail, and under the key NOBODY all other mail in these places of the storage.
 
         User names that lead to the same mailbox share one Count object.
         """
@@ -110,7 +110,7 @@ class Census:
                 by_paths[paths] = self.count_user(user)
             counts[name] = by_paths[paths]
         skipped = {path for paths in by_paths for path in paths}
-        roots = [mount for mount in mounts if mount not in skipped]
+        roots = [place for place in places if place not in skipped]
         counts[NOBODY] = self.count_paths(roots, ANY_FORMAT, skipped={*skipped, *roots})
         return counts
 

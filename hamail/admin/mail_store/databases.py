@@ -48,11 +48,11 @@ def live_folders(store: Store) -> list[Path]:
 
 def _is_used_for_mail(store: Store, kind: str) -> bool:
     """True if a mail service's configuration names this kind of database, as in "mysql:…" or "driver = mysql"."""
-    mounts = [str(mount) for mount in store.mounts]
+    places = [str(place) for place in store.places]
     setting = re.compile(rf"(?m)^[^#\n]*(\b{DRIVERS[kind]}:|driver\s*=\s*{DRIVERS[kind]})")
     for service, files_of in FILE_FINDERS.items():
         for config in store.configs(service):
-            if any(setting.search(read_head(file)) for file in files_of(config, mounts)):
+            if any(setting.search(read_head(file)) for file in files_of(config, places)):
                 return True
     return False
 

@@ -57,7 +57,7 @@ def walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
             yield from walk(path, skipped)
 
 
-def signs_of_other_mail(mounts: Iterable[Path], users: Iterable[User], skipped: Iterable[str] = ()) -> list[str]:
+def signs_of_other_mail(places: Iterable[Path], users: Iterable[User], skipped: Iterable[str] = ()) -> list[str]:
     """Return the paths that reveal a mailbox outside these users' folders: cur, new, index logs and UID lists."""
     left_out = set(skipped)
     for user in users:
@@ -65,8 +65,9 @@ def signs_of_other_mail(mounts: Iterable[Path], users: Iterable[User], skipped: 
         left_out.add(user.settings.get(ATTACHMENTS, ""))
     mailbox_suffixes = (*MESSAGE_FOLDERS, f"/{LOG}", f"/{UIDLIST}")
     paths = []
-    for mount in mounts:
-        paths += [path for path in walk(str(mount), left_out) if path.endswith(mailbox_suffixes)]
+    for place in map(str, places):
+        if place not in left_out:
+            paths += [path for path in walk(place, left_out) if path.endswith(mailbox_suffixes)]
     return sorted(paths)
 
 

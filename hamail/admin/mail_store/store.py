@@ -4,10 +4,13 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TypeAlias
 
 from hamail.admin import local_node
+from hamail.admin.mail_store import places as mail_places
+from hamail.admin.mail_store.places import FoundPlaces
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.api.client import ControlClient
 from hamail.core.model import stack_backups
@@ -15,6 +18,8 @@ from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState
 from hamail.services.backup import activity
+from hamail.services.base import places as place_records
+from hamail.services.base.places import Places
 from hamail.services.job.units import join_group
 from hamail.services.storage_safety import claim_file
 from hamail.system import locks, processes
@@ -32,7 +37,11 @@ Progress: TypeAlias = Callable[[str], None]  # It receives a short description o
 
 @dataclass(frozen=True, kw_only=True)
 class Store:
-    """A group's mail storage: its mount points, and the configuration that belongs to it."""
+    """A group's mail storage: its mount points, and the configuration that belongs to it.
+
+    `mounts` says where hamail keeps its own folders, and what paths in a snapshot or a set-aside tree are relative to.
+    Only `places` and `holds` say what the storage is. Never walk a mount point, which may be the root of the machine.
+    """
 
     cluster: str
     group: GroupSpec
@@ -40,9 +49,42 @@ class Store:
     source: str  # The text of the current cluster.toml.
     other_mounts: tuple[Path, ...] = ()  # The mount points of the other groups.
 
+    @property
+    def is_plain(self) -> bool:
+        """True if the mail lies on disks that other things use too, as it does on a single server."""
+        return any(file_system.is_plain for file_system in GroupParts(self.group).file_systems)
+
+    @cached_property
+    def found(self) -> FoundPlaces:
+        """The places, and what their search has missed. On a plain disk, the first use asks Dovecot and Postfix."""
+        if not self.is_plain:
+            return FoundPlaces(Places(self.mounts))
+        return mail_places.find(self.mounts, self.configs("dovecot"), self.configs("postfix"))
+
+    @property
+    def places(self) -> Places:
+        """The real paths that are the storage: the mount points, or on a plain disk the mail and the queues."""
+        return self.found.places
+
     def holds(self, path: Path) -> bool:
         """True if a real path is on this group's storage."""
-        return any(path.is_relative_to(mount) for mount in self.mounts)
+        return self.places.holds(path)
+
+    def refreshed(self) -> "Store":
+        """Return a store that looks for its places again, so that new users count."""
+        return replace(self)
+
+    def record_places(self) -> None:
+        """Make the places that exist now stay places, and tell them to the agents. Raises HamailError or OSError.
+
+        Call this before copying mail, and before raising UIDs.
+        """
+        for mount in self.mounts:
+            if self.is_plain:
+                existing = filter(os.path.lexists, (*self.places, *self.found.elsewhere))
+                place_records.record(mount, (place for place in existing if place.is_relative_to(mount)))
+            else:
+                place_records.forget(mount)
 
     def refuse_repository_in(self, folder: Path | None) -> None:
         """Raise SetupError if a local repository's folder is on a mail disk, even by way of a link or a bind mount."""
@@ -50,9 +92,11 @@ class Store:
             return
         holder = mount_table.mount_of(str(folder))
         for point in (*self.mounts, *self.other_mounts):
-            mount = mounted_at(str(point))
+            mount = mount_table.mount_of(str(point)) if self.is_plain else mounted_at(str(point))
             is_same_device = mount and holder and mount.device == holder.device
-            if is_same_device or folder.is_relative_to(point):
+            # Other disks are mounted below a plain one, but never among its mail.
+            is_inside = self.holds(folder) if self.is_plain and point in self.mounts else folder.is_relative_to(point)
+            if is_same_device or is_inside:
                 raise SetupError(f"the repository {folder} is on the mail disk {point}, and would be lost with it")
 
     def configs(self, service: str) -> list[str]:
@@ -157,10 +201,11 @@ def open_store(state: ClusterState, group: str, node: str) -> Store:
         raise SetupError(f"the mail is not on {node}: {group} is active on {owner}, so run this there")
     devices = {Path(os.path.realpath(point)): device for point, device in _mount_points(store.group).items()}
     for point, device in devices.items():
-        mount = mounted_at(str(point))
-        if mount is None:
+        mount = None if store.is_plain else mounted_at(str(point))
+        is_there = mount_table.Disks().top_of(point) == point if store.is_plain else mount is not None
+        if not is_there:
             raise SetupError(f"the storage of {group} is not mounted at {point}")
-        if _is_other_device(mount, device) or _is_claimed_by_other(store, point):
+        if mount and (_is_other_device(mount, device) or _is_claimed_by_other(store, point)):
             raise SetupError(f"{mount.source}, which is mounted at {point}, is not the storage of {group}")
     return replace(store, mounts=tuple(sorted(devices)))
 

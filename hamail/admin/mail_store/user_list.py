@@ -197,7 +197,7 @@ class _Search:
         """Find the accounts of the mailboxes on the storage that belong to nobody so far."""
         for public in public_folders(self.users).values():
             self._claims.add(public.owner)
-        signs = mail_walk.signs_of_other_mail(self._store.mounts, self.users.values())
+        signs = mail_walk.signs_of_other_mail(self._store.places, self.users.values())
         folders = [Path(folder) for folder in mail_walk.outermost_folders(signs)]
         folders = [folder for folder in folders if not self._claims.covers(folder)]
         if not folders:

@@ -103,7 +103,7 @@ class AcceptDrop(Procedure[Acceptance]):
         return {name: user for name, user in users.items() if any(map(self._store.holds, mail_places(user)))}
 
     def _count(self, users: dict[str, User]) -> dict[str, drops.Amount]:
-        counts = Census().count_store(users, [str(mount) for mount in self._store.mounts])
+        counts = Census().count_store(users, map(str, self._store.places))
         return {name: count.amount for name, count in counts.items()}
 
     def _accept(self) -> None:

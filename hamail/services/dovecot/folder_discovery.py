@@ -67,6 +67,8 @@ class MailLocations:
     unknown: Reason | None = None  # Why the list of folders may be incomplete, or None if the list is complete.
     listed: bool = True  # False if the users of a user database could not be listed.
     local_state: list[str] = field(default_factory=list)  # The folders with Dovecot's state that cannot be linked.
+    # The mail that cannot move, but that a single server protects where it is: mbox files, and autodetected folders.
+    staying: list[MailFolder] = field(default_factory=list)
 
 
 def find_mail_folders(
@@ -109,6 +111,7 @@ class _FolderSearch:
         # Maps each path that cannot be moved to the storage to the reason. An entry is removed later if a parent folder
         # of its path is moved.
         self._unmovable: dict[str, Reason] = {}
+        self._staying: list[MailFolder] = []
         self._unknown: Reason | None = None
         self._complete = True  # False if the users of a user database could not be listed.
         self._local_state: set[str] = set()  # The folders with Dovecot's state that cannot be linked.
@@ -142,7 +145,8 @@ class _FolderSearch:
         distinct = list({repr(why): why for why in obstacles}.values())
         local = [path for path in self._local_state if moving.isdisjoint(_path_and_parents(self._host.real_path(path)))]
         people = sorted(self._receivers)
-        return MailLocations(list(outermost.values()), people, distinct, self._unknown, self._complete, sorted(local))
+        folders = list(outermost.values())
+        return MailLocations(folders, people, distinct, self._unknown, self._complete, sorted(local), self._staying)
 
     def add_postfix_folders(self, instance: PostfixInstance) -> None:
         base = instance.value("virtual_mailbox_base")
@@ -270,6 +274,7 @@ class _FolderSearch:
         if not template.is_file or top != path:
             self._add(top, template.what, user if self._owner == ROOT else self._owner)
         if template.is_file:
+            self._add_staying(path, template.what, user)
             self._unmovable[path] = reason("folder.mbox_file", path=path, remedy=reason("folder.move_mbox"))
         elif top in self._folders_by_path and not is_below(self._host.real_path(path), self._folders_by_path[top].real):
             self._add_link_target(path, template.what, user)
@@ -280,6 +285,7 @@ class _FolderSearch:
         if not self._host.status(user.home):
             return  # No mail can be delivered to a home that does not exist.
         if template.is_file:
+            self._add_staying(path, template.what, user)
             self._unmovable[path] = reason(
                 "folder.mbox_in_home", path=template.path, remedy=reason("folder.convert_mbox")
             )
@@ -304,7 +310,14 @@ class _FolderSearch:
             self._add(path, MAILBOXES, user, personal=True)
         else:
             name = PurePosixPath(path).name
+            if name in AUTODETECTED:
+                self._add_staying(path, MAILBOXES, user)
             self._unmovable[path] = reason("folder.not_configured", name=name, remedy=reason("folder.set_location"))
+
+    def _add_staying(self, path: str, what: str, user: User) -> None:
+        real = self._host.real_path(path)
+        if real not in self._homes and not self._must_stay_on_node(real):
+            self._staying.append(MailFolder(path, real, what, user, personal=True))
 
     def _add_link_target(self, path: str, what: str, user: User) -> None:
         """Add the folder that a user's symlink points to, but only if the user owns that folder.

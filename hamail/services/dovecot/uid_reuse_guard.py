@@ -25,6 +25,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from hamail.services.base.places import tops_below
 from hamail.services.dovecot import index_files, index_log, uidlist, versions
 from hamail.services.dovecot.index_files import NEXT_UID_OFFSET, VALIDITY_OFFSET
 from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
@@ -83,16 +84,16 @@ def _above(next_uid: int, lowest: int) -> int:
 def _mailbox_folders(root: str, errors: list[str]) -> Iterator[tuple[str, list[str], int]]:
     """Yield the path, the files and a descriptor of each folder that may hold a mailbox's UIDs."""
     device = Path(root).stat().st_dev
-    top = os.path.realpath(root)
-    for path, folders, files, folder in os.fwalk(top, onerror=lambda error: errors.append(str(error))):
-        if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
-            folders.clear()
-            continue
-        if path == top:
-            folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
-        if MESSAGE_FOLDERS.issubset(folders):
-            folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]
-        yield path, files, folder
+    for top in filter(os.path.isdir, tops_below(root)):
+        for path, folders, files, folder in os.fwalk(top, onerror=lambda error: errors.append(str(error))):
+            if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
+                folders.clear()
+                continue
+            if path == top:
+                folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
+            if MESSAGE_FOLDERS.issubset(folders):
+                folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]
+            yield path, files, folder
 
 
 def highest_next_uid(root: str) -> int:
