@@ -9,13 +9,11 @@ deleted, when the user database is down, or when the settings cannot be read.
 
 import os
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
-
-import msgspec
 
 from hamail.core.wording import render_reason
 from hamail.services import dovecot_commands
@@ -26,12 +24,10 @@ from hamail.services.dovecot.mailboxes.users import LOOKUP_S, printable
 from hamail.services.dovecot.settings import read_settings
 from hamail.services.dovecot.stale_locks import OWN_PREFIX
 from hamail.services.postfix import settings as postfix
-from hamail.system import locks, programs, safe_walk
-from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import HamailError, SetupError
+from hamail.system import programs, safe_walk
+from hamail.system.errors import HamailError
 from hamail.system.host import Host
 from hamail.system.mounts import Disks
-from hamail.system.private_folders import is_own_folder
 
 
 class FoundPlaces(NamedTuple):

@@ -21,6 +21,7 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import require_program, run
 from hamail.services.base import mountpoint
+from hamail.services.base.places import tops_below
 from hamail.system.mounts import mount_of
 from hamail.system.processes import boottime_s, find
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
@@ -58,7 +59,7 @@ class StaleLockSearch:
     def __init__(self, roots: Iterable[str]) -> None:
         self.removed = 0
         # Each entry is a folder's path, and the device number of the file system that its search must stay on.
-        self._pending_folders = deque((os.path.realpath(root), Path(root).stat().st_dev) for root in roots)
+        self._pending_folders = deque((top, Path(root).stat().st_dev) for root in roots for top in tops_below(root))
         # For each device number, the Unix time at which hamail mounted it, or None.
         self._mounted_s = {device: mountpoint.mount_time_s(root) for root, device in self._pending_folders}
         self._roots = {root for root, _ in self._pending_folders}

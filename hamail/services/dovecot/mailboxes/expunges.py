@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
+from hamail.services.base.places import tops_below
 from hamail.services.dovecot import folder_log, index_log, versions
 from hamail.services.dovecot.folder_log import FOLDER_LOG
 from hamail.services.dovecot.index_log import BYTES_MAX, HEADER, LOG, ROTATED
@@ -92,10 +93,10 @@ def mark_logs(mounts: Iterable[Path]) -> Marks:
     time_s = int(time.time())
     names = {name + suffix for name in (LOG, FOLDER_LOG) for suffix in ("", ROTATED)}
     sizes = {}
-    for mount in mounts:
-        for path, folders, files, descriptor in os.fwalk(mount):
+    for top in filter(os.path.isdir, (top for mount in mounts for top in tops_below(mount))):
+        for path, folders, files, descriptor in os.fwalk(top):
             # Do not descend into hamail's own folders, nor into a Maildir's cur, new and tmp, which hold no logs.
-            if path == str(mount):
+            if path == top:
                 folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
             if MESSAGE_FOLDERS.issubset(folders):
                 folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]

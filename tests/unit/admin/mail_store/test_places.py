@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from hamail.admin.mail_store.places import may_be_place
-from hamail.services.base.places import RECORD, Places
 from hamail.admin.mail_store.user_list import all_accounts
+from hamail.services.base.places import RECORD, Places
 from hamail.system.errors import SetupError
 from tests.unit.disaster_recovery.backup.plain_room import QUEUE, TOP, PlainRoom
 from tests.unit.disaster_recovery.backup.room import CONFIG, UID, WORK, inside, is_2_4, write_maildir
