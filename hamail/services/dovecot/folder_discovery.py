@@ -67,7 +67,8 @@ class MailLocations:
     unknown: Reason | None = None  # Why the list of folders may be incomplete, or None if the list is complete.
     listed: bool = True  # False if the users of a user database could not be listed.
     local_state: list[str] = field(default_factory=list)  # The folders with Dovecot's state that cannot be linked.
-    # The mail that cannot move, but that a single server protects where it is: mbox files, and autodetected folders.
+    # What a single server also protects, each with the user whose it is: mbox files and autodetected folders, which
+    # cannot move, and the targets of users' links.
     staying: list[MailFolder] = field(default_factory=list)
 
 
@@ -327,6 +328,7 @@ class _FolderSearch:
         status = self._host.status(path)
         if status and status.st_uid == user.uid:
             self._add(path, what, user)
+            self._add_staying(path, what, user)
         else:
             why = reason(
                 "folder.foreign_link",
