@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hamail.config.node_settings import consent_file
 from hamail.core.model.cluster_spec import ResourceSpec
-from hamail.core.model.group_parts import DRILL_AGENT, has_own_agent, is_drill, is_job
+from hamail.core.model.group_parts import DRILL_AGENT, has_own_agent, is_drill, is_job, is_plain_disk
 from hamail.executor.resources.addresses_and_mounts import mount_of
 from hamail.system.trusted_files import Untrusted, trusted_path
 
@@ -69,6 +69,8 @@ class Policy:
         refused = self._refuse_mount_or_unit(spec)
         if not refused and mount is not None and EVERYTHING not in self.mounts:
             refused = _why_mount_point_unsafe(Path(os.path.normpath(mount.directory)))
+        if is_plain_disk(spec):
+            refused = _why_mount_point_unsafe(Path(parameters.get("directory", "")))
         # The parameters that are checked below are those of hamail's own agents, so other agents end here.
         if refused or not has_own_agent(spec):
             return refused

@@ -7,6 +7,8 @@ the group starts here, any instance that was not started under the current epoch
 While hamail runs the service on another node, a marker file (see unit_inhibit) keeps systemd from starting the service
 here. Package scripts then succeed without starting anything. The marker file has an effect only while hamail-executor
 runs.
+
+A single server needs neither, because its services belong there whoever has started them.
 """
 
 from collections.abc import Iterator
@@ -23,7 +25,7 @@ LOCK = "tenure.lock"
 
 def started_under_current_epoch(call: Call, name: str) -> bool:
     """True if hamail started the service since the group was last assigned here, or if hamail is not the manager."""
-    return call.epoch is None or read_note(_note_name(name)) == str(call.epoch)
+    return call.epoch is None or call.is_single or read_note(_note_name(name)) == str(call.epoch)
 
 
 def before_start(call: Call, name: str, service: str = "") -> None:
@@ -53,7 +55,7 @@ def after_found_stopped(call: Call, name: str, service: str) -> None:
 
 
 def _block_outside_starts(call: Call, service: str) -> None:
-    if service and call.epoch is not None:
+    if service and call.epoch is not None and not call.is_single:
         unit_inhibit.block_start(service, str(call.values.get("config_dir", "")))
 
 

@@ -2,16 +2,20 @@
 
 A systemd drop-in for each service tests whether its marker file exists. Agents create the files, and the executor
 removes obsolete files. So the files are kept in a folder that the executor may write to.
+
+On a single server, systemd starts mail at boot. A second kind of file keeps it from doing that after a deliberate stop.
 """
 
 import re
 from contextlib import suppress
 from pathlib import Path
 
+from hamail.system.disk import RealDisk
 from hamail.system.packages.package_manager import WHILE_DPKG_RUNS
 
 FOLDER = Path("/run/hamail-executor")
 MARK = "only-hamail-starts-{service}"  # The name of a marker file.
+STOPPED = Path("/var/lib/hamail-stopped")  # It has an empty file for each mail server that must not start at boot.
 
 
 def service_of(unit: str) -> str:
@@ -47,6 +51,19 @@ def block_start(service: str, config_dir: str = "") -> None:
 def allow_start(unit: str) -> None:
     """Remove the marker file that blocks this service or unit. Call this before hamail starts it on this node."""
     (FOLDER / MARK.format(service=service_of(unit))).unlink(missing_ok=True)
+
+
+def keep_stopped(program: str) -> None:
+    """Keep systemd from starting Postfix or Dovecot, also after a power cut. Raises OSError."""
+    (STOPPED / program).touch()
+    RealDisk().sync_directory(STOPPED)
+
+
+def end_keeping_stopped(program: str) -> None:
+    """Undo `keep_stopped`. Raises OSError."""
+    with suppress(FileNotFoundError):
+        (STOPPED / program).unlink()
+        RealDisk().sync_directory(STOPPED)
 
 
 def remove_obsolete_start_blocks(

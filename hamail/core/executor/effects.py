@@ -153,6 +153,10 @@ class StopResource(ResourceAction[list[str]], frozen=True):
     leaving: str = ""  # For a drain whose whole group is about to stop: "planned", or "failure" if it must not wait.
 
 
+class KeepStopped(GroupAction[None], frozen=True):
+    """Keep systemd from starting a single server's mail services, even after a reboot, until hamail starts them."""
+
+
 class IsGone(ResourceAction[bool], frozen=True):
     """Find out whether the resource is certainly absent from this node."""
 

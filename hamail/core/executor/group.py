@@ -103,6 +103,7 @@ class RunningGroup:
         self._stop_epoch = self.epoch  # The epoch to name when reporting that the group has stopped.
         # True from a stop request until a failure of that stop is reported, so that each request gets only one report.
         self._must_report_failure = False
+        self._is_stop_ordered = False
         self._stopped_before: tuple[ResourceName, ...] = ()
 
     @property
@@ -122,8 +123,8 @@ class RunningGroup:
         self.leftovers_cleared = not clean_first
         self._replace_operation(partial(self._start, searches, partly))
 
-    def stop(self, why: str, epoch: Epoch, *, unplanned: bool = False) -> None:
-        """Begin to stop the group.
+    def stop(self, why: str, epoch: Epoch, *, unplanned: bool = False, ordered: bool = False) -> None:
+        """Begin to stop the group. `ordered` says that an administrator wants that.
 
         If an emergency stop is already running, let it finish instead, because an emergency stop is faster and retries
         on failure.
@@ -133,6 +134,7 @@ class RunningGroup:
         self.state = "stopping"
         self._stop_epoch = epoch
         self._must_report_failure = True
+        self._is_stop_ordered = ordered
         if self._emergency_task is None or self._emergency_task.ended:
             self._replace_operation(partial(self._stop, why, "failure" if unplanned else "planned"))
 
@@ -338,10 +340,7 @@ class RunningGroup:
         resources, detail = self.resources, failure.detail
         self._run.log("error", f"group {self.spec.name} cannot start: {failure.resource}: {detail}")
         self.state = "stopping"
-        remnants = (
-            describe_remnants(await resources.stop_ordered(resources.not_down())) or await resources.verify_stopped()
-        )
-        if remnants:
+        if remnants := await self._undo_start():
             detail = f"{detail}. Then not verified stopped: {'. '.join(remnants)}"
             self.state = "stop_failed"
             # If the resource agents were never loaded, the resource states are unknown. The next stop must then search
@@ -360,6 +359,11 @@ class RunningGroup:
                 shared=failure.shared,
             )
         )
+
+    async def _undo_start(self) -> list[str]:
+        """Stop what a failed start has started, and return what remains."""
+        resources = self.resources
+        return describe_remnants(await resources.stop_ordered(resources.not_down())) or await resources.verify_stopped()
 
     async def _stop(self, why: str, leaving: str) -> None:
         began_ns = self._run.now_ns
@@ -430,13 +434,13 @@ class RunningGroup:
             return False
         took_ms = scheduler.ms_since(began_ns)
         scheduler.log("info", f"group {name} is verified stopped after {took_ms} ms")
-        self._on_stopped(self)
-        scheduler.send_notice(
-            a.GroupDown(
-                group=name, epoch=self._stop_epoch, took_ms=took_ms, stamps={str(Milestone.STOPPED): scheduler.wall_ms}
-            )
-        )
+        self._report_down(took_ms)
         return True
+
+    def _report_down(self, took_ms: int) -> None:
+        self._on_stopped(self)
+        stamps = {str(Milestone.STOPPED): self._run.wall_ms}
+        self._run.send_notice(a.GroupDown(group=self.spec.name, epoch=self._stop_epoch, took_ms=took_ms, stamps=stamps))
 
     def _report_stop_failed(self, resource: ResourceName, detail: str) -> None:
         self._run.send_notice(

@@ -20,6 +20,7 @@ from hamail.core.executor.group import RunningGroup, why_group_invalid, why_grou
 from hamail.core.executor.replica_jobs import CopyJobs
 from hamail.core.executor.resources import GroupResources, LeftoverCleaner, ResourceHandleTable
 from hamail.core.executor.scheduler import TOO_MANY_JOBS, JobPool, Scheduler, Task, remnants_or_error, wait_all
+from hamail.core.executor.single_group import AdoptedGroup
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import Evidence, GroupName, Incarnation, LogIndex, NodeName
 from hamail.core.model.cluster_spec import GroupSpec, relies_on_deadline
@@ -131,9 +132,9 @@ class ExecutorStateMachine:
         return not self.memory.maintenance and not self._stopping
 
     def free_groups(self) -> list[GroupSpec]:
-        """Return the groups that neither run here nor are being searched for leftover resources."""
+        """Return the groups of which nothing may run here, except those that are being searched for leftovers."""
         busy = self.held.keys() | self._leftovers.searches.keys()
-        return [spec for name, spec in self.configured.items() if name not in busy]
+        return [spec for name, spec in self.configured.items() if name not in busy and not spec.is_single]
 
     def welcome(self, watchdog: a.WatchdogStatus) -> a.Welcome:
         """Return the greeting for hamaild, with the executor's state and the features that it supports."""
@@ -172,7 +173,7 @@ class ExecutorStateMachine:
         if self.memory.maintenance:
             self._run.log("warning", "maintenance: resources left running by the previous executor are not touched")
         else:
-            if names := ", ".join(held.spec.name for held in self.memory.inherited_groups):
+            if names := ", ".join(held.spec.name for held in self.memory.inherited_groups if not held.spec.is_single):
                 self._run.log("warning", f"an executor has died here while it held {names}: stopping that")
             remnants = await self._stop_inherited_groups()
         if self.memory.reset_pending:
@@ -250,6 +251,8 @@ class ExecutorStateMachine:
                 return self._copies.begin(request, self.configured.get(request.group), self.held.get(request.group))
 
     def _extend(self, request: a.ExtendDeadlines) -> str:
+        if isinstance(self.held.get(request.group), AdoptedGroup):
+            return ""
         return self.deadman.extend(request.group, request.epoch, request.soft_ns, request.hard_ns, self._run.now_ns)
 
     def _configure(self, request: a.Configure) -> str:
@@ -281,14 +284,11 @@ class ExecutorStateMachine:
             # notice, so that it arrives after the reply to the request.
             self._jobs.spawn(partial(self._repeat_up_notice, held))
             return "" if held.state in ("starting", "up") else f"group {name} is {held.state} under this epoch"
-        times_ns = (request.soft_ns, request.hard_ns, self._run.now_ns)
-        patient = not relies_on_deadline(request.group.requires)
-        if refused := self._why_start_refused(request) or self.deadman.arm(
-            name, request.epoch, *times_ns, patient=patient
-        ):
+        if refused := self._why_start_refused(request) or self._set_deadlines(request):
             return refused
         resources = self._open.open(request.group, request.epoch, str(request.evidence), request.copies)
-        group = self.held[name] = RunningGroup(self._run, resources, self._on_group_stopped)
+        kind = AdoptedGroup if request.group.is_single else RunningGroup
+        group = self.held[name] = kind(self._run, resources, self._on_group_stopped)
         previous_epochs, self.memory.epochs = self.memory.epochs, self.memory.epochs | {name: request.epoch}
 
         def saved(problem: str) -> None:
@@ -305,6 +305,14 @@ class ExecutorStateMachine:
 
         self.memory.save(saved)
         return None
+
+    def _set_deadlines(self, request: a.StartGroup) -> str:
+        """Arm the dead-man's switch, and return why it refuses. A single server's group has no deadlines."""
+        if request.group.is_single:
+            return ""
+        times_ns = (request.soft_ns, request.hard_ns, self._run.now_ns)
+        patient = not relies_on_deadline(request.group.requires)
+        return self.deadman.arm(request.group.name, request.epoch, *times_ns, patient=patient)
 
     def _probe_addresses_early(self, request: a.StartGroup) -> None:
         """After a planned stop, check that the addresses are free while the resources before them start."""
@@ -343,7 +351,7 @@ class ExecutorStateMachine:
                 # Stop the group with no grace time, because another node is already using its storage.
                 self._emergency_stop(name, self._run.now_ns)
             elif held.state != "stopping":
-                held.stop(request.why, request.epoch, unplanned=request.unplanned)
+                held.stop(request.why, request.epoch, unplanned=request.unplanned, ordered=request.ordered)
             return ""
         if name not in self.configured:
             return f"group {name} is not configured here"

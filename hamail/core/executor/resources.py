@@ -142,6 +142,8 @@ class GroupResources:
 
     async def clean(self) -> list[str]:
         """Find and stop the leftovers of this group on this node. Return what could not be stopped."""
+        if self.spec.is_single:
+            return []  # What runs on a single server belongs there.
         if problem := await self.load():
             return [problem]
         leftovers = await self.find()

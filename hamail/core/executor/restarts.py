@@ -150,7 +150,8 @@ class ResourceRestarter:
         """
         resources, dependents = self._resources, self._dependents(name)
         needed = {name, *filter(self._is_up, dependents)}
-        to_restart = [name, *dependents] if resources.kinds[name] is ResourceKind.STORAGE else [name]
+        is_unmounted = resources.kinds[name] is ResourceKind.STORAGE and not resources.spec.is_single
+        to_restart = [name, *dependents] if is_unmounted else [name]
         spared = resources.stopped_on_purpose() - {name}
         if remnants := await resources.stop_ordered(to_restart, spared=spared):
             return _stop_failure(name, remnants)

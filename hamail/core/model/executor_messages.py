@@ -190,6 +190,8 @@ class StopGroup(Request, frozen=True, kw_only=True, tag="stop_group"):
     why: str
     at_once: bool = False  # If True, stop the group without waiting, because it was already given to another node.
     unplanned: bool = False  # If True, the group's drain does not wait for mail under way.
+    # True if an administrator has ordered the stop. Without that, a single server's services keep running.
+    ordered: bool = False
 
 
 class RestartResource(Request, frozen=True, kw_only=True, tag="restart_resource"):

@@ -168,7 +168,8 @@ class GroupRunner:
         if (status := self.host.held.get(step.group)) is not None:
             self.host.held[step.group] = replace(status, state="stopping")
         request = a.StopGroup(id=self.host.next_id(), group=step.group, epoch=step.epoch, why=render_reason(step.why))
-        self.host.ask_executor(replace(request, unplanned=self._drain_must_not_wait(step.group)))
+        is_ordered = self.ctx.state.spec.is_single and bool(self.ctx.state.group(step.group).stopped)
+        self.host.ask_executor(replace(request, unplanned=self._drain_must_not_wait(step.group), ordered=is_ordered))
 
     def _drain_must_not_wait(self, group: GroupName) -> bool:
         """True if the stop is unplanned, so that the group's drain resource must not wait for mail."""

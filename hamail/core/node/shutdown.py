@@ -90,9 +90,11 @@ class PlannedShutdown:
     def begin(self, how: str) -> None:
         """Begin the shutdown, unless it has already begun.
 
-        Do nothing if only hamail is being stopped during maintenance, because the services then keep running.
+        Do nothing if only hamail is being stopped during maintenance or on a single server, because the services then
+        keep running.
         """
-        services_keep_running = how == STOP_HAMAIL_ONLY and self.maintenance.suspended and self.ctx.state.maintenance.on
+        is_in_maintenance = self.maintenance.suspended and self.ctx.state.maintenance.on
+        services_keep_running = how == STOP_HAMAIL_ONLY and (is_in_maintenance or self.ctx.state.spec.is_single)
         if not self.how and not services_keep_running and not self._is_starting_up():
             self.how, self._since_ns, self._done_ns = how, None, None
             self.ctx.request_tick()

@@ -19,6 +19,7 @@ from hamail.core.executor import effects as fx
 from hamail.core.executor.events import AddressesVanished, Observation, ResourceState
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.counterparts import counterpart_of
+from hamail.core.model.group_parts import is_plain_disk
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.core.resource_order import all_dependencies
@@ -30,6 +31,7 @@ from hamail.executor.resources.hold_keeper import HoldKeeper
 from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.promotable import PromotableResource
 from hamail.executor.resources.resource import Resource, ResourceTools, failure_of, shows_running
+from hamail.executor.resources.single import AdoptedService, PlainDisk, keep_stopped
 from hamail.executor.runner.agents import INSTALLED, NOT_RUNNING, AgentContext, AgentError, Severity
 from hamail.executor.runner.metadata import Metadata
 
@@ -84,6 +86,8 @@ class GroupDriver:
                 if action.leaving and isinstance(resource, DrainResource):
                     return await resource.drain(action.leaving)
                 return await resource.stop(action.budget_ms)
+            case fx.KeepStopped():
+                return await keep_stopped(self.resources.values())
             case fx.IsGone():
                 return await self.resources[action.resource].is_gone()
             case fx.IsBroken():
@@ -239,6 +243,8 @@ class GroupDriver:
         kind = Resource if spec.replication is None else PromotableResource
         if counterpart_of(spec) is not None:
             kind = DoubleCheckedResource
+        if self.spec.is_single:
+            kind = PlainDisk if is_plain_disk(spec) else AdoptedService
         resource = kind(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
         if isinstance(resource, DoubleCheckedResource):
             resource.counterpart_metadata = self._counterparts.get(spec.name)

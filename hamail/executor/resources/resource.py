@@ -218,11 +218,7 @@ class Resource:
         self._restart_check.cancel()
         self._health.clear()
         self._inconclusive.reset()
-        with self._tools.in_use.starting(self.spec.agent):
-            result = await self._run("start", self.timeout_ms("start"), keep_children=True)
-        if result.severity is Severity.OK and (missing := await self._verify_start(result)):
-            detail = f"its start reported success, but {missing}"
-            result = replace(result, exit_code=GENERIC, detail=detail)
+        result = await self._run_start()
         self.hold = None
         if result.severity is Severity.OK:
             self.state = ResourceState.UP
@@ -231,6 +227,13 @@ class Resource:
         else:
             self.state = ResourceState.FAILED
             self._record_result(result)
+        return result
+
+    async def _run_start(self) -> ActionResult:
+        with self._tools.in_use.starting(self.spec.agent):
+            result = await self._run("start", self.timeout_ms("start"), keep_children=True)
+        if result.severity is Severity.OK and (missing := await self._verify_start(result)):
+            return replace(result, exit_code=GENERIC, detail=f"its start reported success, but {missing}")
         return result
 
     async def hold_down(self, work: UnfinishedWork) -> list[str]:

@@ -30,6 +30,7 @@ from hamail.system.mounts import mounted_at
 from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s, send_signal, wait_for_exiting, wait_gone
 from hamail.system.programs import Result
+from hamail.system.waiting import wait_until
 
 NO_UNIT = "none"  # The value of the parameter `unit` with which the server is run without systemd.
 DEEP_CHECK_LEVEL = 10  # The OCF_CHECK_LEVEL of the thorough monitor.
@@ -43,6 +44,8 @@ GREETING_EVERY_S = 115.0
 QUIET_PROCESSES_MAX = 20
 WAITING_SEEN_MS = 15_000  # A waiting client counts for this long, in which the next monitor begins.
 RunProgram = Callable[..., str]  # Takes a program and its arguments, and returns the program's standard output.
+
+BOOT_POLL_S = 0.25
 
 
 class ProgramRunner:
@@ -103,6 +106,14 @@ class MailServerProfile:
     def require_still_mounted(self, call: Call) -> None:
         if point := _missing_mount(call):
             raise Failure(Code.GENERIC, f"{self.name} runs, but {point} with {self.data} is not mounted any more")
+
+    def wait_for_systemd(self, call: Call, unit: str) -> None:
+        """On a single server, let systemd finish starting the server, as it does at boot. Raises Failure."""
+        if not call.is_single or not unit:
+            return
+        wait_s = call.remaining_s(reserve_s=KILL_WAIT_S)
+        if not wait_until(lambda: not systemd_units.has_queued_job(unit), wait_s, BOOT_POLL_S):
+            raise Failure(Code.UNKNOWN, f"systemd has not finished starting {self.name}")
 
     def is_started_externally(self, call: Call, masters: Sequence[Process]) -> bool:
         """True if the server runs, but hamail has not started it since the group was last assigned to this node.

@@ -167,6 +167,7 @@ def start(call: Call) -> None:
     """Start Dovecot unless it runs for this group, after cleaning up what a crash has left. Wait for its greetings."""
     SERVER.require_mount_for_start(call)
     settings = cached_settings(call) or read_settings(call)
+    SERVER.wait_for_systemd(call, settings.unit)
     master = find_master(settings)
     former_settings = decode_settings(read_note(SERVER.note_name(call))) or settings
     if master is not None and SERVER.is_started_externally(call, [master]):

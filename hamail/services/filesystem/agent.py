@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 from hamail.core.model.group_parts import includes_stack
 from hamail.ocf import commands, measurements
@@ -27,7 +28,7 @@ from hamail.services.base import mountpoint
 from hamail.services.base.devices import UNSTABLE_DEVICE_NAME
 from hamail.services.base.mountpoint import make_immutable
 from hamail.services.dovecot import uid_raise
-from hamail.services.filesystem import kept_binds, place_actions, storage_check, tidying
+from hamail.services.filesystem import kept_binds, place_actions, plain_disk, storage_check, tidying
 from hamail.services.filesystem.mount_validation import mount_options, mount_problem
 from hamail.services.filesystem.storage_check import StorageProbeResult
 from hamail.services.filesystem.unmount import (
@@ -62,12 +63,7 @@ INSPECT_TIMEOUT_S = 15.0
 CLAIM_TIMEOUT_S = 2.0
 # The time limit for a spare's storage check. It is long, so that busy storage does not seem dead.
 SPARE_TIMEOUT_S = 6.0
-
-
-def directory_problem(text: str) -> str:
-    if problem := absolute_path(text):
-        return problem
-    return "cannot be the root directory" if text.rstrip("/") == "" else ""
+T = TypeVar("T")
 
 
 def options_problem(text: str) -> str:
@@ -84,11 +80,12 @@ PARAMETERS = (
         name="device",
         short="block device, by a stable name",
         long="For example /dev/disk/by-id/..., /dev/disk/by-uuid/..., /dev/mapper/..., /dev/VG/LV. "
-        "Names such as /dev/sda can change at a reboot and are refused (see device_check).",
-        required=True,
+        "Names such as /dev/sda can change at a reboot and are refused (see device_check). "
+        "Only a single server leaves it out: hamail then checks the file system, and never mounts or unmounts it.",
+        default="",
         check=absolute_path,
     ),
-    Parameter(name="directory", short="mount point", required=True, unique=True, check=directory_problem),
+    Parameter(name="directory", short="mount point", required=True, unique=True, check=absolute_path),
     Parameter(name="fstype", short="type of the file system", default="ext4", choices=("ext4", "xfs")),
     Parameter(
         name="options",
@@ -474,14 +471,7 @@ def raise_storage_alerts(call: Call, mount: Mount, result: StorageProbeResult) -
             f"another machine has written to {mount.source} while it was mounted here: make sure that no other node "
             "has it, then plan a stop of the group and run e2fsck -f",
         )
-    if result.space.full:
-        trouble = Trouble(
-            "storage-full",
-            f"{mount.point} is full: {result.space.full}, and mail is refused. Free some space, or enlarge the disk "
-            "and run hamailctl storage grow",
-        )
-        trouble.summary = f"{result.space.full} on {mount.point}"
-        raise trouble
+    storage_check.raise_if_full(mount, result.space, "enlarge the disk and run hamailctl storage grow")
     checks_holders = call.flag("holder_check") and not call.probe
     own_points = call.meta("hamail_mounts").splitlines()
     has_stack = includes_stack(call.meta("hamail_resources").split())
@@ -549,12 +539,29 @@ def validate(call: Call) -> None:
 def review(values: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
     device = str(values["device"])
     options = str(values["options"])
+    if device and not str(values["directory"]).rstrip("/"):
+        yield "directory", "cannot be the root directory"
     if device.startswith(_BY_UUID) and not _UUID.fullmatch(uuid := device.removeprefix(_BY_UUID)):
         yield "device", f"{uuid!r} is not a UUID (8-4-4-4-12 characters of 0-9 and a-f); copy it from lsblk -f"
     if values["device_check"] and UNSTABLE_DEVICE_NAME.fullmatch(device):
         yield "device", f"{device} may be another disk after the next boot; use its name below /dev/disk/by-id"
     if " " in re.sub(r'"[^"]*"', "", options):
         yield "options", f"mount does not accept spaces; write {re.sub('[ ,]+', ',', options).strip(',')!r}"
+
+
+def by_kind(on_device: Callable[[Call], T], on_plain_disk: Callable[[Call], T]) -> Callable[[Call], T]:
+    """Return an action that has one implementation for a device, and another for a single server's plain disk."""
+
+    def run(call: Call) -> T:
+        if call.text("device"):
+            if not call.text("directory").rstrip("/"):
+                raise Failure(Code.CONFIGURED, "directory cannot be the root directory")
+            return on_device(call)
+        if not call.is_single:
+            raise Failure(Code.CONFIGURED, "the parameter device is required")
+        return on_plain_disk(call)
+
+    return run
 
 
 AGENT = Agent(
@@ -567,8 +574,8 @@ AGENT = Agent(
     "unless the previous node was fenced. A check of a damaged ext4 may take as long as it needs.",
     parameters=PARAMETERS,
     review=review,
-    start=Action(run=start, timeout_s=120),
-    stop=Action(run=stop, timeout_s=60),
-    monitor=Action(run=monitor, timeout_s=20, interval_s=10, depth=0),
-    validate=Action(run=validate, timeout_s=15),
+    start=Action(run=by_kind(start, plain_disk.start), timeout_s=120),
+    stop=Action(run=by_kind(stop, plain_disk.stop), timeout_s=60),
+    monitor=Action(run=by_kind(monitor, plain_disk.monitor), timeout_s=20, interval_s=10, depth=0),
+    validate=Action(run=by_kind(validate, plain_disk.validate), timeout_s=15),
 )

@@ -74,6 +74,15 @@ def probe(mount: Mount, device: str, seconds: float, stall_s: float = 0.0) -> St
     )
 
 
+def raise_if_full(mount: Mount, space: FreeSpace, how_to_enlarge: str) -> None:
+    """Raise Trouble if the storage has no room for mail."""
+    if space.full:
+        reason = f"{mount.point} is full: {space.full}, and mail is refused. Free some space, or {how_to_enlarge}"
+        trouble = Trouble("storage-full", reason)
+        trouble.summary = f"{space.full} on {mount.point}"
+        raise trouble
+
+
 def is_group_storage(directory: str) -> bool:
     """True if hamail monitors the file system at `directory` as the storage of a group."""
     return bool(read_note(f"{_note_name(directory)}.watched"))

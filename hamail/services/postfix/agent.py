@@ -139,6 +139,7 @@ def start(call: Call) -> None:
     settings = cached_settings(call) or read_settings(call)
     require_queue_on_mount(call, settings)
     settings = replace(settings, folder=os.path.realpath(settings.queue))
+    SERVER.wait_for_systemd(call, settings.unit)
     masters = find_masters(settings)
     if SERVER.is_started_externally(call, masters):
         stop_all_processes(call, settings)
