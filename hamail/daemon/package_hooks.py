@@ -29,6 +29,7 @@ from hamail.config.node_settings import NodeConfig, load_node
 from hamail.config.problem import ConfigError
 from hamail.core.engine import upgrade_compatibility
 from hamail.core.model.base import RELEASES
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.daemon import protocol_versions
 from hamail.disaster_recovery.far_copy.migration import installation as far_server
 from hamail.disaster_recovery.far_copy.state import FarState
@@ -61,7 +62,7 @@ class RunningDaemons(Struct, frozen=True, kw_only=True):
     node: str
     hamaild: bool  # True if hamaild is running.
     executor: bool  # True if the executor is running.
-    held: tuple[str, ...] = ()  # The groups that the executor is running.
+    held: tuple[str, ...] = ()  # The groups that the executor is running, and that its end would stop.
     maintenance: bool = False
     peers_known: bool = True  # True if the new hamaild can talk to peers that speak the running one's protocol.
     executor_known: bool = True  # True if the new hamaild can talk to the running executor.
@@ -77,6 +78,7 @@ class HookPlan(Struct, frozen=True, kw_only=True):
 
 class _GroupName(Struct, frozen=True):
     name: str
+    requires: str = ""
 
 
 class _HeldGroup(Struct, frozen=True):
@@ -287,7 +289,7 @@ def inspect_daemons(config: NodeConfig) -> RunningDaemons:
 
 
 def read_executor_checkpoint(path: Path) -> tuple[tuple[str, ...], bool]:
-    """Return the groups that the executor is running, and whether it is in maintenance.
+    """Return the groups that the executor's end would stop, and whether it is in maintenance.
 
     If the checkpoint file exists but is unreadable, return a placeholder group, so that callers assume that groups are
     running.
@@ -298,7 +300,8 @@ def read_executor_checkpoint(path: Path) -> tuple[tuple[str, ...], bool]:
         return (), False
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return (UNKNOWN_GROUPS,), False
-    return tuple(held.spec.name for held in checkpoint.groups), checkpoint.maintenance
+    names = (held.spec.name for held in checkpoint.groups if held.spec.requires != RequiredProof.NOTHING)
+    return tuple(names), checkpoint.maintenance
 
 
 def groups_from_unit_status() -> tuple[str, ...]:

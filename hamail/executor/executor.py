@@ -288,8 +288,11 @@ class Executor:
 
     def status_line(self) -> str:
         """Return a line for `systemctl status` that names the groups running here and the watchdog's state."""
-        group_states = [f"{name} {group.state} (epoch {group.epoch})" for name, group in self._core.held.items()]
+        held = [group for group in self._core.held.values() if not group.spec.is_single]
+        group_states = [f"{group.spec.name} {group.state} (epoch {group.epoch})" for group in held]
         state = f"holding {', '.join(group_states)};" if group_states else IDLE_STATUS
+        if adopted := [name for name, group in self._core.held.items() if group.spec.is_single]:
+            state += f" watching {', '.join(adopted)};"
         watchdog_state = "watchdog armed" if self.watchdog.status().armed else "no armed watchdog"
         return f"{state} {watchdog_state}{'; maintenance' if self._core.memory.maintenance else ''}"
 

@@ -122,7 +122,8 @@ def is_covered(point: str) -> bool:
 
 def _stacked_at(point: str) -> list[Mount]:
     """Return the mounts at `point`, with the topmost last."""
-    return [mount for mount in mounts(naming=point.rstrip("/")) if mount.point == point.rstrip("/")]
+    point = point.rstrip("/") or point[:1]
+    return [mount for mount in mounts(naming=point) if mount.point == point]
 
 
 def mount_of(path: str) -> Mount | None:

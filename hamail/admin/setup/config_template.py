@@ -175,7 +175,7 @@ def cluster_toml(answers: Answers) -> str:
     if answers.stack_ports:
         parts += [_vip_section(answers), _stack_section(answers)]
         return "".join([*parts, DRAIN.format(last='"containers"')])
-    instance_folders = _name_instances(answers.instances)
+    instance_folders = name_instances(answers.instances)
     parts += [_mail_servers_section(answers, instance_folders), _vip_section(answers)]
     servers = ", ".join(map(toml_string, ("dovecot", "postfix", *instance_folders)))
     return "".join([*parts, DRAIN.format(last=f'"vip", {servers}' if answers.vips else servers)])
@@ -275,7 +275,7 @@ def _vip_is_in_another_network(answers: Answers) -> bool:
     return False
 
 
-def _name_instances(folders: tuple[str, ...]) -> dict[str, str]:
+def name_instances(folders: tuple[str, ...]) -> dict[str, str]:
     """Return the configuration folder of each additional Postfix instance, by a resource name that is made from it."""
     folders_by_name: dict[str, str] = {}
     for folder in folders:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from hamail.admin import node_provisioning
 from hamail.admin.procedure.context import require_root
@@ -22,11 +23,14 @@ from hamail.admin.setup.new_node.first_node import Init
 from hamail.admin.setup.new_node.further_node import Join, JoinOptions
 from hamail.admin.setup.new_node.results import InitDocument
 from hamail.admin.setup.new_node.unattended import InitFromFile, JoinFromFile, LoadedFile
+from hamail.admin.setup.single.plan import SingleAnswers
+from hamail.admin.setup.single.procedure import InitSingle
 from hamail.cli.app import App, ExitCode
 from hamail.cli.commands.join_tokens import read_token_or_abort
 from hamail.cli.procedures import SomeProcedure, run_procedure, show_plan
 from hamail.cli.root_command_helpers import abort_on_bad_config
 from hamail.cli.setup import conclusions
+from hamail.cli.setup.init_questions import NoSecondServer
 from hamail.cli.setup.terminal import SetupTerminal
 from hamail.pki.enrolment.tokens import Token
 from hamail.system import work_records
@@ -38,6 +42,7 @@ def init(
     /,
     *,
     template: str,
+    single: bool,
     cancel: bool,
     answers: Path | None,
     check: bool,
@@ -56,16 +61,34 @@ def init(
         return
     if check:
         app.abort(ExitCode.USAGE, "--check needs --answers FILE")
+    if single:
+        _refuse_other_options(app, "--single", ("single", "cluster", "detection", "test_to", "json", "yes", "dry_run"))
     require_root("init")
     choices = _take_choices(app, given, yes=yes)
     if cancel:
         _cancel_init(app, choices, dry_run=dry_run, yes=yes)
         return
-    make = _at_terminal(app, lambda context, terminal: Init(context, choices, terminal, given), yes=yes)
+    alone = SingleAnswers(cluster=given["cluster"], detection_ms=given["detection"] or 0)
+    if not single:
+        make = _at_terminal(app, lambda context, terminal: Init(context, choices, terminal, given), yes=yes)
+        try:
+            if dry_run:
+                app.print_json(show_plan(app, make).preview())
+            else:
+                conclusions.print_setup_result(app, run_procedure(app, make, yes=yes))
+        except NoSecondServer as answer:
+            alone = replace(alone, cluster=answer.cluster, node=answer.node)
+        else:
+            return
+    _init_single(app, choices, alone, dry_run=dry_run, yes=yes)
+
+
+def _init_single(app: App, choices: SetupChoices, answers: SingleAnswers, *, dry_run: bool, yes: bool) -> None:
+    make = _at_terminal(app, lambda context, terminal: InitSingle(context, choices, terminal, answers), yes=yes)
     if dry_run:
         app.print_json(show_plan(app, make).preview())
     else:
-        conclusions.print_setup_result(app, run_procedure(app, make, yes=yes))
+        conclusions.print_single_result(app, run_procedure(app, make, yes=yes))
 
 
 def _cancel_init(app: App, choices: SetupChoices, *, dry_run: bool, yes: bool) -> None:

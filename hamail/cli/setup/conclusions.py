@@ -20,6 +20,16 @@ def print_setup_result(app: App, result: SetupResult) -> None:
     app.print(f"\nTo start it: {start_command}" if result.starts_later else "\nSee: hamailctl status", "bold")
 
 
+def print_single_result(app: App, result: SetupResult) -> None:
+    """Print the next step after `init --single`, or end with an error if the test mail has failed."""
+    _end_if_json(app, result.document)
+    if result.document.troubles:
+        hint = "See: hamailctl status. Then: hamailctl test mail"
+        app.abort(ExitCode.FAILED, "hamail is set up, but mail does not work", result.document.troubles, hint=hint)
+    app.print(f"{result.document.node} is set up.", "bold green")
+    app.print("\nNow set up alerts and backups: hamailctl protect", "bold")
+
+
 def print_unattended_result(app: App, result: SetupResult, file: LoadedFile) -> None:
     """Print the result of a run with --answers, which may have found nothing to change."""
     document = result.document

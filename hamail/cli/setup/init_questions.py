@@ -46,8 +46,20 @@ PROBE_INTRODUCTION = (
     "With a test account, hamail regularly logs in and sends itself a mail.\n"
     "It must be an existing mailbox that nobody else uses. You can add it later."
 )
+OPTIONS_HINT = "All options, with an example: hamailctl init --help. For one server alone: hamailctl init --single"
+CLUSTER_TOPIC = "Name of the cluster"
+SECOND_SERVER_TOPIC = "Mail server 2"
 SERVICES_BY_ANSWER = {"yes": ALL, "y": ALL, "no": NONE, "n": NONE}
 T = TypeVar("T")
+
+
+class NoSecondServer(Exception):
+    """The administrator has only this server, so `init` goes on as `init --single` with the answers so far."""
+
+    def __init__(self, cluster: str, node: str) -> None:
+        super().__init__(cluster, node)
+        self.cluster = cluster
+        self.node = node
 
 
 class InitQuestions:
@@ -106,13 +118,13 @@ class InitQuestions:
         }
         if missing := [f"missing: {option}" for option, value in options.items() if not value]:
             why = "options are missing, and init may not ask (--yes, or no terminal); nothing was changed"
-            self._app.abort(ExitCode.USAGE, why, missing, hint="All options, with an example: hamailctl init --help")
+            self._app.abort(ExitCode.USAGE, why, missing, hint=OPTIONS_HINT)
 
     def _collect_answers(self) -> Answers:
         """Ask each question that has no valid answer yet."""
         given = self._options
         machine = self._machine
-        cluster = self._answer_for("Name of the cluster", "", given["cluster"], "mail", setup_answers.validate_name)
+        cluster = self._answer_for(CLUSTER_TOPIC, "", given["cluster"], "mail", setup_answers.validate_name)
         nodes: dict[str, str] = {}
         options = _as_strings(given["nodes"])
         padded_options = options + ("",) * (2 - len(options))  # An empty text makes the dialogue ask for that server.
@@ -222,7 +234,11 @@ class InitQuestions:
     ) -> dict[str, str]:
         """Return one further node as {name: address}, from the option `flag` or from a prompt."""
 
+        may_be_none = topic == SECOND_SERVER_TOPIC and not option
+
         def read(text: str) -> tuple[str, str]:
+            if may_be_none and text.lower() == "none":
+                raise NoSecondServer(self._accepted[CLUSTER_TOPIC], next(iter(known_nodes)))
             # Read text from a command-line option strictly as NAME=ADDRESS. Unlike the prompts, the options may list
             # the servers in any order.
             if option and (topic not in self._typed_topics or "=" in text):
@@ -231,7 +247,10 @@ class InitQuestions:
 
         local_address = "" if known_nodes else next(iter(self._machine.addresses()), "")
         proposal = f"n1={local_address}" if local_address else ""
-        name, address = self._answer_for(topic, f"{question_suffix}, as NAME=ADDRESS", option, proposal, read)
+        question_suffix += (
+            ", as NAME=ADDRESS, or none if you have only this one" if may_be_none else ", as NAME=ADDRESS"
+        )
+        name, address = self._answer_for(topic, question_suffix, option, proposal, read)
         return {name: address}
 
     def _ask_by_node(

@@ -61,6 +61,7 @@ def _validate_detection(context: click.Context, _option: click.Parameter, detect
 @click.command(
     epilog=format_examples(
         "hamailctl init     # asks; continues after an interruption",
+        "hamailctl init --single     # protects this server alone",
         "hamailctl init --print-answers >answers.toml",
         "hamailctl init --answers answers.toml",
         "hamailctl init --cluster mail --node n1=10.0.0.11 --node n2=10.0.0.12 --witness n3=10.0.0.13"
@@ -72,6 +73,7 @@ def _validate_detection(context: click.Context, _option: click.Parameter, detect
 @click.option(
     "--template", type=click.Choice(TEMPLATES), default=TEMPLATES[0], show_default=True, help="What to set up."
 )
+@click.option("--single", is_flag=True, help="Protect this one server as it is, without a second one or a witness.")
 @click.option("--cluster", metavar="NAME", default="", help="Name of the cluster.")
 @click.option(
     "--node", "nodes", metavar="NAME=ADDRESS", multiple=True, help="A mail server. Give two; one must be this machine."
@@ -169,6 +171,9 @@ def init(app: App, /, **given: Any) -> None:
     the server keeps running, stops mail for the last changes, starts hamail, and sends a test mail. It prints the
     commands for the other machines when it is their turn. After an interruption the server works as before, and the
     same command continues.
+
+    With --single, it moves nothing and restarts nothing. A later init without --single makes a pair of that server,
+    which keeps its backups, its far copy and its channels.
     """
     from hamail.cli.setup import commands as work
 

@@ -4,6 +4,8 @@ It never mounts or unmounts that disk, and never ends a process. No action fails
 help: each fault is only reported.
 """
 
+from pathlib import Path
+
 from hamail.ocf import measurements
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure, Outage
@@ -11,7 +13,7 @@ from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.services.filesystem import storage_check, tidying
 from hamail.services.mail import loss_report
-from hamail.system.mounts import Mount, mounted_at
+from hamail.system.mounts import Disks, Mount, mount_of
 
 
 def start(call: Call) -> None:
@@ -29,7 +31,8 @@ def monitor(call: Call) -> Code | None:
         return None if read_note(_note_name(call)) else Code.NOT_RUNNING
     directory = call.text("directory")
     try:
-        mount = _writable_mount(directory)
+        # On btrfs, the directory may be a subvolume that is no mount point.
+        mount = _writable_mount(directory)._replace(point=directory)
         space = storage_check.probe(mount, "", call.limit_s("probe_timeout"), call.number("stall_timeout")).space
     except Trouble:
         raise
@@ -47,8 +50,8 @@ def validate(call: Call) -> None:
 
 
 def _writable_mount(directory: str) -> Mount:
-    mount = mounted_at(directory)
-    if mount is None:
+    mount = mount_of(directory)
+    if mount is None or Disks().top_of(Path(directory)) != Path(directory):
         raise Failure(Code.ARGUMENTS, f"no file system is mounted at {directory}")
     if not mount.writable:
         raise Failure(Code.GENERIC, f"{directory} is read-only, probably after disk errors: see the kernel log")

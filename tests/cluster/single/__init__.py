@@ -1,0 +1,1 @@
+"""A single server, which is a cluster of one node."""
