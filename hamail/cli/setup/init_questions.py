@@ -247,9 +247,7 @@ class InitQuestions:
 
         local_address = "" if known_nodes else next(iter(self._machine.addresses()), "")
         proposal = f"n1={local_address}" if local_address else ""
-        question_suffix += (
-            ", as NAME=ADDRESS, or none if you have only this one" if may_be_none else ", as NAME=ADDRESS"
-        )
+        question_suffix += ", as NAME=ADDRESS" + (", or none if you have only one" if may_be_none else "")
         name, address = self._answer_for(topic, question_suffix, option, proposal, read)
         return {name: address}
 

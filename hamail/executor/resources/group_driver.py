@@ -87,7 +87,8 @@ class GroupDriver:
                     return await resource.drain(action.leaving)
                 return await resource.stop(action.budget_ms)
             case fx.KeepStopped():
-                return await keep_stopped(self.resources.values())
+                await keep_stopped(self.resources.values())
+                return None
             case fx.IsGone():
                 return await self.resources[action.resource].is_gone()
             case fx.IsBroken():

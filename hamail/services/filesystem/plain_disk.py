@@ -4,6 +4,7 @@ It never mounts or unmounts that disk, and never ends a process. No action fails
 help: each fault is only reported.
 """
 
+from dataclasses import replace
 from pathlib import Path
 
 from hamail.ocf import measurements
@@ -32,7 +33,7 @@ def monitor(call: Call) -> Code | None:
     directory = call.text("directory")
     try:
         # On btrfs, the directory may be a subvolume that is no mount point.
-        mount = _writable_mount(directory)._replace(point=directory)
+        mount = replace(_writable_mount(directory), point=directory)
         space = storage_check.probe(mount, "", call.limit_s("probe_timeout"), call.number("stall_timeout")).space
     except Trouble:
         raise

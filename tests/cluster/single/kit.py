@@ -17,7 +17,8 @@ from tests.lab.node import Node
 from tests.lab.profile import Profile, address
 from tests.lab.waiting import until
 
-SYSTEM_USERS = replace(profile.load("maildir"), packages=("restic",))  # The mail is in the users' homes.
+_MAILDIR = profile.load("maildir")
+SYSTEM_USERS = replace(_MAILDIR, packages=(*_MAILDIR.packages, "restic"))  # The mail is in the users' homes.
 INIT = "hamailctl init --single --cluster lab --detection 10s --yes"
 COMMAND_S = 600
 PAUSE_S = 0.3  # The time between two clients of `Traffic`.
