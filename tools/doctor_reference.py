@@ -2,6 +2,7 @@
 """The text of docs/reference/doctor.md, which `make reference` writes."""
 
 from hamail.admin.doctor.checklist import CHECKS
+from hamail.services.base.checks import Scope
 from hamail.services.base.doctor_areas import AREA_TITLES
 
 HEAD = """\
@@ -26,7 +27,7 @@ hamailctl doctor --quiet --json                   # for scripts: only the proble
 | verdict | means |
 |---|---|
 | ok | The check passed. |
-| advice | The check passed, but [another `detection`](../guides/detection.md) may be better. It counts as ok, and in JSON it is `ok` with a `remedy`. `--quiet` leaves it out. |
+| advice | The check passed, but there is a suggestion, such as [another `detection`](../guides/detection.md). It counts as ok, and in JSON it is `ok` with a `remedy`. `--quiet` leaves it out. |
 | warn | Mail works, but there is less redundancy. |
 | fail | A failover, or the protection against two active nodes, will not work. The exit code is 1. |
 | unknown | The check could not run, for example because a name server did not answer. This alone is not a failure. |
@@ -45,6 +46,8 @@ hamailctl itself queries the name servers, and connects to the floating addresse
 `hostname`, `domains` or `selectors`, set them under `[doctor]` in [node.toml](node.md), or pass them as options.
 
 ## All checks
+
+A single server leaves out the checks that are marked "pair". It checks its ports itself, so it cannot see whether a firewall keeps clients out.
 """
 TAIL = """
 A domain without MX passes if its own address is a floating one. TLSA and TTL are not checked for an MX on other machines, such as a backup MX.
@@ -61,7 +64,7 @@ def document() -> str:
     for area, title in AREA_TITLES.items():
         parts.append(f"\n### {title} (`--only {area}`)\n\n| check | what it checks | if it is wrong |\n|---|---|---|")
         parts += [
-            f"| `{check.name}` | {cell(check.looks_at)} | {cell(check.impact)} |"
+            f"| `{check.name}`{' (pair)' if check.scope is Scope.PAIR else ''} | {cell(check.looks_at)} | {cell(check.impact)} |"
             for check in CHECKS
             if check.area == area
         ]

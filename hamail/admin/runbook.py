@@ -99,9 +99,13 @@ def build_runbook(
         ("made", made_at),
         ("configuration", f"revision {state.config.revision}, SHA-256 {config_checksum(state)}"),
         ("still valid if", (Code("hamailctl config show | sha256sum"), "prints the same checksum")),
-        ("a node counts as lost after", f"{timings.detection_ms} ms"),
     )
-    blocks = [Facts(facts), *_overview_section(state), *_emergency_procedures(spec, timings), *_sites_section(spec)]
+    if spec.is_single:
+        blocks = [Facts(facts), *_overview_section(state), *_single_server_procedures(spec), *_far_copy_section(spec)]
+        blocks += [*_restore_section(spec, repositories or {}), *_objectives_section(spec)]
+        return Document(f"Runbook of {spec.name}", blocks)
+    blocks = [Facts((*facts, ("a node counts as lost after", f"{timings.detection_ms} ms"))), *_overview_section(state)]
+    blocks += [*_emergency_procedures(spec, timings), *_sites_section(spec)]
     blocks += [*_far_copy_section(spec), *_manual_takeover_section(spec)]
     for group in spec.groups.values():
         # The runbook describes a failover without hamail only for groups without replication. A replica must not be
@@ -126,7 +130,10 @@ def _overview_section(state: ClusterState) -> Iterator[Block]:
         fence_methods = "; or ".join(_describe_plugs(spec, device, name) for device in spec.fence_devices_for(name))
         machines.append((name, node.address, role, fence_methods or "-", node.watchdog_device or "-"))
     yield Heading("Machines")
-    yield Table(("node", "address", "role when printed", "switched off by", "watchdog"), machines)
+    if spec.is_single:
+        yield Table(("node", "address"), [machine[:2] for machine in machines])
+    else:
+        yield Table(("node", "address", "role when printed", "switched off by", "watchdog"), machines)
     yield Heading("Contacts")
     no_contacts = "None is configured: fill in [contacts] of cluster.toml, and write them here by hand."
     yield Table(("who", "how"), list(spec.contacts.items())) if spec.contacts else Paragraph(no_contacts)
@@ -225,6 +232,33 @@ def _emergency_procedures(spec: ClusterSpec, timings: Timings) -> Iterator[Block
         ProcedureStep("Fix the cause, then", f"hamailctl clear {group}", "it is tried again at once"),
     )
     yield from _whole_cluster_procedures(spec)
+
+
+def _single_server_procedures(spec: ClusterSpec) -> Iterator[Block]:
+    group = next(iter(spec.groups), "GROUP")
+    yield from _procedure(
+        "First, check the state",
+        ProcedureStep("Whether mail is served, and what is wrong", "hamailctl status", f"{group} is active on …"),
+        ProcedureStep("What has happened", "hamailctl events | tail -30", "one line each"),
+        ProcedureStep("What could go wrong later", "hamailctl doctor", "every line with a verdict and a remedy"),
+    )
+    yield from _procedure(
+        "Scenario: planned work on the server",
+        ProcedureStep("Keep hamail from restarting what you stop", 'hamailctl maintenance on --reason "…"'),
+        ProcedureStep("Work; reboot as often as needed. Then", "hamailctl maintenance off"),
+    )
+    yield from _procedure(
+        "Scenario: a service does not start",
+        ProcedureStep("What has failed", "hamailctl status", "the service and its error"),
+        ProcedureStep("Fix the cause, then", f"hamailctl clear {group}", "it is tried again at once"),
+    )
+    yield from _procedure(
+        "Scenario: hamail does not work",
+        Paragraph("Mail keeps running, and starts at boot. It is not checked meanwhile, and no backups are made."),
+        ProcedureStep("Check the mail services", "systemctl status postfix dovecot", "active"),
+        ProcedureStep("Find the cause", "journalctl -u hamaild -u hamail-executor -p warning"),
+        ProcedureStep("Fix it, then", START_ALL, f"hamailctl status: {group} is active"),
+    )
 
 
 def _whole_cluster_procedures(spec: ClusterSpec) -> Iterator[Block]:
@@ -393,9 +427,26 @@ def _restore_section(spec: ClusterSpec, repositories: Mapping[str, str]) -> Iter
         ),
         ProcedureStep("If it was interrupted", f"hamailctl restore --all{group_option}", "it continues"),
     )
-    mounts = [file_system.directory for file_system in GroupParts(group).file_systems]
     restore_command = f"hamailctl restore --all{group_option} --secret /root/secret"
-    yield from _procedure(
+    yield from (
+        _lost_server_procedure(restore_command) if spec.is_single else _lost_pair_procedure(group, restore_command)
+    )
+
+
+def _lost_server_procedure(restore_command: str) -> Iterator[Block]:
+    return _procedure(
+        "Scenario: the server is lost",
+        Paragraph("Make sure that the old server can never start again.", danger=True),
+        ProcedureStep("Install hamail and restic on a new one", "apt install restic"),
+        ProcedureStep("Put the secret into /root/secret"),
+        ProcedureStep("Restore. It names any missing packages", restore_command, "the remaining commands"),
+        ProcedureStep("Run the printed commands, and check", "hamailctl doctor", "No failure"),
+    )
+
+
+def _lost_pair_procedure(group: GroupSpec, restore_command: str) -> Iterator[Block]:
+    mounts = [file_system.directory for file_system in GroupParts(group).file_systems]
+    return _procedure(
         "Scenario: all machines are lost",
         Paragraph("Make sure that the old machines can never start again.", danger=True),
         ProcedureStep("Install hamail on three machines, and restic on the mail servers", "apt install restic"),
@@ -597,7 +648,7 @@ def _objectives_section(spec: ClusterSpec) -> Iterator[Block]:
         ),
         ("availability", f"{objectives.availability} %" if objectives.availability else "not set"),
     ]
-    for group in spec.groups.values():
+    for group in () if spec.is_single else spec.groups.values():
         proof = {
             RequiredProof.FENCING: "a confirmed fence",
             RequiredProof.COPIES: "a confirmed fence, or the end of the lease if the spare's copies are current",
@@ -640,7 +691,7 @@ def draw_topology(state: ClusterState) -> Html:
         _draw_line(middle, 44, x[name], NODES_Y, dashed=not _format_groups_active_on(state, name)) for name in servers
     ]
     shapes += [shape for name in names for shape in _draw_node(state, name, x[name])]
-    disks = [disk for group in spec.groups.values() for disk in GroupParts(group).file_systems]
+    disks = [disk for group in spec.groups.values() for disk in GroupParts(group).file_systems if not disk.is_plain]
     mirrored = any(GroupParts(group).mirrors for group in spec.groups.values())
     if storage := "; ".join(f"{disk.device or '?'} at {disk.directory}" for disk in disks):
         shapes += [_draw_line(x[name], NODES_Y + BOX_HEIGHT, middle, STORAGE_Y) for name in servers]

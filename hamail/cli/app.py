@@ -20,6 +20,7 @@ from hamail.cli.views import layout
 from hamail.cli.views.text_formatting import LocalTimeConverter
 from hamail.core.model.base import RequestId
 from hamail.core.model.reason import Reason
+from hamail.core.model.state import ClusterState
 from hamail.system.errors import HamailError
 from hamail.system.text.files import TextError, read_text
 from hamail.system.text.names import clean_one_line, did_you_mean
@@ -53,9 +54,10 @@ class App:
         # True while the terminal's last line is a progress line, which must be erased before anything else is printed.
         self.progress_shown = False
         self.has_declined = False  # True if the last question was answered with no.
-        self.time_converter = LocalTimeConverter(self._fetch_state)
+        self.time_converter = LocalTimeConverter(self.fetch_state)
 
-    def _fetch_state(self) -> object:
+    def fetch_state(self) -> ClusterState | None:
+        """Return the cluster's state, or None if hamaild does not answer promptly."""
         try:
             return ControlClient(self.socket, STATE_TIMEOUT_MS).state()
         except ControlError:

@@ -45,6 +45,11 @@ PURPOSES = {
     StepName.SWITCHOVER: "A switchover shows that the spare serves mail. Clients are disconnected briefly.",
     StepName.FENCE_TEST: "Only a real fence shows that the device hits the right server.",
 }
+SINGLE_SERVER_PURPOSES = PURPOSES | {
+    StepName.NOTIFICATIONS: "A mail or a chat message reports each alert.",
+    StepName.BACKUPS: "Regular backups bring mail back after a deletion, or after the loss of the server.",
+    StepName.SAVED_SECRET: "If the server is lost, nobody can read the backups without their secret.",
+}
 # Maps what the administrator may type to one of the three choices.
 ANSWERS = {"y": "yes", "yes": "yes", "l": "later", "later": "later", "n": "later", "no": "later", "never": "never"}
 
@@ -74,7 +79,9 @@ class ProtectDialogue:
         self._app = app
         self._cluster = app.client
         self._terminal = Terminal(app)
-        self._me = self._cluster.status().node
+        status = self._cluster.status()
+        self._me = status.node
+        self._purposes = SINGLE_SERVER_PURPOSES if status.is_single else PURPOSES
         self._actions: dict[StepName, Callable[[], None]] = {
             StepName.SYNC: self._sync,
             StepName.TWIN: self._twin,
@@ -99,7 +106,7 @@ class ProtectDialogue:
                 listing.compare_new_spares(self._cluster, self._app.socket)
             if listing.is_open(self._cluster, step):
                 self._app.print(f"\n{step.value}", "bold")
-                self._app.print(PURPOSES[step])
+                self._app.print(self._purposes[step])
                 has_succeeded &= self._offer(step)
         return has_succeeded
 

@@ -110,30 +110,12 @@ def _ignores_snmp_login(device: FenceDeviceSpec) -> bool:
 def warnings(spec: ClusterSpec) -> tuple[str, ...]:
     """Return all warnings about a valid configuration, as sentences for the administrator."""
     messages = _character_warnings(spec)
-    if not any(node.witness for node in spec.nodes.values()):
-        messages.append("no node is a witness: that is fine with three or more mail servers, but a pair needs one")
-    if len(spec.nodes) % 2 == 0:
-        messages.append(
-            f"{len(spec.nodes)} nodes: an even number can split into halves with no majority; add or remove one"
-        )
+    if not spec.is_single:
+        messages += _voter_warnings(spec)
     if not spec.groups:
         messages.append("there is no group yet: nothing will be kept running")
-    for name, group in sorted(spec.groups.items()):
-        if len(group.nodes) == 1:
-            messages.append(f"group {name} may run on {group.nodes[0]} only: it cannot fail over")
-        mounts = (resource.name for resource in group.resources if is_file_system(resource))
-        if not group.shared_storage and not all(underlying_drbd_devices(group, mount) for mount in mounts):
-            messages.append(f"group {name} mounts a file system but has shared_storage = false: is that device local?")
-        if group.shared_storage and group.requires == RequiredProof.FENCING:
-            unfenced = [node for node in eligible_nodes(spec, group) if not spec.fence_devices_for(node)]
-            if unfenced and len(group.nodes) > 1:
-                alternative = ', which requires = "copies" would avoid' if copies.qualifies(group) else ""
-                names = ", ".join(unfenced)
-                messages.append(
-                    f"group {name}: no fence device for {names}; a failover waits for an administrator{alternative}"
-                )
-        if group.unsafe_reason is not None:
-            messages.append(f"group {name} accepts a risk: {group.unsafe_reason}")
+    if not spec.is_single:
+        messages += _failover_warnings(spec)
     messages += _other_agent_warnings(spec)
     messages += _duplicate_service_warnings(spec)
     messages += _stack_warnings(spec)
@@ -152,6 +134,38 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
                 "one is enough. If each feeds one of its power supplies, give them the same `together`"
             )
     return tuple(messages)
+
+
+def _voter_warnings(spec: ClusterSpec) -> list[str]:
+    messages = []
+    if not any(node.witness for node in spec.nodes.values()):
+        messages.append("no node is a witness: that is fine with three or more mail servers, but a pair needs one")
+    if len(spec.nodes) % 2 == 0:
+        messages.append(
+            f"{len(spec.nodes)} nodes: an even number can split into halves with no majority; add or remove one"
+        )
+    return messages
+
+
+def _failover_warnings(spec: ClusterSpec) -> list[str]:
+    messages = []
+    for name, group in sorted(spec.groups.items()):
+        if len(group.nodes) == 1:
+            messages.append(f"group {name} may run on {group.nodes[0]} only: it cannot fail over")
+        mounts = (resource.name for resource in group.resources if is_file_system(resource))
+        if not group.shared_storage and not all(underlying_drbd_devices(group, mount) for mount in mounts):
+            messages.append(f"group {name} mounts a file system but has shared_storage = false: is that device local?")
+        if group.shared_storage and group.requires == RequiredProof.FENCING:
+            unfenced = [node for node in eligible_nodes(spec, group) if not spec.fence_devices_for(node)]
+            if unfenced and len(group.nodes) > 1:
+                alternative = ', which requires = "copies" would avoid' if copies.qualifies(group) else ""
+                names = ", ".join(unfenced)
+                messages.append(
+                    f"group {name}: no fence device for {names}; a failover waits for an administrator{alternative}"
+                )
+        if group.unsafe_reason is not None:
+            messages.append(f"group {name} accepts a risk: {group.unsafe_reason}")
+    return messages
 
 
 def _second_address_warnings(spec: ClusterSpec) -> list[str]:
@@ -269,7 +283,8 @@ def _channel_warnings(spec: ClusterSpec) -> list[str]:
         return [f"{NO_CHANNEL_WARNING}; {ADD_CHANNEL_HINT}"]
     messages = []
     if all(channel.severity == "critical" for channel in spec.notify.channels.values()):
-        messages.append('every channel has severity = "critical": nobody is notified of a failover or a lost spare')
+        missed = "a failed backup or a disk that is filling up" if spec.is_single else "a failover or a lost spare"
+        messages.append(f'every channel has severity = "critical": nobody is notified of {missed}')
     return messages + [
         f"channel {name} uses the relay {relay}, which is this cluster: it cannot report that mail is down"
         for name, relay in own_relays(spec).items()

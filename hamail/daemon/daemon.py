@@ -47,6 +47,7 @@ from hamail.daemon.watch.good_state import GoodStateWatch
 from hamail.daemon.watch.measurement_collector import DiskSpaceWatch, ReadingsCollector
 from hamail.daemon.watch.network import NetworkPathWatch
 from hamail.daemon.watch.other_ports import OtherPorts
+from hamail.daemon.watch.peer_watches import PeerWatches
 from hamail.daemon.watch.port_prober import PortProber
 from hamail.daemon.watch.rehearsals import RehearsalWatch
 from hamail.daemon.watch.secrets import SecretsWatch
@@ -133,6 +134,8 @@ class Daemon:
         if not spec.nodes[node.node].witness:
             self.shell.executor = self.link
         self._add_diagnostics(node)
+        rehearsals = (self.rehearsals,) if self.shell.executor else ()
+        self._peer_watches = PeerWatches(self.shell, self.revocations, self.paths, self.differences, *rehearsals)
 
     def _add_diagnostics(self, node: NodeConfig) -> None:
         """Add the parts that answer administrators, watch this machine and send notifications."""
@@ -219,7 +222,6 @@ class Daemon:
         self.revocations.load()
         self.certificates.own = await self.transport.start()
         self.certificates.start()
-        self.revocations.start()
         self.book.start()
         await self.control.start()
         self.audit.start()
@@ -228,12 +230,11 @@ class Daemon:
         self.shell.start()
         self.takeover.start()
         self.secrets.start()
-        for watch in (self.prober, self.disk_space, self.readings, self.paths, self.differences, self.clients):
+        for watch in (self.prober, self.disk_space, self.readings, self._peer_watches, self.clients):
             watch.start()
         self.good_state.start()
         if self.shell.executor is not None:
             self.served.start()
-            self.rehearsals.start()
         self.systemd.send("READY=1", f"STATUS={self.engine.fatal_problem or 'running'}")
         log.info("hamaild is up", node=self.engine.me, version=__version__)
 
@@ -254,15 +255,12 @@ class Daemon:
             self.silences,  # This comes first, or the stopped engine would be recorded as a pause.
             self.prober,
             self.disk_space,
-            self.paths,
-            self.differences,
+            self._peer_watches,
             self.clients,
             self.secrets,
-            self.rehearsals,
             self.good_state,
             self.served,
             self.certificates,
-            self.revocations,
             self.book,
         )
         for part in (*watches, self.readings, self.control, self.takeover, self.audit, self.link):

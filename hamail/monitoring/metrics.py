@@ -150,7 +150,9 @@ def _group_metrics(status: Status) -> Iterator[MetricFamily]:
     held = [({"group": group.name, "node": status.node}, float(group.held)) for group in groups]
     yield "hamail_group_held", "1 when any part of the group runs on the reporting node.", held
     spare_counts = [
-        ({"group": group.name}, 0.0 if group.no_failover else len(group.reliable_spares)) for group in groups
+        ({"group": group.name}, 0.0 if group.no_failover else len(group.reliable_spares))
+        for group in groups
+        if not group.is_single
     ]
     yield "hamail_group_standbys", "Nodes that would take the group over automatically now.", spare_counts
     served = [

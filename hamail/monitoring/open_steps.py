@@ -164,7 +164,7 @@ def _check_notifications(state: ClusterState, status: Status) -> Finding:
             gaps.append(f"{node} has not sent a test message")
         elif status.is_alive(node) and all(errors.get(name, {}).get(node) for name in tested_channels):
             gaps.append(f"{node} cannot send at present")
-    return Finding(gaps, "every node has sent a message")
+    return Finding(gaps, f"{'the server' if state.spec.is_single else 'every node'} has sent a message")
 
 
 def _stored_groups(state: ClusterState) -> list[GroupSpec]:
@@ -282,6 +282,8 @@ def nodes_with_ca(state: ClusterState) -> list[NodeName]:
 
 
 def _check_saved_ca(state: ClusterState, _status: Status) -> Finding | None:
+    if state.spec.is_single:
+        return None  # If the only node is lost, no cluster is left that another could join.
     machines = [_machine(state, node) for node in sorted(state.spec.nodes)]
     present = [(CA_ITEM, machine.secrets.ca) for machine in machines if machine.secrets.ca]
     if not present and not any(machine is UNREPORTED or machine.secrets.needs_ca for machine in machines):
@@ -294,11 +296,15 @@ def dovecots_of(group: GroupSpec) -> list[ResourceSpec]:
     return [server.resource for server in GroupParts(group).dovecot if has_own_agent(server.resource)]
 
 
+def _groups_for_test_account(state: ClusterState) -> list[GroupSpec]:
+    groups = list(state.spec.groups.values()) if state.spec.is_single else _mail_groups(state)
+    return [group for group in groups if dovecots_of(group)]
+
+
 def groups_without_test_account(state: ClusterState) -> list[GroupName]:
-    groups = (group for group in _mail_groups(state) if dovecots_of(group))
     return [
         group.name
-        for group in groups
+        for group in _groups_for_test_account(state)
         if not any(dovecot.parameters.get("probe_user") for dovecot in dovecots_of(group))
     ]
 
@@ -312,7 +318,7 @@ def offered_passwords(state: ClusterState, node: NodeName) -> list[str]:
 
 
 def _check_test_account(state: ClusterState, _status: Status) -> Finding | None:
-    if not knows_test_account_step(state) or not any(map(dovecots_of, _mail_groups(state))):
+    if not knows_test_account_step(state) or not _groups_for_test_account(state):
         return None
     gaps = [f"{name} has no test account" for name in groups_without_test_account(state)]
     for node in sorted(state.spec.nodes):

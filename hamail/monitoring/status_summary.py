@@ -201,6 +201,8 @@ def _state_line(group: GroupView, status: Status) -> SummaryLine:
     line = _service_line(group, status)
     if not status.quorum:  # No spare could take over during the election, as its alert shows.
         return replace(line, level=Level.WARNING) if line.level is Level.GOOD else line
+    if group.is_single and not is_in_maintenance(group, status):
+        return line
     spare_line = _spare_line(group, status)
     if not line.why:
         spare_alerts = (
@@ -245,7 +247,7 @@ def _service_line(group: GroupView, status: Status) -> SummaryLine:
         return SummaryLine(
             level=Level.WARNING,
             text=f"{active}, but a first check shows that {describe_outages(suspected)}",
-            why=clients.explain_outages(suspected),
+            why=clients.explain_outages(suspected, group),
             plan=f"hamail repeats the check, and raises an alert if the fault lasts for {LASTING_MS // 1000} s",
         )
     if any(trouble.cause == CAUSE_NAME_MOVING for trouble in group.troubles.values()):
@@ -279,10 +281,15 @@ def _unconfirmed_outages(group: GroupView) -> tuple[ClientOutage, ...]:
     return tuple(outage for name, trouble in failing.items() for outage in outages_of(name, trouble))
 
 
+def is_in_maintenance(group: GroupView, status: Status) -> bool:
+    return status.maintenance.on or (group.policy is not None and bool(group.policy.hands_off))
+
+
 def _spare_line(group: GroupView, status: Status) -> SummaryLine:
     """Describe which nodes could take the group over."""
-    if status.maintenance.on or (group.policy is not None and group.policy.hands_off):
-        return SummaryLine(level=Level.NOTE, text="no failover during maintenance")
+    if is_in_maintenance(group, status):
+        remedy = "repairs" if group.is_single else "failover"
+        return SummaryLine(level=Level.NOTE, text=f"no {remedy} during maintenance")
     spares = group.spares
     if not spares:
         if any((alert.name, alert.subject) == ("no-standby", group.name) for alert in status.alerts):
@@ -445,7 +452,8 @@ def _note_lines(status: Status) -> Iterator[SummaryLine]:
         if not groups.requested_state_text(group, status):
             yield from _cannot_start_lines(group, status)
         if group.clients is not None and group.clients.access.blind and (clients.UNCHECKED, group.name) not in alerted:
-            text = f"no other node can check whether clients reach {group.name}"
+            nobody = "hamail cannot" if group.is_single else "no other node can"
+            text = f"{nobody} check whether clients reach {group.name}"
             yield SummaryLine(level=Level.NOTE, text=text, step="hamailctl doctor --only nodes")
         if group.changes_cause is not None and not groups.change_alert_name(group, status):
             yield SummaryLine(
@@ -541,12 +549,12 @@ def _maintenance_lines(status: Status, alerted: set[tuple[str, str]]) -> Iterato
             if pending_nodes
             else "Acknowledged by every mail server"
         )
-        text = (
-            f"the cluster is in MAINTENANCE{missing_spares.describe_duration_and_author(maintenance, status)}. Nothing "
-            "is started, stopped or fenced"
-        )
-        text += ", and services and storage are not checked"
-        yield SummaryLine(level=Level.NOTE, text=f"{text}. {done}", step="hamailctl maintenance off")
+        terms = missing_spares.describe_duration_and_author(maintenance, status)
+        unchecked = "and services and storage are not checked"
+        text = f"the cluster is in MAINTENANCE{terms}. Nothing is started, stopped or fenced, {unchecked}. {done}"
+        if status.is_single:
+            text = f"the server is in MAINTENANCE{terms}. Nothing is started or stopped, {unchecked}"
+        yield SummaryLine(level=Level.NOTE, text=text, step="hamailctl maintenance off")
     for group in status.groups:
         term = group.policy.maintenance if group.policy is not None else None
         if term is not None and ("maintenance-on-long", group.name) not in alerted:

@@ -9,9 +9,19 @@ from hamail.system.real_paths import real_path
 
 
 def mount_points(call: Call) -> tuple[str, ...]:
-    """Return the group's mount points. The agent must have the parameter `mount`."""
+    """Return the mount points of the storage that moves with the group. The agent must have the parameter `mount`.
+
+    A single server has none, because its disks stay where they are, and hold more than mail.
+    """
+    if call.is_single:
+        return ()
     configured_points = (call.text("mount"), *call.meta("hamail_mounts").splitlines())
     return tuple(dict.fromkeys(point.rstrip("/") for point in configured_points if point.rstrip("/")))
+
+
+def plain_disks(call: Call) -> tuple[str, ...]:
+    """Return the mount points of the disks on which a single server has its mail."""
+    return tuple(call.meta("hamail_mounts").splitlines()) if call.is_single else ()
 
 
 def moving_places(call: Call) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts, mail_program_of
 from hamail.core.model.node_report import LinkFacts
 from hamail.core.model.status import GroupView, Status
-from hamail.services.base.checks import CheckResults, Findings, fail, ok, unknown, warn
+from hamail.services.base.checks import CheckResults, Findings, Scope, advise, check, fail, ok, unknown, warn
 
 RTT_WARN_US = 50_000  # The round-trip times and clock offsets, in microseconds, at which a check warns or fails.
 RTT_FAIL_US = 200_000
@@ -96,6 +96,31 @@ def check_clients(findings: Findings) -> CheckResults:
             yield ok(group.name, "no check of its ports has found a fault")
         for node, ports in view.access.closed.items():
             yield fail(node, f"a firewall blocks {describe_ports(ports)} there", "allow that; see nft list ruleset")
+
+
+@check(
+    "nodes-ports",
+    "on a single server: whether its mail ports answer on the server itself",
+    "a closed port or a broken certificate shuts out all clients",
+    Scope.SINGLE,
+)
+def check_own_ports(findings: Findings) -> CheckResults:
+    for group in findings.status.groups if findings.status else ():
+        view = group.clients
+        if view is None or not _has_critical_mail_server(findings.spec.groups.get(group.name)):
+            continue
+        address = findings.spec.nodes[group.owner or ""].address
+        if view.outages:
+            yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")
+        elif view.access.unchecked or view.access.blind:
+            which = "its mail ports" if view.access.blind else describe_ports(view.access.unchecked)
+            text = f"hamail cannot check {which} at {address}, so a fault there goes unnoticed"
+            yield (warn if view.access.blind else unknown)(group.name, text, "to see what listens, run ss -ltnp")
+        elif view.state == "served":
+            text = f"its ports answer at {address}, but the server cannot see whether a firewall keeps clients out"
+            yield advise(group.name, text, "to watch from outside, run hamailctl probe on another machine")
+        else:
+            yield unknown(group.name, "the checks of its ports have not passed yet", "hamailctl status")
 
 
 def _has_stack(group: GroupSpec | None) -> bool:

@@ -114,7 +114,7 @@ def check_certificates(findings: Findings) -> CheckResults:
                 "clients may refuse the other one"
             )
             yield fail(use, text, "copy certificate and key to both, and renew them together")
-        elif len(certificates) > 1:
+        elif len(certificates) > 1 or findings.spec.is_single:
             yield from _check_expiry(findings, use, next(iter(certificates.values())).der)
     if not uses and machines:
         yield unknown("TLS", "neither SMTP nor IMAP is configured with a certificate")
@@ -129,11 +129,12 @@ def _check_expiry(findings: Findings, use: str, der: bytes) -> CheckResults:
     days = (certificate.not_valid_after_utc - datetime.fromtimestamp(findings.at_ms / 1000, UTC)).days
     until = certificate.not_valid_after_utc.strftime("%Y-%m-%d")
     if days < EXPIRY_FAIL_DAYS:
-        yield fail(use, f"the certificate expires on {until}", "renew it, on both nodes")
+        yield fail(use, f"the certificate expires on {until}", f"renew it{findings.on_each_server}")
     elif days < EXPIRY_WARN_DAYS:
-        yield warn(use, f"the certificate expires on {until}, in {days} days", "renew it, on both nodes")
+        yield warn(use, f"the certificate expires on {until}, in {days} days", f"renew it{findings.on_each_server}")
     else:
-        yield ok(use, f"the same certificate on all nodes, valid until {until}")
+        what = "the certificate is" if findings.spec.is_single else "the same certificate on all nodes,"
+        yield ok(use, f"{what} valid until {until}")
 
 
 def check_configuration_files(findings: Findings) -> CheckResults:

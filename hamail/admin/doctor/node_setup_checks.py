@@ -8,14 +8,27 @@ from collections import defaultdict
 
 from hamail.admin.doctor import detection_advice
 from hamail.admin.doctor.completeness import untested_groups
+from hamail.admin.inspection.units import resource_units
 from hamail.config.rules import copies
 from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING, NotifySpec, RequiredProof
 from hamail.core.model.executor_messages import WatchdogStatus
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import UNIT_UNKNOWN, MachineFacts
 from hamail.core.model.resource_reports import describe_flaws
 from hamail.core.timing import WATCHDOG_S_MAX, guest_detection_ms, guest_watchdog_s
 from hamail.core.wording.render import format_exact_duration
-from hamail.services.base.checks import CheckResults, Findings, advise, fail, for_each_machine, ok, unknown, warn
+from hamail.services.base.checks import (
+    CheckResults,
+    Findings,
+    Scope,
+    advise,
+    check,
+    fail,
+    for_each_machine,
+    ok,
+    unknown,
+    warn,
+)
 from hamail.system.text.shell import shell_words
 
 # The unit file states that count as "started at boot".
@@ -44,14 +57,37 @@ def check_services_disabled(_findings: Findings, node: str, machine: MachineFact
         yield unknown(node, "systemd reported no units there")
 
 
+@check(
+    "boot-mail",
+    "on a single server: systemd starts Postfix and Dovecot at boot",
+    "mail stays down after a boot if hamail does not work",
+    Scope.SINGLE,
+)
 @for_each_machine
-def check_hamail_enabled(_findings: Findings, node: str, machine: MachineFacts) -> CheckResults:
+def check_services_enabled(findings: Findings, node: str, machine: MachineFacts) -> CheckResults:
+    """Check that each service has an enabled unit. It may have several, of which one starts the others."""
+    for group in findings.spec.groups.values():
+        for server in GroupParts(group).mail_servers:
+            units = [unit for unit in resource_units(server.resource) if unit in machine.units]
+            states = [machine.units[unit] for unit in units]
+            if any(state in ENABLED_STATES for state in states):
+                yield ok(server.resource.name, "is started at boot, with or without hamail")
+            elif not units or states[0].startswith(UNIT_UNKNOWN):
+                yield unknown(server.resource.name, "it is not known whether systemd starts it at boot")
+            else:
+                text = f"is {states[0]}: after a boot, it runs only if hamail starts it"
+                yield warn(units[0], text, f"on {node}: systemctl enable {shell_words(units[0])}")
+
+
+@for_each_machine
+def check_hamail_enabled(findings: Findings, node: str, machine: MachineFacts) -> CheckResults:
     for unit in HAMAIL_UNITS:
         state = machine.units.get(unit, "")
         if not state:
             yield unknown(f"{unit} on {node}", "is not a systemd unit there")
         elif state not in ENABLED_STATES:
-            text = f"is {state}: after a boot {node} stays out of the cluster until somebody starts it"
+            effect = "is not watched" if findings.spec.is_single else "stays out of the cluster"
+            text = f"is {state}: after a boot {node} {effect} until somebody starts it"
             yield warn(f"{unit} on {node}", text, f"on {node}: systemctl enable {shell_words(unit)}")
         else:
             yield ok(f"{unit} on {node}", "is started at boot")

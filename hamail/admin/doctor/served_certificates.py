@@ -7,7 +7,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from hamail.admin.doctor.dns.host_records import moving_names, service_hostnames
-from hamail.core.model.node_report import MailPort, floating_addresses, offered_ports, public_addresses
+from hamail.core.model.node_report import MailPort, checked_addresses, floating_addresses, offered_ports
 from hamail.monitoring.probe import connection, delivery_check
 from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS, GREETING_BYTES_MAX, UNVERIFIED_TLS, ProbedService
 from hamail.services.base.checks import CheckResults, Findings, ServedCertificate, fail, ok, unknown, warn
@@ -24,7 +24,7 @@ def fetch_all(findings: Findings) -> dict[str, ServedCertificate]:
     certificates = {}
     owners = {view.name: view.owner or "" for view in findings.status.groups} if findings.status else {}
     for group in findings.spec.groups.values():
-        public_ips = public_addresses(findings.spec, group, owners.get(group.name, ""))
+        public_ips = checked_addresses(findings.spec, group, owners.get(group.name, ""))
         for ports_of_service in offered_ports(group, findings.reports.values(), public_ips).values():
             for address in floating_addresses(group) or public_ips:
                 ports_at_address = [port for port in ports_of_service if port.address == address]
@@ -105,7 +105,7 @@ def check_served_certificates(findings: Findings) -> CheckResults:
         expires_at = certificate.not_valid_after_utc
         expected_names = [findings.dns.hostname] if findings.dns else []
         # Without a floating address, both servers use this certificate, but each has its own name.
-        if findings.dns and findings.public_addresses() and not findings.vips():
+        if findings.dns and findings.public_addresses() and not findings.vips() and not findings.spec.is_single:
             expected_names = (
                 service_hostnames(findings, findings.dns) if served.use == "SMTP" else moving_names(findings)
             )
@@ -114,7 +114,9 @@ def check_served_certificates(findings: Findings) -> CheckResults:
         )
         if expires_at <= datetime.fromtimestamp(findings.at_ms / 1000, UTC):
             yield fail(
-                endpoint, f"its certificate expired on {expires_at:%Y-%m-%d}", "renew it, on both nodes, and reload"
+                endpoint,
+                f"its certificate expired on {expires_at:%Y-%m-%d}",
+                f"renew it{findings.on_each_server}, and reload",
             )
         elif missing_names:
             text = f"its certificate is for {', '.join(names) or 'no name'}, not for {missing_names}"

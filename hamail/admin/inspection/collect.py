@@ -9,13 +9,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from hamail import registry, services
+from hamail.admin.inspection.units import resource_units
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.group_parts import (
     GroupParts,
     agent_type,
-    has_own_mail_agent,
     is_replicated_by_hamail,
-    mail_program_of,
     own_service_of,
 )
 from hamail.core.model.machine_facts import (
@@ -43,8 +42,6 @@ from hamail.services.filesystem import settings as filesystem_settings
 from hamail.services.job import checks as job_checks
 from hamail.services.mail import facts as mail_facts
 from hamail.services.postfix import commands as postfix_commands
-from hamail.services.postfix import facts as postfix_facts
-from hamail.services.postfix import settings as postfix_settings
 from hamail.system.host import Host
 from hamail.system.mounts import Mount, mounts
 from hamail.system.packages import apt
@@ -111,25 +108,9 @@ HAMAIL_UNITS = ("hamaild.service", "hamail-executor.service")
 
 
 def group_units(groups: tuple[GroupSpec, ...]) -> tuple[str, ...]:
-    """Return the systemd units that the groups' resources run.
-
-    The doctor checks that none of these units starts at boot, because only hamail may start them.
-    """
-    units: list[str] = []
-    for resource in (resource for group in groups for resource in group.resources):
-        configured_unit = resource.parameters.get("unit", "")
-        if configured_unit and configured_unit not in ("auto", "none"):
-            units.append(configured_unit if "." in configured_unit else f"{configured_unit}.service")
-        elif not configured_unit or configured_unit == "auto":
-            program = mail_program_of(resource)
-            service = own_service_of(resource) or registry.MAIL_SERVERS.get(program)
-            if service:
-                units += service.units
-            folder = resource.parameters.get("config_dir", "").rstrip("/")
-            is_extra_postfix = program == "postfix" and folder not in ("", postfix_settings.CONFIG)
-            if is_extra_postfix and has_own_mail_agent(resource):
-                units += postfix_facts.unit_names(folder)
-    return tuple(dict.fromkeys(units))
+    """Return the systemd units that the groups' resources run. The doctor checks whether they start at boot."""
+    resources = (resource for group in groups for resource in group.resources)
+    return tuple(dict.fromkeys(unit for resource in resources for unit in resource_units(resource)))
 
 
 def unit_boot_states(groups: tuple[GroupSpec, ...]) -> dict[str, str]:

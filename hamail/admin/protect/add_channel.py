@@ -96,13 +96,19 @@ class AddChannel(Procedure[NotifyTest]):
             independence.require_independent(self.machine, state.spec, self._channel)
         self._configuration.check(self._draft)
         self._others = sorted(set(state.spec.nodes) - {self.cluster.status().node})
+        trial = [Step("Storing the secret", self._store_secrets), Step("Trying the channel", self._try_from_here)]
+        configuring = Step("Changing the configuration", self._configure)
+        if not self._others:
+            return Plan(
+                actions=[f"add the channel {new.name}, and send a test message"],
+                steps=[*trial, configuring, Step("Sending a test message", self._test_everywhere)],
+            )
         return Plan(
             actions=[f"add the channel {new.name}, and send a test message from every node"],
             steps=[
-                Step("Storing the secret", self._store_secrets),
-                Step("Trying the channel", self._try_from_here),
+                *trial,
                 Step("Releasing the secret for the other nodes", self._offer_secrets),
-                Step("Changing the configuration", self._configure),
+                configuring,
                 Step("Waiting for the other nodes", self._wait_for_others),
                 Step("Sending a test message from every node", self._test_everywhere),
             ],

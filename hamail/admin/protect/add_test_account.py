@@ -42,6 +42,7 @@ class AddTestAccount(Procedure[None]):
         me = self.cluster.status().node
         if state.group(self._group).owner != me or not probe_account.try_login(self._account, self.machine):
             hint = f"First run: hamailctl switchover {self._group} --to {me}"
+            hint = "See: hamailctl status" if state.spec.is_single else hint
             raise SetupError(f"the login cannot be tried, because Dovecot does not run on {me}", hint)
         group = state.spec.groups[self._group]
         self._others = sorted(set(group.nodes) - {me})

@@ -8,6 +8,7 @@ from contextlib import suppress
 from hamail.admin.protect import places
 from hamail.core.model.cluster_spec import ClusterSpec, MailChannel
 from hamail.core.model.own_relays import own_addresses
+from hamail.services.base.setup_host import Machine
 from hamail.services.postfix.facts import read_instances
 from hamail.services.postfix.mailtest import PostfixTools, run_checked
 from hamail.system.errors import SetupError
@@ -19,7 +20,10 @@ HOST_NAME_ADDRESS = "127.0.1.1"  # Debian gives this to a machine's own name.
 
 
 def require_independent(host: Host, spec: ClusterSpec, channel: MailChannel) -> None:
-    if places.addresses_of(channel.relay) & {*own_addresses(spec), HOST_NAME_ADDRESS}:
+    own = {*own_addresses(spec), HOST_NAME_ADDRESS}
+    if spec.is_single:  # Its configuration need not name the address that its clients use.
+        own.update(Machine().addresses())
+    if places.addresses_of(channel.relay) & own:
         problem = f"the relay {channel.relay} is this cluster, so it cannot report that mail is down"
         raise SetupError(problem, "Name a relay outside this cluster")
     if all(_is_own_domain(host, address.rpartition("@")[2]) for address in channel.to):

@@ -90,7 +90,8 @@ def doubts_about(place: Place, spec: ClusterSpec) -> list[str]:
     storage = [part.directory for group in spec.groups.values() for part in GroupParts(group).file_systems]
     mount = mounts.mount_of(folder)
     system = mounts.mount_of("/")
-    is_on_storage = any(is_below(folder, real_path(directory)) for directory in storage)
+    # A plain disk may be the root, below which a network share or a removable disk is mounted.
+    is_on_storage = any(is_below(folder, real_path(directory)) for directory in storage if directory != "/")
     is_off_system_disk = mount and system and mount.device != system.device
     # Only two kinds of local folder are accepted: one on a network share, and one on a removable disk.
     if mount and is_off_system_disk and not is_on_storage:

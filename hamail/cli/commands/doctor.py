@@ -26,7 +26,7 @@ from hamail.config.node_settings import DoctorConfig, load_node
 from hamail.config.problem import Problem
 from hamail.core.timing import timings_of
 from hamail.services.base.checks import DnsFacts, Findings, Line, Verdict
-from hamail.services.base.doctor_areas import AREA_TITLES, AREAS
+from hamail.services.base.doctor_areas import AREA_TITLES, AREAS, SINGLE_SERVER_TITLES
 
 # The categories of `doctor` checks that need DNS lookups, because they examine DNS names or service certificates.
 AREAS_NEEDING_DNS = ("dns", "same")
@@ -64,7 +64,8 @@ def doctor(
     in_json = not_ok if quiet else lines
     app.print_json(DoctorDocument(before_start=before_start, counts=counts, lines=in_json, incomplete=incomplete))
     notable = tuple(line for line in lines if line.verdict is not Verdict.OK or (line.is_advice and not quiet))
-    _print_areas(app, lines if show_all else notable)
+    titles = SINGLE_SERVER_TITLES if findings.spec.is_single else AREA_TITLES
+    _print_areas(app, lines if show_all else notable, titles)
     if counts["ok"] and not (show_all or quiet):
         app.print("To see the checks that are ok, add --all.", "dim")
     _print_conclusion(app, counts, incomplete)
@@ -145,9 +146,9 @@ def _add_dns_findings(app: App, findings: Findings, dns_settings: DoctorConfig, 
     return msgspec.structs.replace(findings, dns=facts, served=certificates)
 
 
-def _print_areas(app: App, lines: tuple[Line, ...]) -> None:
+def _print_areas(app: App, lines: tuple[Line, ...], titles: Mapping[str, str]) -> None:
     for area, of_area in groupby(lines, key=lambda line: line.area):
-        app.print_blocks(Text(AREA_TITLES[area], "bold"), _results_table(_merge_equal_messages(list(of_area))), Text())
+        app.print_blocks(Text(titles[area], "bold"), _results_table(_merge_equal_messages(list(of_area))), Text())
 
 
 def _print_conclusion(app: App, counts: Mapping[str, int], incomplete: Mapping[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""`hamailctl protect` lists the safeguards that a new pair still lacks, such as backups, and sets them up."""
+"""`hamailctl protect` lists the safeguards that a new cluster still lacks, such as backups, and sets them up."""
 
 import sys
 
@@ -9,6 +9,7 @@ from hamail.admin.protect import listing
 from hamail.cli.app import App, ExitCode
 from hamail.cli.views.layout import Table, Text
 from hamail.core.model.api_requests import ProtectionRequest
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.protection import StepName, StepState, StepView
 
 STYLES = {StepState.OPEN: "yellow", StepState.DONE: "green", StepState.DECLINED: "dim"}
@@ -42,6 +43,16 @@ def protect(
     wants_dialogue = not (changes or only_list or app.json)
     if document.open and wants_dialogue:
         _walk(app, document)
+    if not changes:
+        _suggest_far_server(app)
+
+
+def _suggest_far_server(app: App) -> None:
+    """Name the next step for a single server, whose own failure nobody would report."""
+    spec = app.client.state().spec
+    if spec.is_single and not any(GroupParts(group).far_copy for group in spec.groups.values()):
+        app.print("\nIf this server fails, nobody is notified, and mail is down until it is back.")
+        app.print("A far server alerts you then, and can take over: hamailctl far add HOST")
 
 
 def _walk(app: App, document: ProtectDocument) -> None:

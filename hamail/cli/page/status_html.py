@@ -166,6 +166,7 @@ STYLE_TONES = {
 }
 RESOURCE_TONES = {"up": "good", "degraded": "warn", "starting": "warn", "stopping": "warn", "failed": "bad"}
 NODE_HEADINGS = ("Node", "Role", "State", "Watchdog", "Fence device", "Heartbeat")
+SINGLE_SERVER_COLUMNS = 3  # The other columns concern a pair.
 # Matches a command within a sentence: from a program's name up to punctuation, or to a word that resumes the prose.
 # For example, it matches "hamailctl status" in "Run hamailctl status on another node."
 COMMAND = re.compile(
@@ -199,11 +200,12 @@ def failure_html(why: str, last: Status | None) -> Html:
     """Return the notice that hamaild does not answer. Mail may still be served by another node."""
     where = f" on {last.node}" if last else ""
     below = f" Below is its last report, from {format_time(last.at_ms)}." if last else ""
+    check = "systemctl status postfix dovecot" if last and last.is_single else "hamailctl status on another node"
     return tag(
         "div.hero.bad",
         tag("p.lead", f"hamaild{where} does not answer, so the current state is unknown"),
         tag("p", why),
-        tag("p.dim", mark_commands(f"To see whether mail is served, run hamailctl status on another node.{below}")),
+        tag("p.dim", mark_commands(f"To see whether mail is served, run {check}.{below}")),
         role="alert",
     )
 
@@ -314,7 +316,9 @@ def _group_html(group: GroupView, line: SummaryLine, status: Status, local: Time
 
 def nodes_html(status: Status, local: TimeConversion) -> Html:
     """Render the node table of `hamailctl status -v`, with the addresses added. A phone shows that of `status`."""
-    wide = tag("div.card.wide", table(NODE_HEADINGS, [_node_cells(node, status, local) for node in status.nodes]))
+    headings = NODE_HEADINGS[:SINGLE_SERVER_COLUMNS] if status.is_single else NODE_HEADINGS
+    rows = [_node_cells(node, status, local)[: len(headings)] for node in status.nodes]
+    wide = tag("div.card.wide", table(headings, rows))
     lines = (
         tag("p", (tag("span", _cell_html(cell, local)) for cell in row))
         for row in views_status.short_nodes_table(status).rows

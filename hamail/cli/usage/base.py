@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamail.cli.single_server import refuse_pair_command
+
 if TYPE_CHECKING:
     from hamail.cli.app import App
 
@@ -60,12 +62,19 @@ def current_app(context: click.Context) -> App:
     return app
 
 
+def app_for_command(context: click.Context) -> App:
+    """Return the App for a command that is about to run. Exit if that command does not apply to this server."""
+    app = current_app(context)
+    refuse_pair_command(app, context)
+    return app
+
+
 def pass_app(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command the App as its first argument."""
 
     @wraps(command)
     def call(**given: Any) -> Any:
-        return command(current_app(click.get_current_context()), **given)
+        return command(app_for_command(click.get_current_context()), **given)
 
     return call
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hamail.cli.usage.base import current_app, format_examples, json_command, json_option, pass_app
+from hamail.cli.usage.base import app_for_command, format_examples, json_command, json_option, pass_app
 from hamail.cli.usage.options import dry_run_option, yes_option
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def sync(context: click.Context, /, **given: Any) -> None:
         return
     from hamail.cli.commands import sync as work
 
-    work.sync(current_app(context), **given)
+    work.sync(app_for_command(context), **given)
 
 
 @sync.command(short_help="Make the spare a twin of the active node.", epilog=format_examples(*MACHINE_EXAMPLES))

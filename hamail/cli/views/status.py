@@ -18,7 +18,7 @@ from hamail.core.model.state import Phase, TimedSetting
 from hamail.core.model.status import Candidate, CopyView, GroupView, NodeView, PolicyView, Status
 from hamail.core.wording.render import format_bytes, format_elapsed, format_rough_duration, format_two_units
 from hamail.monitoring.open_steps import reminder
-from hamail.monitoring.status_summary import Level, Summary, SummaryLine, counted_alerts, summarize
+from hamail.monitoring.status_summary import Level, Summary, SummaryLine, counted_alerts, is_in_maintenance, summarize
 
 WARNING_STYLE = "yellow"
 BAD_STYLE = "bold red"
@@ -136,10 +136,6 @@ def group_details(status: Status) -> Iterator[Block]:
             yield copies_table(group.copies, indent=2)
 
 
-def _is_in_maintenance(group: GroupView, status: Status) -> bool:
-    return status.maintenance.on or (group.policy is not None and bool(group.policy.hands_off))
-
-
 def _group_table(group: GroupView, status: Status) -> Table:
     grid = Table(wrapped=(1,), indent=2)
     is_state_known = status.quorum and not group.left_alone
@@ -156,17 +152,14 @@ def _group_table(group: GroupView, status: Status) -> Table:
     because = f" ({group.reason.rstrip('.')})" if group.reason and group.reason not in group.sentence else ""
     grid.add_row(Text("why", DIM), Text(f"{group.trigger}{by_actor}{because}. {group.sentence}".strip()))
     owner = next((node for node in status.nodes if node.name == group.owner), None)
-    grid.add_row(Text("spare", DIM), _describe_spares(group, status))
-    protection = Text(f"prevented by {group.protection} (requires = {group.requires})")
-    if group.unsafe_reason is not None:
-        protection.append(
-            f"\nLESS THAN FENCING on shared storage, accepted because: {group.unsafe_reason}", style=WARNING_STYLE
-        )
-    grid.add_row(Text("split brain", DIM), protection)
+    if not group.is_single:
+        grid.add_row(Text("spare", DIM), _describe_spares(group, status))
+        grid.add_row(Text("split brain", DIM), _describe_protection(group))
     if group.policy is not None:
         if restrictions := describe_group_restrictions(group, status.at_ms):
             grid.add_row(Text("kept away", DIM), restrictions)
-        grid.add_row(Text("policy", DIM), describe_failure_policy(group.policy))
+        if not group.is_single:
+            grid.add_row(Text("policy", DIM), describe_failure_policy(group.policy))
         if group.policy.remedies:
             now = "".join(f"\nnow: {step}" for step in group.policy.steps)
             grid.add_row(Text("remedies", DIM), Text(group.policy.remedies + now))
@@ -177,10 +170,19 @@ def _group_table(group: GroupView, status: Status) -> Table:
     return grid
 
 
+def _describe_protection(group: GroupView) -> Text:
+    protection = Text(f"prevented by {group.protection} (requires = {group.requires})")
+    if group.unsafe_reason is not None:
+        protection.append(
+            f"\nLESS THAN FENCING on shared storage, accepted because: {group.unsafe_reason}", style=WARNING_STYLE
+        )
+    return protection
+
+
 def _takeover_caveat(candidate: Candidate, group: GroupView, status: Status) -> str:
     """Return the words that qualify "could take over" for this node, or "" if nothing does."""
     caveat = ""
-    if _is_in_maintenance(group, status):
+    if is_in_maintenance(group, status):
         caveat = " once maintenance is over"
     elif group.no_failover:
         caveat = ", but not automatically"
@@ -250,6 +252,8 @@ def _short_node_state(node: NodeView, now_ms: int) -> Text:
 
 
 def nodes_table(status: Status) -> Table:
+    if status.is_single:  # It has no watchdog, no fence device and no heartbeats.
+        return short_nodes_table(status)
     table = Table(*NODE_HEADINGS, wrapped=(2, 4))
     for node in status.nodes:
         table.add_row(*node_row(node, status))
@@ -412,7 +416,8 @@ def render_verbose_status(status: Status, more: Iterable[Block], columns: int, c
     """Return all lines of `status -v`. The text and tables in `more` are placed below the list of problems."""
     top = [block for _, blocks, _ in _ranked_parts(summarize(status), status, ()) for block in blocks]
     where = f"cluster {status.cluster} seen by {status.node} at {format_local_time(status.at_ms)}"
-    end = Text(f"{where}, coordinator {status.coordinator or 'nobody'}, configuration {status.config_revision}", DIM)
+    coordinator = "" if status.is_single else f", coordinator {status.coordinator or 'nobody'}"
+    end = Text(f"{where}{coordinator}, configuration {status.config_revision}", DIM)
     blocks = [*top, *more, *group_details(status), Text(), nodes_table(status), end]
     return list(layout.render_lines(blocks, columns, convert))
 

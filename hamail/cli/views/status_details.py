@@ -98,7 +98,7 @@ def _risk_cache_key(situation: Situation) -> tuple[object, ...]:
 def compute_risks_and_restrictions(situation: Situation) -> StatusExtras:
     state = situation.state
     return StatusExtras(
-        risks=assess_risks(situation) if state.config.revision else (),
+        risks=assess_risks(situation) if state.config.revision and not state.spec.is_single else (),
         scheduled=state.scheduled,
         limits=tuple(_restrictions(situation)),
     )
@@ -135,6 +135,9 @@ def _restriction_from_term(what: str, term: TimedSetting, *, group: GroupName = 
 
 
 def render_risks_and_restrictions(extras: StatusExtras, status: Status) -> Iterator[Block]:
+    if status.is_single:
+        yield Text(f"the ports are checked only from {status.node} itself, so a firewall's block is not seen", DIM)
+        return
     if any(group.phase is Phase.ACTIVE for group in status.groups):  # Risks matter only while some group is running.
         yield from _render_risks(extras.risks)
     yield Text(describe_last_drill(status.last_drill, status.at_ms), style=DIM)

@@ -13,7 +13,7 @@ from hamail.core.decide import client_outages, network_loss_moves, placement
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model.base import GroupName, Milestone, NodeName, ResourceName
 from hamail.core.model.client_access import describe_outages
-from hamail.core.model.cluster_spec import GroupSpec, RateLimit
+from hamail.core.model.cluster_spec import GroupSpec, RateLimit, RequiredProof
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
@@ -246,6 +246,8 @@ def change_and_placement_reasons(state: ClusterState, facts: Facts, group: Group
 
 def describe_escalation_policy(spec: GroupSpec) -> Reason:
     """Describe the group's escalation steps: restarts, then failovers, then giving up."""
+    if spec.requires is RequiredProof.NOTHING:
+        return reason("chain.single", give_up_ms=spec.give_up_ms)
     failovers = tuple(map(str, spec.failovers))
     return reason("chain.whole", restarts=_restart_limit(spec), failovers=failovers, give_up_ms=spec.give_up_ms)
 
@@ -267,6 +269,8 @@ def describe_ongoing_repairs(state: ClusterState, facts: Facts, group: GroupName
     if view is not None and view.outages:
         what = describe_outages(view.outages)
         stays = reason("clients.stays", what=what, group=group, why=view.stays)
+        if state.spec.is_single:
+            stays = reason("clients.single", what=what, resource=view.restart.resource if view.restart else "")
         repairs.append(reason("clients.moves", what=what, group=group, target=view.target) if view.target else stays)
     if placement_vetoes.maintenance_reason(state, group):
         return tuple(repairs)
@@ -277,9 +281,12 @@ def describe_ongoing_repairs(state: ClusterState, facts: Facts, group: GroupName
         elif trouble.down:
             repairs.append(reason("chain.retrying", resource=name, after_ms=spec.give_up_ms))
         elif trouble.cause not in ("starting", "restarting", "name-moving") and not trouble.outage:
-            repairs.append(reason("chain.useless", resource=name, shared=trouble.shared))
+            useless = reason("chain.useless", resource=name, shared=trouble.shared)
+            repairs.append(reason("chain.single_useless", resource=name) if state.spec.is_single else useless)
     for name, count in sorted(failure_policy.restart_counts(spec, group_state, group_state.owner, facts.at_ms).items()):
-        if name not in troubles:
+        if name not in troubles and state.spec.is_single:
+            repairs.append(reason("chain.single_restarted", resource=name, count=count))
+        elif name not in troubles:
             repairs.append(reason("chain.restarted", resource=name, count=count, allowed=_restart_limit(spec)))
     return tuple(repairs)
 

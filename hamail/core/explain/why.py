@@ -92,7 +92,7 @@ def explain_group(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
         actor = "" if move.actor == "hamail" else move.actor
         lines.append(
             reason(
-                "why.last_move",
+                "why.last_start" if state.spec.is_single else "why.last_move",
                 started_at_ms=move.started_at_ms,
                 result=move.result,
                 trigger=move.trigger,
@@ -112,14 +112,17 @@ def explain_group(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
         lines.append(reason("chain.listed", chain=group_status.describe_escalation_policy(state.spec.groups[group])))
         lines += [reason("chain.step", why=step) for step in steps]
     lines += group_status.change_and_placement_reasons(state, facts, group)
-    lines.append(reason("why.protection", means=describe_protection(state, group)))
+    if state.spec.is_single:
+        lines.append(reason("why.single"))
+    else:
+        lines.append(reason("why.protection", means=describe_protection(state, group)))
     reached_limit = failure_policy.exhausted_limit(state.spec.groups[group], group_state, facts.at_ms)
-    if reached_limit is not None and reached_limit.limit:
+    if reached_limit is not None and reached_limit.limit and not state.spec.is_single:
         lines.append(reason("why.failovers_used_up", why=failure_policy.limit_reached_reason(group, reached_limit)))
     if not state.maintenance.on and (maintenance := placement_vetoes.maintenance_reason(state, group)):
         lines.append(reason("why.hands_off", why=maintenance))
     if state.maintenance.on:
-        lines.append(reason("why.maintenance"))
+        lines.append(reason("why.single_maintenance" if state.spec.is_single else "why.maintenance"))
     return tuple(lines)
 
 

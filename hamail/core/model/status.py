@@ -9,7 +9,7 @@ from msgspec import UNSET, Struct, UnsetType
 from hamail.core.model.alerts import Alert
 from hamail.core.model.base import DeviceName, Epoch, GroupName, LogIndex, Milestone, NodeName, ResourceName
 from hamail.core.model.client_access import ClientView
-from hamail.core.model.cluster_spec import NotifyView, Objectives
+from hamail.core.model.cluster_spec import NotifyView, Objectives, RequiredProof
 from hamail.core.model.drills import DrillRecord, Incident
 from hamail.core.model.good_state import GoodState
 from hamail.core.model.jobs import JobView
@@ -248,6 +248,11 @@ class GroupView(Struct, frozen=True, kw_only=True):
     stack: ResourceName | UnsetType = UNSET  # The resource that runs a mail server in containers, if there is one.
 
     @property
+    def is_single(self) -> bool:
+        """True if this is the group of a single server."""
+        return self.requires == RequiredProof.NOTHING
+
+    @property
     def spares(self) -> tuple[NodeName, ...]:
         """Return the nodes that could take over: `successors` or, from an older hamaild, the suitable `candidates`."""
         if self.successors is not None:
@@ -312,6 +317,10 @@ class Status(Struct, frozen=True, kw_only=True):
     def own_node(self) -> NodeView | None:
         """Return the reporting node's view of itself, or None if the configuration does not name that node."""
         return next((node for node in self.nodes if node.name == self.node), None)
+
+    @property
+    def is_single(self) -> bool:
+        return len(self.nodes) == 1
 
     def is_alive(self, name: NodeName) -> bool:
         return any(node.name == name and node.alive for node in self.nodes)

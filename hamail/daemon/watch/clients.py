@@ -3,6 +3,7 @@
 The results go to the engine. There are two kinds of check: a "knock" only opens a TCP connection, and a "talk" or
 "conversation" also speaks the port's protocol. All other nodes knock. One of these nodes also talks to the services. If
 its talk fails, the remaining nodes talk too (ADR 54). A "survey" is a round in which all of them talk to all ports.
+A single server makes these checks itself, at its own address.
 
 A client that waits for its greeting leaves nothing in any log, so the kernel's list of connections starts a talk too.
 This module also runs the checks that end an outage (ADR 79).
@@ -30,7 +31,7 @@ from hamail.core.model.client_access import (
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.good_state import port_of
 from hamail.core.model.group_parts import GroupParts
-from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
+from hamail.core.model.node_report import MailPort, checked_addresses, floating_addresses, ports_at
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.resource_reports import CAUSE_STOPPED, CAUSE_UNWATCHED
 from hamail.core.model.state import Phase
@@ -232,7 +233,7 @@ class GroupWatch:
 
     async def _find_reachable(self, ports: tuple[MailPort, ...]) -> set[int] | None:
         """Return the numbers of the ports that any other node can connect to, or None if no node has answered."""
-        answers = await asyncio.gather(*(self._ask(node, ports=ports) for node in self._other_nodes()))
+        answers = await asyncio.gather(*(self._ask(node, ports=ports) for node in self._checking_nodes()))
         results = [pair for answer in answers for pair in zip(ports, answer.results, strict=False)]
         return {port.number for port, result in results if result.state is PortState.WORKS} if results else None
 
@@ -302,7 +303,7 @@ class GroupWatch:
         self._publish(disturbed_ms=last_disturbed_ms(self._parts.run_folder, self._group) if has_fault else 0)
 
     def _public_addresses(self) -> list[str]:
-        return public_addresses(self._engine.spec, self._spec, self._engine.me)
+        return checked_addresses(self._engine.spec, self._spec, self._engine.me)
 
     def _other_groups(self) -> list[GroupSpec]:
         return [group for name, group in self._engine.spec.groups.items() if name != self._group]
@@ -368,6 +369,10 @@ class GroupWatch:
         askable_nodes = (node for node in self._engine.members.peers if rpc.is_online(node))
         return sorted(askable_nodes, key=lambda node: (node not in spares, node))
 
+    def _checking_nodes(self) -> list[NodeName]:
+        """Return the nodes that check the ports as clients would."""
+        return [self._engine.me] if self._engine.spec.is_single else self._other_nodes()
+
     async def _ask(self, node: NodeName, /, **fields: object) -> PortCheckResponse:
         """Have a node run a check with these fields of the request. An unavailable node gives an empty response."""
         request = replace(self._request, **fields)
@@ -389,7 +394,7 @@ class GroupWatch:
         """Run one round of checks, and publish its result. `assumed` is used in place of the services' settings."""
         began_ms = self._parts.shell.time_ms()
         now_s = time.monotonic()
-        nodes = self._other_nodes()
+        nodes = self._checking_nodes()
         # Read the settings again before a failed conversation counts, because the port may have a new purpose.
         reread = self._failed_rounds == 1 and not _states(self._failing) <= NOT_CONNECTED
         self._ports = await self._parts.ports.current(
@@ -555,7 +560,7 @@ class GroupWatch:
         is_blind = not known and (
             bool(self._ports) or offers_mail(self._spec, self._public_addresses(), self._other_groups())
         )
-        could_be_checked = is_blind and bool(self._other_nodes())
+        could_be_checked = is_blind and bool(self._checking_nodes())
         self._publish(
             doubt=bool(failed_now) and not lasting,
             outage=self._describe_outage(checked) if failing and lasting else None,

@@ -85,7 +85,8 @@ def client_alerts(group: GroupView, owner: str, status: Status) -> Iterator[Aler
         yield make_alert("spare-ports-closed", group.name, why, nodes=" and ".join(closed))
     if _stays_unchecked(group, view, status):
         lasted = format_rough_duration(status.at_ms - view.access.blind_since_ms)
-        why = f"no other node has been able to check the ports of {group.name} for {lasted}"
+        nobody = "hamail has not" if group.is_single else "no other node has"
+        why = f"{nobody} been able to check the ports of {group.name} for {lasted}"
         yield make_alert(UNCHECKED, group.name, why, node=owner)
 
 
@@ -121,7 +122,7 @@ def _outage_alert(group: GroupView, view: ClientView, outages: tuple[ClientOutag
     # `view.stays` is the reason why the outage does not move the group.
     if reason_code(view.stays) == "clients.rechecking":
         return _recheck_alert(group, view, outages[0])
-    why = explain_outages(outages)
+    why = explain_outages(outages, group)
     if any(outage.queued for outage in outages):
         why += "; the waiting mail is safe in the queue"
     alert = make_alert(
@@ -152,12 +153,13 @@ def _recheck_alert(group: GroupView, view: ClientView, outage: ClientOutage) -> 
     )
 
 
-def explain_outages(outages: tuple[ClientOutage, ...]) -> str:
+def explain_outages(outages: tuple[ClientOutage, ...], group: GroupView) -> str:
     """Return the cause in one sentence, with one quoted error. The group's resources show the errors of other paths."""
     outage = min(outages, key=_distance_from_cause)
     if outage.stopped:
         return f"an administrator has stopped {outage.resource}"
-    why = f"{'the check from outside' if outage.ports else outage.resource} reports {quote(_error_of(outage))}"
+    port_check = "the check of the ports" if group.is_single else "the check from outside"
+    why = f"{port_check if outage.ports else outage.resource} reports {quote(_error_of(outage))}"
     return f"{outage.unit} has failed, and {why}" if outage.unit else why
 
 
@@ -184,13 +186,15 @@ def _plan(group: GroupView, view: ClientView, status: Status) -> str:
     """
     stopped = dict.fromkeys(outage.resource for outage in view.outages if outage.stopped)
     if view.target is None and stopped:
-        return f"hamail does not start {' or '.join(stopped)}, and leaves {group.name} on {group.owner}"
+        stays = "" if group.is_single else f", and leaves {group.name} on {group.owner}"
+        return f"hamail does not start {' or '.join(stopped)}{stays}"
     prevent = f"hamailctl maintenance on --group {group.name}"
     if view.restart:
         when = _describe_time(view.restart.due_ms, status) or "now"
-        return (
-            f"hamail restarts {view.restart.resource} {when}, unless you run {prevent}, and may then move {group.name}"
-        )
+        then = "" if group.is_single else f", and may then move {group.name}"
+        return f"hamail restarts {view.restart.resource} {when}, unless you run {prevent}{then}"
+    if group.is_single:
+        return "hamail keeps checking, and ends this alert when users are served again"
     if view.target is None:
         # The details of a risk are an outage that this alert quotes already, or have an alert of their own.
         why = "a move would be risky" if reason_code(view.stays) == "clients.risky" else render_statement(view.stays)

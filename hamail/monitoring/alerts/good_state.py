@@ -31,7 +31,8 @@ def good_state_alerts(group: GroupView, owner: str, status: Status) -> Iterator[
             yield make_alert(name, group.name, _describe(lost), node=owner, plan=_plan(group, lost))
     if ports := record.lost(PlaceKind.PORT):
         numbers = tuple(sorted(port_of(feature.place) for feature in ports))
-        why = f"no other node has reached {describe_ports(numbers)} on {owner} since {_since(ports)}"
+        nobody = "no check" if group.is_single else "no other node"
+        why = f"{nobody} has reached {describe_ports(numbers)} on {owner} since {_since(ports)}"
         yield make_alert("ports-lost", group.name, why, node=owner)
 
 

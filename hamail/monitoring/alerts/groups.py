@@ -31,6 +31,10 @@ DOWN_TEXTS = {
     Phase.FENCING: ("{owner} may still hold {group}", "hamail fences {owner}, and then starts {group} elsewhere"),
     Phase.WAITING: ("{owner} may still hold {group}", "hamail starts {group} once the lease of {owner} has expired"),
 }
+SINGLE_SERVER_DOWN_TEXTS = DOWN_TEXTS | {
+    Phase.IDLE: ("hamail has not started {group} yet", "hamail starts {group} as soon as it can"),
+    Phase.STARTING: ("{group} is still starting on {owner}", "hamail tries again if that start fails"),
+}
 DISK_DOWN = "shared-disk-down"
 # The codes of the reasons that mean that the shared disk has failed.
 DISK_CAUSES = ("alone.disk_down", "alone.disk_failed_everywhere")
@@ -168,14 +172,15 @@ def _retry_alert(group: GroupView) -> Alert:
     failures = []
     for (service, error), names in nodes.items():
         failures.append(f"{service} failed on {' and '.join(names)}" + (f" with {quote(error)}" if error else ""))
-    why = "; ".join(failures) or f"{name} could not be started anywhere"
+    why = "; ".join(failures) or f"{name} could not be started{'' if group.is_single else ' anywhere'}"
     return make_alert(NOT_ACTIVE, name, why, group.retry_cause, plan=plan, step=step)
 
 
 def _not_active_alert(group: GroupView, status: Status) -> Alert:
     name = group.name
     if not is_planned_move(group, status):
-        why, plan = (text.format(group=name, owner=group.owner) for text in DOWN_TEXTS[group.phase])
+        texts = SINGLE_SERVER_DOWN_TEXTS if group.is_single else DOWN_TEXTS
+        why, plan = (text.format(group=name, owner=group.owner) for text in texts[group.phase])
         return make_alert(NOT_ACTIVE, name, why, group.cause, plan=plan)
     target = group.owner if group.phase is Phase.STARTING else group.target
     why = "an automatic move is due" if group.actor in ("", "hamail") else f"{group.actor} has requested the move"
@@ -304,6 +309,7 @@ def is_planned_move(group: GroupView, status: Status) -> bool:
     """True if the group is moving to another node on purpose, and nothing has gone wrong so far."""
     if (
         group.trigger not in PLANNED_TRIGGERS
+        or group.is_single
         or maintenance_reason(group)
         or not _is_recent_without_failures(group, status)
     ):

@@ -46,7 +46,8 @@ def quorum_alerts(status: Status, leaderless_ms: int = ELECTION_MS) -> Iterator[
         )
     elif not status.quorum:
         detail = f", and reports {quote(status.why_not_ready)}" if status.why_not_ready else ""
-        alert = make_alert(NO_COORDINATOR, own_name, f"{own_name} knows of no coordinator{detail}")
+        what = "has not been able to write its log" if status.is_single else "knows of no coordinator"
+        alert = make_alert(NO_COORDINATOR, own_name, f"{own_name} {what}{detail}")
         is_harmless = leaderless_ms < ELECTION_MS and _runs_without_coordinator(status)
         yield replace(alert, severity=Severity.WARNING) if is_harmless else alert
 
@@ -142,6 +143,8 @@ def last_known_state(group: GroupView, status: Status) -> Reason:
     """
     name = group.name
     me = status.node
+    if status.is_single:
+        return reason("minority.unwatched", group=name, node=me)
     why_unsure = reason("minority.passive", node=me) if status.fault else reason("minority.alone", node=me)
     if group.owner is None:
         return reason("minority.was_idle", group=name, why=why_unsure)
@@ -182,7 +185,7 @@ def why_without_majority(group: GroupView, status: Status, known: tuple[Reason, 
             reason("why.minority", why=Reason(missing.code, missing.values)),
             reason("why.next", step=missing.remedy),
         ]
-    past = [line for line in known if line.code in ("why.last_step", "why.last_move")]
+    past = [line for line in known if line.code in ("why.last_step", "why.last_move", "why.last_start")]
     if past:
         lines += [reason("why.last_known"), *past]
     return tuple(lines)

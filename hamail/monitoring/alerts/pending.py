@@ -19,7 +19,7 @@ from hamail.core.model.status import Status
 from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES
 from hamail.core.wording.render import format_time, quote
 from hamail.monitoring import unfinished_work
-from hamail.monitoring.alerts import jobs, missing_spares, thresholds
+from hamail.monitoring.alerts import jobs, missing_spares, single_server, thresholds
 from hamail.monitoring.alerts.copies import replica_alerts
 from hamail.monitoring.alerts.groups import group_alerts, is_down_in_maintenance, without_shared_disk_side_effects
 from hamail.monitoring.alerts.kinds import KINDS, make_alert
@@ -65,6 +65,7 @@ def pending_alerts(status: Status, leaderless_ms: int = ELECTION_MS) -> tuple[Al
         for incident in status.incidents:
             why = f"{quote(incident.title)} has been open since {format_time(incident.opened_ms)}"
             alerts.append(make_alert("incident-open", str(incident.id), why))
+    alerts = list(single_server.adapted(alerts, status))
     alerts = [adapt_advice_for_witness(alert, status) for alert in without_shared_disk_side_effects(alerts, status)]
     alerts = [
         with_next_step(alert, unfinished_work.redirected(alert.next_step, alert.subject, status)) for alert in alerts

@@ -207,6 +207,8 @@ def _degraded_alert(group: GroupView, owner: str, troubles: dict[str, Trouble]) 
         step = clients.start_again_step(group, stopped[0])
     elif known := _known_steps(group, lasting):
         step = f"on {owner}, {known[0]}"
+    if group.is_single:
+        plan = plan or f"hamail keeps checking, and does not restart {names} for this"
     why = _why_degraded(troubles)
     impact = impact or f"{names} on {owner} may not serve all users"
     return make_alert("service-degraded", group.name, why, impact=impact, plan=plan, step=step, node=owner)

@@ -129,7 +129,7 @@ def build_notification(
         _alert_section(alert, status, f"{'STILL ' if alert in repeated else ''}{alert.severity.upper()}")
         for alert in alerts
     ]
-    moves = [_takeover_section(takeover) for takeover in reversed(takeovers)]
+    moves = [_takeover_section(takeover, status) for takeover in reversed(takeovers)]
     ended = [_resolved_section(alert, [*alerts, *still_open], status) for alert in resolved]
     # `first` holds the sections that lead the text and provide the title.
     if kind == "resolved":
@@ -292,11 +292,12 @@ def _move_text(move: MoveSummary) -> str:
     )
 
 
-def _takeover_section(move: MoveSummary) -> tuple[str, str, str]:
+def _takeover_section(move: MoveSummary, status: Status) -> tuple[str, str, str]:
     outage = "not known" if move.outage_ms is None else _format_duration(move.outage_ms)
     cause = f"This was a drill. {move.cause}" if move.drill else move.cause
     rest = f"Outage: {outage}, from {format_time(move.at_ms)}\nNext: {move.next_step}"
-    return f"{'DRILL' if move.drill else 'MOVED'}: {_move_text(move)}", f"Cause: {cause}", rest
+    label = "RESTARTED" if status.is_single else "MOVED"
+    return f"{'DRILL' if move.drill else label}: {_move_text(move)}", f"Cause: {cause}", rest
 
 
 def _format_duration(duration_ms: int) -> str:

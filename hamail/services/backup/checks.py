@@ -152,7 +152,8 @@ def _groups_without_backups(findings: Findings) -> CheckResults:
         if parts.file_systems and not parts.backups and not stack_backups.job_in(group):
             command = stack_backups.SETUP_COMMAND if parts.stack else "hamailctl backup setup REPOSITORY"
             remedy = f"{command}, or report your own backups: hamailctl backup done"
-            yield unknown(name, "no backup is set up or reported, and a failover does not undo a deletion", remedy)
+            risk = "lost mail cannot be restored" if findings.spec.is_single else "a failover does not undo a deletion"
+            yield unknown(name, f"no backup is set up or reported, and {risk}", remedy)
 
 
 def _backups_of_stacks(findings: Findings) -> CheckResults:

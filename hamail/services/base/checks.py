@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from functools import partial
+from ipaddress import ip_interface
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Struct
@@ -54,6 +55,17 @@ class Line(Struct, frozen=True, kw_only=True):
 CheckResults: TypeAlias = Iterator[CheckResult]
 
 
+class Scope(StrEnum):
+    """The clusters to which a check applies."""
+
+    ALL = "all"
+    PAIR = "pair"  # It is about other nodes, or about what a move needs.
+    SINGLE = "single"
+
+    def covers(self, spec: ClusterSpec) -> bool:
+        return self in (Scope.ALL, Scope.SINGLE if spec.is_single else Scope.PAIR)
+
+
 class DoctorCheck(Struct, frozen=True, kw_only=True):
     """One check of `hamailctl doctor`. The function `judge` computes its results.
 
@@ -65,12 +77,15 @@ class DoctorCheck(Struct, frozen=True, kw_only=True):
     looks_at: str
     impact: str
     judge: "Callable[[Findings], CheckResults]"
+    scope: Scope = Scope.ALL
 
 
-def check(name: str, looks_at: str, impact: str) -> Callable[["Callable[[Findings], CheckResults]"], DoctorCheck]:
+def check(
+    name: str, looks_at: str, impact: str, scope: Scope = Scope.ALL
+) -> Callable[["Callable[[Findings], CheckResults]"], DoctorCheck]:
     """Return a decorator that makes a function a DoctorCheck, whose `area` is `name` up to the first hyphen."""
     return lambda judge: DoctorCheck(
-        name=name, area=name.partition("-")[0], looks_at=looks_at, impact=impact, judge=judge
+        name=name, area=name.partition("-")[0], looks_at=looks_at, impact=impact, judge=judge, scope=scope
     )
 
 
@@ -274,7 +289,33 @@ class Findings(Struct, frozen=True, kw_only=True):
         """Return the node of each public address at which clients reach a mail group without a floating address."""
         groups = {name for name, _ in self.resources_where(mail_program_of)}
         places = ((self.spec.groups[name], node) for name in sorted(groups) for node in self.spec.groups[name].nodes)
-        return {address: node for group, node in places for address in public_addresses(self.spec, group, node)}
+        return {
+            address: node
+            for group, node in places
+            for address in public_addresses(self.spec, group, node) or self._addresses_of_single_server(node)
+        }
+
+    def _addresses_of_single_server(self, node: NodeName) -> list[str]:
+        """Return the addresses at which clients probably reach a single server that has no `public_address`.
+
+        These are its own addresses that the DNS names, and at least one IPv4 address. Before the lookups, all count.
+        """
+        machine = self.machine(node)
+        if not self.spec.is_single or machine is None:
+            return []
+        own = (ip_interface(text).ip for given in machine.networks.values() for text in given)
+        usable = sorted((ip for ip in own if not (ip.is_loopback or ip.is_link_local)), key=lambda ip: not ip.is_global)
+        if self.dns is None:
+            return list(map(str, usable))
+        published = [record for answer in self.dns.answers.values() for record in answer.records]
+        named = [ip for ip in usable if is_address_in(str(ip), published)]
+        first_ipv4 = [ip for ip in (*named, *usable) if ip.version == 4][:1]
+        return list(map(str, dict.fromkeys((*first_ipv4, *named))))
+
+    @property
+    def on_each_server(self) -> str:
+        """Return the words with which a remedy asks for a change on all mail servers, or "" if there is only one."""
+        return "" if self.spec.is_single else " on both nodes"
 
     def client_addresses(self) -> tuple[str, ...]:
         return (*self.vips(), *self.public_addresses())

@@ -16,4 +16,5 @@ AREA_TITLES = {
     "notify": "Notifications",
     "dns": "DNS",
 }
+SINGLE_SERVER_TITLES = AREA_TITLES | {"nodes": "Server", "copies": "Far copy", "same": "Certificates", "boot": "Boot"}
 AREAS = tuple(AREA_TITLES)

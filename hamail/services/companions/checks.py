@@ -12,7 +12,7 @@ from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts, agent_type
 from hamail.core.model.machine_facts import LINES_MAX, TEXT_CHARS_MAX, ProgramFacts
 from hamail.services.base import companion_table
-from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, warn
+from hamail.services.base.checks import CheckResults, Findings, Scope, check, ok, unknown, warn
 from hamail.services.companions import local_servers, redis, sync_rules
 from hamail.services.companions.discovery import Survey, memberships
 from hamail.services.companions.model import Companion, all_folders, companion_of, companions_in
@@ -171,6 +171,7 @@ class LeftBehind:
     "storage-services",
     "whether filters, directories, databases and webmail on the active node keep data that does not move with the mail",
     "after a move, the spam filter has forgotten what it had learnt, or users find old passwords and address books",
+    Scope.PAIR,
 )
 def check_services(findings: Findings) -> CheckResults:
     for node, machine in findings.machines().items():

@@ -195,6 +195,8 @@ def raise_uids_after_restore(call: Call) -> None:
     """Raise the IMAP UIDs if the storage was restored from a backup, so that no UID is used twice."""
     if call.epoch is None:
         return
+    for point in unmounted_paths.plain_disks(call):
+        uid_raise.raise_uids_if_needed(call, point)
     for point in unmounted_paths.mount_points(call):
         # Detect whether the storage was restored from a backup while Dovecot was stopped.
         restore_detection.check_and_repair_claim(point)
@@ -404,7 +406,7 @@ def check_settings(call: Call, known: dict[str, str]) -> None:
     problem = diagnose.start_problem(config, libexec, call.remaining_s(), unmounted, values.list_value("protocols"))
     if problem:
         raise Failure(Code.ARGUMENTS, f"Dovecot could not start here: {problem}", "configuration")
-    if values.get("shutdown_clients") != "yes":
+    if values.get("shutdown_clients") != "yes" and not call.is_single:
         raise Failure(
             Code.ARGUMENTS,
             "shutdown_clients must be yes in Dovecot's configuration: otherwise sessions keep the storage busy",

@@ -16,6 +16,7 @@ from hamail.services.base.checks import (
     CheckResults,
     Fault,
     Findings,
+    Scope,
     Verdict,
     check,
     fail,
@@ -126,6 +127,7 @@ def _judge_version(server: str, version: str) -> CheckResult:
     "dovecot-clients",
     "shutdown_clients is yes",
     "sessions outlive the stop, the unmount fails, and the node is fenced for it",
+    Scope.PAIR,
 )
 def check_shutdown_clients(findings: Findings) -> CheckResults:
     for node, values in findings.settings_by_node("dovecot").items():
@@ -154,6 +156,7 @@ def _enable_shutdown_clients(editor: DovecotEditor) -> None:
     "dovecot-listen",
     "`listen` includes the floating address, without depending on it",
     "Dovecot does not start while the address is not there yet",
+    Scope.PAIR,
 )
 def check_listen(findings: Findings) -> CheckResults:
     for node, values in findings.settings_by_node("dovecot").items():
@@ -221,6 +224,7 @@ def _with_wildcard_addresses(value: str, internal: list[str]) -> str:
     "dovecot-mailboxes",
     "every user's mail, dbox indexes and attachments are on the storage, and their paths lead there on both nodes",
     "the mailboxes stay on the dead node",
+    Scope.PAIR,
 )
 def check_mailboxes(findings: Findings) -> CheckResults:
     surveys = _surveys(findings)
@@ -291,6 +295,7 @@ def _mailbox_results_from_settings(findings: Findings, node: str, values: dict[s
     "dovecot-users",
     "system users have the same ids, .forward, .procmailrc and active Sieve script on both nodes",
     "after a move their mail bounces, or is sorted differently",
+    Scope.PAIR,
 )
 def check_system_users(findings: Findings) -> CheckResults:
     surveys = _surveys(findings)
@@ -317,6 +322,7 @@ def _differing_keys(tables: list[dict[str, str]]) -> list[str]:
     "dovecot-fsync",
     "mail_fsync is always; with mbox, mail_nfs_storage is yes",
     "after a power cut or a fence, mailbox indexes or mbox files are damaged",
+    Scope.PAIR,
 )
 def check_fsync(findings: Findings) -> CheckResults:
     for node, values in findings.settings_by_node("dovecot").items():
@@ -356,6 +362,7 @@ def _enable_mbox_fsync(editor: DovecotEditor) -> None:
     "dovecot-locks",
     "DOVECOT_HOSTNAME is the same on both nodes",
     "a mailbox waits two minutes for a lock that the other node has left behind",
+    Scope.PAIR,
 )
 def check_lock_hostname(findings: Findings) -> CheckResults:
     if names := {node: survey.lock_name for node, survey in _surveys(findings).items()}:
@@ -390,6 +397,7 @@ def _set_common_lock_hostname(editor: DovecotEditor) -> None:
     "dovecot-replicator",
     "Dovecot's own replication is switched off",
     "Dovecot exchanges changes with outdated mailboxes, or with itself after a move",
+    Scope.PAIR,
 )
 def check_replicator(findings: Findings) -> CheckResults:
     for node, survey in _surveys(findings).items():
@@ -407,7 +415,12 @@ def replication_problem(settings: Sequence[str]) -> str:
     return f"Dovecot's replicator is still set up ({', '.join(settings)}), but a pair has only one set of mailboxes"
 
 
-@check("dovecot-base", "base_dir lies on the node's own disk", "sockets of the other machine look like live ones")
+@check(
+    "dovecot-base",
+    "base_dir lies on the node's own disk",
+    "sockets of the other machine look like live ones",
+    Scope.PAIR,
+)
 def check_base_dir(findings: Findings) -> CheckResults:
     for node, values in findings.settings_by_node("dovecot").items():
         path = values.get("base_dir", "")

@@ -191,11 +191,12 @@ def survey_instance(
     # A mail folder that is mounted from the storage counts as a link, so that it compares equal to one of hamail 0.5.0.
     mounted = {path: host.real_path(path) for path in real_paths.mail_folders(host.root)}
     listed = ((path, place) for path, place in mounted.items() if not any(is_below(path, home) for home in homes))
-    symlinks = chain(listed, _find_symlinks(host, {*mounts, *homes, *mounted}))
+    symlinks = chain(listed, _find_symlinks(host, {*mounts, *homes, *mounted}) if mounts else ())
     links_to_storage = ((path, target) for path, target in symlinks if stored(target))
     links = dict(islice(links_to_storage, PATHS_MAX))
     needed = [path for path in links if any(is_below(folder.path, path) and not folder.minor for folder in inside)]
     rules = folder_discovery.personal_rule_files(host, locations.people, mounts)
+    mail_roots = mounts or [folder.real for folder in outside if not folder.minor][:PATHS_MAX]
     newest = sorted(locations.people, key=lambda user: -user.uid)
     return DovecotSurvey(
         stored=tuple(folder.path for folder in inside if not folder.minor)[:PATHS_MAX],
@@ -215,7 +216,7 @@ def survey_instance(
         lock_name=settings.lock_hostname(config),
         syncs_mbox=syncs_mbox(config),
         replication=replication_settings(config),
-        unknown_format=_unknown_format([str(host.path(mount)) for mount in mounts]),
+        unknown_format=_unknown_format([str(host.path(root)) for root in mail_roots]),
     )
 
 

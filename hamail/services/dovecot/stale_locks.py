@@ -235,7 +235,8 @@ def remove_stale_locks(call: Call, location: str) -> StaleLockSearch | None:
     which rarely leaves locks, the search is returned unstarted so that Dovecot starts at once.
     """
     limit_s = call.number("lock_scan_timeout")
-    if call.epoch is None or not limit_s:
+    # On a single server, a lock may be that of a program which hamail does not run, and Dovecot knows its own.
+    if call.epoch is None or call.is_single or not limit_s:
         return None
     try:
         roots = _folders_to_search(call, location)

@@ -7,13 +7,14 @@ from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.resource_order import all_dependencies
 from hamail.registry import DRAIN_AGENT
-from hamail.services.base.checks import CheckResults, Findings, check, ok, warn
+from hamail.services.base.checks import CheckResults, Findings, Scope, check, ok, warn
 
 
 @check(
     "postfix-drain",
     "whether each group with Postfix has a hamail:drain, and whether a move can refuse senders",
     "a switchover breaks off the mail under way, and idle IMAP clients do not notice it",
+    Scope.PAIR,
 )
 def check_drain(findings: Findings) -> CheckResults:
     for name, group in sorted(findings.spec.groups.items()):
@@ -37,6 +38,7 @@ def check_drain(findings: Findings) -> CheckResults:
     "containers-drain",
     "whether each group with a stack has a hamail:drain, which starts after the stack and its addresses",
     "a switchover breaks off the mail under way",
+    Scope.PAIR,
 )
 def check_drain_of_stack(findings: Findings) -> CheckResults:
     for name, group in sorted(findings.spec.groups.items()):

@@ -21,7 +21,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     remedies = {}
     mounts = []
     for parts in map(GroupParts, groups):
-        mounts += [file_system.directory for file_system in parts.file_systems]
+        mounts += [file_system.directory for file_system in parts.file_systems if not file_system.is_plain]
         for job in parts.jobs:
             remedies.update(_unit_problems(host, service_name(job.parameters.get("unit", ""))))
     moved = list(recorded_links(host) or {})
@@ -60,4 +60,5 @@ def check_jobs(findings: Findings) -> CheckResults:
         for problem, remedy in facts.settings.items():
             yield warn(node, problem, f"on {node}: {remedy}")
         if not facts.settings and not facts.problem:
-            yield ok(node, "no cron job or timer was found that uses the mail without a guard")
+            unguarded = "no cron job or timer was found that uses the mail without a guard"
+            yield ok(node, "no problem was found with the jobs" if findings.spec.is_single else unguarded)

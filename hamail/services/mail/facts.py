@@ -128,7 +128,8 @@ def config_digests(groups: tuple[GroupSpec, ...]) -> tuple[dict[str, str], int]:
 
 
 def _mount_points(groups: tuple[GroupSpec, ...]) -> list[str]:
-    return [disk.directory for group in groups for disk in GroupParts(group).file_systems]
+    """Return the mount points of the storage that moves. A plain disk stays, and holds more than mail."""
+    return [disk.directory for group in groups for disk in GroupParts(group).file_systems if not disk.is_plain]
 
 
 # The code below reads the DKIM keys that OpenDKIM signs with. Only their public halves are reported.

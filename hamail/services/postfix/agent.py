@@ -329,7 +329,7 @@ def check_settings(call: Call, settings: PostfixSettings, known: dict[str, str])
     )
     if start_error:
         raise Failure(Code.ARGUMENTS, f"Postfix could not start here: {start_error}", "configuration")
-    if settings.inet not in {"all", "loopback-only"}:
+    if settings.inet not in {"all", "loopback-only"} and not call.is_single:
         call.warn(
             "inet_interfaces is not `all`: without its addresses every Postfix command fails, even `postfix stop`"
         )

@@ -20,6 +20,7 @@ from hamail.services.base.checks import (
     CheckResults,
     Fault,
     Findings,
+    Scope,
     Verdict,
     check,
     fail,
@@ -101,7 +102,8 @@ def check_interfaces(findings: Findings) -> CheckResults:
         reachable = any(other.reachable for where, _, other in instances if where == node)
         faults = interface_faults(instance, findings.vips(), reachable, node)
         yield from results_for_faults(subject, faults, f"inet_interfaces = {instance.interfaces}")
-        yield from results_for_faults(subject, listener_faults(instance, findings.vips(), node))
+        if not findings.spec.is_single:
+            yield from results_for_faults(subject, listener_faults(instance, findings.vips(), node))
 
 
 def interface_faults(instance: PostfixSurvey, vips: Sequence[str], reachable: bool, node: str = "") -> Faults:
@@ -206,6 +208,7 @@ def _bind_listener_to_wildcard(name: str, editor: PostfixEditor) -> None:
     "postfix-source",
     "services that send to the outside use the floating address, over IPv4 and IPv6; local filters do not",
     "after a move outgoing mail comes from an address that SPF and PTR do not know",
+    Scope.PAIR,
 )
 def check_source_address(findings: Findings) -> CheckResults:
     for node, subject, instance in _instance_surveys(findings):
@@ -344,6 +347,7 @@ def _split_off_outside_transport(editor: PostfixEditor, service: MasterService) 
     "postfix-queue",
     "every instance is in a group, and its queue and the files that aliases deliver to are on the storage",
     "mail that was accepted stays on the dead node",
+    Scope.PAIR,
 )
 def check_queue(findings: Findings) -> CheckResults:
     managed = {server.config for parts in findings.group_parts() for server in parts.postfix}
@@ -402,7 +406,7 @@ def check_filters(findings: Findings) -> CheckResults:
     has_other_services = not all(map(is_basic_mail_resource, resources))
     in_group = {companion.kind.name for companion in companions_in(findings.spec.groups.values())}
     for node, subject, instance in _instance_surveys(findings):
-        active = any(storage.mounted for storage in findings.machines()[node].storage.values())
+        active = findings.spec.is_single or any(disk.mounted for disk in findings.machines()[node].storage.values())
         silent = [peer for peer, is_listening in instance.peers.items() if not is_listening]
         missing = ", ".join(peer for peer in silent if active or in_group.isdisjoint(filters_in(peer)))
         if missing and has_other_services and not active:
@@ -420,6 +424,7 @@ def check_filters(findings: Findings) -> CheckResults:
     "postfix-identity",
     "myhostname, myorigin, mydestination and virtual_mailbox_domains are the same on both nodes",
     "the server changes its name, or refuses its own domains, after a move",
+    Scope.PAIR,
 )
 def check_identity(findings: Findings) -> CheckResults:
     readable = findings.settings_by_node("postfix")

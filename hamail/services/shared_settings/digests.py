@@ -82,7 +82,7 @@ def account_ids(names: Iterable[str]) -> dict[str, str]:
 def record(call: Call, find_needs: Callable[[set[str]], Needs]) -> None:
     """Bring the resource's digests up to date. If that fails, they grow old, and hamaild ignores them."""
     path = measurements.file_for_hamaild(call, "digests")
-    if path is None or call.probe or call.remaining_s(measurements.RESERVE_S) < LIMIT_S:
+    if path is None or call.probe or call.is_single or call.remaining_s(measurements.RESERVE_S) < LIMIT_S:
         return
     with suppress(OSError, ValueError, KeyError):
         last = json.loads(path.read_bytes())

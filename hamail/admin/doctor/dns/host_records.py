@@ -22,7 +22,7 @@ from hamail.services.base.checks import (
 from hamail.services.shared_settings.shared_files import KEEP_HELO_NAME, RULES
 
 TTL_WARN_S = 3600
-NAT_NOTE = "the floating address is private, and whether a router forwards to it cannot be seen from here"
+NAT_NOTE = "the address for clients is private, and whether a router forwards to it cannot be seen from here"
 
 
 def check_resolver(findings: Findings) -> CheckResults:
@@ -142,7 +142,7 @@ def _check_each_server_receives(findings: Findings, dns: DnsFacts, domain: str, 
     answers = [resolved_addresses(dns, host) for host in hosts]
     mx_addresses = {address for addresses, _ in answers for address in addresses}
     nodes_with_mx = {node_by_address[address] for address in mx_addresses & node_by_address.keys()}
-    if not nodes_with_mx:
+    if not nodes_with_mx or findings.spec.is_single:
         return
     for address, node in node_by_address.items():
         if address in mx_addresses:
@@ -181,7 +181,8 @@ def _check_without_mx(findings: Findings, dns: DnsFacts, domain: str, remedy: st
     if may_be_behind_nat(foreign_addresses, client_ips(findings)):
         return unknown(domain, f"{text}; {NAT_NOTE}")
     result = fail if foreign_addresses == addresses else warn
-    return result(domain, f"{text}; {', '.join(sorted(foreign_addresses))} does not move with the group", remedy)
+    which = "does not move with the group" if findings.vips() else "is not the address of a mail server"
+    return result(domain, f"{text}; {', '.join(sorted(foreign_addresses))} {which}", remedy)
 
 
 def _cname_target(dns: DnsFacts, host: str) -> str:
@@ -256,14 +257,15 @@ def check_ptr(findings: Findings) -> CheckResults:
         elif node and not helo:
             yield unknown(vip, f"its PTR is {', '.join(names)}, but the name that {node} greets with is not known")
         elif node and helo not in names:
-            remedy = f"on {node}: postconf -e 'smtp_helo_name = {names[0]}', with `{KEEP_HELO_NAME}` in {RULES}"
+            remedy = f"on {node}: postconf -e 'smtp_helo_name = {names[0]}'"
+            remedy += "" if findings.spec.is_single else f", with `{KEEP_HELO_NAME}` in {RULES}"
             yield warn(vip, f"its PTR is {', '.join(names)}, but {node} greets other servers as {helo}", remedy)
         elif helo and helo not in names and not findings.uses_mail_server("postfix"):
             text = f"its PTR is {', '.join(names)}, but the mail server is called {dns.hostname}"
             yield warn(vip, text, "make them the same: the PTR, or the host name in the mail server's settings")
         elif helo and helo not in names:
             text = f"its PTR is {', '.join(names)}, but Postfix calls itself {dns.hostname}"
-            yield warn(vip, text, f"make them the same: the PTR, or myhostname = {names[0]} on both nodes")
+            yield warn(vip, text, f"make them the same: the PTR, or myhostname = {names[0]}{findings.on_each_server}")
         else:
             yield ok(vip, f"its PTR {', '.join(names)} resolves back to it")
 

@@ -135,6 +135,7 @@ WORDING = {
     "minority.was_idle": "{group} was last known not to run; {why}",
     "minority.alone": "without a majority {node} has no newer information",
     "minority.passive": "{node} is not taking part in the cluster, so it has no newer information",
+    "minority.unwatched": "hamail is not watching {group} on {node}, and does not know whether it is served",
     "minority.in_maintenance": "{group} still runs on {node}, in maintenance and without a majority",
     "minority.must_stop": "{group} is active on {node}, but must stop within {lease_ms:seconds} s without a majority",
     "minority.not_stopped": "{group} may still be running on {node}, which has no majority and has not stopped it",

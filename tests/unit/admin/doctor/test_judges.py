@@ -570,7 +570,14 @@ def test_judge(name: str, f: Findings, verdict: Verdict, data, expect_message) -
 def test_every_check_is_tried_with_each_of_its_verdicts() -> None:
     tried = {(name, verdict) for name, _, verdict, _ in TABLE}
     # Each has its own file of tests.
-    tried_elsewhere = {"nodes-sites", "nodes-silences", "backup-complete", "dovecot-user-list"}
+    tried_elsewhere = {
+        "nodes-sites",
+        "nodes-silences",
+        "backup-complete",
+        "dovecot-user-list",
+        "nodes-ports",
+        "boot-mail",
+    }
     names = {check.name for check in CHECKS if check.area not in ("dns", "containers")} - tried_elsewhere
     assert {name for name, _ in tried} == names
     without_ok = names - {name for name, verdict in tried if verdict is OK}
