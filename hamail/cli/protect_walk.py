@@ -79,9 +79,7 @@ class ProtectDialogue:
         self._app = app
         self._cluster = app.client
         self._terminal = Terminal(app)
-        status = self._cluster.status()
-        self._me = status.node
-        self._purposes = SINGLE_SERVER_PURPOSES if status.is_single else PURPOSES
+        self._me = self._cluster.status().node
         self._actions: dict[StepName, Callable[[], None]] = {
             StepName.SYNC: self._sync,
             StepName.TWIN: self._twin,
@@ -97,6 +95,7 @@ class ProtectDialogue:
     def run(self) -> bool:
         """Offer each open step. Return False if one has failed."""
         require_root("the walk")
+        purposes = SINGLE_SERVER_PURPOSES if self._cluster.status().is_single else PURPOSES
         has_succeeded = True
         for step in StepName:
             # Without a backup repository, there is no secret to save.
@@ -106,7 +105,7 @@ class ProtectDialogue:
                 listing.compare_new_spares(self._cluster, self._app.socket)
             if listing.is_open(self._cluster, step):
                 self._app.print(f"\n{step.value}", "bold")
-                self._app.print(self._purposes[step])
+                self._app.print(purposes[step])
                 has_succeeded &= self._offer(step)
         return has_succeeded
 

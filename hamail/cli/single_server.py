@@ -1,15 +1,10 @@
 """Refuses the commands that make no sense on a single server."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import click
 
 from hamail.admin.drills.kinds import DRILL_NAMES
-
-if TYPE_CHECKING:
-    from hamail.cli.app import App
+from hamail.cli.app import App, ExitCode
+from hamail.core.model.group_parts import GroupParts
 
 # Each entry also stands for its subcommands.
 PAIR_COMMANDS = frozenset(
@@ -34,9 +29,6 @@ def refuse_pair_command(app: App, context: click.Context) -> None:
     needs_pair = not PAIR_COMMANDS.isdisjoint((*words[:1], command))
     if not needs_pair and command != FAR_COPY_COMMAND:
         return
-    from hamail.cli.app import ExitCode
-    from hamail.core.model.group_parts import GroupParts
-
     state = app.fetch_state()
     if state is None or not state.config.revision or not state.spec.is_single:
         return

@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hamail.cli.single_server import refuse_pair_command
-
 if TYPE_CHECKING:
     from hamail.cli.app import App
 
@@ -64,6 +62,8 @@ def current_app(context: click.Context) -> App:
 
 def app_for_command(context: click.Context) -> App:
     """Return the App for a command that is about to run. Exit if that command does not apply to this server."""
+    from hamail.cli.single_server import refuse_pair_command
+
     app = current_app(context)
     refuse_pair_command(app, context)
     return app
