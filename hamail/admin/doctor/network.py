@@ -109,15 +109,14 @@ def check_own_ports(findings: Findings) -> CheckResults:
         view = group.clients
         if view is None or not _has_critical_mail_server(findings.spec.groups.get(group.name)):
             continue
-        address = findings.spec.nodes[group.owner or ""].address
         if view.outages:
             yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")
         elif view.access.unchecked or view.access.blind:
             which = "its mail ports" if view.access.blind else describe_ports(view.access.unchecked)
-            text = f"hamail cannot check {which} at {address}, so a fault there goes unnoticed"
+            text = f"hamail cannot check {which}, so a fault there goes unnoticed"
             yield (warn if view.access.blind else unknown)(group.name, text, "to see what listens, run ss -ltnp")
         elif view.state == "served":
-            text = f"its ports answer at {address}, but the server cannot see whether a firewall keeps clients out"
+            text = "its ports answer, but the server itself cannot see whether a firewall keeps clients out"
             yield advise(group.name, text, "to watch from outside, run hamailctl probe on another machine")
         else:
             yield unknown(group.name, "the checks of its ports have not passed yet", "hamailctl status")

@@ -7,7 +7,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from hamail.admin.doctor.dns.host_records import moving_names, service_hostnames
-from hamail.core.model.node_report import MailPort, checked_addresses, floating_addresses, offered_ports
+from hamail.core.model.node_report import MailPort, floating_addresses, offered_ports, public_addresses
 from hamail.monitoring.probe import connection, delivery_check
 from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS, GREETING_BYTES_MAX, UNVERIFIED_TLS, ProbedService
 from hamail.services.base.checks import CheckResults, Findings, ServedCertificate, fail, ok, unknown, warn
@@ -24,7 +24,8 @@ def fetch_all(findings: Findings) -> dict[str, ServedCertificate]:
     certificates = {}
     owners = {view.name: view.owner or "" for view in findings.status.groups} if findings.status else {}
     for group in findings.spec.groups.values():
-        public_ips = checked_addresses(findings.spec, group, owners.get(group.name, ""))
+        owner = owners.get(group.name, "")
+        public_ips = findings.addresses_of_single_server(owner)[:1] or public_addresses(findings.spec, group, owner)
         for ports_of_service in offered_ports(group, findings.reports.values(), public_ips).values():
             for address in floating_addresses(group) or public_ips:
                 ports_at_address = [port for port in ports_of_service if port.address == address]

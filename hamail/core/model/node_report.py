@@ -112,16 +112,6 @@ def public_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> l
     return [address for name in nodes if name in spec.nodes for address in spec.nodes[name].public_addresses]
 
 
-def checked_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> list[str]:
-    """Return the addresses at which the ports of a group without a floating address are checked on these nodes.
-
-    A single server checks itself at its own address, because a router may not forward its public one from inside.
-    """
-    if spec.is_single:
-        return [spec.nodes[name].address for name in nodes if name in spec.nodes]
-    return public_addresses(spec, group, *nodes)
-
-
 def client_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> list[str]:
     """Return the addresses at which clients reach the group while it runs on one of these nodes."""
     return floating_addresses(group) or public_addresses(spec, group, *nodes)

@@ -31,7 +31,7 @@ from hamail.core.model.client_access import (
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.good_state import port_of
 from hamail.core.model.group_parts import GroupParts
-from hamail.core.model.node_report import MailPort, checked_addresses, floating_addresses, ports_at
+from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.resource_reports import CAUSE_STOPPED, CAUSE_UNWATCHED
 from hamail.core.model.state import Phase
@@ -40,6 +40,7 @@ from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
+from hamail.daemon.watch import own_address
 from hamail.daemon.watch.other_ports import OtherPorts
 from hamail.daemon.watch.port_prober import PORTS_MAX, RETEST_S, SILENT_S, PortProber
 from hamail.daemon.watch.public_ports import (
@@ -184,12 +185,14 @@ class GroupWatch:
         self._waiting_since_ms: dict[MailPort, int] = {}  # Since when each late or silent port has not answered.
         self._recheck_due_s = 0.0
         self._confirm_due_s = 0.0
+        self._own_address = own_address.LOOPBACK  # Where a single server checks itself.
 
     @property
     def _spec(self) -> GroupSpec:
         return self._engine.spec.groups[self._group]
 
     async def run(self) -> None:
+        await self._choose_own_address()
         if self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS:
             # An administrator may be waiting. So use the former active node's list of ports, and skip slow ports.
             known = self._former_ports()
@@ -199,6 +202,7 @@ class GroupWatch:
         while True:
             if self._access.checked:
                 await self._pause()
+                await self._choose_own_address()
             if self._wants_confirmation():
                 await self._confirm()
             elif self._wants_recheck():
@@ -208,6 +212,10 @@ class GroupWatch:
                 await self._check_spares()
             self._publish(checked=True)
             await self._check_other_ports()
+
+    async def _choose_own_address(self) -> None:
+        if self._engine.spec.is_single:
+            self._own_address = await asyncio.to_thread(own_address.choose, self._own_address)
 
     async def _check_other_ports(self) -> None:
         """Publish which ports other than the mail ports answer, and which ports of the last good state are missing."""
@@ -303,7 +311,9 @@ class GroupWatch:
         self._publish(disturbed_ms=last_disturbed_ms(self._parts.run_folder, self._group) if has_fault else 0)
 
     def _public_addresses(self) -> list[str]:
-        return checked_addresses(self._engine.spec, self._spec, self._engine.me)
+        if self._engine.spec.is_single:  # A router may not forward its public address from inside.
+            return [self._own_address]
+        return public_addresses(self._engine.spec, self._spec, self._engine.me)
 
     def _other_groups(self) -> list[GroupSpec]:
         return [group for name, group in self._engine.spec.groups.items() if name != self._group]

@@ -17,7 +17,7 @@ import msgspec
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import Epoch, GroupName
 from hamail.core.model.client_access import PortResult, PortState
-from hamail.core.model.node_report import MailPort, checked_addresses, floating_addresses, public_addresses
+from hamail.core.model.node_report import MailPort, client_addresses, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc
@@ -94,7 +94,9 @@ class PortProber:
             knocks = (port_check.knock(address, port.number, KNOCK_S) for port in ports)
             return PortCheckResponse(nonce=0, results=tuple(await asyncio.gather(*knocks)))
         # The remaining requests concern the group's client addresses. Ports of an unknown protocol get only a knock.
-        allowed = (floating_addresses(group) or checked_addresses(spec, group, *group.nodes)) if group else []
+        allowed = client_addresses(spec, group, *group.nodes) if group else []
+        if spec.is_single:  # Only the server itself can ask, and it names one of its own addresses.
+            allowed = [port.address for port in ports]
         are_plain_knocks = all(port.address in allowed and port.service == ANY_SERVICE for port in ports)
         if ports and not request.node and are_plain_knocks:
             knocks = (port_check.knock(port.address, port.number, KNOCK_S) for port in ports)

@@ -292,11 +292,11 @@ class Findings(Struct, frozen=True, kw_only=True):
         return {
             address: node
             for group, node in places
-            for address in public_addresses(self.spec, group, node) or self._addresses_of_single_server(node)
+            for address in public_addresses(self.spec, group, node) or self.addresses_of_single_server(node)
         }
 
-    def _addresses_of_single_server(self, node: NodeName) -> list[str]:
-        """Return the addresses at which clients probably reach a single server that has no `public_address`.
+    def addresses_of_single_server(self, node: NodeName) -> list[str]:
+        """Return the addresses at which clients probably reach a single server, best first, or [] for a pair.
 
         These are its own addresses that the DNS names, and at least one IPv4 address. Before the lookups, all count.
         """
@@ -304,7 +304,10 @@ class Findings(Struct, frozen=True, kw_only=True):
         if not self.spec.is_single or machine is None:
             return []
         own = (ip_interface(text).ip for given in machine.networks.values() for text in given)
-        usable = sorted((ip for ip in own if not (ip.is_loopback or ip.is_link_local)), key=lambda ip: not ip.is_global)
+        usable = sorted(
+            (ip for ip in own if not (ip.is_loopback or ip.is_link_local)),
+            key=lambda ip: (ip.version, not ip.is_global),
+        )
         if self.dns is None:
             return list(map(str, usable))
         published = [record for answer in self.dns.answers.values() for record in answer.records]
