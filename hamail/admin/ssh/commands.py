@@ -42,12 +42,12 @@ def with_key(address: str, *, key: Path, known_hosts: Path, host_alias: str, opt
     return ["/usr/bin/ssh", "-Ta", "-i", str(key), "-l", "root", *flags, "--", address]
 
 
-def with_own_login(address: str, remote_command: Sequence[str]) -> list[str]:
+def with_own_login(address: str, remote_command: Sequence[str], options: Sequence[str] = ()) -> list[str]:
     """Return the ssh command that runs `remote_command` as root, with the administrator's own keys or password.
 
     The SSH agent is not forwarded.
     """
-    options = ["-oConnectTimeout=10", "-oServerAliveInterval=15"]
+    options = [*options, "-oConnectTimeout=10", "-oServerAliveInterval=15"]
     if not sys.stdin.isatty():
         options.append("-oBatchMode=yes")
     return ["ssh", "-Ta", "-l", "root", *options, "--", address, shell_words(*remote_command)]

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 @yes_option
 @json_command
 def add(app: App, /, **given: Any) -> None:
-    """Keep a far copy of the mailboxes on SERVER, which has the same mail packages and hamail, but is not a node.
+    """Keep a far copy of the mailboxes on SERVER, which needs only this server's release of Debian and SSH.
+
+    A bare SERVER gets hamail, the mail packages, the system users and the settings from here. It is not a node.
 
     Run it as root on the active node. It logs in there once, with your own SSH access as root. Mail is not interrupted.
     Repeat it after the far server was reinstalled or emptied.

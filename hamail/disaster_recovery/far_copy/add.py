@@ -5,8 +5,11 @@ import socket
 from hamail.admin.configuration import Configuration, Draft
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.setup.building.rest_of_machine import listed
+from hamail.admin.ssh import own_login
+from hamail.admin.ssh.wire import harmless
 from hamail.core.model.group_parts import GroupParts
-from hamail.disaster_recovery.far_copy import accounts, key_renewal, link, names, protocol
+from hamail.disaster_recovery.far_copy import accounts, bare_machine, building, key_renewal, link, names, protocol
 from hamail.disaster_recovery.far_copy.document import FarDocument
 from hamail.disaster_recovery.far_copy.plan import make_plan
 from hamail.disaster_recovery.far_copy.remove import REMOVING
@@ -15,6 +18,7 @@ from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.shell import shell_words
 
 RESOURCE = "far"  # The name of the resource that runs the copier.
+REMARKS_MAX = 20  # The most remarks of the far server about its build that are shown.
 
 
 def resolved_addresses(server: str) -> str:
@@ -56,11 +60,10 @@ class AddFarCopy(Procedure[FarDocument]):
         if not self.machine.has_program("ssh"):
             raise SetupError("a far copy needs SSH on each mail server", "Install it: apt install openssh-client")
         self._far_plan = make_plan(self._store, server, self._addresses)
-        self._session = self.resources.enter_context(link.connect_with_own_login(server))
-        link.require_supported(self._session)
-        has_taken_over = self._session.ask(protocol.CHECK, self._far_plan)
-        steps = [Step(f"Setting up {server}", self._enrol)]
-        actions = []
+        self._login = self.resources.enter_context(own_login.shared_connection(server))
+        steps, actions = self._plan_build()
+        has_taken_over = not steps and self._session.ask(protocol.CHECK, self._far_plan)
+        steps.append(Step(f"Setting up {server}", self._enrol))
         if has_taken_over:
             self._warnings.append(f"{server} has taken over. Bring its mail home: hamailctl far merge")
         else:
@@ -71,6 +74,43 @@ class AddFarCopy(Procedure[FarDocument]):
         steps.append(Step("Starting the copier", self._add_resource))
         question = f"Make {server} ({self._addresses or 'no known address'}) the far copy of {group}?"
         return Plan(steps=steps, actions=actions, question=question)
+
+    def _plan_build(self) -> tuple[list[Step], list[str]]:
+        """Return the steps and the actions that a bare machine needs first. A prepared one needs none."""
+        server = self._server
+        steps = []
+        actions = []
+        machine = bare_machine.describe(self._login)
+        if not machine.has_hamail:
+            bare_machine.require_installable(server, machine)
+            steps.append(Step(f"Installing hamail on {server}", self._install_hamail))
+            actions.append(f"install hamail on {server}, from this server's own package")
+        else:
+            self._connect()
+            if not self._session.ask(building.IS_BARE, self._far_plan):
+                return [], []
+        self._blueprint, self._settings = building.describe_main_site(self.machine, self.cluster, self._far_plan)
+        if machine.has_hamail:
+            self._session.ask(building.CHECK_BUILD, self._far_plan, self._blueprint)
+        steps.append(Step(f"Building {server}, which can take some minutes", self._build))
+        actions.append(f"install these packages there: {listed(sorted(self._blueprint.packages))}")
+        users = listed(sorted(self._blueprint.accounts.uids))
+        actions.append(f"create these system users there, with the same IDs: {users}")
+        actions.append("give any account there that has one of those IDs another one, with its files")
+        return steps, actions
+
+    def _connect(self) -> None:
+        self._session = self.resources.enter_context(link.connect_with_own_login(self._server, self._login.options))
+        link.require_supported(self._session)
+
+    def _install_hamail(self) -> None:
+        bare_machine.install_hamail(self._login)
+        self._connect()
+
+    def _build(self) -> None:
+        if self._session.ask(building.IS_BARE, self._far_plan):  # It may have lacked only hamail.
+            remarks = self._session.ask(building.BUILD, self._far_plan, self._blueprint, self._settings)
+            self._warnings += [f"{self._server}: {harmless(remark)}" for remark in remarks[:REMARKS_MAX]]
 
     def _public_addresses(self) -> str:
         present = GroupParts(self._store.group).far_copy

@@ -24,7 +24,7 @@ from hamail.services.dovecot import mailbox_paths, versions
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.dovecot import units as dovecot_units
 from hamail.services.dovecot.mailboxes import folders, mails
-from hamail.services.dovecot_commands import quick_doveadm
+from hamail.services.dovecot_commands import DOVECONF, quick_doveadm
 from hamail.services.mail.setup import FolderMove
 from hamail.services.postfix import commands as postfix_commands
 from hamail.system import locks, safe_walk
@@ -89,9 +89,8 @@ class Enrolment:
 
     def check(self, plan: FarPlan) -> bool:
         """Refuse a machine that is not fit for this plan. Return True if it has taken over that group."""
-        if self._machine.path(str(local_node.NODE_CONFIG)).exists():
-            raise SetupError("it is a node of a cluster, and a far server must be a machine of its own")
-        missing = sorted(set(plan.packages) - installed_packages())
+        self.require_unused(plan)
+        missing = self.missing_packages(plan)
         if missing:
             raise SetupError(
                 "it lacks packages of the mail services", f"Run there: apt install {shell_words(*missing)}"
@@ -99,13 +98,21 @@ class Enrolment:
         version = versions.number_in(self._machine.run(list(versions.SHOW_VERSION)).stdout)
         if version.split(".")[:2] != plan.dovecot.split(".")[:2]:  # Compare the series, such as 2.3 or 2.4.
             raise SetupError(f"its Dovecot {version} cannot read the settings of Dovecot {plan.dovecot}")
+        return self._state.mode is not Mode.COPY
+
+    def missing_packages(self, plan: FarPlan) -> list[str]:
+        return sorted(set(plan.packages) - installed_packages())
+
+    def require_unused(self, plan: FarPlan) -> None:
+        """Refuse a machine that is a node, is the far copy of another group, or has other mail."""
+        if self._machine.path(str(local_node.NODE_CONFIG)).exists():
+            raise SetupError("it is a node of a cluster, and a far server must be a machine of its own")
         owners = self._present_owners(plan)
         others = owners - {plan.owner}
         if others:
             raise SetupError(f"it is the far copy of {min(others)}, and each group needs a far server of its own")
         if not owners:
             self._refuse_other_mail(plan)
-        return self._state.mode is not Mode.COPY
 
     def _present_owners(self, plan: FarPlan) -> set[str]:
         """Return the groups, as "CLUSTER/GROUP", whose far copy this machine already is."""
@@ -118,9 +125,10 @@ class Enrolment:
         return owners
 
     def _refuse_other_mail(self, plan: FarPlan) -> None:
-        settings = dovecot.read_settings(self._machine.ask, dovecot.CONFIG).global_settings()
         places = {*plan.mounts, *plan.links.links, *USUAL_PLACES}
-        places.update(root.path for root in mailbox_paths.mail_roots(settings))
+        if self._machine.has_program(DOVECONF):
+            settings = dovecot.read_settings(self._machine.ask, dovecot.CONFIG).global_settings()
+            places.update(root.path for root in mailbox_paths.mail_roots(settings))
         for place in sorted(places - {"", "/"}):
             folder = self._machine.path(place)
             mail = safe_walk.survey(folder, queue=False).personal if folder.is_dir() else ""
@@ -137,7 +145,8 @@ class Enrolment:
             self._state.save_plan(plan)
             self._make_store_records(plan)
             self.prepare(plan)
-            self._stop_mail_until_takeover(plan)
+            self.hold_back_mail(plan)
+            self._machine.systemd.enable(postfix_commands.UNIT, dovecot_units.SERVICE, SYNC_FINISH_UNIT)
         keys.replace_lines(self._machine.path(keys.AUTHORIZED_KEYS), KEY_PATTERN, line)
         os.sync()
         key_files = sorted(self._machine.path(str(keys.HOST_KEY.parent)).glob("ssh_host_*.pub"))
@@ -148,7 +157,8 @@ class Enrolment:
             if not file.exists():
                 write_file(file, msgspec.json.encode(StoreRecord(owner=plan.owner)))
 
-    def _stop_mail_until_takeover(self, plan: FarPlan) -> None:
+    def hold_back_mail(self, plan: FarPlan) -> None:
+        """Stop mail, and keep it from opening a port before a takeover. Its packages need not be installed yet."""
         mounts = " ".join(f'"{mount}"' for mount in plan.mounts).replace("%", "%%")
         for unit in DROPPED_IN_UNITS:
             text = f"# This is a far server of hamail.\n[Unit]\nRequiresMountsFor={mounts}\n"
@@ -159,7 +169,6 @@ class Enrolment:
             write_file(drop_in_file(self._state, unit), text.encode(), 0o644)
         self._machine.systemd.reload_unit_files()
         self._machine.systemd.stop("postfix*", dovecot_units.SOCKET, dovecot_units.SERVICE, check=False)
-        self._machine.systemd.enable(postfix_commands.UNIT, dovecot_units.SERVICE, SYNC_FINISH_UNIT)
 
     def prepare(self, plan: FarPlan) -> None:
         """Save a plan that may have changed, and update the folders and the gate to match it."""

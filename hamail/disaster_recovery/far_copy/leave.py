@@ -54,7 +54,8 @@ def _give_back_units(state: FarState) -> None:
     """Remove hamail's systemd drop-ins. Also disable Postfix and Dovecot, unless this server is serving mail."""
     machine = state.machine
     if state.mode is not Mode.SERVING:
-        machine.systemd.disable(postfix_commands.UNIT, dovecot_units.SERVICE, now=True)
+        installed = filter(machine.systemd.exists, (postfix_commands.UNIT, dovecot_units.SERVICE))
+        machine.systemd.disable(*installed, now=True)  # A build may have ended before it has installed them.
         machine.systemd.disable(dovecot_units.SOCKET, *MailServices(state).postfix_units(), check=False)
     for unit in enrolment.DROPPED_IN_UNITS:
         enrolment.drop_in_file(state, unit).unlink(missing_ok=True)

@@ -84,7 +84,7 @@ def greet(session: Session) -> None:
     session.ask(protocol.RENEW_GATE)
 
 
-def connect_with_own_login(server: str) -> Session:
+def connect_with_own_login(server: str, options: Sequence[str] = ()) -> Session:
     """Open a session with the administrator's own SSH login, as the set-up needs."""
-    command = commands.with_own_login(server, EntryPoint.FAR_SERVER.installed())
+    command = commands.with_own_login(server, EntryPoint.FAR_SERVER.installed(), options)
     return Session(server, command, prefix=protocol.PREFIX)

@@ -12,6 +12,7 @@ from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.admin.ssh.session import DISK_FULL, Handler, serve
 from hamail.admin.ssh.wire import Wire
 from hamail.disaster_recovery.far_copy import (
+    building,
     dovecot_versions,
     key_renewal,
     known_accounts,
@@ -68,13 +69,16 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
     history = receiver.history
     writing = _naming_full_disk()
     main_site = environment.get("SSH_CONNECTION", "").partition(" ")[0]
+    builder = building.FarBuilder(state)
+    set_up = [
+        protocol.CHECK.answered_by(enrolment.check),
+        protocol.ENROL.answered_by(enrolment.enrol),
+        building.IS_BARE.answered_by(builder.is_bare),
+        building.CHECK_BUILD.answered_by(builder.check),
+        building.BUILD.answered_by(builder.build),
+    ]
     if has_cluster_key(environment):
-        set_up = [
-            protocol.CHECK.answered_by(_refuse_without_login_of_administrator),
-            protocol.ENROL.answered_by(_refuse_without_login_of_administrator),
-        ]
-    else:
-        set_up = [protocol.CHECK.answered_by(enrolment.check), protocol.ENROL.answered_by(enrolment.enrol)]
+        set_up = [Handler(handler.request, _refuse_without_login_of_administrator) for handler in set_up]
     return [
         # Setting up
         *set_up,

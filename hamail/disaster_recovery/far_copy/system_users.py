@@ -5,7 +5,7 @@ same password already. Its own accounts stay as they are. The comparison in `acc
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -70,6 +70,11 @@ class FarAccounts:
 
     def _save(self) -> None:
         write_file(self._file, msgspec.json.encode(self.followed))
+
+    def expect(self, names: Iterable[str]) -> None:
+        """Let those of these accounts follow the main site that a build is about to create."""
+        self.followed |= {name: Followed(was_created=True) for name in names if name not in self._present}
+        self._save()
 
     def withdraw(self, name: str) -> None:
         """Remove or lock an account that the main site no longer has. Its files stay."""

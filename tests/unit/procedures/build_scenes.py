@@ -79,7 +79,7 @@ class BareServer(SecondServer):
         )
         self.settings = SETTINGS.format("10.0.0.11")
         original = SimpleNamespace(blueprint=lambda: self.blueprint, contents=self._contents)
-        self.patch.setattr(gate, "SourceServer", lambda *_: original)
+        self.patch.setattr(gate, "source_for", lambda *_: original)
         self.patch.setattr(ca_node, "Token", lambda **given: Token(**given | {"host": "127.0.0.1", "port": room.port}))
 
     def _contents(self):

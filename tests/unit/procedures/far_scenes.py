@@ -12,6 +12,7 @@ from hamail.disaster_recovery.far_copy.state import Mode
 from hamail.disaster_recovery.far_copy.takeover import FarTakeover
 from hamail.disaster_recovery.far_copy.takeover_drill import FarDrill
 from hamail.system import work_records
+from tests.unit.disaster_recovery.far_copy.bare_machine import BareMachine
 from tests.unit.disaster_recovery.far_copy.far_history import ANN, FarHistory, at_hour
 from tests.unit.disaster_recovery.far_copy.sites import (
     DOVECOT,
@@ -63,6 +64,22 @@ class AddingAFarCopy(FarScene):
         sites.far.boot()
         assert sites.far.serves_nobody() and sites.facts().taken_over is False
         assert sites.main.mails() == OLD_MAIL
+
+
+class BuildingAFarServer(AddingAFarCopy):
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.bare = BareMachine(self.sites, patch)
+
+    def after_interruption(self):
+        assert self.sites.far.serves_nobody()
+        super().after_interruption()
+        self.sites.far.boot()
+        assert self.sites.far.serves_nobody()
+
+    def verify(self):
+        super().verify()
+        assert self.bare.is_built()
 
 
 class RemovingAFarCopy(FarScene):

@@ -15,15 +15,16 @@ from msgspec.structs import replace
 
 from hamail.admin.procedure.model import Context, Step
 from hamail.admin.revoked_nodes import known_revocations
-from hamail.admin.setup.building import access, renumbering, settings, software
+from hamail.admin.setup.building import access, settings, software
 from hamail.admin.setup.building.gate import require_sync_login
 from hamail.admin.setup.building.messages import DESCRIBE, ENABLE_SYNC, TAKE, Blueprint, BuildRequest, Contents
 from hamail.admin.setup.building.rest_of_machine import RestOfMachine, listed
+from hamail.admin.setup.building.steps import BuildSteps
 from hamail.admin.setup.migration import owner_ids
 from hamail.admin.ssh.single import Answer, SingleRequest
 from hamail.admin.sync import peers, server
 from hamail.admin.sync.messages import Versions
-from hamail.admin.twin import accounts, host_names, installing
+from hamail.admin.twin import host_names, installing
 from hamail.admin.twin.twin import Twin
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.group_parts import GroupParts
@@ -37,7 +38,6 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.packages import dpkg
 from hamail.system.packages.dpkg import installed_packages
-from hamail.system.text.shell import shell_words
 
 RECORD = ".build"  # In /etc/hamail. It holds a token.
 PROGRAMS = {"postfix": postfix_commands.POSTCONF, "dovecot": dovecot_commands.DOVECONF}
@@ -153,13 +153,7 @@ class Build:
                 f"Correct that on {blueprint.node} first. Or add --build, and correct it right after the join",
                 tuple(blueprint.missing_accounts),
             )
-        needed_accounts = blueprint.accounts
-        from_directory = sorted(needed_accounts.uids.keys() - needed_accounts.users.keys())
-        if from_directory and self._machine.run(["getent", "passwd", *from_directory]).code:
-            raise SetupError(
-                f"{blueprint.node} has system users from a directory service: {listed(from_directory)}",
-                "Connect this machine to it first, as in /etc/nsswitch.conf there",
-            )
+        self._steps.require_directory_users()
         lines = [*self._describe_packages(), *self._describe_accounts(), *self._describe_settings()]
         if blueprint.offers_twin:
             nodes = self._spec.nodes
@@ -193,14 +187,7 @@ class Build:
         lines = [f"System users, with the same IDs: {listed([f'{name} ({uid})' for name, uid in wanted.uids.items()])}"]
         if wanted.people:
             lines.append(f"Users who can then log in here with their passwords: {listed(wanted.people)}")
-        changes = renumbering.plan(self._machine, wanted.uids, wanted.gids)
-        if changes:
-            moved = [f"{change.kind} {change.name} ({change.old} to {change.new})" for change in changes]
-            lines.append(f"IDs that change here to make room, with their files: {', '.join(moved)}")
-        restarted = owner_ids.affected_units(self._machine, changes)
-        if restarted:
-            lines.append(f"Services that restart for that: {', '.join(restarted)}")
-        return lines
+        return [*lines, *self._steps.describe_id_changes()]
 
     def _describe_settings(self) -> list[str]:
         blueprint = self._blueprint
@@ -218,17 +205,16 @@ class Build:
 
     # The steps
 
-    def check_sources(self) -> None:
-        """Refuse unless apt offers the needed packages.
+    @property
+    def _steps(self) -> BuildSteps:
+        return BuildSteps(self._machine, self._blueprint, self._console.warn, self._rest)
 
-        If the first server has further package sources, the check is put off until they have been copied.
-        """
-        if not (self._rest and self._rest.package_sources):
-            software.require_available(self._blueprint.packages, self._blueprint.node)
+    def check_sources(self) -> None:
+        self._steps.check_sources()
 
     def steps(self) -> list[Step]:
         return [
-            Step("Creating the system users", self._create_owners),
+            Step("Creating the system users", lambda: self._steps.create_owners(self._contents.passwords)),
             Step("Installing the packages", self._install_packages),
             Step("Installing the settings", self._install_settings),
         ]
@@ -251,38 +237,17 @@ class Build:
         self._save(record)
         self.token = decode_token(record.token)
 
-    def _create_owners(self) -> None:
-        wanted = self._blueprint.accounts
-        renumbering.apply(self._machine, wanted.uids, wanted.gids)
-        accounts.create_owners(self._machine, wanted)
-        accounts.set_passwords(self._machine, self._contents.passwords)
-
     def _install_packages(self) -> None:
         self._console.say("Installing the packages, which can take some minutes ...", "dim")
-        if self._rest and self._rest.package_sources:
-            self._rest.copy_package_sources()
-            software.require_available(self._blueprint.packages, self._blueprint.node)
-        installing.install(self._machine, self._blueprint.packages, self._blueprint.packages)
-        software.stop_units(self._machine, self._blueprint.units)
-        if self._rest:
-            self._rest.install_packages_and_users()
-        accounts.complete(self._machine, self._blueprint.accounts)
+        self._steps.install_packages()
 
     def _install_settings(self) -> None:
-        blueprint = self._blueprint
         nodes = self._spec.nodes
-        if self._rest:
-            self._rest.copy_files()
-        settings.install(self._contents.entries, host_names.counterparts(nodes[blueprint.node], nodes[self._node]))
-        settings.remove_surplus(blueprint)
+        counterparts = host_names.counterparts(nodes[self._blueprint.node], nodes[self._node])
+        self._steps.install_settings(self._contents.entries, counterparts)
         software.start_sshd(self._machine)
         self._copy_firewall()
-        for unit in software.start_units(self._machine, blueprint.units, blueprint.packages):
-            self._console.warn(
-                f"{unit} runs on {blueprint.node}, but does not start here: systemctl status {shell_words(unit)}"
-            )
-        if self._rest:
-            self._rest.start_units()
+        self._steps.start_units()
         self._save(replace(self._record, is_built=True))
 
     def _copy_firewall(self) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from hamail.admin.revoked_nodes import Revocations
 from hamail.admin.setup.building import access
 from hamail.admin.setup.building.messages import DESCRIBE, ENABLE_SYNC, TAKE, Blueprint, BuildRequest, Contents
-from hamail.admin.setup.building.source_server import SourceServer, syncs_automatically
+from hamail.admin.setup.building.source_server import SourceServer, source_for, syncs_automatically
 from hamail.admin.setup.ca_node import CaNode
 from hamail.admin.ssh import peers as ssh_peers
 from hamail.admin.ssh.single import Handler, Outcome
@@ -74,7 +74,7 @@ class Gate:
         return token
 
     def _original(self, node: str) -> SourceServer:
-        return SourceServer(self.machine, self.cluster, self.ca.own_name(), node)
+        return source_for(self.machine, self.cluster, self.ca.own_name(), node)
 
     def _original_for_holder(self, question: Question) -> twin.Original:
         """Return what answers the requests of `admin.twin`, for anyone whose token is still unused."""

@@ -7,7 +7,7 @@ whose files they are.
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 from msgspec import Struct
@@ -19,6 +19,7 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.mounts import NETWORK_FILE_SYSTEMS, parse_line
 from hamail.system.programs import read_head
+from hamail.system.text.shell import shell_words
 
 JOURNAL = "/var/lib/hamail-renumbering.json"
 
@@ -29,6 +30,7 @@ class Journal(Struct):
     changes: list[IdChange]  # Those that are not finished yet.
     affected: list[str]  # The units that run with an old ID.
     running: list[str]  # The services to start again afterwards, because a restart of D-Bus ends others too.
+    disks: list[str] = []  # The mount points that are searched besides the usual ones.
 
 
 def plan(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> list[IdChange]:
@@ -76,14 +78,14 @@ def _uids_of_processes(machine: Machine) -> set[int]:
     return uids
 
 
-def apply(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> None:
+def apply(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int], disks: Sequence[str] = ()) -> None:
     """Finish an interrupted renumbering, and then change the existing accounts as `plan` says."""
     _finish(machine)
     changes = plan(machine, uids, gids)
     if changes:
         units = machine.systemd.loaded_units(states=["running"], check=True)
         running = [unit for unit in units if unit.endswith(".service") and "@" not in unit]
-        _save(machine, Journal(changes, affected_units(machine, changes), running))
+        _save(machine, Journal(changes, affected_units(machine, changes), running, list(disks)))
         _finish(machine)
 
 
@@ -104,7 +106,7 @@ def _finish(machine: Machine) -> None:
         option = "--gid" if change.kind == "group" else "--uid"
         prefix = f"{machine.root}/."
         machine.run_checked(f"{change.kind}mod", "--prefix", prefix, f"{option}={change.new}", "--", change.name)
-        _change_files(machine, change)
+        _change_files(machine, change, journal.disks)
         _save(machine, journal)
     if journal.affected:
         machine.systemd.restart_if_running(*journal.affected)
@@ -112,10 +114,11 @@ def _finish(machine: Machine) -> None:
     file.unlink()
 
 
-def _change_files(machine: Machine, change: IdChange) -> None:
+def _change_files(machine: Machine, change: IdChange, disks: Sequence[str]) -> None:
     """Give all files that have the old ID the new one."""
     is_group = change.kind == "group"
     find_test = "-gid" if is_group else "-uid"
     owner = f":{change.new}" if is_group else str(change.new)
-    script = f"{RENUMBER_SCRIPT}\nrenumber {find_test} {change.old} {owner} && sync -f / /var/lib /home"
-    machine.run(["sh", "-c", script]).check()
+    renumber = shell_words("renumber", find_test, str(change.old), owner, *disks)
+    sync = shell_words("sync", "-f", "/", "/var/lib", "/home", *disks)
+    machine.run(["sh", "-c", f"{RENUMBER_SCRIPT}\n{renumber} && {sync}"]).check()

@@ -33,11 +33,15 @@ def versions_with_helpers(machine: Machine, names: Sequence[str]) -> dict[str, s
     return dpkg.versions(machine.run_checked, wanted)
 
 
+def is_mail_unit(unit: str) -> bool:
+    return any(fnmatchcase(unit, pattern) for pattern in MAIL_UNITS)
+
+
 def unit_states(machine: Machine, names: Sequence[str]) -> Units:
     units = Units()
     for unit in dpkg.units_of(machine.run_checked, _without_databases(names)):
         state = machine.systemd.boot_state(unit)
-        if state in ("disabled", "masked") or any(fnmatchcase(unit, pattern) for pattern in MAIL_UNITS):
+        if state in ("disabled", "masked") or is_mail_unit(unit):
             units.disabled.append(unit)
         elif state == "enabled":
             units.enabled.append(unit)
@@ -71,7 +75,7 @@ def require_available(wanted: Mapping[str, str], first: str) -> None:
     if problems:
         raise SetupError(
             "this machine's package sources lack what the first server has",
-            f"Add the source that `apt-cache policy PACKAGE` shows on {first}, or install the package, and join again",
+            f"Add the source that `apt-cache policy PACKAGE` shows on {first}, or install the package. Then try again",
             (*problems, *complaints[-2:]),
         )
     missing = sorted(wanted.keys() - installed_packages())

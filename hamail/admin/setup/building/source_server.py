@@ -28,6 +28,7 @@ from hamail.admin.sync.server import Server, services_of
 from hamail.admin.twin import accounts
 from hamail.admin.twin.accounts import Accounts
 from hamail.api.client import ControlClient
+from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts, agent_type
 from hamail.services.base.companion_table import ACCOUNTS
 from hamail.services.base.setup_host import Machine
@@ -57,19 +58,32 @@ def syncs_automatically(machine: Machine) -> bool:
     return not is_set_up or machine.is_unit_enabled(peers.TIMER)
 
 
-class SourceServer:
-    """The first server, as the model for the node `newcomer`. The methods raise HamailError or OSError."""
+def source_for(machine: Machine, cluster: ControlClient, name: str, newcomer: str) -> "SourceServer":
+    """Return this node, which is called `name`, as the model for the node `newcomer`."""
+    server = Server(name, cluster)
+    groups = [group for group in server.state.spec.groups.values() if name in group.nodes and newcomer in group.nodes]
+    if not groups:
+        raise SetupError(f"it runs no group together with {newcomer}, so prepare {newcomer} by hand")
+    return SourceServer(machine, server, groups)
 
-    def __init__(self, machine: Machine, cluster: ControlClient, name: str, newcomer: str) -> None:
+
+class SourceServer:
+    """The first server, as the model for a machine that is to run `groups`. The methods raise HamailError or OSError.
+
+    That machine gets no package whose name begins with one of the `unwanted`.
+    """
+
+    def __init__(
+        self, machine: Machine, server: Server, groups: list[GroupSpec], unwanted: tuple[str, ...] = ()
+    ) -> None:
         self._machine = machine
-        self._server = Server(name, cluster)
-        all_groups = self._server.state.spec.groups.values()
-        self._groups = [group for group in all_groups if name in group.nodes and newcomer in group.nodes]
-        if not self._groups:
-            raise SetupError(f"it runs no group together with {newcomer}, so prepare {newcomer} by hand")
+        self._server = server
+        self._groups = groups
+        self._unwanted = unwanted
         self._group_names = [group.name for group in self._groups]
         self._services = [service for group in self._groups for service in services_of(group)]
-        self._mounts = [storage.directory for group in all_groups for storage in GroupParts(group).file_systems]
+        disks = [storage for group in server.state.spec.groups.values() for storage in GroupParts(group).file_systems]
+        self._mounts = [storage.directory for storage in disks if not storage.is_plain]
         self._resources = [resource for group in self._groups for resource in group.resources]
         units = [
             resource.parameters.get("unit", "") for resource in self._resources if agent_type(resource) == "systemd"
@@ -80,21 +94,23 @@ class SourceServer:
         packages_of_units = (dpkg.package_of(machine.run, unit) for unit in units)
         has_stack = any(GroupParts(group).stack for group in self._groups)
         docker = filter(engine.PACKAGES.fullmatch, dpkg.installed_packages()) if has_stack else ()
-        self._packages = sorted({*packages.server_packages(), *packages_of_units, *docker} - {""})
+        needed = {*packages.server_packages(), *packages_of_units, *docker}
+        self._packages = sorted(name for name in needed if name and not name.startswith(unwanted))
         # This also refuses a configuration that hamaild could have written, before any program reads it.
         self._synced_files = self._server.listed_files(self._group_names, [])
 
     def blueprint(self) -> Blueprint:
         left_behind = LeftBehind(self._machine, list(self._server.state.spec.groups.values()), self._mounts)
+        versions = software.versions_with_helpers(self._machine, self._packages)
         return Blueprint(
             node=self._server.name,
             release=dpkg.release(),
-            packages=software.versions_with_helpers(self._machine, self._packages),
+            packages={name: version for name, version in versions.items() if not name.startswith(self._unwanted)},
             units=software.unit_states(self._machine, self._packages),
             accounts=self._accounts(),
             services=self._services,
             mounts=self._mounts,
-            files=sorted(path for path, entry in self._entries.items() if not stat.S_ISDIR(entry.mode)),
+            files=sorted(path for path, entry in self.entries.items() if not stat.S_ISDIR(entry.mode)),
             syncs_automatically=syncs_automatically(self._machine),
             remarks=self._remarks(),
             offers_twin=True,
@@ -110,7 +126,7 @@ class SourceServer:
             raise SetupError(described.error)
         hashes = accounts.read_passwords(self._machine.root)
         return Contents(
-            entries=self._entries,
+            entries=self.entries,
             versions=described.versions,
             passwords={user.name: hashes[user.name] for user in self._people if user.name in hashes},
             introduction=str(introduction),
@@ -128,7 +144,7 @@ class SourceServer:
         return sorted(people)
 
     @cached_property
-    def _entries(self) -> files.Entries:
+    def entries(self) -> files.Entries:
         """The files and links that the joining machine gets, and the folders above them."""
         search = shared_files.Search(self._mounts)
         paths = set(self._synced_files)
@@ -153,11 +169,11 @@ class SourceServer:
         usual = (*COMPARED_ACCOUNTS, *ACCOUNTS)
         local_users = accounts.read_users(self._machine.root)
         uids = _ids_of([*usual, *published.users, *(user.name for user in self._people)], pwd.getpwnam)
-        owners = {*uids, *(entry.owner for entry in self._entries.values())} - {"root"}
+        owners = {*uids, *(entry.owner for entry in self.entries.values())} - {"root"}
         users = {name: account for name, account in local_users.items() if name in owners}
         own_groups = [account.group for name, account in users.items() if name in uids]
         gids = _ids_of([*usual, *published.groups, *own_groups], grp.getgrnam)
-        groups = {*gids, *(entry.group for entry in self._entries.values()), *(user.group for user in users.values())}
+        groups = {*gids, *(entry.group for entry in self.entries.values()), *(user.group for user in users.values())}
         # Services reach each other's sockets through groups. People get no group that makes them administrators.
         daemons = {name for name, account in local_users.items() if 0 < account.uid < accounts.FIRST_PERSON}
         members = {}

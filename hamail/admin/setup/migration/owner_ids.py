@@ -21,9 +21,10 @@ FIRST_REGULAR_ID = 1000
 # A shell function that changes the owner or group of all files with a given id. It restores each file's mode
 # afterwards, because chown clears the setgid bit that Postfix's postdrop needs.
 RENUMBER_SCRIPT = r"""renumber() {
-  find / /usr /var /var/lib /var/log /var/spool /home /run -xdev -ignore_readdir_race "$1" "$2" \
-    \( -type f -perm /6000 -execdir sh -c 'm=$(stat -c %a "$1"); chown "$0" "$1"; chmod $m "$1"' "$3" {} \; \
-    -o -execdir chown -h "$3" {} + \)
+  kind=$1 old=$2 new=$3; shift 3
+  find / /usr /var /var/lib /var/log /var/spool /home /run "$@" -xdev -ignore_readdir_race "$kind" "$old" \
+    \( -type f -perm /6000 -execdir sh -c 'm=$(stat -c %a "$1"); chown "$0" "$1"; chmod $m "$1"' "$new" {} \; \
+    -o -execdir chown -h "$new" {} + \)
 }"""
 
 

@@ -6,6 +6,7 @@ real encoding, but the far server answers in the test's process.
 
 import os
 import re
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from hamail.admin.mail_store.store import describe_store
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.admin.procedure.model import Context
+from hamail.admin.ssh.own_login import OwnLogin
 from hamail.admin.ssh.session import Session, answer_line
 from hamail.admin.ssh.wire import Broken
 from hamail.config.cluster import parse_cluster
@@ -408,6 +410,8 @@ class Sites:
         patch.setattr("hamail.admin.local_node.own_name", lambda: "n1")
         patch.setattr("hamail.services.base.flag_files.PERSISTENT_FOLDER", self.folder / "notes")
         patch.setattr(link, "Session", lambda _server, command, prefix: DirectSession(self, command))
+        patch.setattr(add.own_login, "shared_connection", lambda server: nullcontext(OwnLogin(server)))
+        patch.setattr(add.bare_machine, "describe", lambda _: add.bare_machine.Description(has_hamail=True))
         patch.setattr(plan, "MORE_SETTINGS", ())
         patch.setattr(plan, "load_mail_folders", lambda _: MailFolders())
         patch.setattr(versions, "installed", lambda: VERSION)

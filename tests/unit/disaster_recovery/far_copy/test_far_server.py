@@ -55,10 +55,6 @@ def is_a_node(sites, _patch):
     write(sites.far.path("/etc/hamail/node.toml"), "")
 
 
-def lacks_a_package(_sites, patch):
-    patch.setattr(enrolment, "installed_packages", set)
-
-
 def has_another_dovecot(_sites, patch):
     patch.setattr(versions, "installed", lambda: "2.4.1")
 
@@ -94,7 +90,7 @@ def would_be_a_second_far_server(sites, _patch):
 @pytest.mark.parametrize(
     "flaw",
     [
-        *(is_a_node, lacks_a_package, has_another_dovecot, has_mail_in_the_store, has_mail_in_a_home),
+        *(is_a_node, has_another_dovecot, has_mail_in_the_store, has_mail_in_a_home),
         *(has_the_store_of_another_group, has_the_plan_of_another_cluster, would_get_mbox),
         would_be_a_second_far_server,
     ],
@@ -127,7 +123,7 @@ def test_the_cluster_s_key_runs_only_the_gate(sites):
     assert line.startswith(f'restrict,command="sh {sites.state.folder}/gate" ssh-ed25519 ')
 
 
-@pytest.mark.parametrize("name", ["serve", "check", "enrol", "undo_merge", "standing", "_write"])
+@pytest.mark.parametrize("name", ["serve", "check", "enrol", "is_bare", "undo_merge", "standing", "_write"])
 def test_the_cluster_s_key_can_neither_take_over_nor_set_up(sites, name):
     session = sites.as_copy().connect()
     before = sites.snapshot()
