@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from hamail import registry
 from hamail.config import group_settings, monitoring_settings, rules
@@ -96,7 +97,7 @@ def read_cluster(root: TomlSection) -> ClusterSpec:
     )
     cluster.report_unknown_keys()
     root.report_unknown_keys()
-    return spec
+    return replace(spec, quarantine=None) if spec.is_single else spec  # No other node could be preferred to it.
 
 
 def _read_node(name: NodeName, section: TomlSection) -> NodeSpec:

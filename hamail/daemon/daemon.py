@@ -21,7 +21,7 @@ from hamail.core.engine.voter_changes import removal_message
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.peer_messages import AnyMessage, DeadPathsReport, Heartbeat, ReadingsReport, RevocationMessage
-from hamail.daemon import address_book, state_files
+from hamail.daemon import address_book, single_configuration, state_files
 from hamail.daemon.api_backend import DaemonBackend
 from hamail.daemon.audit import AuditRecorder, restore_note_route
 from hamail.daemon.config_checks import ConfigChecks, ConfigDryRun
@@ -187,6 +187,7 @@ class Daemon:
         self.clients = ClientWatch(self.shell, self.rpc, self.reports, ports, self.readings.current, run_folder, others)
         self.reports.recheck_spares = self.clients.recheck_spares
         self.served = state_files.LastServedWriter(self.engine.served, node.state_dir / "served")
+        self._saver = single_configuration.ConfigurationSaver(self.engine, node.state_dir)
         self.rpc.listen(RevocationMessage, self.revocations.on_peer_statement)
         self.rpc.listen(DeadPathsReport, self.paths.on_peer_report)
         self.rpc.listen(ReadingsReport, self.readings.on_peer_message)
@@ -235,6 +236,8 @@ class Daemon:
         self.good_state.start()
         if self.shell.executor is not None:
             self.served.start()
+        if self.engine.spec.is_single:
+            self._saver.start()
         self.systemd.send("READY=1", f"STATUS={self.engine.fatal_problem or 'running'}")
         log.info("hamaild is up", node=self.engine.me, version=__version__)
 
@@ -260,6 +263,7 @@ class Daemon:
             self.secrets,
             self.good_state,
             self.served,
+            self._saver,
             self.certificates,
             self.book,
         )

@@ -24,7 +24,7 @@ with (
     from hamail.config.node_settings import NodeConfig, load_node
     from hamail.config.problem import ConfigError, Problem
     from hamail.core.model.cluster_spec import ClusterSpec
-    from hamail.daemon import protocol_versions
+    from hamail.daemon import protocol_versions, single_configuration
     from hamail.daemon.daemon import Daemon
     from hamail.daemon.interfaces import local_interfaces
     from hamail.daemon.protocol_versions import InstalledVersionWatch
@@ -91,6 +91,7 @@ def load_configuration(config: Path) -> tuple[NodeConfig, ClusterSpec, str, list
         spec, source = load_cluster(node.cluster_file, warnings)
     except ConfigError as e:
         exit_with_config_error("\n".join(map(str, e.problems)))
+    spec, source = single_configuration.newest(spec, source, node.state_dir)
     if problems := check_node_settings(spec, node):
         exit_with_config_error("\n".join(f"{config}: {p}" for p in problems))
     configure_logging(node.log_level)

@@ -16,8 +16,10 @@ import msgspec
 from msgspec import Struct
 
 from hamail.admin import node_provisioning
+from hamail.admin.leaving.single import is_single_server
 from hamail.admin.own_units import DAEMON, EXECUTOR
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.setup.migration.service_control import forget_epochs
 from hamail.api.client import ControlError, DaemonDown
 from hamail.config.node_settings import NodeConfig, load_node
 from hamail.config.problem import ConfigError
@@ -67,6 +69,7 @@ class ResetNode(Procedure[ResetResult]):
         super().__init__(context)
         self._new_cluster = new_cluster
         self._is_repeated = False  # True if an earlier run was interrupted.
+        self._is_single = False  # A single server has nobody to catch up with, so its log begins anew.
         self._is_reserved = False
         self._has_stopped = False  # True once hamail may have been stopped, after which nothing is undone.
         self._votes = False  # True once this node votes again.
@@ -75,11 +78,16 @@ class ResetNode(Procedure[ResetResult]):
     def command(self) -> str:
         return "hamailctl node reset --new-cluster" if self._new_cluster else "hamailctl node reset"
 
+    @property
+    def _begins_anew(self) -> bool:
+        return self._new_cluster or self._is_single
+
     def check(self) -> Plan:
         try:
             self._config = load_node(self.machine.path(NODE_CONFIG))
         except ConfigError as error:
             raise SetupError(str(error)) from None
+        self._is_single = is_single_server(self.machine)
         self._is_repeated = bool(work_records.find(self.name))
         earlier = self._earlier_progress()
         if self._is_repeated and earlier is None:
@@ -99,7 +107,7 @@ class ResetNode(Procedure[ResetResult]):
             *self._steps_to_replace(),
             *self._steps_to_start(),
         ]
-        return Plan(steps=steps, warnings=() if is_checked else [UNCHECKED], question=question)
+        return Plan(steps=steps, warnings=() if is_checked or self._is_single else [UNCHECKED], question=question)
 
     def undo(self) -> bool:
         if self._has_stopped:
@@ -186,7 +194,7 @@ class ResetNode(Procedure[ResetResult]):
             return False
         if self._new_cluster:
             self._require_others_lost(status)
-        else:
+        elif not self._is_single:
             _require_dispensable(status)
         return True
 
@@ -222,7 +230,7 @@ class ResetNode(Procedure[ResetResult]):
         A node that does not vote anyway needs no reservation, and may be unable to write one.
         """
         status = self._status()
-        if self._new_cluster or status is None or not _has_vote(status):
+        if self._begins_anew or status is None or not _has_vote(status):
             return
         self._is_reserved = True
         holder = self.cluster.post(node_reset.RESERVATION_PATH, ReservationRequest(reserve=True), Reservation).holder
@@ -263,17 +271,19 @@ class ResetNode(Procedure[ResetResult]):
             file_transaction.replace_contents(cluster_file, self._progress.source.encode())
         # Only a new cluster counts its epochs from the start. The log goes first, because a node that has its log but
         # not its barred epochs could renew a lease that it has declared expired.
-        names = ("log", "barred", "served") if self._new_cluster else ("log",)
+        names = ("log", "barred", "served") if self._begins_anew else ("log",)
         for name in names:
             file = self._state_file(name)
             target = self._set_aside_path(name, self._progress)
             if file.exists() and not target.exists():
                 file.rename(target)
                 RealDisk().sync_directory(file.parent)
+        if self._is_single:
+            forget_epochs(self.machine, self._state_file(""))
 
     def _create_state_file(self) -> None:
         layout = node_provisioning.FileLayout(self.machine.path(NODE_CONFIG).parent)
-        node_provisioning.initialise_journal(layout, rejoining=not self._new_cluster)
+        node_provisioning.initialise_journal(layout, rejoining=not self._begins_anew)
 
     def _start(self) -> None:
         self.machine.systemd.start(*self._units())
@@ -283,7 +293,7 @@ class ResetNode(Procedure[ResetResult]):
             status = self._status()
             return status is not None and status.quorum and _has_vote(status)
 
-        if self._new_cluster or not (self._is_reserved or self._is_repeated):
+        if self._new_cluster or not (self._is_reserved or self._is_repeated or self._is_single):
             return
         self._votes = wait_until(votes, REJOIN_S)
         if self._votes:

@@ -25,6 +25,7 @@ from hamail.admin.leaving import boot_plan, departure, replication, reservations
 from hamail.admin.leaving.departure import DissolveRecord
 from hamail.admin.leaving.leaving_order import LeavingOrder
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.setup.single.parts import require_no_far_takeover
 from hamail.core.model.api_requests import MaintenanceRequest, ScopedMaintenanceRequest, StandbyRequest
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import GroupSpec
@@ -150,7 +151,7 @@ class Dissolve(Procedure[DissolveDocument]):
             require_no_work_on(order.status, order.state.spec.groups)
         order.require_turn_to_leave()
         if not self._gone:
-            _require_no_far_takeover(order)
+            require_no_far_takeover(order.status)
         me = order.status.node
         groups = order.state.spec.groups.values()
         saved = self._plan_from_before_a_reboot(order)
@@ -244,13 +245,6 @@ def _mail_test_of(groups: Iterable[GroupSpec]) -> MailTestOrder | None:
             instances = tuple(server.config for server in parts.postfix)
             return MailTestOrder(to="", postfix=instances, dovecot=parts.dovecot[0].config)
     return None
-
-
-def _require_no_far_takeover(order: LeavingOrder) -> None:
-    for job in order.status.jobs:
-        if job.far and job.far.taken_over:
-            hint = "Bring it home with hamailctl far merge, or give it up with hamailctl far remove"
-            raise SetupError(f"the far copy {job.far.server} has taken over, and has mail that is not here", hint)
 
 
 def _describe(record: DissolveRecord) -> list[str]:

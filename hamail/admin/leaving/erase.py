@@ -19,6 +19,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.services.base.file_transaction import remove
+from hamail.services.base.setup_host import Machine
 from hamail.services.drbd.setup import RETIRED_SUFFIX
 from hamail.services.postfix.system_mail_relay import SystemMailError
 from hamail.services.storage_safety.claim_file import CLAIM_FILE
@@ -32,6 +33,7 @@ ERASED_PATTERNS = (
     "var/lib/hamail-issuer/*",
     "var/lib/hamail/*",
     "var/lib/hamail-agents/*",
+    "var/lib/hamail-single",
     "var/backups/hamail-restore",  # Earlier releases have unpacked all of /etc there.
     "var/cache/hamail-restore/*",
     "run/hamail-executor/executor.held",
@@ -39,6 +41,24 @@ ERASED_PATTERNS = (
     "etc/hamail/cluster.toml*",
     "etc/hamail/node.toml.dissolved",
 )
+
+
+def _backup_secrets(machine: Machine) -> list[Path]:
+    return sorted(machine.path("/etc/hamail/secrets").glob("backup*"))
+
+
+def describe_backup_secrets(machine: Machine) -> list[str]:
+    names = ", ".join(map(machine.name, _backup_secrets(machine)))
+    return [f"The backups cannot be read without their secret, so this stays: {names}"] if names else []
+
+
+def delete_node_files(machine: Machine, *, keeps_backup_secrets: bool) -> None:
+    kept = _backup_secrets(machine) if keeps_backup_secrets else []
+    for pattern in ERASED_PATTERNS:
+        for path in sorted(set(machine.root.glob(pattern)).difference(kept)):
+            remove(path)
+            if path.exists():  # `remove` ignores the errors within a folder.
+                raise SetupError(f"{path} could not be deleted")
 
 
 class ErasedNode(Struct, frozen=True, kw_only=True):
@@ -104,15 +124,12 @@ class EraseNode(Procedure[ErasedNode]):
         warnings = []
         if self.machine.path("/var/lib/hamail-issuer/state.json").exists():
             warnings.append("That includes the CA. If the cluster still needs it, copy it to another server first.")
-        if kept := self._kept_secrets():
-            names = ", ".join(map(self.machine.name, kept))
-            warnings.append(f"The backups cannot be read without their secret, so this stays: {names}")
-        return warnings
+        return warnings + (describe_backup_secrets(self.machine) if self._may_be_last else [])
 
-    def _kept_secrets(self) -> list[Path]:
-        """Return the secrets of the backups, unless another server is known to go on with the mail."""
-        may_be_last = self._force or self._record.keep == self._record.node
-        return sorted(self.machine.path("/etc/hamail/secrets").glob("backup*")) if may_be_last else []
+    @property
+    def _may_be_last(self) -> bool:
+        """True unless another server is known to go on with the mail, and with the secrets of its backups."""
+        return self._force or self._record.keep == self._record.node
 
     def _make_record(self) -> DissolveRecord:
         """Plan as `dissolve` does for a spare, except that no server is named to keep mail."""
@@ -184,12 +201,7 @@ class EraseNode(Procedure[ErasedNode]):
     def _delete_files(self) -> None:
         for mirror in self._record.copies.mirrors:
             remove(self.machine.path(f"{mirror.file}{RETIRED_SUFFIX}"))  # It contains DRBD's shared secret.
-        kept = self._kept_secrets()
-        for pattern in ERASED_PATTERNS:
-            for path in sorted(set(self.machine.root.glob(pattern)).difference(kept)):
-                remove(path)
-                if path.exists():  # `remove` ignores the errors within a folder.
-                    raise SetupError(f"{path} could not be deleted")
+        delete_node_files(self.machine, keeps_backup_secrets=self._may_be_last)
 
     def _delete_boot_files(self) -> None:
         boot = self._record.boot

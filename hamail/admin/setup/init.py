@@ -18,7 +18,6 @@ from hamail.admin.node_provisioning import (
     SYNC_RULES,
     FileLayout,
     node_files,
-    require_not_set_up,
     require_vips_fit_interfaces,
     setup_transaction,
 )
@@ -70,7 +69,6 @@ class InitPlan(Struct, frozen=True, kw_only=True):
 
 def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPlan:
     """Inspect this machine and plan the set-up, without changing anything. Raises SetupError."""
-    require_not_set_up(layout, machine)
     _ = layout.group_id  # This raises now if the Unix group of hamail is missing.
     _require_answers_fit_together(answers)
     answers = _with_stack(answers, machine)

@@ -1,5 +1,6 @@
 """`hamailctl dissolve`, `node erase`, `node reset` and `system-mail` change the machine on which they run."""
 
+from collections.abc import Callable
 from functools import partial
 
 import click
@@ -9,6 +10,7 @@ from hamail.admin.emergency.adoption import AdoptLog
 from hamail.admin.emergency.reset import ResetNode, ResetResult
 from hamail.admin.leaving.dissolve import Dissolve, DissolveDocument
 from hamail.admin.leaving.erase import EraseNode
+from hamail.admin.leaving.single import DissolveSingle, is_single_server
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.procedure.model import Context, Procedure
 from hamail.admin.system_mail import DisableSystemMail, EnableSystemMail
@@ -16,6 +18,7 @@ from hamail.cli.app import App
 from hamail.cli.commands.mailtest import print_test_result
 from hamail.cli.procedures import run_procedure, show_plan
 from hamail.core.model.base import NodeName
+from hamail.system.host import Host
 
 ON_BOTH_SERVERS = "Run the same command on the other mail server, if you have not yet."
 
@@ -26,7 +29,11 @@ class ThisNodeDocument(Struct, frozen=True, kw_only=True):
 
 
 def dissolve(app: App, keep: str, gone: tuple[str, ...], dry_run: bool, yes: bool) -> None:
-    make = partial(Dissolve, keep=keep, gone=gone)
+    is_single = is_single_server(Host())
+    if not keep and not is_single:
+        raise click.UsageError("Missing option '--keep'.")
+    make: Callable[[Context], Dissolve | DissolveSingle]
+    make = DissolveSingle if is_single else partial(Dissolve, keep=keep, gone=gone)
     if dry_run:
         app.print_json(show_plan(app, make).result())
         return
@@ -37,7 +44,8 @@ def dissolve(app: App, keep: str, gone: tuple[str, ...], dry_run: bool, yes: boo
     if done.test_mail and done.test_mail.result == "failed":
         app.print(f"{done.node} has left the cluster, but its mail does not work. Correct that first.", "bold red")
         raise SystemExit(int(ExitCode.FAILED))
-    app.print(_describe_dissolve_result(done), "green")
+    alone = "Mail runs without hamail; you can remove the package."
+    app.print(alone if is_single else _describe_dissolve_result(done), "green")
 
 
 def _describe_dissolve_result(done: DissolveDocument) -> str:

@@ -13,8 +13,14 @@ if TYPE_CHECKING:
     from hamail.cli.app import App
 
 
-@click.command(epilog=format_examples("hamailctl dissolve --keep n1", "hamailctl dissolve --keep n1 --gone n2"))
-@click.option("--keep", metavar="NODE", required=True, help="The server that stays. Mail must be running on it.")
+@click.command(
+    epilog=format_examples(
+        "hamailctl dissolve --keep n1",
+        "hamailctl dissolve --keep n1 --gone n2",
+        "hamailctl dissolve   # a single server",
+    )
+)
+@click.option("--keep", metavar="NODE", default="", help="The server of a pair that stays. Mail must be running on it.")
 @click.option("--gone", metavar="NODE", multiple=True, help="Confirm that hamail will never run on this node again.")
 @dry_run_option
 @yes_option
@@ -24,6 +30,8 @@ def dissolve(app: App, /, **given: Any) -> None:
 
     Mail keeps running. The server that stays keeps the disk and the floating address, and starts mail at boot.
     If the command is interrupted, run it again.
+
+    On a single server, it leaves the server as it was before hamailctl init --single.
     """
     from hamail.cli.commands import local_machine as work
 

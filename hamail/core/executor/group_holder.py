@@ -204,7 +204,7 @@ class ExecutorStateMachine:
         self._run.send_notice(a.CleanUpResult(ok=False, detail="its executor is being stopped"))
         if not self.memory.maintenance:
             for _try in range(SHUTDOWN_TRIES_MAX):
-                groups = list(self.held.values())
+                groups = [group for group in self.held.values() if not group.spec.is_single]
                 for group in groups:
                     group.stop("the executor is stopped", group.epoch)
                 for group in groups:
@@ -214,9 +214,8 @@ class ExecutorStateMachine:
             self._run.log("warning", f"maintenance: {', '.join(self.held)} stays as it is")
         for group in self.held.values():
             group.set_maintenance(on=True)
-        return (
-            [] if self.memory.maintenance else [*self.held, *(held.spec.name for held in self.memory.inherited_groups)]
-        )
+        running = [*(group.spec for group in self.held.values()), *(held.spec for held in self.memory.inherited_groups)]
+        return [] if self.memory.maintenance else [spec.name for spec in running if not spec.is_single]
 
     async def _remove_stray(self, job: events.RemoveStray, resources: GroupResources) -> list[str]:
         return (

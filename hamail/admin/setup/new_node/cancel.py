@@ -10,6 +10,7 @@ from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure, des
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import CancelResult
+from hamail.admin.setup.single.growth import Growth
 from hamail.pki.authority import PkiError
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.system.errors import SetupError
@@ -40,6 +41,8 @@ class CancelInit(SetupProcedure[CancelResult]):
             )
 
     def plan_new(self) -> Plan:
+        if Growth.begun(self.machine, self.layout) and (self._has_incomplete_files() or self.ca.load_spec().is_single):
+            return Plan(steps=[Step("Noting the cancellation", self._begin), *self._steps_back_to_single()])
         if self.has_removed_leftovers and not self.ca.cluster_file.exists():
             return Plan(steps=())
         raise SetupError("there is no unfinished init here", "From a pair back to one server: hamailctl dissolve")
@@ -56,8 +59,13 @@ class CancelInit(SetupProcedure[CancelResult]):
             Step("Removing the copies", self._remove_copies),
             Step("Closing the tokens", self._close_tokens),
             Step("Removing the configuration", self._remove_configuration),
+            *self._steps_back_to_single(),
         ]
         return Plan(steps=steps, question="Remove hamail's configuration, and the unused copies on the disk for mail?")
+
+    def _steps_back_to_single(self) -> list[Step]:
+        growth = Growth.begun(self.machine, self.layout)
+        return [Step("Starting hamail as a single server again", growth.bring_back)] if growth else []
 
     def _other_nodes_that_joined(self) -> tuple[str, ...]:
         try:

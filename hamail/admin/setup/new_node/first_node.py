@@ -36,6 +36,7 @@ from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import InitDocument, SetupResult
+from hamail.admin.setup.single.growth import Growth
 from hamail.core.model.cluster_spec import ClusterSpec, NodeSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.mailtest import MailTest
@@ -75,6 +76,7 @@ class Init(SetupProcedure[SetupResult]):
         super().__init__(context, choices, dialogue)
         self.given = given
         self._proposal: Proposal | None = None
+        self._growth: Growth | None = None  # Set if this machine has been a single server until now.
         self._fence_warnings: tuple[str, ...] = ()
         self._configuration = ""
         self._awaited_witnesses: list[NodeSpec] = []  # The witnesses that must answer before mail is stopped.
@@ -106,10 +108,14 @@ class Init(SetupProcedure[SetupResult]):
     # A new set-up
 
     def plan_new(self) -> Plan:
-        node_provisioning.require_not_set_up(self.layout, self.machine)
+        self._growth = Growth.find(self.context, self.layout)
+        if self._growth is None:
+            node_provisioning.require_not_set_up(self.layout, self.machine)
+            init.require_no_ca(self.ca.folder)
         self._ask_answers()
         self._show_summary(with_details=not self.chosen.interactive)
         steps = [
+            *([Step("Setting the single server's files aside", self._begin_growth)] if self._growth else []),
             self.last_check_step(),
             Step("Writing the configuration", self._write_node_files),
             *self._migration_steps(),
@@ -139,7 +145,7 @@ class Init(SetupProcedure[SetupResult]):
 
     def _ask_answers(self) -> None:
         self._proposal = None
-        given = self.given
+        given = self._growth.with_known_answers(self.given) if self._growth else self.given
         if not given.get("services") and (self.chosen.no_start or not self.applies_mail_settings):
             given = given | {"services": (companion_choice.NONE,)}  # They can move only together with the mail.
         answers = self.dialogue.ask_answers(given, self._propose)
@@ -164,6 +170,8 @@ class Init(SetupProcedure[SetupResult]):
     def _check_answers(self, answers: Answers) -> Proposal:
         patience.assume_factor(stretch_factor(answers.detection_ms))
         setup = init.plan_init(answers, self.machine, self.layout)
+        if self._growth:
+            setup = self._growth.carry_over(setup)
         init_checks.require_allowed_mount(answers.mount, self.chosen)
         storage = filesystem_setup.Storage(device=answers.device, mount=answers.mount, fstype=answers.fstype)
         record = MigrationRecord(
@@ -183,7 +191,6 @@ class Init(SetupProcedure[SetupResult]):
         init_checks.require_consent_to_shrink(record, self.chosen)
         init_checks.require_no_mail_left_behind(self.machine, setup.mail, record, self.chosen)
         init_checks.require_consent_to_disk(self.machine, setup.mail, record, self.chosen)
-        init.require_no_ca(self.ca.folder)
         self.console.say("Counting the mail ...", "dim")
         plan = plan_migration(self.machine, record, self.permitted_mail_plan(setup.mail))
         init_checks.require_services_can_move(plan.record, self.chosen)
@@ -246,6 +253,7 @@ class Init(SetupProcedure[SetupResult]):
 
     def plan_rest(self) -> Plan:
         self._spec = self.ca.load_spec()
+        self._growth = Growth.begun(self.machine, self.layout)
         patience.assume_factor(stretch_factor(self._spec.detection_ms))
         self.node = self.ca.own_name()
         self._configuration = self.ca.cluster_file.read_text()
@@ -291,10 +299,31 @@ class Init(SetupProcedure[SetupResult]):
 
     def _closing_steps(self) -> list[Step]:
         return [
+            *([Step("Deleting the single server's files", self._finish_growth)] if self._growth else []),
             Step("Testing mail", self._test_mail),
             Step("Enabling system mail", lambda: self.enable_system_mail(self._spec)),
             Step("Inviting the other nodes", self._invite_other_nodes),
         ]
+
+    def _begin_growth(self) -> None:
+        assert self._growth is not None
+        self._lock_record()
+        if not self._growth.is_same_as(Growth.find(self.context, self.layout)):
+            raise SetupError("the configuration has changed since the plan was shown")
+        self.record_work()
+        self._growth.set_aside()
+
+    def _finish_growth(self) -> None:
+        assert self._growth is not None
+        for warning in self._growth.finish(self.migration.record.storage.mount):
+            self.console.warn(warning)
+
+    def undo(self) -> bool:
+        is_undone = super().undo()
+        if self._growth and (is_undone or self._migration is None):
+            self._growth.bring_back()
+            return True
+        return is_undone
 
     def _write_node_files(self) -> None:
         assert self._proposal is not None
@@ -322,6 +351,9 @@ class Init(SetupProcedure[SetupResult]):
     def _copy_mail(self) -> None:
         copying.copy_and_verify(self._migration_plan, self.migration.open_storage(), self.dialogue.begin_copy)
         self.migration.services.copy()
+        if self._growth:
+            filesystem_setup.mount(self.machine, self.migration.record.storage)
+            self._growth.copy_records(self.migration.record.storage.mount)
         # Close the storage now, while mail is still running. Closing makes the kernel drop its cache of the copied
         # files, and the time for that would otherwise be downtime.
         self.migration.close_storage()

@@ -19,6 +19,7 @@ from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.first_node import Init
 from hamail.admin.setup.new_node.further_node import Join, JoinOptions
 from hamail.admin.setup.new_node.results import InitDocument, JoinDocument, SetupResult
+from hamail.admin.setup.single.growth import Growth
 from hamail.api.client import ControlError
 from hamail.config.cluster import load_cluster
 from hamail.config.node_settings import load_node
@@ -90,7 +91,8 @@ class InitFromFile(Init):
         return super().check()
 
     def plan_new(self) -> Plan:
-        existing = _compare_with_existing_node(self, self._file)
+        grows = Growth.find(self.context, self.layout) is not None
+        existing = None if grows else _compare_with_existing_node(self, self._file)
         if existing is None:
             _require_usable_for_new_cluster(self._file)
             _require_no_other_cluster(self._file.answers, self.node)

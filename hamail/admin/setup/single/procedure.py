@@ -3,18 +3,20 @@
 from hamail.admin import node_provisioning
 from hamail.admin.procedure.model import Context, Plan, Step
 from hamail.admin.setup import init
-from hamail.admin.setup.new_node.base import SetupProcedure
+from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import InitDocument, SetupResult
+from hamail.admin.setup.single import parts
+from hamail.admin.setup.single.growth import Growth
 from hamail.admin.setup.single.plan import SingleAnswers, SinglePlan, plan_single
 from hamail.core.model.mailtest import MailTest
 from hamail.services.mail.setup import MailPlan
 from hamail.system.errors import SetupError
 from hamail.system.text.lists import some_of
 
-UNITS = (node_provisioning.RENEWAL_TIMER, *node_provisioning.hamail_units(witness=False))
 PLACES_SHOWN = 6
+GROWTH_IS_UNFINISHED = ("the set-up of a pair is unfinished here", f"To give it up: {CANCEL_COMMAND}")
 
 
 class InitSingle(SetupProcedure[SetupResult]):
@@ -38,10 +40,11 @@ class InitSingle(SetupProcedure[SetupResult]):
         return self.continue_command
 
     def continues_without_migration(self) -> bool:
-        return bool(self.interrupted_work()) and not self._has_incomplete_files() and self.ca.load_spec().is_single
+        """True if this is a single server already. The command then only makes sure that hamail runs."""
+        return not self._has_incomplete_files() and self.ca.load_spec().is_single
 
     def check_unfinished(self, record: object) -> None:
-        raise SetupError("the set-up of a pair is unfinished here", "To give it up: hamailctl init --cancel")
+        raise SetupError(*GROWTH_IS_UNFINISHED)
 
     def plan_rest(self) -> Plan:
         self.node = self.ca.own_name()
@@ -49,6 +52,8 @@ class InitSingle(SetupProcedure[SetupResult]):
         return Plan(steps=[Step("Noting the work", self.record_work), *self._closing_steps()])
 
     def plan_new(self) -> Plan:
+        if Growth.begun(self.machine, self.layout) and (self._has_incomplete_files() or self.ca.load_spec().is_single):
+            raise SetupError(*GROWTH_IS_UNFINISHED)
         if self.continues_without_migration():
             return self.plan_rest()
         node_provisioning.require_not_set_up(self.layout, self.machine)
@@ -83,8 +88,7 @@ class InitSingle(SetupProcedure[SetupResult]):
         init.apply_plan(files, self.layout, keep=self.ca.folder)
 
     def _start(self) -> None:
-        node_provisioning.start_units(self.machine, UNITS)
-        node_provisioning.flush(self.layout.etc)
+        parts.start_hamail(self.machine)
         if why := self.wait_for_start(self.ca.load_spec().detection_ms):
             raise SetupError(f"hamail does not watch the mail yet, which keeps running: {why}")
 
@@ -100,7 +104,7 @@ class InitSingle(SetupProcedure[SetupResult]):
             configuration=self._configuration,
             test_mail=self._test,
         )
-        return self.result_with(document, UNITS)
+        return self.result_with(document, parts.UNITS)
 
     def preview(self) -> InitDocument:
         """Return the document for a dry run."""
