@@ -116,6 +116,12 @@ def mounted_at(point: str) -> Mount | None:
     return stacked[-1] if stacked and not stacked[-1].is_cover else None
 
 
+def is_subvolume(folder: str) -> bool:
+    """True for a subvolume of btrfs. It need not be mounted in order to be a single server's disk."""
+    mount = mount_of(folder)
+    return mount is not None and mount.fstype == "btrfs" and os.path.ismount(folder)
+
+
 def is_covered(point: str) -> bool:
     return any(mount.is_cover for mount in _stacked_at(point)[-1:])
 

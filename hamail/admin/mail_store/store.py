@@ -47,7 +47,7 @@ class Store:
     group: GroupSpec
     mounts: tuple[Path, ...]  # These are sorted. The first holds the records, the manifest and the database dumps.
     source: str  # The text of the current cluster.toml.
-    other_mounts: tuple[Path, ...] = ()  # The mount points of the other groups.
+    other_mounts: tuple[Path, ...] = ()  # The mount points that are wholly the storage of other groups.
 
     @property
     def is_plain(self) -> bool:
@@ -90,13 +90,8 @@ class Store:
         """Raise SetupError if a local repository's folder is on a mail disk, even by way of a link or a bind mount."""
         if folder is None:
             return
-        holder = mount_table.mount_of(str(folder))
         for point in (*self.mounts, *self.other_mounts):
-            mount = mount_table.mount_of(str(point)) if self.is_plain else mounted_at(str(point))
-            is_same_device = mount and holder and mount.device == holder.device
-            # Other disks are mounted below a plain one, but never among its mail.
-            is_inside = self.holds(folder) if self.is_plain and point in self.mounts else folder.is_relative_to(point)
-            if is_same_device or is_inside:
+            if is_lost_with(folder, point, is_plain=self.is_plain and point in self.mounts):
                 raise SetupError(f"the repository {folder} is on the mail disk {point}, and would be lost with it")
 
     def configs(self, service: str) -> list[str]:
@@ -119,6 +114,14 @@ class Store:
         """Wait until no other restore changes the group's mail, and keep those out. Backups go on meanwhile."""
         with wait_for_lock(self.change_lock, progress), wait_for_lock(self.common_lock, progress, shared=True):
             yield
+
+
+def is_lost_with(folder: Path, point: Path, *, is_plain: bool) -> bool:
+    """True if a real folder is on the file system of a mount point. Other disks may be mounted below a plain one."""
+    holder = mount_table.mount_of(str(folder))
+    mount = mount_table.mount_of(str(point)) if is_plain else mounted_at(str(point))
+    is_same_device = bool(mount and holder and mount.device == holder.device)
+    return is_same_device or (not is_plain and folder.is_relative_to(point))
 
 
 def run_file(name: str) -> Path:
@@ -162,7 +165,7 @@ def describe_store(state: ClusterState, group: str) -> Store:
     others: list[Path] = []
     for other in state.spec.groups.values():
         if other.name != group:
-            others += _mount_points(other)
+            others += [Path(disk.directory) for disk in GroupParts(other).file_systems if not disk.is_plain]
     mounts = tuple(sorted(_mount_points(spec)))
     source = state.config.source
     return Store(cluster=state.spec.name, group=spec, mounts=mounts, source=source, other_mounts=tuple(others))
@@ -201,11 +204,12 @@ def open_store(state: ClusterState, group: str, node: str) -> Store:
         raise SetupError(f"the mail is not on {node}: {group} is active on {owner}, so run this there")
     devices = {Path(os.path.realpath(point)): device for point, device in _mount_points(store.group).items()}
     for point, device in devices.items():
-        mount = None if store.is_plain else mounted_at(str(point))
-        is_there = mount_table.Disks().top_of(point) == point if store.is_plain else mount is not None
-        if not is_there:
+        mount = mounted_at(str(point))
+        if store.is_plain and (mount or mount_table.is_subvolume(str(point))):
+            continue  # It has neither a device nor a claim.
+        if mount is None:
             raise SetupError(f"the storage of {group} is not mounted at {point}")
-        if mount and (_is_other_device(mount, device) or _is_claimed_by_other(store, point)):
+        if _is_other_device(mount, device) or _is_claimed_by_other(store, point):
             raise SetupError(f"{mount.source}, which is mounted at {point}, is not the storage of {group}")
     return replace(store, mounts=tuple(sorted(devices)))
 

@@ -5,6 +5,8 @@ The claim is the file on the storage that records its last mount. There are thre
 - The storage was mounted by hand. Its claim is removed.
 - The claim has stopped a start on this node. It is overruled, and the start is tried again.
 - The group runs here. The claim is replaced, and the next IMAP UIDs are raised while Dovecot is stopped.
+
+A single server's disk has no claim, so only the UIDs are raised, as after a return to a snapshot of the machine.
 """
 
 import os
@@ -12,10 +14,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from hamail.admin.mail_store.store import describe_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.setup.migration import service_control
 from hamail.admin.storage import alerts
 from hamail.admin.storage.pause import ServicePause
+from hamail.api.client import ControlError
 from hamail.core.model.api_requests import ClearRequest
 from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.model.resource_reports import CAUSE_STORAGE_CLAIM, CAUSE_STORAGE_RESTORED
@@ -37,6 +41,7 @@ class Volume:
     group: str
     mount: str
     is_in_use_here: bool
+    is_plain: bool
     blocking_claim: Claim | None  # The claim that has stopped a start on this node.
 
 
@@ -63,7 +68,8 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
     def check(self) -> Plan:
         directory = self._directory
         # hamail knows of no claim of its own for this mount, so the storage was mounted by hand.
-        if directory and os.path.ismount(directory) and double_mount_detection.our_claim(directory) is None:
+        is_unclaimed = directory and os.path.ismount(directory) and double_mount_detection.our_claim(directory) is None
+        if is_unclaimed and not self._is_plain_disk(directory):
             self._mounts = [directory]
             return Plan(
                 steps=[Step("Removing the claim", self._remove_claim)],
@@ -71,6 +77,14 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
                 question=f"Remove the claim from {directory}? No other machine may be using this storage.",
             )
         return self._plan_in_cluster()
+
+    def _is_plain_disk(self, directory: str) -> bool:
+        try:
+            groups = self.cluster.state().spec.groups.values()
+        except ControlError:
+            return directory == "/"
+        disks = (disk for group in groups for disk in GroupParts(group).file_systems)
+        return any(disk.is_plain and disk.directory == directory for disk in disks)
 
     def _remove_claim(self) -> None:
         # Mark the storage as restored, which makes the next start raise the IMAP UIDs. This must precede the removal of
@@ -109,7 +123,8 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
             actions += [f"overrule the claim on {volume.mount}" for volume in blocked]
         for volume in to_repair:
             steps += self._repair_steps(volume, is_in_maintenance=bool(maintenance_reason(state, volume.group)))
-            actions.append(f"replace the claim on {volume.mount}, and raise the next IMAP UIDs")
+            whole = f"replace the claim on {volume.mount}, and raise the next IMAP UIDs"
+            actions.append(f"raise the next IMAP UIDs of the mail on {volume.mount}" if volume.is_plain else whole)
             actions += self._pauses[volume.group].check()
         risk = "If another machine still uses it, its data is DESTROYED." if blocked else "Dovecot restarts."
         return Plan(
@@ -132,7 +147,15 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
                     continue
                 if has_own_agent(disk.resource):
                     claim = _blocking_claim(mount) if may_be_blocked else None
-                    volumes.append(Volume(group=name, mount=mount, is_in_use_here=is_here, blocking_claim=claim))
+                    volumes.append(
+                        Volume(
+                            group=name,
+                            mount=mount,
+                            is_in_use_here=is_here,
+                            is_plain=disk.is_plain,
+                            blocking_claim=claim,
+                        )
+                    )
                 elif is_here:
                     self._unclaimed.append(f"{disk.resource.agent} mounts {mount}, and keeps no claim on it")
         return volumes
@@ -149,8 +172,11 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
 
     def _repair_steps(self, volume: Volume, *, is_in_maintenance: bool) -> list[Step]:
         pause = self._pauses[volume.group]
+        first = Step(f"Replacing the claim on {volume.mount}", partial(self._replace_claim, volume.mount))
+        if volume.is_plain:
+            first = Step(f"Finding the mail on {volume.mount}", partial(self._mark_plain_disk, volume))
         steps = [
-            Step(f"Replacing the claim on {volume.mount}", partial(self._replace_claim, volume.mount)),
+            first,
             Step("Stopping Dovecot", pause.begin, no_return=True),
             Step("Raising the next IMAP UIDs", partial(self._raise_uids, volume)),
             Step("Starting Dovecot", pause.end),
@@ -167,6 +193,10 @@ class ReclaimStorage(Procedure[tuple[str, ...]]):
         if restore_detection.check_and_repair_claim(mount) == CAUSE_STORAGE_CLAIM:
             (Path(mount) / claim_file.CLAIM_FILE).unlink()
             restore_detection.check_and_repair_claim(mount)
+
+    def _mark_plain_disk(self, volume: Volume) -> None:
+        describe_store(self.cluster.state(), volume.group).record_places()
+        restore_detection.record_lost_writes(volume.mount)
 
     def _raise_uids(self, volume: Volume) -> None:
         is_stopped = self._pauses[volume.group].is_by_executor

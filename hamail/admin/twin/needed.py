@@ -16,15 +16,20 @@ from hamail.services.companions.model import all_folders, companions_in
 from hamail.system.packages import dpkg
 
 
-def needed_paths(machine: Machine, groups: Collection[GroupSpec], settings: Collection[str]) -> list[str]:
+def needed_paths(
+    machine: Machine, groups: Collection[GroupSpec], settings: Collection[str], places: Collection[str] = ()
+) -> list[str]:
     """Return the files and folders that no package would bring back, and the list of the packages.
 
     The mail, the databases and the credentials that nothing uses are left out. `settings` are the files of the mail
-    services, which may name further ones.
+    services, which may name further ones. `places` are the mail folders on a plain disk.
     """
-    storage = [disk.directory for group in groups for disk in GroupParts(group).file_systems]
+    storage = [disk.directory for group in groups for disk in GroupParts(group).file_systems if not disk.is_plain]
     companions = companions_in(groups)
-    left_out = {*settings, *load_mail_folders(machine.path(str(ETC))).links, *all_folders(companions)}
+    left_out = {*settings, *places, *load_mail_folders(machine.path(str(ETC))).links, *all_folders(companions)}
+    # hamail's own folders lie in the mount point of a plain disk, such as /home.
+    plain = [disk.directory for group in groups for disk in GroupParts(group).file_systems if disk.is_plain]
+    left_out.update(machine.name(own) for mount in plain for own in machine.path(mount).glob(".hamail*"))
     left_out.update(DATABASE_FOLDERS.values())
     for resource in (resource for group in groups for resource in group.resources):
         if database := local_databases.database_from_resource(resource):

@@ -10,7 +10,7 @@ from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.monitoring.unfinished_work import blocking_work
 from hamail.services.filesystem.settings import file_systems
-from hamail.system.mounts import mounted_at
+from hamail.system.mounts import is_subvolume, mounted_at
 
 
 class IsActiveDocument(Struct, frozen=True, kw_only=True):
@@ -29,7 +29,8 @@ def _why_not(state: ClusterState, name: str, node: str, mounts: list[str]) -> st
         return "not-running"
     if maintenance_reason(state, name):
         return "maintenance"
-    return "" if all(mounted_at(os.path.realpath(mount)) for mount in mounts) else "not-mounted"
+    is_mounted = all(mounted_at(os.path.realpath(mount)) or is_subvolume(mount) for mount in mounts)
+    return "" if is_mounted else "not-mounted"
 
 
 def is_active(app: App, group: str | None) -> None:

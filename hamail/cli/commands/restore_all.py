@@ -108,14 +108,25 @@ def _print_next_steps(app: App, done: RestoreAllDocument, secret: Path) -> None:
     if not done.commands:
         app.print("It is ready for hamailctl init or join.")
         return
+    for number, (what, command) in enumerate(_next_steps(done, secret), 1):
+        app.print(f"{number}. {what}", "bold")
+        app.print(f"  {command}")
+
+
+def _next_steps(done: RestoreAllDocument, secret: Path) -> list[tuple[str, str]]:
+    """Return what the administrator has to do next, each with its command."""
+    if done.is_single:
+        steps = (
+            "Correct any address in the mail settings, and start mail:",
+            "Set hamail up:",
+            "Bring back backups and alerts:",
+        )
+        return list(zip(steps, done.commands, strict=True))
     assert done.backup
     init_command, apply_command = done.commands
     second = ["hamailctl", "restore", "--all", "--secret", str(secret), "--backup", done.backup.id[:ID_CHARACTERS]]
-    steps = (
+    return [
         ("Prepare the second server:", shell_words(*second, "--without-mail")),
         ("Here, correct any address that has changed, run this, and join the other two:", init_command),
         ("Make the same corrections in this file, and bring back fencing, backups and alerts:", apply_command),
-    )
-    for number, (what, command) in enumerate(steps, 1):
-        app.print(f"{number}. {what}", "bold")
-        app.print(f"  {command}")
+    ]

@@ -62,13 +62,16 @@ def init(
     if check:
         app.abort(ExitCode.USAGE, "--check needs --answers FILE")
     if single:
-        _refuse_other_options(app, "--single", ("single", "cluster", "detection", "test_to", "json", "yes", "dry_run"))
+        _refuse_other_options(
+            app, "--single", ("single", "cluster", "nodes", "detection", "test_to", "json", "yes", "dry_run")
+        )
     require_root("init")
     choices = _take_choices(app, given, yes=yes)
     if cancel:
         _cancel_init(app, choices, dry_run=dry_run, yes=yes)
         return
-    alone = SingleAnswers(cluster=given["cluster"], detection_ms=given["detection"] or 0)
+    node = given["nodes"][0].partition("=")[0] if single and given["nodes"] else ""
+    alone = SingleAnswers(cluster=given["cluster"], node=node, detection_ms=given["detection"] or 0)
     if not single:
         make = _at_terminal(app, lambda context, terminal: Init(context, choices, terminal, given), yes=yes)
         try:

@@ -76,7 +76,11 @@ def _validate_detection(context: click.Context, _option: click.Parameter, detect
 @click.option("--single", is_flag=True, help="Protect this one server as it is, without a second one or a witness.")
 @click.option("--cluster", metavar="NAME", default="", help="Name of the cluster.")
 @click.option(
-    "--node", "nodes", metavar="NAME=ADDRESS", multiple=True, help="A mail server. Give two; one must be this machine."
+    "--node",
+    "nodes",
+    metavar="NAME=ADDRESS",
+    multiple=True,
+    help="A mail server. Give two; one must be this machine. With --single, only its name.",
 )
 @click.option("--witness", metavar="NAME=ADDRESS", default="", help="The third machine, which only votes.")
 @click.option(

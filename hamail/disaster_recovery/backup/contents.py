@@ -23,6 +23,7 @@ def left_out(manifest: Manifest, node_files: Sequence[Path]) -> list[Path]:
     # A folder such as /home shows the live mail of its users, which the snapshot has already.
     inside = (folder for folder in mail_folders() if _is_below_any(Path(folder), node_files))
     mounted = [Path(folder) for folder in inside if real_path(folder) != folder]
+    mounted += [Path(place) for place in manifest.places or () if _is_below_any(Path(place), node_files)]
     return [*LEFT_OUT, *mounted, *map(manifest.in_backup, private_files(map(str, node_files)))]
 
 
@@ -31,12 +32,12 @@ def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> li
 
     Links are listed together with their targets. The storage is not touched, so this works on the spare too.
     """
-    mounts = [str(mount) for mount in (*store.mounts, *store.other_mounts)]
+    storage = [str(place) for place in (*store.places, *store.other_mounts)]
     referenced_files: set[Path] = set()
     for service, files_of in FILE_FINDERS.items():
         for config in store.configs(service):
-            referenced_files.update(files_of(config, mounts, for_backup=True))
-    search = Search(mounts, for_backup=True)
+            referenced_files.update(files_of(config, storage, for_backup=True))
+    search = Search(storage, for_backup=True)
     with_links: set[Path] = set()
     for file in referenced_files:
         with_links.update(map(Path, search.trace(str(file))))
@@ -55,7 +56,7 @@ def add_paths(store: Store, paths: Iterable[str], named_by: str, manifest: Manif
             manifest.problems.append(f"{given}, which {named_by} names, does not exist")
         elif store.holds(path):
             continue  # The snapshot has it.
-        elif _is_below_any(path, mounts) or any(mount.is_relative_to(path) for mount in mounts):
+        elif _is_below_any(path, store.other_mounts) or any(mount.is_relative_to(path) for mount in mounts):
             manifest.problems.append(
                 f"{given}, which {named_by} names, was left out, because it overlaps a group's storage"
             )

@@ -48,7 +48,7 @@ class Coverage:
         self._progress("Counting the mail in the snapshot")
         mailboxes = manifest.mailboxes()
         try:
-            counts = self._census.count_store(mailboxes, manifest.mounts)
+            counts = self._census.count_store(mailboxes, map(str, manifest.storage))
         except OSError as error:
             manifest.problems.append(f"the mail in the snapshot cannot be counted: {error}")
             return

@@ -12,7 +12,7 @@ import msgspec
 
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import find_accounts
-from hamail.disaster_recovery.backup.manifest import FOLDER, MANIFEST, Manifest, describe_place
+from hamail.disaster_recovery.backup.manifest import FOLDER, MANIFEST, Manifest
 from hamail.disaster_recovery.backup.overwritten import notes
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE
@@ -61,6 +61,16 @@ def describe_users(store: Store, manifest: Manifest) -> None:
                 note_place(store, manifest, NOBODY, path)
 
 
+def note_missed_places(store: Store, manifest: Manifest) -> None:
+    """Note the mail that a single server has on other disks than the group's, unless it is noted as a user's."""
+    for doubt in store.found.doubts:
+        manifest.note_lacking(NOBODY, printable(f"The backup may lack some mail folders: {doubt}."))
+    noted = " ".join(manifest.all_lacking())
+    for path in map(str, store.found.elsewhere):
+        if f" {path}" not in noted and _has_mail_outside(manifest, path):
+            note_place(store, manifest, NOBODY, path)
+
+
 def _list_users(store: Store, manifest: Manifest) -> None:
     """Put the store's users into the manifest. If Dovecot answers no lookups, use those of the last snapshot."""
     earlier = last_manifest(store).users
@@ -82,11 +92,11 @@ def _list_users(store: Store, manifest: Manifest) -> None:
 def note_place(store: Store, manifest: Manifest, name: str, path: str) -> None:
     """Note that the mail in a real path is not backed up, unless that is the business of another group's backups."""
     if not any(is_below(path, str(mount)) for mount in store.other_mounts):
-        manifest.note_lacking(name, describe_place(name, printable(path)))
+        manifest.note_lacking(name, manifest.describe_place(name, printable(path)))
 
 
 def is_in_backup(manifest: Manifest, path: str) -> bool:
-    return any(is_below(path, folder) for folder in (*manifest.mounts, *manifest.files))
+    return manifest.storage.holds(path) or any(is_below(path, folder) for folder in manifest.files)
 
 
 def last_manifest(store: Store) -> Manifest:

@@ -1,16 +1,19 @@
 """The layout of a backup, and the manifest that describes its contents.
 
-Each mount point has a folder FOLDER, which only root can enter. Its subfolder TREE mirrors that file system. The first
-mount point's FOLDER also has the manifest, cluster.toml and the database dumps. A backup holds these folders under
-their real paths, together with /etc and some other files.
+Each mount point has a folder FOLDER, which only root can enter. Its subfolder TREE mirrors that file system, or of a
+plain disk the places. The first mount point's FOLDER also has the manifest, cluster.toml and the database dumps. A
+backup holds these folders under their real paths, together with /etc and some other files.
 """
 
+from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
 
 from msgspec import Struct, field
 
 from hamail.admin.mail_store.store import Store
 from hamail.services.backup import snapshot_folder
+from hamail.services.base.places import Places
 from hamail.services.dovecot.mailboxes.users import PublicFolders, User, printable
 from hamail.services.mail.drops import NOBODY, Amount, Tally
 from hamail.services.mail.user_listing import describe_problem
@@ -23,13 +26,12 @@ DUMPS = "databases"
 EDITION = 1  # This grows when an older hamail could no longer restore a backup.
 
 
-def describe_place(name: str, path: str) -> str:
-    """Return the warning that the mail of `name` (which may be "") in `path` is not backed up."""
-    whose = f" of {name}" if name else ""
-    return (
-        f"The mail{whose} in {path} is not backed up, because it is not on the storage. "
-        "Add that path to the backup's parameter also, or move the mail. hamailctl storage adopt moves whole mailboxes."
-    )
+def translated(path: Path, moves: Mapping[str, str]) -> Path:
+    """Return what a path becomes if each folder in `moves` is renamed."""
+    for folder in (path, *path.parents) if moves else ():
+        if str(folder) in moves:
+            return moves[str(folder)] / path.relative_to(folder)
+    return path
 
 
 class Dump(Struct, frozen=True, kw_only=True):
@@ -56,13 +58,16 @@ class SavedService(Struct, kw_only=True):
     is_consistent: bool = True  # True if all of its files are from the same instant.
 
 
-class Manifest(Struct, kw_only=True):
+class Manifest(Struct, kw_only=True, dict=True):
     """Describes what one backup holds and what it lacks. It is saved in the backup as MANIFEST."""
 
     edition: int = EDITION
     cluster: str
     group: str
     mounts: list[str]
+    places: list[str] | None = None  # What the trees hold of a plain disk. None stands for all of each mount point.
+    # The former path of each place that has moved since the backup. Only `relocation` fills this, after reading.
+    moved_from: dict[str, str] = {}
     users: dict[str, User] = {}
     public: dict[str, PublicFolders] = {}
     # What the snapshot holds, for each name in `users` and `public`, and for NOBODY. Backups of 0.3.0 have no counts.
@@ -74,6 +79,7 @@ class Manifest(Struct, kw_only=True):
     lacking: dict[str, list[str]] = {}
     dumps: list[Dump] = []
     services: dict[str, SavedService] = {}  # By their titles.
+    local_services: dict[str, SavedService] = {}  # Those of a single server. Their folders are among `files`.
     queues: list[str] = []  # The real paths of Postfix's queues. Only their deferred and held mail is in the tree.
     files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
     settings: list[str] = []  # The mail services' own files among those, which a bare machine gets.
@@ -88,7 +94,33 @@ class Manifest(Struct, kw_only=True):
     @classmethod
     def of(cls, store: Store) -> "Manifest":
         """Return a manifest that lists nothing yet."""
-        return cls(cluster=store.cluster, group=store.group.name, mounts=[str(mount) for mount in store.mounts])
+        places = [str(place) for place in store.places] if store.is_plain else None
+        mounts = [str(mount) for mount in store.mounts]
+        return cls(cluster=store.cluster, group=store.group.name, mounts=mounts, places=places)
+
+    @property
+    def is_plain(self) -> bool:
+        """True for the backup of a single server."""
+        return self.places is not None
+
+    @cached_property
+    def storage(self) -> Places:
+        """The real paths that the trees hold."""
+        return Places(self.mounts if self.places is None else self.places)
+
+    def describe_place(self, name: str, path: str) -> str:
+        """Return the warning that the mail of `name` (which may be "") in `path` is not backed up."""
+        whose = f" of {name}" if name else ""
+        if self.is_plain:
+            return (
+                f"The mail{whose} in {path} is not backed up, because it is outside the mail folders on the group's "
+                "disks. If it is on another file system, add a hamail:filesystem resource for its mount point. "
+                "Otherwise, add that path to the backup's parameter also."
+            )
+        return (
+            f"The mail{whose} in {path} is not backed up, because it is not on the storage. Add that path to the "
+            "backup's parameter also, or move the mail. hamailctl storage adopt moves whole mailboxes."
+        )
 
     def mailboxes(self) -> dict[str, User]:
         """Return the users, and the public namespaces as if they were users."""
@@ -124,16 +156,16 @@ class Manifest(Struct, kw_only=True):
     def all_lacking(self) -> list[str]:
         all_sentences = [sentence for sentences in self.lacking.values() for sentence in sentences]
         # A manifest of hamail 0.3.0 has no sentences, but only `outside`.
-        all_sentences += [describe_place(name, path) for name, path in self.outside.items()]
+        all_sentences += [self.describe_place(name, path) for name, path in self.outside.items()]
         return list(dict.fromkeys(all_sentences))
 
     def in_tree(self, path: str | Path) -> Path | None:
         """Return the path in the backup of a real path on the storage, or None if it lies elsewhere."""
-        mounts = [mount for mount in self.mounts if Path(path).is_relative_to(mount)]
-        if not mounts:
+        if not self.storage.holds(path):
             return None
-        innermost = max(mounts, key=len)
-        return Path(innermost, FOLDER, TREE, Path(path).relative_to(innermost))
+        saved = translated(Path(path), self.moved_from)
+        innermost = max(filter(saved.is_relative_to, self.mounts), key=len, default=None)
+        return Path(innermost, FOLDER, TREE, saved.relative_to(innermost)) if innermost else None
 
     def in_backup(self, path: str | Path) -> Path:
         """Return the path in the backup of any real path."""

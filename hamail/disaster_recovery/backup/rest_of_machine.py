@@ -38,8 +38,9 @@ class RestOfMachine(Struct, kw_only=True):
 
 def find(groups: Collection[GroupSpec], manifest: Manifest) -> RestOfMachine:
     """Survey this machine. Raises HamailError or OSError."""
-    needed = needed_paths(Machine(), groups, manifest.settings)
+    needed = needed_paths(Machine(), groups, manifest.settings, manifest.places or ())
     mount_points = {Path(mount.point) for mount in mount_table.mounts()}
+    mount_points.update(map(Path, manifest.places or ()))  # The mail of a plain disk is left out in the same way.
     return choose([Path(path) for path in needed], [Path(path) for path in manifest.files], mount_points)
 
 

@@ -56,7 +56,10 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     """
     for mount in store.mounts:
         make_private_folder(mount / FOLDER)
+    store = store.refreshed()
     manifest = Manifest.of(store)
+    with _noting_failure(manifest, "the mail folders cannot be recorded"):
+        store.record_places()
     if command := _unfinished_command(store):
         manifest.problems.append(f"the mail may be half replaced, until this command has finished: {command}")
     manifest.files = [str(contents.ETC)]
@@ -71,6 +74,7 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
             manifest.queues.append(os.path.realpath(queue))
     with _noting_failure(manifest, "Dovecot's users cannot be listed"):
         mailboxes.describe_users(store, manifest)
+    mailboxes.note_missed_places(store, manifest)
     keys = {key for user in manifest.users.values() for key in user.keys}
     contents.add_paths(store, sorted(keys), "Dovecot", manifest)
     database_folders = databases.dump_all(store, manifest, progress)

@@ -5,13 +5,16 @@ from contextlib import contextmanager, suppress
 
 from hamail.admin.mail_store.databases import write_script
 from hamail.admin.mail_store.store import Progress, Store
+from hamail.disaster_recovery.backup import contents
 from hamail.disaster_recovery.backup.manifest import DUMPS, FOLDER, Manifest, SavedService
 from hamail.services.base import companion_table
 from hamail.services.companions import openldap, stored
+from hamail.services.companions.discovery import Survey
 from hamail.services.companions.model import companions_in, without_stand_ins_of_services
 from hamail.services.mail.drops import NOBODY
 from hamail.system import programs
 from hamail.system.errors import HamailError
+from hamail.system.host import Host
 from hamail.system.systemd import systemctl, transient
 
 HALT_S = 5  # The longest time for which a service is paused.
@@ -33,13 +36,29 @@ def describe(store: Store, manifest: Manifest, progress: Progress) -> None:
                 service.places[folder] = str(stored_folder.place)
             else:
                 manifest.note_lacking(NOBODY, f"The data of {title} in {folder} is missing from the storage.")
-    if companion_table.OPENLDAP.title in manifest.services:
+    if store.is_plain:
+        _describe_local_services(store, manifest)
+    if companion_table.OPENLDAP.title in (*manifest.services, *manifest.local_services):
         try:
             for number, suffix in enumerate(openldap.suffixes(), 1):
                 file = store.mounts[0] / FOLDER / DUMPS / openldap.DUMPS.replace("*", str(number))
                 write_script([openldap.dump(suffix)], file, progress, may_borrow=True)
         except (HamailError, OSError) as error:
             manifest.note_lacking(NOBODY, f"OpenLDAP could not be dumped, so its files may be damaged: {error}")
+
+
+def _describe_local_services(store: Store, manifest: Manifest) -> None:
+    """Add the folders of the services that a single server's mail uses. They are saved as they are, without a pause."""
+    try:
+        companions = Survey(Host(), manifest.places or ()).companions()
+    except (HamailError, OSError) as error:
+        manifest.note_lacking(NOBODY, f"The data of the filters and other services cannot be listed: {error}")
+        return
+    for companion in companions:
+        service = manifest.local_services.setdefault(companion.kind.title, SavedService(is_consistent=False))
+        service.units.append(companion.unit)
+        service.places.update({folder: folder for folder in companion.folders})
+        contents.add_paths(store, companion.folders, companion.kind.title, manifest)
 
 
 @contextmanager

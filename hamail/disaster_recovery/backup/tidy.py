@@ -23,7 +23,7 @@ from hamail.system import locks, safe_walk
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
 from hamail.system.holds import RESTORE_JOURNAL
-from hamail.system.mounts import mounted_at
+from hamail.system.mounts import is_subvolume, mounted_at
 
 
 @contextmanager
@@ -36,7 +36,7 @@ def _going_on_after_failure() -> Iterator[None]:
 
 def tidy(group: str, mounts: Sequence[Path]) -> None:
     """Remove leftovers, unneeded snapshots and expired set-aside mail, and record how much space the rest holds."""
-    if not all(mounted_at(str(mount)) for mount in mounts):
+    if not all(mounted_at(str(mount)) or is_subvolume(str(mount)) for mount in mounts):
         return
     with _going_on_after_failure():
         scratch.scratch_places(mounts)

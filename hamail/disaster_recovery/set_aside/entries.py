@@ -12,6 +12,7 @@ and moves with the mail. It begins at zero when `expire` first sees the entry. A
 earlier state, is therefore too low, and the entry only stays longer.
 """
 
+import os
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -21,7 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.services.base.records import make_private_folder
-from hamail.services.dovecot.mailboxes.users import User
+from hamail.services.dovecot.mailboxes.users import User, with_paths
 from hamail.services.mail import losses
 from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
@@ -49,6 +50,7 @@ class Entry(Struct, frozen=True, kw_only=True):
     mails: int | None = None  # The number of single mails, or None for a whole tree.
     # A forecast, which decides nothing. It is None for an entry of hamail 0.3.0, which only the administrator removes.
     expires_ms: int | None = None
+    mount: str = ""  # The mount point in which this description was written, if that is known.
 
     @property
     def is_tree(self) -> bool:
@@ -87,13 +89,13 @@ def begin_tree(mounts: Sequence[Path], reason: str, users: Mapping[str, User], n
         for folder in (mount / FOLDER, entry.folder(mount), entry.tree(mount)):
             make_private_folder(folder)
             RealDisk().sync_directory(folder.parent)
-        write_atomically(RealDisk(), entry.folder(mount) / DESCRIPTION, msgspec.json.encode(entry))
+        write_atomically(RealDisk(), entry.folder(mount) / DESCRIPTION, _encode(entry, mount))
     return entry
 
 
 def publish(mount: Path, entry: Entry, draft: Path) -> None:
     """Make an entry of a folder on the same file system that holds its tree. It appears whole and durably."""
-    (draft / DESCRIPTION).write_bytes(msgspec.json.encode(entry))
+    (draft / DESCRIPTION).write_bytes(_encode(entry, mount))
     draft.chmod(0o700)
     make_private_folder(mount / FOLDER)
     with safe_walk.open_folder(draft) as descriptor:
@@ -102,12 +104,30 @@ def publish(mount: Path, entry: Entry, draft: Path) -> None:
     RealDisk().sync_directory(mount / FOLDER)
 
 
+def _encode(entry: Entry, mount: Path) -> bytes:
+    return msgspec.json.encode(msgspec.structs.replace(entry, mount=str(mount)))
+
+
 def _read(folder: Path) -> Entry | None:
     try:
         entry = msgspec.json.decode((folder / DESCRIPTION).read_bytes(), type=Entry)
     except (FileNotFoundError, msgspec.DecodeError):
         return None
-    return msgspec.structs.replace(entry, name=folder.name)
+    return msgspec.structs.replace(entry, name=folder.name, users=_users_today(entry, folder), mount="")
+
+
+def _users_today(entry: Entry, folder: Path) -> dict[str, User]:
+    """Return the users of an entry, which may have moved to another mount point as a single server became a pair."""
+    mount = folder.parent.parent
+    if not entry.mount or Path(entry.mount).resolve() == mount.resolve():
+        return entry.users
+
+    def moved(path: str) -> str:
+        inner = os.path.relpath(path, entry.mount)
+        is_in_tree = Path(path).is_relative_to(entry.mount) and os.path.lexists(folder / TREE / inner)
+        return str(mount / inner) if is_in_tree else path
+
+    return {name: with_paths(user, moved) for name, user in entry.users.items()}
 
 
 def _describe(folder: Path) -> Entry:

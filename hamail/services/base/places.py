@@ -7,6 +7,7 @@ Agents, which know nothing but the mount point, learn from the record what they 
 import errno
 import os
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
@@ -24,7 +25,6 @@ class Places:
 
     def __init__(self, paths: Iterable[str | Path] = ()) -> None:
         self._paths = frozenset(map(Path, paths))
-        self._parents = frozenset(parent for path in self._paths for parent in path.parents)
 
     def __iter__(self) -> Iterator[Path]:
         return iter(sorted(self._paths))
@@ -43,9 +43,28 @@ class Places:
         real = Path(path)
         return ".." not in real.parts and not self._paths.isdisjoint((real, *real.parents))
 
+    def outermost(self) -> list[Path]:
+        return [path for path in self if self._paths.isdisjoint(path.parents)]
+
+    def common_with(self, other: "Places") -> "Places":
+        """Return the paths that both hold."""
+        return Places([*filter(other.holds, self), *filter(self.holds, other)])
+
     def are_below(self, folder: str | Path) -> bool:
         """True if the folder is on the way to a place, as a home is on the way to its Maildir."""
-        return Path(folder) in self._parents
+        return Path(folder) in self._ways
+
+    def names_in(self, folder: str | Path) -> set[str]:
+        """Return the names in a folder that are places, or lead to one."""
+        return self._ways.get(Path(folder), set())
+
+    @cached_property
+    def _ways(self) -> dict[Path, set[str]]:
+        ways: dict[Path, set[str]] = {}
+        for path in self._paths:
+            for step in (path, *path.parents)[:-1]:
+                ways.setdefault(step.parent, set()).add(step.name)
+        return ways
 
 
 class _Record(msgspec.Struct):
@@ -94,5 +113,5 @@ def tops_below(folder: str | Path) -> list[str]:
     places = recorded(top)
     if places is None:
         return [] if top == Path("/") else [str(top)]
-    own = (place for place in places if place.is_relative_to(top) and not places.holds(place.parent))
+    own = (place for place in places.outermost() if place.is_relative_to(top))
     return [str(place) for place in own if os.path.realpath(place) == str(place) and place.exists()]

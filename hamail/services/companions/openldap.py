@@ -35,6 +35,17 @@ def may_have_replicas(ldif: bytes) -> bool:
     return bool(_LATEST_CHANGE.search(ldif))
 
 
+def _suffix_of(names: list[bytes]) -> str:
+    """Every entry's name ends with the directory's base name, so the shortest name is the base itself."""
+    return min(names, key=len).removeprefix(b"dn: ").decode(errors="replace")
+
+
+def load(ldif: bytes) -> None:
+    """Fill an empty directory from its dump. slapd must be stopped."""
+    if names := _NAME.findall(ldif):
+        _run(["slapadd", "-b", _suffix_of(names)], ldif).check()
+
+
 def add_missing(ldif: bytes) -> bool:
     """Add the dump's entries that the directory lacks, and return whether it now has all. slapd must be stopped.
 
@@ -43,8 +54,7 @@ def add_missing(ldif: bytes) -> bool:
     names = _NAME.findall(ldif)
     if not names:
         return True
-    # Every entry's name ends with the directory's base name, so the shortest name is the base itself.
-    suffix = min(names, key=len).removeprefix(b"dn: ").decode(errors="replace")
+    suffix = _suffix_of(names)
     directory = dump(suffix)
     present = set(_NAME.findall(directory.lower()))
     missing = [entry for entry in ldif.split(b"\n\n") if not present.issuperset(_NAME.findall(entry.lower()))]

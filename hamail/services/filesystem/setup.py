@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.counterparts import counterpart_of
-from hamail.core.model.group_parts import GroupParts, is_own_file_system
+from hamail.core.model.group_parts import GroupParts, is_own_file_system, is_plain_disk
 from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.core.model.node_report import NodeReport
 from hamail.core.wording import render
@@ -54,7 +54,7 @@ def storages_by_resource(group: GroupSpec) -> dict[str, Storage]:
     storages = {}
     for resource in group.resources:
         own_resource = counterpart_of(resource) or resource
-        if is_own_file_system(own_resource):
+        if is_own_file_system(own_resource) and not is_plain_disk(own_resource):
             parameters = own_resource.parameters
             mount = parameters["directory"].rstrip("/")
             storages[resource.name] = Storage(

@@ -24,7 +24,7 @@ from hamail.ocf.codes import Code, Failure
 from hamail.services.job import schedule, units
 from hamail.services.job.schedule import Job, Record
 from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.mounts import mounted_at
+from hamail.system.mounts import is_subvolume, mounted_at
 from hamail.system.packages import package_manager
 from hamail.system.processes import boottime_s
 from hamail.system.systemd import transient
@@ -107,7 +107,7 @@ def require_storage(job: Job) -> None:
     if not job.mounts:
         raise Failure(Code.CONFIGURED, "a job needs a file system in its group, on which it records its runs")
     for mount in job.mounts:
-        if mounted_at(os.path.realpath(mount)) is None:
+        if mounted_at(os.path.realpath(mount)) is None and not is_subvolume(mount):
             raise Failure(Code.GENERIC, f"the storage is not mounted at {mount}")
 
 

@@ -136,8 +136,8 @@ class MemoryRepository(Repository):
 class MemoryContents:
     """What `SavedContents` is for a real repository."""
 
-    def __init__(self, repository, chosen, mounts):
-        self.files = {f"{mounts[0]}/{name}": content for name, content in repository.trees[chosen.id].items()}
+    def __init__(self, repository, chosen, swap):
+        self.files = {f"{swap.mounts[0]}/{name}": content for name, content in repository.trees[chosen.id].items()}
 
     def has_same_bytes(self, saved, file):
         return Path(f"/proc/self/fd/{file.folder}/{file.name}").read_bytes() == self.files[saved]

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from hamail.admin.mail_store.store import is_lost_with
 from hamail.admin.ssh import peers
 from hamail.admin.ssh.single import Outcome, SingleRequest
 from hamail.core.model.base import NAME_PATTERN
@@ -23,10 +24,10 @@ from hamail.services.backup.secret_format import ADDRESS, PASSWORD
 from hamail.services.backup.settings import secret_file
 from hamail.system import mounts, programs
 from hamail.system.errors import HamailError, SetupError
-from hamail.system.host import is_below
 from hamail.system.packages.apt import install_packages
 from hamail.system.real_paths import real_path
 
+OTHER_DISK_HINT = "Use an address such as sftp:USER@HOST:/FOLDER, or a folder on another disk"
 SHARE_HINT = "Use a folder that all mail servers mount over the network, or an address such as sftp:USER@HOST:/FOLDER"
 
 
@@ -59,8 +60,10 @@ def require_usable_folder(spec: ClusterSpec, address: str, *, shared: bool) -> N
         return
     for group in spec.groups.values():
         for file_system in GroupParts(group).file_systems:
-            if is_below(real_path(address), real_path(file_system.directory)):
-                raise SetupError(f"{address} is on the mail disk, and would be lost together with the mail", SHARE_HINT)
+            point = Path(real_path(file_system.directory))
+            if is_lost_with(Path(real_path(address)), point, is_plain=file_system.is_plain):
+                hint = OTHER_DISK_HINT if file_system.is_plain else SHARE_HINT
+                raise SetupError(f"{address} is on the mail disk, and would be lost together with the mail", hint)
     mount = mounts.mount_of(address)
     if shared and mount and mount.point == "/":
         raise SetupError(f"{address} is on this server's system disk, which the other server cannot see", SHARE_HINT)

@@ -25,6 +25,7 @@ from hamail.admin.mail_store.room import Allowance
 from hamail.admin.mail_store.store import Progress
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.services.backup.snapshot_folder import FOLDER, MARKS, TREE, open_own_folder
+from hamail.services.base.places import Places
 from hamail.services.dovecot.mailboxes import mail_files
 from hamail.services.dovecot.mailboxes.users import printable
 from hamail.system import safe_walk
@@ -93,6 +94,12 @@ def _opened_copy(tree: int, name: str) -> Iterator[int]:
         raise
 
 
+def _places_on(mount: str, manifest: Manifest) -> Places:
+    """Return the places that belong into the tree of this mount point, and not into that of one below it."""
+    tree = Path(mount, FOLDER, TREE)
+    return Places(place for place in manifest.storage if manifest.in_backup(place).is_relative_to(tree))
+
+
 class Target(NamedTuple):
     """Where a tree is kept, and what it does if the reserve of the disk is in its way."""
 
@@ -117,7 +124,9 @@ class LinkTree:
         self._manifest = manifest
         self._skip = skip
         self._progress = progress
-        self._real = os.path.realpath(mount)
+        self._real = os.path.realpath(mount).rstrip("/")  # It is empty for the root of the machine.
+        # What is mirrored of a plain disk, unless all of the mount point is mail.
+        self._places = None if manifest.storage.holds(mount) else _places_on(mount, manifest)
         self._device = self._mount.stat().st_dev
         self._old_marks: set[int] = set()  # The marks that the last run has saved.
         self._marks: set[int] = set()  # The marks of the copies that this run has found or made current.
@@ -145,7 +154,7 @@ class LinkTree:
             os.pwrite(file.fileno(), array("q", self._marks), 0)
 
     def holds(self, path: str) -> bool:
-        return path.startswith(f"{self._real}/")
+        return path.startswith(f"{self._real}/") and (self._places is None or self._places.holds(path))
 
     def forget_listings(self) -> None:
         """Make the next sweep list each folder again."""
@@ -160,7 +169,10 @@ class LinkTree:
         self._users_paths = users_paths
         self._postponed = []
         with safe_walk.open_folder(self._mount) as source:
-            self._sync_folder(source, self._folder, TREE, self._real)
+            if self._places is None:
+                self._sync_folder(source, self._folder, TREE, self._real)
+            else:
+                self._sync_way(self._places, source, self._folder, TREE, self._real)
         self._is_in_common_part = False
         return self._postponed
 
@@ -168,7 +180,7 @@ class LinkTree:
         """Mirror a real path once. Return False if nothing in it has changed since the last sweep."""
         self._has_changed = False
         self._is_only_adding = only_adding
-        *parents, name = Path(path).relative_to(self._real).parts
+        *parents, name = Path(path).relative_to(self._real or "/").parts
         with ExitStack() as stack:
             source = stack.enter_context(safe_walk.open_folder(self._mount))
             tree = stack.enter_context(open_descriptor(TREE, safe_walk.FOLDER, dir_fd=self._folder))
@@ -254,12 +266,38 @@ class LinkTree:
                 else:
                     self._sync_folder(folder, tree, name, path)
 
+    def _make_folder(self, tree_parent: int, name: str) -> bool:
+        """Create a folder in the tree, and return False if it was there already."""
+        if mail_files.is_folder(tree_parent, name):
+            return False
+        safe_walk.remove(tree_parent, name)
+        self._need_room()
+        os.mkdir(name, 0o700, dir_fd=tree_parent)
+        return True
+
+    def _sync_way(self, places: Places, source: int, tree_parent: int, name: str, path: str) -> None:
+        """Mirror the places below a folder of a plain disk. The folder is not listed, because the rest is no mail."""
+        self._make_folder(tree_parent, name)
+        names = places.names_in(path or "/")
+        with open_descriptor(name, safe_walk.FOLDER, dir_fd=tree_parent) as tree:
+            for gone in set(os.listdir(tree)) - names:  # noqa: PTH208 - It is a descriptor.
+                safe_walk.remove(tree, gone)
+            for entry in sorted(names):
+                inner = f"{path}/{entry}"
+                with self._noting_errors(inner):
+                    if places.holds(inner):
+                        self._sync_entry(source, tree, entry, inner)
+                    elif mail_files.is_folder(source, entry):
+                        with open_descriptor(entry, safe_walk.FOLDER, dir_fd=source) as folder:
+                            self._sync_way(places, folder, tree, entry, inner)
+                    else:
+                        safe_walk.remove(tree, entry)
+            if not safe_walk.same_attributes(source, tree):
+                safe_walk.copy_attributes(source, tree)
+
     def _sync_folder(self, source: int, tree_parent: int, name: str, path: str) -> None:
         listing = self._listings.pop(path, None)
-        if not mail_files.is_folder(tree_parent, name):
-            safe_walk.remove(tree_parent, name)
-            self._need_room()
-            os.mkdir(name, 0o700, dir_fd=tree_parent)
+        if self._make_folder(tree_parent, name):
             listing = None
         with open_descriptor(name, safe_walk.FOLDER, dir_fd=tree_parent) as tree:
             stamp = _stamp(os.fstat(source))

@@ -121,9 +121,8 @@ class RestoreDrill(Procedure[RestoreDrillDocument]):
         if self._options.into is None:
             return scratch.choose_place(self._store.mounts, self._needed_bytes)
         into = Path(real_path(self._options.into))
-        for mount in (*self._store.mounts, *self._store.other_mounts):
-            if into.is_relative_to(mount.resolve()):
-                raise SetupError(f"{into} is on the storage, where it would get into backups", "Leave --into out")
+        if self._store.holds(into) or any(into.is_relative_to(mount.resolve()) for mount in self._store.other_mounts):
+            raise SetupError(f"{into} is on the storage, where it would get into backups", "Leave --into out")
         for folder in (into, *into.parents):
             if not folder.stat().st_mode & stat.S_IXOTH:
                 hint = "Choose a folder such as /var/tmp"

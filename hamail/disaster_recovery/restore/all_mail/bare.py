@@ -5,7 +5,8 @@
 3. `storage` unpacks the mail, `service_data` restores the other services, and `mending` repairs what is damaged.
 4. `new_cluster` works out the `init` that the administrator runs next.
 
-These steps can all be repeated from the beginning, so a repeated command needs no journal.
+These steps can all be repeated from the beginning, so a repeated command needs no journal. `bare_single` has what
+differs for the backup of a single server.
 """
 
 from pathlib import Path
@@ -27,6 +28,7 @@ from hamail.disaster_recovery.backup.setting_up import secret as secret_files
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, describe_backup
 from hamail.disaster_recovery.far_copy import restores as far_copy
 from hamail.disaster_recovery.restore.all_mail import (
+    bare_single,
     mending,
     new_cluster,
     node_files,
@@ -48,8 +50,11 @@ from hamail.services.postfix import commands as postfix_commands
 from hamail.system import holds
 from hamail.system.errors import SetupError
 from hamail.system.packages.dpkg import installed_packages
+from hamail.system.text import lists
 from hamail.system.text.shell import shell_words
 from hamail.system.text.times import format_time
+
+PLACES_SHOWN = 4
 
 
 class BareRestore(Procedure[RestoreAllDocument]):
@@ -120,7 +125,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
             Step("Restoring accounts and settings", self._restore_machine, no_return=True),
         ]
         actions = [
-            "stop Postfix and Dovecot, which hamail starts later",
+            f"stop Postfix and Dovecot, which {'you start' if manifest.is_plain else 'hamail starts'} later",
             "create the accounts that own mail, and replace the settings and keys of the mail services",
             *(f"load the databases of {dump.resource}, in place of any with the same names" for dump in self._dumps),
         ]
@@ -128,7 +133,11 @@ class BareRestore(Procedure[RestoreAllDocument]):
             self._check_storage(backup, manifest)
             self._warnings += warnings_about(backup, manifest)
             steps.append(Step("Restoring the mail", self._restore_mail))
-            actions.append(f"unpack the mail to {', '.join(manifest.mounts)}, and mount the mail folders from there")
+            where = lists.some_of([str(place) for place in manifest.storage], PLACES_SHOWN)
+            mounting = "" if manifest.is_plain else ", and mount the mail folders from there"
+            actions.append(f"unpack the mail to {where}{mounting}")
+            if manifest.local_services:
+                actions.append(f"replace the data of {', '.join(manifest.local_services)}")
         steps.append(Step("Removing the unpacked secrets", self._keep_public_files))
         if with_mail:
             steps.append(Step("Preparing the configuration", self._prepare_next_commands))
@@ -141,8 +150,11 @@ class BareRestore(Procedure[RestoreAllDocument]):
         )
 
     def _check_storage(self, backup: Backup, manifest: Manifest) -> None:
-        mounts = [Path(mount) for mount in manifest.mounts]
-        for mount in mounts:
+        if manifest.is_plain:
+            bare_single.choose_disks(self._journal)
+            bare_single.require_no_mail(self.machine, self._journal)
+        mounts = [Path(mount) for mount in self._journal.mounts or manifest.mounts]
+        for mount in () if manifest.is_plain else mounts:
             _require_empty_disk(self.machine, mount, mounts)
         size, files = self._repository.totals(backup)
         left_over = sum(storage.used_bytes(mount / WORK) for mount in mounts)
@@ -173,11 +185,17 @@ class BareRestore(Procedure[RestoreAllDocument]):
 
     def _restore_machine(self) -> None:
         service_control.stop_mail(self.machine)
+        if self._journal.is_plain:  # A reboot must not start mail on a half-restored machine.
+            self.machine.systemd.disable(*bare_single.MAIL_UNITS)
         self._old_machine.create_accounts(self.machine)
         for path in self._old_machine.install_settings(self.machine, self._public_files_folder / node_files.REPLACED):
             self._warn(f"The backup lacks {path}.")
         for dump in self._dumps:
             databases.load(dump, self._journal.manifest.dumps_folder(self._unpacked), self.console.progress)
+        if self._journal.is_plain:
+            replaced = self._public_files_folder / node_files.REPLACED
+            manifest = self._journal.manifest
+            self._problems += bare_single.install_services(self.machine, self._old_machine, manifest, replaced)
         self._install_secret()
 
     def _install_secret(self) -> None:
@@ -213,7 +231,8 @@ class BareRestore(Procedure[RestoreAllDocument]):
         self._problems += service_data.start_on_bare_machine(self.machine, self._journal.manifest)
         mending.mend(swap, self.console.progress)
         self._journal = swap.journal
-        self._old_machine.mount_mail_folders(self.machine)
+        if not self._journal.is_plain:
+            self._old_machine.mount_mail_folders(self.machine)
         for folder in instances:
             self.machine.run_checked(*postfix_commands.check(folder))  # This creates the folders of the queue.
         if self._journal.queue:
@@ -244,14 +263,18 @@ class BareRestore(Procedure[RestoreAllDocument]):
             return
         manifest = self._journal.manifest
         file = self._public_files_folder / CONFIGURATION
+        apply_command = shell_words("hamailctl", "config", "apply", str(file))
+        if manifest.is_plain:
+            self._commands = [*new_cluster.single_commands(spec, bare_single.MAIL_UNITS), apply_command]
+            if self._journal.mounts != manifest.mounts:
+                disks = ", ".join(self._journal.mounts)
+                self._warn(f"The mail's disks are now {disks}. Correct the hamail:filesystem resources in {file}.")
+            return
         source = file.read_text()
         old_disk, new_disk = new_cluster.old_and_new_disk(self.machine, spec.groups[manifest.group], manifest.mounts[0])
         if not old_disk.device.startswith("/dev/drbd"):
             file.write_text(source.replace(f'"{old_disk.device}"', f'"{new_disk.device}"'))
-        self._commands = [
-            new_cluster.init_command(spec, manifest.group, new_disk),
-            shell_words("hamailctl", "config", "apply", str(file)),
-        ]
+        self._commands = [new_cluster.init_command(spec, manifest.group, new_disk), apply_command]
 
     def planned(self) -> RestoreAllDocument:
         return RestoreAllDocument(result="planned", backup=self._journal.backup, warnings=self._warnings)
@@ -266,6 +289,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
             problems=[*self._problems, *self._journal.problems],
             warnings=[*self._warnings, *self._journal.advice],
             commands=self._commands,
+            is_single=self._journal.is_plain,
         )
 
 

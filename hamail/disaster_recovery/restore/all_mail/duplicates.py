@@ -86,7 +86,7 @@ class Duplicates:
             tree = str(entry.tree(mount))
             for file in files_below(tree, str(mount)):
                 if saved := self.of(file, is_set_aside=True):
-                    yield tree + file.path.removeprefix(str(mount)), file, saved
+                    yield tree + file.path.removeprefix(str(mount).rstrip("/")), file, saved
 
     def compare(self, swap: StorageSwap, contents: SavedContents, progress: Progress) -> dict[str, str]:
         """Read each seeming duplicate, and return the real ones with the paths of their copies in the backup.

@@ -52,6 +52,11 @@ class Journal(Struct, kw_only=True):
     manifest: Manifest
     repository: str  # The name of the repository's resource.
     stamp: str  # The names of the restore's set-aside entries begin with this.
+    # The next three fields are set if the backup or the storage is a single server's. Otherwise the restore replaces
+    # all of the backup's mount points.
+    mounts: list[str] = []  # The mount points of the storage.
+    places: list[str] | None = None  # The restore changes nothing outside these real paths.
+    is_plain: bool = False  # True if the storage is a plain disk.
     earlier_stamps: list[str] = []  # Those of the unfinished restores whose place this one has taken.
     queue: bool = False  # True if the backup's queued mail is put on hold.
     overwrite: bool = False  # True if the administrator has allowed deleting duplicates to make room.

@@ -63,7 +63,7 @@ class NewerFiles:
         self.problems: list[str] = []
         self.left: list[str] = []
         self._tree = tree
-        self._mount = mount
+        self.mount = mount
         self._services_folder = mount / bind_mounts.TOP  # Their newer files would not fit the restored ones.
         self._places = mailbox_places(manifest)  # The folders with the backup's mail and indexes.
         self._attachment_folders = attachment_folders(manifest)
@@ -73,9 +73,9 @@ class NewerFiles:
     def has_new_mailbox(self) -> bool:
         """True if the set-aside data has a mailbox that the restored storage lacks."""
         known_paths = self._places | self._attachment_folders
-        skipped = [self._in_tree(path) for path in known_paths if path.is_relative_to(self._mount)]
+        skipped = [self._in_tree(path) for path in known_paths if path.is_relative_to(self.mount)]
         roots = mail_roots(self._tree, skipped)
-        return any(not os.path.lexists(self._mount / root.relative_to(self._tree)) for root in roots)
+        return any(not os.path.lexists(self.mount / root.relative_to(self._tree)) for root in roots)
 
     def link_attachments(self) -> None:
         """Link the set-aside attachments that the restored storage lacks into the folder that all users share.
@@ -83,13 +83,13 @@ class NewerFiles:
         A mailbox that is brought back as a whole needs them there.
         """
         for folder in self._attachment_folders:
-            if folder.is_relative_to(self._mount):
+            if folder.is_relative_to(self.mount):
                 for where, folders, _ in os.walk(self._in_tree(folder)):
                     folders[:] = [name for name in folders if name != "hashes"]
                     self._link_missing(Path(where))
 
     def _link_missing(self, source: Path) -> None:
-        target = self._mount / source.relative_to(self._tree)
+        target = self.mount / source.relative_to(self._tree)
         status = source.lstat()
         safe_walk.make_folder(target, status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
         with safe_walk.open_folder(source) as former, safe_walk.open_folder(target) as live:
@@ -97,12 +97,17 @@ class NewerFiles:
                 if not is_folder(former, name) and safe_walk.stat_entry(live, name) is None:
                     link_file(former, live, name)
 
-    def bring_back(self) -> None:
-        with safe_walk.open_folder(self._tree) as former, safe_walk.open_folder(self._mount) as live:
-            self._merge(former, live, self._mount, is_in_mailbox=False)
+    def bring_back(self, places: Iterable[Path]) -> None:
+        """Bring back what is newer in these places of the storage. The folders around them are left alone."""
+        for place in places:
+            kept = self._in_tree(place)
+            are_folders = all(path.is_dir() and path.resolve() == path for path in (kept, place))
+            if are_folders and place not in self._attachment_folders:
+                with safe_walk.open_folder(kept) as former, safe_walk.open_folder(place) as live:
+                    self._merge(former, live, place, is_in_mailbox=False)
 
     def _in_tree(self, path: Path) -> Path:
-        return self._tree / path.relative_to(self._mount)
+        return self._tree / path.relative_to(self.mount)
 
     def _merge(self, former: int, live: int, path: Path, *, is_in_mailbox: bool) -> None:
         """Bring back the newer files and subfolders of the folder at `path`, except mail."""
@@ -124,7 +129,7 @@ class NewerFiles:
                     # A newer file would not fit those that only the backup has, as with a database and its log.
                     related = [other for other in only_in_backup if not belongs_to_user or _are_related(name, other)]
                     # Files directly in the mount point count as independent of each other.
-                    self._keep(former, live, path / name, fits=not related or path == self._mount)
+                    self._keep(former, live, path / name, fits=not related or path == self.mount)
             except OSError as error:
                 self.problems.append(f"{path / name} was not carried over: {error.strerror}")
         for name in only_in_backup:
@@ -153,7 +158,7 @@ class NewerFiles:
         if path.suffix != ".sieve" or not stat.S_ISLNK(os.lstat(path.name, dir_fd=live).st_mode):
             return False
         script = Path(os.path.normpath(path.parent / os.readlink(path.name, dir_fd=live)))
-        return script.is_relative_to(self._mount) and os.path.lexists(self._in_tree(script))
+        return script.is_relative_to(self.mount) and os.path.lexists(self._in_tree(script))
 
     def _merge_folder(self, former: int, live: int, path: Path, *, is_in_mailbox: bool) -> None:
         name = path.name

@@ -83,8 +83,9 @@ class RoomSurvey:
                 for part in (snapshot_folder.TREE, snapshot_folder.DISCARDED, snapshot_folder.DUMPS):
                     shortage.without(everything_below(mount / name / part, mount))
             shortage.without(file for _, file, _ in self._duplicates.on_disk(self._swap, mount))
-            # The reserve is used only if deleting old set-aside entries would not be enough.
-            if shortage and not self._are_entries_enough(shortage):
+            # The reserve is used only if deleting old set-aside entries would not be enough, and never on a plain disk,
+            # which the rest of the machine needs too.
+            if shortage and not self._swap.journal.is_plain and not self._are_entries_enough(shortage):
                 verdict.without_reserve.append(mount)
                 verdict.spare_bytes -= shortage.take_reserve()
         return self._judge(verdict, shortages, has_duplicates=False)

@@ -1,6 +1,7 @@
 """Builds the `hamailctl init` command with which a restored machine becomes the first node of its old cluster."""
 
 import os
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -14,6 +15,7 @@ from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS,
 from hamail.services.companions.model import companions_in
 from hamail.services.drbd.setup import HARDWARE_BASED_NAMES
 from hamail.services.filesystem.setup import Storage, group_storages
+from hamail.system.systemd import systemctl
 from hamail.system.text.shell import shell_words
 
 
@@ -48,6 +50,14 @@ def init_command(spec: ClusterSpec, group_name: str, disk: Storage) -> str:
     for option in services or ["none"]:
         words += ["--service", option]
     return shell_words(*words, "--no-fencing", "until the old configuration is applied", "--apply-mail-settings")
+
+
+def single_commands(spec: ClusterSpec, units: Sequence[str]) -> list[str]:
+    """Return the commands that start a restored single server's mail, and set hamail up on it."""
+    return [
+        shell_words(*systemctl.command("enable", "--now", *units)),
+        shell_words("hamailctl", "init", "--single", "--cluster", spec.name, "--node", next(iter(spec.nodes))),
+    ]
 
 
 def _node_options(spec: ClusterSpec, group: GroupSpec) -> list[str]:

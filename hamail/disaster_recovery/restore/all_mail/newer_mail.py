@@ -47,6 +47,7 @@ def maildir_name(path: str) -> str:
 
 def files_below(top: str, real_path: str) -> Iterator[StoredFile]:
     """Yield the regular files below `top`, which holds what belongs at `real_path`. No link is followed."""
+    real_path = real_path.rstrip("/")
     with suppress(FileNotFoundError, NotADirectoryError):
         for where, _, names, folder in os.fwalk(top):
             for name in names:

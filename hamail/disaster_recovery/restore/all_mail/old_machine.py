@@ -19,6 +19,7 @@ from hamail.admin.node_provisioning import ETC
 from hamail.admin.setup.migration import folder_switch, joining_server, owner_ids
 from hamail.admin.sync import files
 from hamail.admin.twin import accounts
+from hamail.disaster_recovery.backup import whole_backup
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
@@ -26,6 +27,7 @@ from hamail.services.filesystem import mail_folders
 from hamail.services.mail.setup import FolderMove
 from hamail.services.shared_settings import shared_files
 from hamail.system import acls
+from hamail.system.errors import SetupError
 
 POSTFIX_ACCOUNTS = ("postfix", "postdrop")  # They own only the queue, which is made again.
 REPLACED_SUFFIX = ".before-restore"  # A mail folder of the new machine is renamed with this suffix.
@@ -71,7 +73,7 @@ class OldMachine:
             is_taken = any(name == user.pw_name or account.uid == user.pw_uid for user in pwd.getpwall())
             has_group = any(account.gid == group.gr_gid for group in grp.getgrall())
             if has_group and not is_taken:
-                accounts.add_user(machine, name, account, (*self._manifest.mounts, *self.folders.links))
+                accounts.add_user(machine, name, account, (*map(str, self._manifest.storage), *self.folders.links))
         owner_ids.require_same_ids(machine, self.owners)
         saved = accounts.read_passwords(self.root)
         accounts.set_passwords(machine, {name: saved[name] for name in self.owners.users if name in saved})
@@ -100,6 +102,24 @@ class OldMachine:
         files.put_in_place(files.write_drafts(entries))
         machine.systemd.restart_if_running(*(f"{name}.service" for name in shared_files.FILTERS), check=False)
         return [path for path in self._manifest.settings if path not in entries]
+
+    def install_folder(self, machine: Machine, folder: Path, replaced: Path) -> None:
+        """Replace what is in a service's folder, and copy the present content into `replaced`. Owners go by name."""
+        saved = self._path(folder)
+        if not saved.is_dir():
+            raise SetupError(f"the backup lacks {folder}")
+        kept = replaced / folder.relative_to("/")
+        for parent in (kept.parent, folder):
+            parent.mkdir(parents=True, exist_ok=True)
+        machine.run_checked("cp", "-aT", str(folder), str(kept))
+        for path in list(folder.iterdir()):
+            whole_backup.remove(path)
+        machine.run_checked("cp", "-aT", str(saved), str(folder))
+        uids = {self._uids[user.pw_name]: user.pw_uid for user in pwd.getpwall() if user.pw_name in self._uids}
+        gids = {self._gids[group.gr_name]: group.gr_gid for group in grp.getgrall() if group.gr_name in self._gids}
+        for path in (folder, *folder.rglob("*")):
+            status = path.lstat()
+            os.lchown(path, uids.get(status.st_uid, -1), gids.get(status.st_gid, -1))
 
     def postfix_instances(self) -> list[str]:
         return [str(path.parent) for path in map(Path, self._manifest.settings) if path.name == "main.cf"]

@@ -263,6 +263,7 @@ class PairRestore(RestoreOnPair):
         details = {"backup": journal.backup.id[:ID_CHARACTERS], "group": self.group}
         self.resources.enter_context(audited(self.cluster, self.console, **details))
         prepared.swap.make_folders()
+        self._store.record_places()
         if not journal.unpacked and not self._is_held:
             self._note_present_users()
         prepared.swap.adopt_folders_of_0_3_0()
@@ -345,15 +346,19 @@ class PairRestore(RestoreOnPair):
             self._unpack_in_place_of_present_mail()
         if swap.journal.is_before_swap:
             duplicates.link_again(swap)
-        for mount in swap.mounts:  # A bind mount would follow its folder into the set-aside mail.
+        whole_disks = [] if self._store.is_plain else swap.mounts
+        for mount in whole_disks:  # A bind mount would follow its folder into the set-aside mail.
             mail_folders.cover_all(str(mount))
         swap.swap()
         service_data.restore(swap)
         swap.keep_newer_files()
         swap.recreate(link.target for link in load_mail_folders(ETC).links.values())
-        for mount in swap.mounts:
+        for mount in whole_disks:
             mail_folders.mount_all(str(mount))
         mending.mend(swap, self.console.progress)
+        if self._store.is_plain:  # After a reboot, systemd may start Dovecot before its agent has done this.
+            for mount in swap.mounts:
+                uid_raise.raise_uids(str(mount), self.console.progress)
         restored_logs.mark(swap.mounts)
         self._complete_queues()
         if swap.journal.queue:
@@ -478,7 +483,8 @@ class PairRestore(RestoreOnPair):
         for dump in journal.manifest.dumps:
             if dump.place == "node" and dump.resource not in journal.unloaded:
                 where = swap.kept_dumps() / dump.file
-                warnings.append(f"Each server has its own {dump.resource}, so it was not changed. Its dump: {where}")
+                why = f"The database {dump.resource} is not part of the storage"
+                warnings.append(f"{why}, so it was not changed. Its dump: {where}")
         if any(restore_detection.needs_uid_raise(str(mount)) for mount in swap.mounts):
             warnings.append("Not all IMAP UIDs were raised. Run: hamailctl storage reclaim")
         return RestoreAllDocument(

@@ -4,7 +4,6 @@ This is the planning part of `hamailctl restore --all`. The journal is the file 
 choices and its progress, so that an interrupted restore can be continued.
 """
 
-import os
 from functools import cached_property
 from pathlib import Path
 
@@ -14,7 +13,8 @@ from hamail.core.model.unfinished_work import RESTORE, work_on_group
 from hamail.core.wording.render import format_bytes
 from hamail.disaster_recovery.backup import whole_backup
 from hamail.disaster_recovery.backup.choices import choose_resource, open_repository
-from hamail.disaster_recovery.backup.manifest import FOLDER, TREE, Manifest
+from hamail.disaster_recovery.backup.manifest import FOLDER, Manifest
+from hamail.disaster_recovery.backup.relocation import as_of_today
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.repository import FileState
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, describe_backup
@@ -32,6 +32,7 @@ from hamail.disaster_recovery.restore.all_mail.saved_contents import SavedConten
 from hamail.disaster_recovery.restore.all_mail.space import needed_space
 from hamail.disaster_recovery.restore.all_mail.storage import StorageSwap
 from hamail.disaster_recovery.set_aside import entries
+from hamail.services.base.places import Places
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.mailboxes.users import printable
 from hamail.services.postfix.settings import read_main
@@ -95,14 +96,7 @@ class Preparation:
     @cached_property
     def saved_files(self) -> dict[str, FileState]:
         """The files that the backup has of the storage, by their real paths."""
-        files = {}
-        for mount in self.swap.journal.manifest.mounts:
-            tree = f"{Path(mount, FOLDER, TREE)}/"
-            real = os.path.realpath(mount)
-            for path, state in self._listing.items():
-                if path.startswith(tree):
-                    files[f"{real}/{path.removeprefix(tree)}"] = state
-        return files
+        return {real: state for path, state in self._listing.items() if (real := self.swap.real_path(path))}
 
     @cached_property
     def saved(self) -> SavedFiles:
@@ -117,8 +111,7 @@ class Preparation:
 
     @cached_property
     def contents(self) -> SavedContents:
-        journal = self.swap.journal
-        return SavedContents(self.repository, journal.backup, journal.manifest.mounts)
+        return SavedContents(self.repository, self.swap.journal.backup, self.swap)
 
     def files_shared_with(self, backup_id: str) -> set[str]:
         """Return the real paths at which another backup has the same bytes, if this repository has that backup."""
@@ -126,12 +119,12 @@ class Preparation:
         if other is None:
             return set()
         self.repository.totals(other)  # This fills restic's cache, without which each folder takes a call of restic.
-        return self.contents.shared_with(SavedContents(self.repository, other, self.swap.journal.manifest.mounts))
+        return self.contents.shared_with(SavedContents(self.repository, other, self.swap))
 
     @cached_property
     def _survey(self) -> RoomSurvey:
         journal = self.swap.journal
-        needed = needed_space(journal.manifest.mounts, self._listing, self.repository.totals(journal.backup))
+        needed = needed_space(self.swap.saved_folders, self._listing, self.repository.totals(journal.backup))
         return RoomSurvey(self.swap, needed, self.duplicates)
 
     def _choose(self, guard: RoomGuard) -> Journal:
@@ -160,16 +153,19 @@ class Preparation:
 
     def _new_journal(self, resource: str, backup: Backup, manifest: Manifest) -> Journal:
         mounts = [str(mount) for mount in self._store.mounts]
-        if manifest.mounts != mounts:
+        if manifest.mounts != mounts and not manifest.is_plain:
             saved = ", ".join(manifest.mounts)
             raise SetupError(f"the backup is of {saved}, but the group's storage is now {', '.join(mounts)}")
+        manifest = as_of_today(manifest, self._store, self._queues())
+        if self._store.is_plain:
+            manifest.services = {}  # Their data is no mail.
         earlier = self._earlier
         # `thinned` means that --overwrite has deleted present files, because the earlier backup has them too.
         has_deleted_duplicates = earlier is not None and earlier.thinned and earlier.is_before_swap
         backup_with_duplicates = ""  # The backup that has the files which the earlier restore has deleted.
         if earlier and has_deleted_duplicates:
             backup_with_duplicates = earlier.twins_of or earlier.backup.short_id
-        return Journal(
+        journal = Journal(
             backup=backup,
             manifest=manifest,
             repository=resource,
@@ -182,13 +178,35 @@ class Preparation:
             untouched=[str(folder) for folder in self._untouched_folders(manifest)],
             uses_mark=True,
         )
+        if manifest.is_plain or self._store.is_plain:
+            self._limit_to_places(journal)
+        return journal
+
+    def _limit_to_places(self, journal: Journal) -> None:
+        """Restore only what is mail by this server's own settings and records, whatever the repository names."""
+        store = self._store
+        saved = journal.manifest.storage
+        common = saved.common_with(store.places)
+        newer = [place for place in store.places if not saved.holds(place) and not saved.are_below(place)]
+        journal.mounts = [str(mount) for mount in store.mounts]
+        journal.places = [str(place) for place in (*common, *newer)]
+        journal.is_plain = store.is_plain
+        with_mail = Places(mailbox_places(journal.manifest))
+        foreign = (place for place in saved if not common.holds(place) and not common.are_below(place))
+        for place in foreign:
+            if with_mail.holds(place) or with_mail.are_below(place):
+                problem = f"{place} is not restored, because it is no mail folder of this server"
+                journal.problems.append(f"{problem}. Create its accounts, and restore them: hamailctl restore USER")
+                self.warnings.append(f"{problem}.")
+
+    def _queues(self) -> list[Path]:
+        configs = self._store.configs("postfix")
+        settings = (read_main(self._machine.ask, config, "queue_directory") for config in configs)
+        return [Path(main["queue_directory"]).resolve() for main in settings]
 
     def _untouched_folders(self, manifest: Manifest) -> list[Path]:
         """Return the folders of the queues, which hold acknowledged mail, and those of the databases."""
-        queues = [Path(queue) for queue in manifest.queues]
-        for config in self._store.configs("postfix"):
-            settings = read_main(self._machine.ask, config, "queue_directory")
-            queues.append(Path(settings["queue_directory"]).resolve())
+        queues = [*map(Path, manifest.queues), *self._queues()]
         folders = [*storage.queue_folders(queues), *databases.live_folders(self._store)]
         # A stopped database has no process that shows its folder, and an unfinished restore may have stopped it.
         if self._earlier:
@@ -294,7 +312,9 @@ class Preparation:
         actions = []
         if self.has_room and not journal.unpacked:
             actions.append("unpack the backup beside the present mail")
-        actions.append("keep the group on this node, and stop its services")
+        actions.append(
+            "stop the mail services" if journal.is_plain else "keep the group on this node, and stop its services"
+        )
         if not journal.unpacked and journal.overwrite:
             actions += self._overwriting_actions()
         actions.append(f"replace the mail, and set the present mail aside for {entries.KEPT_DAYS} days")
@@ -307,7 +327,8 @@ class Preparation:
         actions += service_data.actions(journal.manifest, exact=journal.exact)
         if journal.queue:
             actions.append("put the backup's queued mail on hold")
-        actions.append("start the services again; the queue and /etc stay")
+        staying = "the queue and all files outside the mail folders" if journal.is_plain else "the queue and /etc"
+        actions.append(f"start the services again; {staying} stay")
         return [*actions, self._newer_mail_action(), *far_actions]
 
     def _newer_mails(self) -> str:

@@ -73,3 +73,4 @@ class RestoreAllDocument(Struct, frozen=True, kw_only=True):
     warnings: list[str]
     failures: list[str] = []  # The services that did not start afterwards. The exit code is then 1.
     commands: list[str] = []  # On a bare machine, what to run next.
+    is_single: bool = False  # True if the bare machine has got the mail of a single server.

@@ -3,7 +3,6 @@
 restic names each piece of a file by its SHA-256, so the backup's lists of files are enough for that.
 """
 
-import os
 from pathlib import Path
 
 from hamail.disaster_recovery.backup.manifest import FOLDER, TREE
@@ -12,20 +11,19 @@ from hamail.disaster_recovery.backup.repositories.formats import Node
 from hamail.disaster_recovery.backup.repositories.inventory import Inventory
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.restore.all_mail.newer_mail import StoredFile
+from hamail.disaster_recovery.restore.all_mail.storage import StorageSwap
 
 
 class SavedContents:
     """The checksums of the files that a backup has of the storage, by their real paths. Raises RepositoryError."""
 
-    def __init__(self, repository: Repository, backup: Backup, mounts: list[str]) -> None:
+    def __init__(self, repository: Repository, backup: Backup, swap: StorageSwap) -> None:
         self._inventory = Inventory(repository)
         self._nodes: dict[str, Node] = {}
-        for mount in mounts:
-            tree = Path(mount, FOLDER, TREE)
-            real = os.path.realpath(mount)
-            for path, node in self._inventory.contents(backup.id, [tree]).items:
-                if node.type == "file":
-                    self._nodes[real + str(path).removeprefix(str(tree))] = node
+        for mount in swap.journal.manifest.mounts:
+            for path, node in self._inventory.contents(backup.id, [Path(mount, FOLDER, TREE)]).items:
+                if node.type == "file" and (real := swap.real_path(str(path))):
+                    self._nodes[real] = node
 
     def has_same_bytes(self, saved: str, file: StoredFile) -> bool:
         """True if a file can be read, and has exactly the bytes that the backup has at the real path `saved`."""

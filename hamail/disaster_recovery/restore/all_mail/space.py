@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.disaster_recovery.backup.manifest import FOLDER
 from hamail.disaster_recovery.backup.repositories.repository import FileState, Totals
 from hamail.disaster_recovery.backup.whole_backup import Space, space_with_reserve, spare_space
 from hamail.disaster_recovery.restore.all_mail.newer_mail import StoredFile
@@ -26,21 +25,23 @@ _REQUEST = struct.Struct("=QQIII4x")  # struct fiemap: start, length, flags, ext
 _EXTENT = struct.Struct("=QQQ16xI12x")  # struct fiemap_extent: offset in the file, offset on the disk, length, flags.
 
 
-def needed_space(mounts: Sequence[str], files: Mapping[str, FileState], totals: Totals) -> dict[Path, Space]:
-    """Return for each real mount point an upper limit of what a backup with these files takes there."""
+def needed_space(
+    folders: Mapping[Path, Sequence[Path]], files: Mapping[str, FileState], totals: Totals
+) -> dict[Path, Space]:
+    """Return an upper limit of what a backup with these files takes on each disk that gets some of its `folders`."""
     unlisted = max(0, totals.files - len(files))  # These are mostly folders, and may be on any of the disks.
     needed = {}
-    for mount in mounts:
+    for mount, saved in folders.items():
         block = os.statvfs(mount).f_frsize
-        top = f"{Path(mount, FOLDER)}/"
-        sizes = [state.size for path, state in files.items() if path.startswith(top)]
+        tops = tuple(f"{folder}/" for folder in saved)
+        sizes = [state.size for path, state in files.items() if path.startswith(tops)]
         inodes = len(sizes) + unlisted
         # Each file is rounded up to whole blocks, each folder takes one block, and each has a name.
         file_blocks = sum((size + block - 1) // block for size in sizes)
         size = (file_blocks + unlisted) * block + inodes * NAME_BYTES
-        if len(mounts) == 1:  # Unlike the list, restic's total counts a file with several links once.
+        if len(folders) == 1:  # Unlike the list, restic's total counts a file with several links once.
             size = min(size, totals.size + totals.files * (block + NAME_BYTES))
-        needed[Path(mount).resolve()] = Space(size, inodes)
+        needed[mount] = Space(size, inodes)
     return needed
 
 
@@ -87,11 +88,12 @@ class Shortage:
 
 def everything_below(top: Path, real_path: Path) -> Iterator[StoredFile]:
     """Yield the files, links and folders below `top`, which holds what belongs at `real_path`."""
+    start = str(real_path).rstrip("/")
     with suppress(FileNotFoundError, NotADirectoryError):
         for where, folders, files, folder in os.fwalk(top):
             for name in (*files, *folders):
                 if status := safe_walk.stat_entry(folder, name):
-                    yield StoredFile(f"{real_path}{where.removeprefix(str(top))}/{name}", folder, name, status)
+                    yield StoredFile(f"{start}{where.removeprefix(str(top))}/{name}", folder, name, status)
 
 
 def _shares_blocks(file: StoredFile) -> bool:

@@ -2,20 +2,23 @@
 
 The backup is unpacked into WORK on each file system, and then renamed into place. What it replaces is renamed into a
 set-aside entry. Every method can be repeated.
+
+The swap goes place by place. A pair's places are its mount points. On a plain disk they are the mail folders, to which
+users may control the way, so no link of theirs is followed.
 """
 
 import itertools
 import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from hamail.core.model.unfinished_work import RESTORE
-from hamail.disaster_recovery.backup.manifest import DUMPS, FOLDER, TREE
+from hamail.disaster_recovery.backup.manifest import DUMPS, FOLDER, TREE, translated
 from hamail.disaster_recovery.backup.overwritten.notes import note_full_restore
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, remove, sync
@@ -30,6 +33,8 @@ from hamail.disaster_recovery.restore.all_mail.newer_mail import StoredFile
 from hamail.disaster_recovery.set_aside import entries
 from hamail.disaster_recovery.set_aside.entries import Entry
 from hamail.services.backup import snapshot_folder
+from hamail.services.base import places as place_records
+from hamail.services.base.places import Places
 from hamail.services.base.records import make_private_folder
 from hamail.services.base.setup_host import Machine
 from hamail.services.companions import bind_mounts
@@ -41,6 +46,7 @@ from hamail.system import safe_walk
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
+from hamail.system.host import is_below
 from hamail.system.private_folders import protect_entries
 
 # These names in a mount point belong to the file system itself, so a restore leaves them alone.
@@ -85,6 +91,15 @@ def remove_journal(mount: Path) -> None:
     sync(mount)
 
 
+def _paths_in_backup(journal: Journal) -> dict[str, str]:
+    """Map each place that the backup covers to its path in the backup."""
+    manifest = journal.manifest
+    if journal.places is None:
+        # The backup has each mount point under its name in cluster.toml, which may lead through a link.
+        return {os.path.realpath(mount): str(Path(mount, FOLDER, TREE)) for mount in manifest.mounts}
+    return {place: str(saved) for place in journal.places if (saved := manifest.in_tree(place))}
+
+
 class StorageSwap:
     """Unpacks a backup on the storage, swaps it with the present data, and records the progress in the journal.
 
@@ -92,10 +107,19 @@ class StorageSwap:
     """
 
     def __init__(self, journal: Journal) -> None:
-        # The backup has each mount point under its name in cluster.toml, which may lead through a link.
-        self._in_backup = {Path(mount).resolve(): Path(mount, FOLDER) for mount in journal.manifest.mounts}
         self.journal = journal
-        self.mounts = list(self._in_backup)
+        manifest = journal.manifest
+        self.mounts = [Path(mount).resolve() for mount in journal.mounts or manifest.mounts]
+        self.places = Places(self.mounts if journal.places is None else journal.places)
+        self._saved = _paths_in_backup(journal)
+        self._places_by_saved_path = {saved: place for place, saved in self._saved.items()}
+        # The folders of the backup that are unpacked on each disk. The very first has the dumps.
+        self.saved_folders: dict[Path, list[Path]] = {mount: [] for mount in self.mounts}
+        self.saved_folders[self.mounts[0]].append(Path(manifest.mounts[0], FOLDER))
+        for folder in (Path(mount, FOLDER) for mount in manifest.mounts):
+            users = (place for place, saved in self._saved.items() if Path(saved).is_relative_to(folder))
+            for mount in filter(None, {self._mount_of(Path(place)) for place in users}):
+                self.saved_folders[mount] = list(dict.fromkeys([*self.saved_folders[mount], folder]))
         self.dumps = self.unpacked(self.mounts[0]) / DUMPS
         self.present_users: Mapping[str, User] = {}  # A new entry notes them, so that their mail can be opened.
         self._untouched = {Path(path) for path in journal.untouched}
@@ -105,22 +129,28 @@ class StorageSwap:
 
     def unpacked(self, mount: Path) -> Path:
         """Return the folder into which the backup of a mount point is unpacked."""
-        return mount / WORK / UNPACKED / self._in_backup[mount].relative_to("/")
+        return mount / WORK / UNPACKED / self.saved_folders[mount][0].relative_to("/")
 
     def unpacked_path(self, path: Path) -> Path:
         """Return where the backup has a real path on the storage, once it is unpacked."""
         mount = self._mount_of(path) or self.mounts[0]
-        return self.unpacked(mount) / TREE / path.relative_to(mount)
+        return mount / WORK / UNPACKED / translated(path, self._saved).relative_to("/")
+
+    def real_path(self, in_backup: str) -> str:
+        """Return the real path that a path in the backup mirrors, or "" if the restore does not put it in place."""
+        top = in_backup
+        while top and top not in self._places_by_saved_path:
+            top = top.rpartition("/")[0]
+        return self._places_by_saved_path[top] + in_backup.removeprefix(top) if top else ""
 
     def real_paths(self, in_backup: Iterable[Path]) -> list[str]:
-        """Return the real paths of those paths in the backup that mirror the storage."""
+        """Return the real paths of those paths in the backup that mirror the storage, or hold whole places."""
         paths = []
-        for path in in_backup:
-            for mount, folder in self._in_backup.items():
-                if path.is_relative_to(folder / TREE):
-                    paths.append(str(mount / path.relative_to(folder / TREE)))
-                elif (folder / TREE).is_relative_to(path):
-                    paths.append(str(mount))
+        for path in map(str, in_backup):
+            if real := self.real_path(path):
+                paths.append(real)
+            else:
+                paths += [place for place, saved in self._saved.items() if is_below(saved, path)]
         return paths
 
     def entries(self) -> list[Entry]:
@@ -180,31 +210,43 @@ class StorageSwap:
             )
         lost = []
         try:
-            for mount in self.mounts:
-                lost += guard.unpack(repository, self.journal.backup, [self._in_backup[mount]], mount / WORK / UNPACKED)
-                self._require_tree(mount)
+            for mount, folders in self.saved_folders.items():
+                if folders:
+                    lost += guard.unpack(repository, self.journal.backup, folders, mount / WORK / UNPACKED)
+                    _require_trees(mount, folders)
         except BaseException:
             remove_unpacked(self.mounts)
             raise
         self.journal.damaged = sorted(set(self.real_paths([*lost, *map(Path, self.journal.backup.lost)])))
 
-    def _require_tree(self, mount: Path) -> None:
-        if not _is_folder(self.unpacked(mount) / TREE):
-            raise SetupError(f"the backup lacks the contents of {mount}", "Choose another with --backup")
+    def _places_on(self, mount: Path) -> list[Path]:
+        """Return the places on one disk that the restore may replace."""
+        own = (place for place in self.places if self._mount_of(place) == mount)
+        return [place for place in own if place == mount or not self._stays(place)]
 
     def present_files(self, mounts: Iterable[Path] = ()) -> Iterator[StoredFile]:
         """Yield each file that a restore replaces in these mount points, or in all."""
         for mount in mounts or self.mounts:
-            for where, folders, files, descriptor in os.fwalk(mount):
-                folders[:] = [name for name in folders if not self._stays(Path(where, name))]
-                for name in files:
-                    if where == str(mount) and self._stays(mount / name):
-                        continue
-                    try:
-                        status = os.lstat(name, dir_fd=descriptor)
-                    except OSError:
-                        continue  # It has just been deleted, or the file system is damaged.
-                    yield StoredFile(f"{where}/{name}", descriptor, name, status)
+            for place in self._places_on(mount):
+                with _unless_gone(), safe_walk.open_folder(place.parent) as parent:
+                    status = os.lstat(place.name, dir_fd=parent)
+                    if stat.S_ISDIR(status.st_mode):
+                        yield from self._files_in(place, parent)
+                    else:
+                        yield StoredFile(str(place), parent, place.name, status)
+
+    def _files_in(self, place: Path, parent: int) -> Iterator[StoredFile]:
+        for inner, folders, files, descriptor in os.fwalk(place.name, dir_fd=parent):
+            where = place.parent / inner
+            folders[:] = [name for name in folders if not self._stays(where / name)]
+            for name in files:
+                if inner == place.name and self._stays(place / name):
+                    continue
+                try:
+                    status = os.lstat(name, dir_fd=descriptor)
+                except OSError:
+                    continue  # It has just been deleted, or the file system is damaged.
+                yield StoredFile(f"{where}/{name}", descriptor, name, status)
 
     def _stays(self, path: Path) -> bool:
         """True for a path that a restore neither replaces nor sets aside, such as a queue or hamail's own folders."""
@@ -219,19 +261,66 @@ class StorageSwap:
         if self.journal.swapped:
             return
         if self.journal.is_before_swap:
-            self.save(surplus=[str(path) for mount in self.mounts for path in self._surplus_in(mount)])
+            self.save(surplus=[str(path) for mount in self.mounts for path in self._surplus_on(mount)])
         self._make_queues()
         for mount in self.mounts:
+            if self.journal.is_plain:  # The UIDs are raised only in the recorded places.
+                place_records.record(mount, (place for place in self._places_on(mount) if self._is_saved(place)))
             restore_detection.record_lost_writes(str(mount))  # Dovecot's agent then raises the UIDs before it starts.
             restore_detection.flag_restored_on_storage(str(mount))
-            protect_entries(self.unpacked(mount) / TREE)  # In an older backup, a user may own the mount point.
-            with safe_walk.open_folder(self.unpacked(mount) / TREE) as tree, safe_walk.open_folder(mount) as top:
-                safe_walk.copy_attributes(tree, top)
-            self._move_in(self.unpacked(mount) / TREE, mount)
+            for place in filter(self._is_saved, self._places_on(mount)):
+                if place == mount:
+                    self._replace_whole_disk(mount)
+                else:
+                    self._replace_place(place)
         for path in self.journal.surplus or ():
-            self.set_aside(Path(path))
+            with _unless_gone():
+                self.set_aside(Path(path))
+        self.recreate(set(self.journal.surplus or ()).intersection(self.journal.places or ()))
         note_full_restore(self.mounts[0], self.journal.backup)
         self.save(swapped=True)
+
+    def _is_saved(self, place: Path) -> bool:
+        """True if the backup's copy of a place is unpacked. A link in the backup could lead anywhere, and is none."""
+        unpacked = self.unpacked_path(place)
+        return str(place) in self._saved and unpacked.exists() and unpacked.resolve() == unpacked
+
+    def _replace_whole_disk(self, mount: Path) -> None:
+        unpacked = self.unpacked_path(mount)
+        protect_entries(unpacked)  # In an older backup, a user may own the mount point.
+        with safe_walk.open_folder(unpacked) as tree, safe_walk.open_folder(mount) as top:
+            safe_walk.copy_attributes(tree, top)
+        self._move_in(unpacked, mount)
+
+    def _replace_place(self, place: Path) -> None:
+        """Replace a mail folder or an mbox. What one user has put in its way must not keep everybody's mail down."""
+        try:
+            self._make_like_saved(place.parent, self.unpacked_path(place).parent)
+            self._put_in_place(self.unpacked_path(place), place)
+        except OSError as error:
+            if error.errno not in safe_walk.GONE:
+                raise
+            problem = printable(f"{place} is not restored, because a link or a file is in its way: {error}")
+            self.journal.problems = [*self.journal.problems, problem]
+
+    def _make_like_saved(self, folder: Path, unpacked: Path) -> None:
+        """Create a missing folder and those above it, with the owners and modes that the backup has."""
+        if not os.path.lexists(folder) and _is_folder(unpacked):
+            self._make_like_saved(folder.parent, unpacked.parent)
+            status = unpacked.lstat()
+            safe_walk.make_folder(folder, status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
+
+    def _surplus_on(self, mount: Path) -> Iterator[Path]:
+        """Yield the mail on a disk that the backup lacks. A new user's place stays, unless the restore is exact."""
+        manifest = self.journal.manifest
+        of_saved_users = Places(mailbox_places(manifest) | attachment_folders(manifest))
+        for place in self._places_on(mount):
+            if place == mount or self._holds_untouched(place):
+                yield from self._surplus_in(place) if self._is_saved(place) else ()
+            elif _is_folder(place) and not self._is_saved(place):
+                is_users_place = of_saved_users.holds(place) or of_saved_users.are_below(place)
+                if is_users_place or (self.journal.exact and any(mail_roots(place))):
+                    yield place
 
     def _surplus_in(self, folder: Path) -> Iterator[Path]:
         """Yield the folders with mail that the backup lacks, so that nothing would replace them."""
@@ -249,15 +338,16 @@ class StorageSwap:
 
     def _move_in(self, source: Path, target: Path) -> None:
         for new in sorted(source.iterdir()):
-            path = target / new.name
-            if self._stays(path):
-                continue
-            if self._holds_untouched(path):
-                if _is_folder(new):
-                    self._move_in(new, path)
-                continue
+            self._put_in_place(new, target / new.name)
+
+    def _put_in_place(self, new: Path, path: Path) -> None:
+        if self._stays(path):
+            return
+        if not self._holds_untouched(path):
             self.set_aside(path)
-            new.rename(path)
+            _rename(new, path)
+        elif _is_folder(new):
+            self._move_in(new, path)
 
     def set_aside(self, path: Path) -> None:
         """Rename a path into a set-aside entry of this restore.
@@ -273,7 +363,7 @@ class StorageSwap:
             assert target is not None
             if not os.path.lexists(target):
                 target.parent.mkdir(0o700, parents=True, exist_ok=True)
-                path.rename(target)
+                _rename(path, target)
                 return
 
     def keep_newer_files(self) -> None:
@@ -287,7 +377,7 @@ class StorageSwap:
                 part.link_attachments()
             self.flush()
         for part in parts:
-            part.bring_back()
+            part.bring_back(self._places_on(part.mount))
         problems = [problem for part in parts for problem in part.problems]
         left_files = [printable(path) for part in parts for path in part.left]
         self.save(kept_newer=True, left_files=left_files, problems=[*self.journal.problems, *map(printable, problems)])
@@ -305,18 +395,20 @@ class StorageSwap:
     def _make_queues(self) -> None:
         """On a new or emptied disk, create each queue's own folder, and those above it."""
         for queue in map(Path, self.journal.manifest.queues):
-            if mount := self._mount_of(queue):
-                _copy_folders(self.unpacked(mount) / TREE, mount, queue.relative_to(mount))
+            if self._mount_of(queue):
+                self._make_like_saved(queue, self.unpacked_path(queue))
 
     def _mount_of(self, path: Path) -> Path | None:
+        """Return the mount point of a path in one of the places, and None for any other."""
+        if not self.places.holds(path):
+            return None
         return max((mount for mount in self.mounts if path.is_relative_to(mount)), default=None)
 
     def hold_queued_mail(self, machine: Machine, instances: Iterable[str]) -> None:
         """With Postfix stopped, put the backup's queued mail on hold, except what is still in the queue."""
         for queue in map(Path, self.journal.manifest.queues):
-            mount = self._mount_of(queue)
-            if mount is not None and (queue / "hold").is_dir():
-                _move_to_hold(self.unpacked(mount) / TREE / queue.relative_to(mount), queue)
+            if self._mount_of(queue) and (queue / "hold").is_dir():
+                _move_to_hold(self.unpacked_path(queue), queue)
         for folder in instances:  # A queue file's name must match its inode, and postsuper renames it accordingly.
             machine.run_checked(*postfix_commands.repair_hold_queue(folder))
 
@@ -325,6 +417,27 @@ class StorageSwap:
         folder = self._begin_entry(self.entry_name()).folder(self.mounts[0]) / DUMPS
         folder.mkdir(0o700, exist_ok=True)
         return folder
+
+
+def _require_trees(mount: Path, saved_folders: Iterable[Path]) -> None:
+    for folder in saved_folders:
+        if not _is_folder(mount / WORK / UNPACKED / folder.relative_to("/") / TREE):
+            raise SetupError(f"the backup lacks the contents of {folder.parent}", "Choose another with --backup")
+
+
+@contextmanager
+def _unless_gone() -> Iterator[None]:
+    """Ignore that a path is missing, or that a user's link is on the way to it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in safe_walk.GONE:
+            raise
+
+
+def _rename(old: Path, new: Path) -> None:
+    with safe_walk.open_folder(old.parent) as source, safe_walk.open_folder(new.parent) as target:
+        os.rename(old.name, new.name, src_dir_fd=source, dst_dir_fd=target)
 
 
 def _move_to_hold(saved_queue: Path, queue: Path) -> None:

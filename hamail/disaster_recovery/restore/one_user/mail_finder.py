@@ -147,12 +147,12 @@ class MailFinder:
 
     def _histories(self, backups: Sequence[Backup]) -> Iterator[MailboxHistory]:
         """Yield a history for each place that the mailbox has had. Older manifests are read only if it is not found."""
-        tried: list[list[str]] = []
+        tried: list[list[Path]] = []
         while backups:
-            layout = next((layout for layout in self._layouts(backups) if layout.user.paths not in tried), None)
+            layout = next((layout for layout in self._layouts(backups) if layout.own_paths not in tried), None)
             if layout is None:
                 return
-            tried.append(layout.user.paths)
+            tried.append(layout.own_paths)
             history = MailboxHistory(self._sources.repository, layout, self._selection, self._mail.live_guids.values())
             backups = history.list_backups(backups, self._sources.store.mounts)
             yield history

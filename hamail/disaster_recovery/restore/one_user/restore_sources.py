@@ -15,6 +15,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.protection import describe_pointer, last_before_drop
+from hamail.disaster_recovery.backup.relocation import as_of_today
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
@@ -177,7 +178,7 @@ class Sources:
 
     def manifest(self, backup: Backup) -> Manifest:
         if backup.id not in self._manifests:
-            self._manifests[backup.id] = self.repository.manifest(backup)
+            self._manifests[backup.id] = as_of_today(self.repository.manifest(backup), self.store)
         return self._manifests[backup.id]
 
     def sample_manifests(self, backups: Sequence[Backup]) -> Iterator[Manifest]:

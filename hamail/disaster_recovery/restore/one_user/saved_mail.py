@@ -91,6 +91,11 @@ class Layout:
         return tuple(str(self.manifest.in_backup(place)) for place in mail_places(self.user))
 
     @property
+    def own_paths(self) -> list[Path]:
+        """The paths in a backup of the user's mail, indexes and scripts."""
+        return [self.manifest.in_backup(path) for path in self.user.paths]
+
+    @property
     def drivers(self) -> set[str]:
         return {space["mail_driver"] for space in self.user.namespaces}
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.services import dovecot_commands
 from hamail.services.dovecot import mailbox_paths as paths
@@ -106,6 +107,25 @@ def mail_places(user: User) -> list[Path]:
     for space in user.namespaces:
         places += [Path(space[key]) for key in ("mail_path", "mail_inbox_path") if key in space]
     return places
+
+
+def with_paths(user: User, moved: Callable[[str], str]) -> User:
+    """Return the user with each real path replaced by what `moved` makes of it."""
+    keys = {*PLACES.values(), ATTACHMENTS, ATTRIBUTES}
+
+    def settings_moved(settings: Fields) -> dict[str, str]:
+        return {key: moved(value) if key in keys else value for key, value in settings.items()}
+
+    return replace(
+        user,
+        home=moved(user.home),
+        paths=list(map(moved, user.paths)),
+        side_paths=list(map(moved, user.side_paths)),
+        keys=list(map(moved, user.keys)),
+        namespaces=list(map(settings_moved, user.namespaces)),
+        public=list(map(settings_moved, user.public)),
+        settings=settings_moved(user.settings),
+    )
 
 
 class PublicFolders(Struct, frozen=True, kw_only=True):

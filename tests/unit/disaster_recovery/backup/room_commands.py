@@ -6,6 +6,7 @@ node.hamailctl("restore", "--all", "--yes", kill_at=Kill(point=40))
 """
 
 import ctypes
+import dataclasses
 import importlib
 import os
 import pkgutil
@@ -37,7 +38,7 @@ from hamail.services.storage_safety import restore_detection
 from hamail.system import install_record
 from hamail.system.libc import pidfd_open
 from tests.unit.api.fake import FakeBackend
-from tests.unit.disaster_recovery.backup.room import MOUNT, Room, quiet
+from tests.unit.disaster_recovery.backup.room import Room, quiet
 from tests.unit.procedures import kit
 from tests.unit.procedures.held_cluster import HeldCluster
 
@@ -106,9 +107,10 @@ class RoomCluster(HeldCluster):
 
     def _start(self, service):
         if service == "dovecot":
-            StaleLockSearch([str(MOUNT)]).run(lambda: True)
-            if restore_detection.needs_uid_raise(str(MOUNT)):
-                uid_raise.raise_uids(str(MOUNT), quiet)
+            mount = str(self._room.store.mounts[0])
+            StaleLockSearch([mount]).run(lambda: True)
+            if restore_detection.needs_uid_raise(mount):
+                uid_raise.raise_uids(mount, quiet)
             self._room.start()
 
 
@@ -226,9 +228,7 @@ class RoomNode:
         secret.write_text("".join(f"{name}={value}\n" for name, value in room.secret().items()))
         source = room.store.source.replace("mail1", "n1").replace("mail2", "n2") + BACKUP_RESOURCE + resources
         self.cluster = RoomCluster(room, source)
-        room.store = type(room.store)(
-            cluster=room.store.cluster, group=self.cluster.state().spec.groups["mail"], mounts=(MOUNT,), source=source
-        )
+        room.store = dataclasses.replace(room.store, group=self.cluster.state().spec.groups["mail"], source=source)
         _import_all_commands()
         install_record.installation_problem = lambda: None
         rest_of_machine.needed_paths = lambda *_: []  # A room shows the files of the machine on which the tests run.

@@ -10,7 +10,9 @@ from hamail.disaster_recovery.backup import rest_of_machine
 from hamail.services.companions import local_servers
 from tests.unit.admin.twin.kit import Server
 
-STORAGE = ResourceSpec(name="storage", agent="hamail:filesystem", parameters={"directory": "/srv/mail"})
+STORAGE = ResourceSpec(
+    name="storage", agent="hamail:filesystem", parameters={"device": "/dev/lun", "directory": "/srv/mail"}
+)
 
 
 def write(folder, *names):
@@ -38,6 +40,11 @@ def test_the_rules_jobs_and_programs_are_needed_and_the_mail_is_not(tmp_path, mo
 
     assert all(map(is_saved, [*needed, "/var/spool/cron/crontabs/root", "/var/lib/dpkg/status"]))
     assert not any(map(is_saved, [*unneeded, "/usr/bin/tool"]))
+
+    plain = ResourceSpec(name="storage", agent="hamail:filesystem", parameters={"directory": "/"})
+    group = GroupSpec(name="mail", nodes=("n1",), resources=(plain,))
+    paths = needed_paths(server.machine, [group], ["/etc/postfix/master.cf"], ["/srv/mail"])
+    assert all(map(is_saved, needed)) and not any(map(is_saved, unneeded))
 
 
 def test_mounts_repositories_and_what_is_too_large_are_left_out(tmp_path, monkeypatch):

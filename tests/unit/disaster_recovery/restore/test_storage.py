@@ -47,17 +47,17 @@ def test_the_swap_keeps_the_present_mail_and_leaves_the_rest_alone(tmp_path: Pat
 
 @pytest.mark.parametrize("renames", range(6))
 def test_an_interrupted_swap_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int) -> None:
-    mount, rename, left = tmp_path / "disk", Path.rename, iter(range(renames))
+    mount, rename, left = tmp_path / "disk", os.rename, iter(range(renames))
     restore = prepared(mount)
     restore.save(unpacked=True)
 
-    def interrupting(path: Path, target: Path) -> Path:
-        if next(left, None) is None:
+    def interrupting(old: str, new: str, **folders: int) -> None:
+        if "src_dir_fd" in folders and next(left, None) is None:
             raise KeyboardInterrupt
-        return rename(path, target)
+        rename(old, new, **folders)
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(Path, "rename", interrupting)
+        patch.setattr(os, "rename", interrupting)
         restore.swap()
     write(mount, {"home/anna/cur/3": "meanwhile"})
     StorageSwap(read_journal(mount)).swap()
