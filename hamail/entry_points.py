@@ -27,6 +27,7 @@ class EntryPoint(Enum):
     FAR_ACCOUNTS = "hamail.disaster_recovery.far_copy.accounts"
     FAR_COPIER = "hamail.disaster_recovery.far_copy.copier"
     FAR_KEEPER = "hamail.disaster_recovery.far_copy.keeper"
+    FAR_PORTS = "hamail.disaster_recovery.far_copy.main_site"
     FAR_RECOVERY = "hamail.disaster_recovery.far_copy.recovery"
     FAR_REHEARSAL = "hamail.disaster_recovery.far_copy.readiness.rehearsal"
     FAR_SERVER = "hamail.disaster_recovery.far_copy.server"

@@ -26,6 +26,7 @@ UNITS_TO_STOP = (
     "hamail-executor.*",
     "hamail-agents.*",
     "hamail-covers.*",
+    "hamail-far-question.*",
     "hamail-renew.*",
     "hamail-metrics.*",
     "hamail-issuer.*",

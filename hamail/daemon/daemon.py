@@ -184,7 +184,9 @@ class Daemon:
         run_folder = node.executor_socket.parent
         self._add_good_state(node)
         others = OtherPorts(self.engine, self.good_state)
-        self.clients = ClientWatch(self.shell, self.rpc, self.reports, ports, self.readings.current, run_folder, others)
+        self.clients = ClientWatch(
+            self.shell, self.rpc, self.reports, ports, self.readings.current, run_folder, others, self.readings.jobs
+        )
         self.reports.recheck_spares = self.clients.recheck_spares
         self.served = state_files.LastServedWriter(self.engine.served, node.state_dir / "served")
         self._saver = single_configuration.ConfigurationSaver(self.engine, node.state_dir)

@@ -19,6 +19,8 @@ UNTESTED_MS = 600_000  # A far server that has not been tested for this long rai
 # The name of `far merge` in records of unfinished work and in JSON. Earlier releases write it, and programs read it.
 MERGE = "copies merge"
 MERGE_AS_TYPED = "far merge"
+OPEN_AFTER_TAKEOVER = "the mail is in two places, and the ports here are open"
+PLAN_AFTER_TAKEOVER = "hamail copies nothing until you merge the two"
 
 
 def merge_command(group: str) -> str:
@@ -92,6 +94,8 @@ def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
         if job.group != group or job.far is None:
             continue
         yield "far copy", describe(job.far, status.at_ms)
+        if job.far.ports_closed:
+            yield "", "the mail ports of the main site are CLOSED"
         for text in not_copied(job.far):
             yield "", text
         if job.far.error:
@@ -105,14 +109,24 @@ def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
             yield "", describe_test(job.far, status.at_ms)
 
 
+def _takeover_alert(subject: str, far: FarFacts, make: Callable[..., Alert]) -> Alert:
+    why = f"the far copy {far.server} has taken over, and has mail that is not here"
+    if not far.taken_over:
+        why = f"the far copy {far.server} is taking over"
+    if far.closed:
+        why += f"; {far.server} is closed now, and serves nobody"
+    if far.error:
+        why += f"; the last error is {quote(far.error)}"
+    if far.ports_closed:
+        return make("far-copy-active", subject, why)
+    return make("far-copy-active", subject, why, impact=OPEN_AFTER_TAKEOVER, plan=PLAN_AFTER_TAKEOVER)
+
+
 def far_alerts(subject: str, far: FarFacts, status: Status, make: Callable[..., Alert]) -> Iterator[Alert]:
     """Yield the alerts about one far copy. `make` is `make_alert` with the placeholders of the job that copies."""
     limit_ms = status.objectives.rpo_ms or RPO_MS
-    if far.taken_over:
-        why = f"the far copy {far.server} has taken over, and has mail that is not here"
-        if far.closed:
-            why += f"; {far.server} is closed now, and serves nobody"
-        yield make("far-copy-active", subject, why)
+    if far.taken_over or far.ports_closed:
+        yield _takeover_alert(subject, far, make)
         return
     is_behind = lag_ms(far, status.at_ms) > limit_ms
     if is_behind:

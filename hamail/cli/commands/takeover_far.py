@@ -1,7 +1,8 @@
 """`hamailctl far takeover` starts mail on a far server.
 
 A far server keeps a copy of the mailboxes at another site, and is not a node of the cluster. An administrator runs
-this command there when the main site is lost. The "names" are the DNS names under which clients reach the mail.
+this command there when the main site is lost, or before its maintenance.
+The "names" are the DNS names under which clients reach the mail.
 """
 
 from functools import partial
@@ -20,14 +21,14 @@ __all__ = ["FarTakeoverDocument", "takeover"]
 SCHEMA = "takeover-far"
 
 
-def takeover(app: App, at_ms: int | None, force: bool, dry_run: bool, yes: bool) -> None:
+def takeover(app: App, at_ms: int | None, at_once: bool, force: bool, dry_run: bool, yes: bool) -> None:
     if not is_far_server():
         hint = "Run it on the far server. To run mail on a mail server that has no majority: hamailctl takeover"
         app.abort(ExitCode.REFUSED, "this is not a far server", hint=hint)
     plan = far_copy.far_state(app).plan
     shown = far_copy.show_here(app)
     app.warn(shown.far.failing if shown.far else [])
-    make = partial(FarTakeover, force=force, at_ms=at_ms)
+    make = partial(FarTakeover, force=force, at_ms=at_ms, at_once=at_once)
     if dry_run:
         show_plan(app, make)
         app.print_json(FarTakeoverDocument(group=shown.group, server=shown.server, far=shown.far), SCHEMA)
@@ -35,7 +36,12 @@ def takeover(app: App, at_ms: int | None, force: bool, dry_run: bool, yes: bool)
     document = run_procedure(app, make, yes=yes)
     app.print_json(document, SCHEMA)
     _print_names(app, plan, document)
-    app.print("When the main site is back, run there: hamailctl far merge")
+    if document.queued_mails is None:
+        app.print("When the main site is back, run there: hamailctl far merge")
+    else:
+        app.print(f"Mails moved from the main site's queue to this one: {document.queued_mails}.")
+        app.print("The main site keeps its mail ports closed, and may be switched off now.")
+        app.print("To bring the mail home, run there: hamailctl far merge")
     if document.failures:
         app.print("This server has taken over, but it does NOT serve its users.", "bold red")
         app.warn(document.failures)

@@ -20,14 +20,17 @@ if TYPE_CHECKING:
     ),
 )
 @click.option("--at", "at_ms", type=PastTimeMs(end=True), help="Serve the mailboxes as they were at this time.")
+@click.option("--at-once", is_flag=True, help="Do not wait for a main site that is alive to hand over.")
 @click.option("--force", is_flag=True, help="Go on even if this server's test fails.")
 @click.option("--dry-run", is_flag=True, help="Show the plan and what this server may lack, and change nothing.")
 @yes_option
 @json_command
 def takeover(app: App, /, **given: Any) -> None:
-    """Start mail on the far copy, and point the names at it. Run it as root on the far server if the main site is lost.
+    """Start mail on the far copy, and point the names at it. Run it as root on the far server.
 
-    The newest mail is missing until the main site is back, and you have run `hamailctl far merge` there.
+    If the main site is alive, it first closes its mail ports and hands over all mail, as maintenance needs. If it is
+    lost, its newest mail is missing until it is back, and you have run `hamailctl far merge` there.
+
     Mail that a known accident has cost is served anyway. For any other accident, choose a time before it with --at.
     """
     from hamail.cli.commands import takeover_far as work

@@ -86,6 +86,11 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     takeover_unfinished: bool = False
     merge_unfinished: bool = False
     merge_running: bool = False
+    ports_closed: bool = False  # True if the main site keeps clients out, so that they use only the far server.
+
+    @property
+    def serves(self) -> bool:
+        return bool(self.taken_over) and not self.closed
 
     def with_mode_of(self, other: "FarFacts") -> "FarFacts":
         """Return these facts with the far server's takeover and merge state taken from `other`."""

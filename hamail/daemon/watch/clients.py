@@ -31,6 +31,7 @@ from hamail.core.model.client_access import (
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.good_state import port_of
 from hamail.core.model.group_parts import GroupParts
+from hamail.core.model.jobs import JobReport
 from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.resource_reports import CAUSE_STOPPED, CAUSE_UNWATCHED
@@ -107,7 +108,9 @@ class ClientWatch(BackgroundLoop):
         readings: Callable[[], tuple[Reading, ...]],
         run_folder: Path,
         other_ports: OtherPorts,
+        jobs: Callable[[], Iterable[JobReport]],
     ) -> None:
+        self.jobs = jobs
         self.other_ports = other_ports
         self.run_folder = run_folder
         self.shell = shell
@@ -203,6 +206,7 @@ class GroupWatch:
             if self._access.checked:
                 await self._pause()
                 await self._choose_own_address()
+            await self._rest_while_closed_for_far_server()
             if self._wants_confirmation():
                 await self._confirm()
             elif self._wants_recheck():
@@ -212,6 +216,17 @@ class GroupWatch:
                 await self._check_spares()
             self._publish(checked=True)
             await self._check_other_ports()
+
+    async def _rest_while_closed_for_far_server(self) -> None:
+        """Ports that are closed because the far server serves are no outage, and have an alert of their own."""
+        while any(job.group == self._group and job.far and job.far.ports_closed for job in self._parts.jobs()):
+            self._failing = {}
+            self._late = []
+            self._waiting_since_ms = {}
+            self._shut_out_ms = {}
+            self._last_survey = None
+            self._publish(checked=True, doubt=False, outage=None, shut_out={}, awaited=(), lost=())
+            await asyncio.sleep(DOUBT_ROUND_S)
 
     async def _choose_own_address(self) -> None:
         if self._engine.spec.is_single:

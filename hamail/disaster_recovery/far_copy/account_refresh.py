@@ -57,6 +57,11 @@ class AccountRefresh:
     def make_due(self) -> None:
         self._settings_digest = ""
 
+    @property
+    def is_current(self) -> bool:
+        """True if a run has begun and ended since `make_due`. It may have failed."""
+        return bool(self._settings_digest) and self.running is None
+
     def advance(self, users: Collection[str]) -> None:
         """Collect the result of a finished run, and begin a new one if that is due."""
         if self.running is not None:

@@ -180,6 +180,13 @@ def survey_queues(queues: list[str]) -> QueueSurvey:
     return QueueSurvey(settled_s=max(EARLIEST_S, began_s - (now - oldest_arrival)), resting=resting)
 
 
+def is_settled(store: Store, ask: Callable[..., str]) -> bool:
+    """True if Postfix has delivered, deferred or held all mail that it has accepted."""
+    queues = queue_folders(store, ask)
+    began_s = boottime_s()
+    return survey_queues(queues).settled_s >= began_s
+
+
 def _arrival_of(path: str) -> float | None:
     """Return the Unix time at which a queued mail has arrived, or None if it is gone or still being received."""
     try:

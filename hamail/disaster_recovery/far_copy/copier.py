@@ -4,7 +4,7 @@ It takes a turn about every second:
 
 1. It pauses during a full restore (`restores`), and while the far server has taken over.
 2. `follower` finds the units that have changed, and `sending` gives their files to the far server's `history`.
-3. It reports to the far server (`protocol`), and learns whether that has taken over.
+3. It reports to the far server (`protocol`), and learns whether that has taken over or wants a `handover`.
 4. In the background, `account_refresh` sends the settings and databases, and `readiness` tests the far server.
 
 The sender knows a moment before which all files are copied, which gives the lag.
@@ -12,7 +12,7 @@ The sender knows a moment before which all files are copied, which gives the lag
 
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
@@ -41,6 +41,7 @@ from hamail.disaster_recovery.far_copy import (
 from hamail.disaster_recovery.far_copy.accidents.watch import Accidents
 from hamail.disaster_recovery.far_copy.account_refresh import AccountRefresh
 from hamail.disaster_recovery.far_copy.follower import Follower
+from hamail.disaster_recovery.far_copy.handover import Handover
 from hamail.disaster_recovery.far_copy.history.format import Hold
 from hamail.disaster_recovery.far_copy.key_renewal import KeyWatch
 from hamail.disaster_recovery.far_copy.merging import unmerged_holds
@@ -56,6 +57,7 @@ from hamail.disaster_recovery.far_copy.sending.units import Unit, UnitKind
 from hamail.disaster_recovery.far_copy.users_to_copy import some_of
 from hamail.ocf.codes import Failure
 from hamail.services.base.records import one_line
+from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.far.agent import CopierNote
 from hamail.services.job import scheduler
@@ -92,6 +94,7 @@ class Copier:
         self.store = store
         self.facts = FarFacts(server=server)
         self.on_progress = lambda: None  # This is called now and then within a long turn.
+        self.on_answer: Callable[[StoreRecord], None] = lambda _: None  # This learns the far server's mode.
         self._queues = changes.queue_folders(store)
         self.follower = Follower(store, self._queues)
         self.accidents = Accidents(store)
@@ -132,6 +135,7 @@ class Copier:
         """
         self._far_offset_ms = answer.heard_ms - round(boottime_s() * 1000)
         self.facts = self.facts.with_mode_of(answer.facts)
+        self.on_answer(answer)
 
     def turn(self, session: Session) -> None:
         """Do one round of the steps that the docstring of this module lists."""
@@ -322,8 +326,11 @@ class Reporter:
             sys.stderr.write(f"{facts.error or 'The copy works again.'}\n")
 
 
-def _copy_until_error(job: Job, copier: Copier, reporter: Reporter) -> NoReturn:
+def _copy_until_error(job: Job, copier: Copier, handover: Handover, reporter: Reporter) -> NoReturn:
     copier.on_progress = lambda: reporter.report(copier.facts)
+    copier.on_answer = handover.note_answer
+    scheduler.require_storage(job)
+    handover.tick()
     with link.connect(copier.store, copier.facts.server) as session:
         copier.connect(session)
         key_watch = KeyWatch(copier.store, ControlClient())
@@ -332,7 +339,9 @@ def _copy_until_error(job: Job, copier: Copier, reporter: Reporter) -> NoReturn:
             processor_s = time.thread_time()
             scheduler.require_storage(job)
             key_watch.advance(session)
+            handover.tick()
             copier.turn(session)
+            handover.advance(session)
             reporter.report(copier.facts)
             if not copier.has_backlog:
                 polling_s = time.thread_time() - processor_s if copier.follower.is_polling else 0
@@ -343,12 +352,14 @@ def main(job: Job) -> None:
     server = job.command[0]
     reporter = Reporter(job)
     copier = None
+    handover = None
     while scheduler.note_file(job, "up").exists():
         try:
             if copier is None:
                 store = open_store(ControlClient().state(), job.group, own_name())
                 copier = Copier(store, server)
-            _copy_until_error(job, copier, reporter)
+            handover = handover or Handover(copier, Machine())
+            _copy_until_error(job, copier, handover, reporter)
         except (HamailError, Failure, OSError) as error:
             facts = copier.facts if copier else FarFacts(server=server)
             reporter.report(facts_after_error(facts, error))

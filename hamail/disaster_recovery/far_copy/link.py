@@ -12,7 +12,8 @@ from hamail.admin.ssh.session import Refusal, Session, UnknownRequest
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.entry_points import EntryPoint
-from hamail.services.base.records import RECORDS, make_private_folder
+from hamail.services.base.records import make_private_folder
+from hamail.services.far import ports
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
@@ -29,7 +30,7 @@ def far_server_of(store: Store) -> str:
 
 
 def folder_path(store: Store) -> Path:
-    return store.mounts[0] / RECORDS / "far"
+    return ports.folder_on(store.mounts[0])
 
 
 def own_folder(store: Store) -> Path:
@@ -57,12 +58,22 @@ def ssh_command(store: Store, server: str, *options: str) -> list[str]:
     if not known_hosts.exists():
         command = f"hamailctl far add {server} --group {store.group.name}"
         raise SetupError(f"the storage lacks the key for {server}. Run: {command}. That keeps the mail that is there")
+    return _login(folder, server, options)
+
+
+def _login(folder: Path, server: str, options: Sequence[str]) -> list[str]:
+    known_hosts = folder / KNOWN_HOSTS
     return commands.with_key(server, key=folder / KEY, known_hosts=known_hosts, host_alias=HOST_ALIAS, options=options)
 
 
 def connect(store: Store, server: str) -> Session:
     """Open a session with the cluster's key."""
     return Session(server, [*ssh_command(store, server), protocol.ASK], prefix=protocol.PREFIX)
+
+
+def connect_from(folder: Path, server: str, *options: str) -> Session:
+    """Open a session with the key in this folder, for a caller that cannot open the store."""
+    return Session(server, [*_login(folder, server, options), protocol.ASK], prefix=protocol.PREFIX)
 
 
 def require_supported(session: Session) -> None:

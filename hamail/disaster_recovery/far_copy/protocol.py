@@ -6,6 +6,7 @@ A far server is a distant machine with a copy of the mail. Its gate is the scrip
 A far server must run hamail 0.6.0 or newer, which `link.greet` checks.
 """
 
+from enum import Enum
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
@@ -60,6 +61,26 @@ class StoreRecord(Struct, frozen=True, kw_only=True):
     turn: Count = 0  # This counts the reports, so that the copier notices a store that was set back.
     heard_ms: Count = 0  # When the main site has last reported.
     facts: FarFacts = FarFacts()
+    handover: str = ""  # The ID of its request for a handover, while `far takeover` runs there.
+
+
+class HandoverStage(Enum):
+    PREPARING = "preparing"  # The main site serves, and the copy catches up.
+    CLOSED = "closed"  # Its ports are closed, and the copy catches up again.
+    READY = "ready"  # The far server has all mail but the queue, and may take over.
+    MOVED = "moved"  # It has the queue too.
+    FAILED = "failed"  # The main site serves again.
+
+
+class HandoverProgress(Struct, frozen=True, kw_only=True):
+    """How far the main site has come in a planned takeover."""
+
+    id: str
+    stage: HandoverStage = HandoverStage.PREPARING
+    problem: str = ""
+    # The far server fills these in.
+    turn: Count = 0
+    mails: Count = 0  # The mails that have moved to its queue.
 
 
 class SystemUser(NamedTuple):
@@ -177,6 +198,11 @@ DOVECOT_VERSION_OF_0_5 = SessionRequest[[], str]("dovecot_version", answer_bytes
 
 # This tests whether the far server would serve.
 TEST = SessionRequest[[Expectation], Readiness]("test", answer_bytes_max=16 * SHORT_BYTES)
+
+# A planned takeover sends these in this order, at the far server's request.
+HAND_OVER = SessionRequest[[HandoverProgress], StoreRecord]("hand_over", answer_bytes_max=SHORT_BYTES)
+TAKE_QUEUE = SessionRequest[[dict[str, bytes]], None]("take_queue", answer_bytes_max=SHORT_BYTES)
+END_QUEUE = SessionRequest[[], None]("end_queue", answer_bytes_max=SHORT_BYTES)
 
 # A merge sends these in this order. ABANDON_MERGE ends one that has merged nothing yet.
 SURVEY = SessionRequest[[], dict[str, SurveyedUser]]("survey", limit_s=LONG_S)

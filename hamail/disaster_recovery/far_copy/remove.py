@@ -6,7 +6,7 @@ from hamail.admin.configuration import Configuration
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.core.model.group_parts import GroupParts
-from hamail.disaster_recovery.far_copy import link, protocol
+from hamail.disaster_recovery.far_copy import link, main_site, protocol
 from hamail.disaster_recovery.far_copy.document import FarDocument
 from hamail.disaster_recovery.far_copy.leave import KEEP_HISTORY
 from hamail.services.mail import losses
@@ -45,6 +45,7 @@ class RemoveFarCopy(Procedure[FarDocument]):
             self._server = link.far_server_of(self._store)
             steps.append(Step("Stopping the copier", self._remove_resource))
         steps.append(Step("Releasing the far server", self._release_far_server))
+        steps.append(Step("Opening the mail ports", lambda: main_site.forget_far_server(self._store, self.machine)))
         steps.append(Step("Deleting the key", self._delete_key))
         question = f"End the far copy of {self._group_name} on {self._server or 'its former server'}?"
         if self._has_taken_over():
@@ -53,6 +54,8 @@ class RemoveFarCopy(Procedure[FarDocument]):
             "stop copying, and remove the cluster's access to the far server; the mailboxes stay there",
             KEEP_HISTORY,
         ]
+        if main_site.MainSite.of(self._store, self.machine).is_closed:
+            actions.append("open the mail ports here, which are closed because the far server has taken over")
         lost = losses.kept_in(self._store.mounts[0], losses.FAR_COPY)
         warnings = [f"{loss.describe()} (that works only until the far copy has ended)" for loss in lost[:NAMED]]
         return Plan(steps=steps, actions=actions, warnings=warnings, question=question)

@@ -23,6 +23,7 @@ from hamail.disaster_recovery.far_copy import (
     system_users,
 )
 from hamail.disaster_recovery.far_copy.enrolment import Enrolment
+from hamail.disaster_recovery.far_copy.handover_request import HandoverSession
 from hamail.disaster_recovery.far_copy.merging.merge_session import MergeSession
 from hamail.disaster_recovery.far_copy.migration import comparison
 from hamail.disaster_recovery.far_copy.readiness import examination
@@ -107,6 +108,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.STAND_BY.answered_by(receiver.stand_by),
         protocol.TEST.answered_by(partial(examination.examine, state, main_site)),
         protocol.LEAVE.answered_by(lambda: leave.leave(state)),
+        *HandoverSession(state).handlers(),
         # Merging after a takeover
         protocol.IS_SERVING.answered_by(merge.is_serving),
         protocol.SURVEY.answered_by(merge.survey),

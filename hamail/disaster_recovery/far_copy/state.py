@@ -64,6 +64,7 @@ class FarState:
         self.closed_file = self.folder / "closed"
         self.merge_file = self.folder / "merge.json"
         self.takeover_file = self.folder / "takeover"  # It is there until mail runs and the names point here.
+        self.handover_file = self.folder / "handover"  # While it is locked, it asks the main site to hand over.
         self.names_allowed_file = self.folder / "names-allowed"  # This takeover has passed its test, or was forced.
         self.test_mail_file = self.folder / "test-mail.json"  # It names the users who may still have a test mail.
         self.expectation_file = self.folder / "expectation.json"  # What the main site has last expected in a test.
@@ -90,6 +91,11 @@ class FarState:
         if self.closed_file.exists():
             return Mode.CLOSED
         return Mode.COPY
+
+    @property
+    def is_mere_copy(self) -> bool:
+        """True if this server is a copy, and has not even recorded a takeover."""
+        return not self.takeover_file.exists() and self.mode is Mode.COPY
 
     def set_mode(self, mode: Mode) -> None:
         """Change the mode durably and in one step. The caller has the lock.
@@ -127,7 +133,9 @@ class FarState:
             records = [msgspec.json.decode(file.read_bytes(), type=StoreRecord) for file in files]
         except (FileNotFoundError, msgspec.DecodeError):
             raise self._store_is_gone() from None
-        return replace(records[0], facts=self._with_mode(records[0].facts))
+        # A takeover is recorded before the request ends, so this order shows at least one of the two.
+        handover = read_head(self.handover_file) if locks.is_locked(self.handover_file) else ""
+        return replace(records[0], facts=self._with_mode(records[0].facts), handover=handover)
 
     def _store_is_gone(self) -> SetupError:
         plan = self.plan

@@ -2,6 +2,8 @@
 
 The names move last, and only after a mail was delivered and read. A sender gives up on a server that refuses a
 recipient, but it keeps trying one that is down. Mail that `serving` adds to the mailboxes comes after that.
+
+If the main site is alive, the takeover is a planned one: that site first hands over (`handover_request`).
 """
 
 import time
@@ -12,7 +14,7 @@ from msgspec.structs import replace
 
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.core.wording.render import format_time
-from hamail.disaster_recovery.far_copy import modes, names, own_tree, recovery, takeover_test
+from hamail.disaster_recovery.far_copy import handover_request, modes, names, own_tree, recovery, takeover_test
 from hamail.disaster_recovery.far_copy.document import FarDocument
 from hamail.disaster_recovery.far_copy.history import checks
 from hamail.disaster_recovery.far_copy.history.replay import listing_files
@@ -24,7 +26,10 @@ from hamail.services.dns.settings import GUARD_PREFIX
 from hamail.system import locks
 from hamail.system.errors import HamailError, SetupError
 
-RECENTLY_MS = 30_000  # The plan warns if the main site has reported within this time.
+HANDOVER_ACTIONS = (
+    "have the main site close its mail ports and finish the copy, so that its newest mail is here too",
+    "start mail here, and move the main site's queue to this server",
+)
 
 
 class FarTakeoverDocument(FarDocument, frozen=True, kw_only=True):
@@ -34,6 +39,8 @@ class FarTakeoverDocument(FarDocument, frozen=True, kw_only=True):
     at_ms: int | None = None  # The time whose states are served, if --at has chosen one.
     accidents: Sequence[str] = ()  # The unsettled accidents whose mail is served anyway.
     added_mails: int = 0  # How many mails were added to the mailboxes for that.
+    is_planned: bool = False  # True if the main site has handed over, so that its newest mail is here.
+    queued_mails: int | None = None  # How many mails have moved from its queue, or None if that has not moved.
 
 
 class FarTakeover(Procedure[FarTakeoverDocument]):
@@ -42,8 +49,13 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
     name = recovery.TAKEOVER
     detached = True
 
-    def __init__(self, context: Context, *, force: bool = False, at_ms: int | None = None) -> None:
+    def __init__(
+        self, context: Context, *, force: bool = False, at_ms: int | None = None, at_once: bool = False
+    ) -> None:
         super().__init__(context)
+        self._at_once = at_once or at_ms is not None  # The newest mail is of no use for an earlier time.
+        self._is_planned = False
+        self._queued_mails: int | None = None
         self._force = force
         self._test = Readiness()
         self._asked_ms = at_ms
@@ -76,15 +88,20 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
                 self._chosen = choice.choose(self._history, at_ms)
         self._omissions = list(descriptions.warnings(self._history, self._chosen, at_ms))
         warnings = [*self._omissions, *self._damage()]
-        if time.time() * 1000 - self._record.heard_ms < RECENTLY_MS:
-            warnings.append(
-                "The main site was running a moment ago. If it still is, mail arrives on both sides until a merge."
-            )
+        is_new = self._state.is_mere_copy
+        hands_over = (
+            is_new and not self._at_once and handover_request.is_main_site_alive(self._state, self.console.progress)
+        )
+        self._is_planned = hands_over or (not is_new and handover_request.is_queue_due(self._state))
+        if is_new and not hands_over:
+            warnings.append("The main site does not hand over, so its newest mail is missing here until a merge.")
         if self._record.facts.merge_running:
             warnings.append("The main site is merging just now, and a takeover ends that merge.")
         steps = []
         if self._state.mode is Mode.COPY and not self._force:
             steps.append(Step("Rehearsing it", self._rehearse, changes=False))
+        if hands_over:
+            steps.append(Step("Asking the main site to hand over", self._wait_for_handover, changes=False))
         steps += [
             Step("Recording the takeover", self._begin, no_return=True),
             Step("Starting mail", self._serve),
@@ -92,8 +109,10 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             Step("Pointing the names here", self._point_names_here),
             Step("Adding mail from the history", self._add_mail),
         ]
+        if self._is_planned:
+            steps.append(Step("Waiting for the queue of the main site", self._wait_for_queue))
         question = f"Serve {self._plan.group.name} here, until the main site merges both sides?"
-        actions = list(descriptions.actions(self._history, self._chosen, at_ms))
+        actions = [*(HANDOVER_ACTIONS if hands_over else ()), *descriptions.actions(self._history, self._chosen, at_ms)]
         return Plan(steps=steps, actions=actions, warnings=warnings, question=question)
 
     def _time_to_serve(self) -> int | None:
@@ -120,9 +139,25 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             )
             raise SetupError(reason, "Senders keep their mail meanwhile. Fix that and try again, or add --force")
 
+    def _wait_for_handover(self) -> None:
+        request = self.resources.enter_context(handover_request.asking(self._state))
+        handover_request.wait_for_all_mail(self._state, request, self.console.progress)
+        self._record = self._state.store_record()
+
+    def _wait_for_queue(self) -> None:
+        progress = handover_request.wait_for_queue(self._state)
+        if progress is None:
+            self._warn("The main site has fallen silent, and its queued mail waits there until it is back.")
+            return
+        self._queued_mails = progress.mails
+        if progress.problem:
+            self._warn(progress.problem)
+
     def _begin(self) -> None:
         state = self._state
         with state.locked():
+            if state.is_mere_copy and not self._is_planned:
+                handover_request.forget(state)
             record = choice.TakeoverRecord(at_ms=self._time_to_serve())
             remove_file(state.names_allowed_file)
             if self._force:
@@ -215,4 +250,6 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             at_ms=outcome.at_ms,
             accidents=descriptions.hold_lines(self._history, outcome.holds),
             added_mails=outcome.added,
+            is_planned=self._is_planned,
+            queued_mails=self._queued_mails,
         )

@@ -175,10 +175,13 @@ KINDS: dict[str, AlertKind] = {
     "far-copy-active": AlertKind(
         severity=Severity.CRITICAL,
         about="far copy",
-        meaning="the far server has taken over, so the mail is in two places, and nothing is copied",
-        impact="the mail is in two places",
-        plan="hamail copies nothing until you merge the two",
-        step="on {node}, run hamailctl far merge --group {group}",
+        meaning="the far server has taken over, so the main site keeps its mail ports closed, and nothing is copied",
+        impact="its mail ports are closed",
+        plan="hamail opens them when you have merged, so that users do not work in two places",
+        step=(
+            "on {node}, run hamailctl far merge --group {group}; "
+            "if the far server is lost for good, run hamailctl far remove --group {group} instead"
+        ),
     ),
     "address-elsewhere": AlertKind(
         severity=Severity.CRITICAL,

@@ -74,6 +74,11 @@ class TcpSocket(NamedTuple):
         return min(self.sent_ms_ago, self.acknowledged_ms_ago) < self.received_ms_ago
 
     @property
+    def is_local(self) -> bool:
+        """True if the other end is on this node too. The identity has both ports, and then both addresses."""
+        return self.address.is_loopback or self.identity[4:20] == self.identity[20:36]
+
+    @property
     def progress(self) -> Progress:
         """Return a value that differs between connections, and changes whenever either end sends data."""
         return self.identity, self.received_bytes, self.sent_bytes, self.unacknowledged

@@ -21,9 +21,11 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import require_program
 from hamail.ocf.measurements import write_readings
 from hamail.ocf.parameters import Kind, Parameter
+from hamail.services.far import ports
 from hamail.services.job import scheduler, units
 from hamail.services.job.readings import report_job
 from hamail.services.job.schedule import Job
+from hamail.system.host import Host
 from hamail.system.packages import package_manager
 from hamail.system.processes import boottime_s
 
@@ -112,7 +114,8 @@ def monitor(call: Call) -> Code | None:
     # The note's times count from the boot. Adding the Unix time of the boot turns them into Unix times.
     booted_at = scheduler.up_since(job) - scheduler.started_s(job)
     report_job(call, note.facts.error if is_lasting else "", round(booted_at + note.failing_s))
-    write_readings(call, "far", [], far=msgspec.to_builtins(note.facts))
+    facts = replace(note.facts, ports_closed=ports.are_closed(Host(), job.group))
+    write_readings(call, "far", [], far=msgspec.to_builtins(facts))
     return None
 
 

@@ -28,6 +28,7 @@ from hamail.services.base import mountpoint
 from hamail.services.base.devices import UNSTABLE_DEVICE_NAME
 from hamail.services.base.mountpoint import make_immutable
 from hamail.services.dovecot import uid_raise
+from hamail.services.far import ports as far_ports
 from hamail.services.filesystem import kept_binds, place_actions, plain_disk, storage_check, tidying
 from hamail.services.filesystem.mount_validation import mount_options, mount_problem
 from hamail.services.filesystem.storage_check import StorageProbeResult
@@ -150,6 +151,7 @@ def start(call: Call) -> None:
     examine_and_repair(call)
     with place_actions.mounting(call):
         mount_and_claim(call, directory)
+    far_ports.before_services(call, directory)
 
 
 def mount_and_claim(call: Call, directory: str) -> None:
@@ -339,6 +341,7 @@ def probe_storage(call: Call, mount: Mount) -> StorageProbeResult:
 def stop(call: Call) -> None:
     device = call.text("device")
     directory = call.text("directory").rstrip("/")
+    far_ports.after_services(call)
     ext4.stop_fsck(call, device)
     mount = mounted_at(directory)
     for _ in range(4):  # The same device may be mounted over itself several times.

@@ -12,6 +12,7 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure, Outage
 from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.ocf.trouble import Trouble
+from hamail.services.far import ports as far_ports
 from hamail.services.filesystem import storage_check, tidying
 from hamail.services.mail import loss_report
 from hamail.system.mounts import Disks, Mount, mount_of
@@ -19,6 +20,7 @@ from hamail.system.mounts import Disks, Mount, mount_of
 
 def start(call: Call) -> None:
     write_note(_note_name(call))
+    far_ports.before_services(call, call.text("directory"))
 
 
 def stop(call: Call) -> None:

@@ -3,6 +3,8 @@
 In each function, `folder` is the configuration folder of a Postfix instance.
 """
 
+from collections.abc import Sequence
+
 POSTCONF = "postconf"  # Postfix counts as installed if this program is.
 UNIT = "postfix.service"
 MAIN_INSTANCE_UNIT = "postfix@-.service"  # This is Debian 12's. On Debian 13 it cannot be started.
@@ -12,6 +14,7 @@ TEMPLATE_UNIT = f"{INSTANCE_UNIT_PREFIX}.service"
 CHROOT_SCRIPT = "/usr/lib/postfix/configure-instance.sh"  # The unit of Debian 12 runs this before a start.
 SNI_SETTING = "tls_server_sni_maps"
 SHOW_DOMAIN = (POSTCONF, "-xh", "mydomain")
+DELIVERED_FROM = ("incoming", "active", "deferred")  # The folders of a queue whose mail Postfix delivers by itself.
 
 
 def check(folder: str) -> list[str]:
@@ -29,6 +32,22 @@ def flush_queue(folder: str) -> list[str]:
 
 def delete_all_queued_mail(folder: str) -> list[str]:
     return ["postsuper", "-c", folder, "-d", "ALL"]
+
+
+def _for_each_mail(folder: str, option: str, ids: Sequence[str], queues: Sequence[str]) -> list[str]:
+    return ["postsuper", "-c", folder, *(word for queue_id in ids for word in (option, queue_id)), *queues]
+
+
+def hold_mails(folder: str, ids: Sequence[str]) -> list[str]:
+    return _for_each_mail(folder, "-h", ids, DELIVERED_FROM)
+
+
+def release_mails(folder: str, ids: Sequence[str]) -> list[str]:
+    return _for_each_mail(folder, "-H", ids, ["hold"])
+
+
+def delete_held_mails(folder: str, ids: Sequence[str]) -> list[str]:
+    return _for_each_mail(folder, "-d", ids, ["hold"])
 
 
 def repair_hold_queue(folder: str) -> list[str]:

@@ -122,7 +122,7 @@ class PostfixInstance:
             host, _, name = service.name.rpartition(":")
             if service.command not in {"smtpd", "postscreen"}:
                 continue
-            port = _port_number(name)
+            port = port_number(name)
             if not port:
                 continue
             service_settings = {**main, **service.options}
@@ -251,7 +251,7 @@ def _dovecot_sasl_socket(own: Mapping[str, str]) -> str:
     return path if path.startswith(("inet:", "unix:")) else f"unix:{path}"
 
 
-def _port_number(service: str) -> int:
+def port_number(service: str) -> int:
     try:
         return int(service) if service.isdecimal() else socket.getservbyname(service, "tcp")
     except OSError:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.far_copy.handover_kit import answers
 from tests.cluster.setup.new_administrator_kit import bare
 from tests.lab import cluster, names
 from tests.lab.clients import message, ok
@@ -58,8 +59,14 @@ class Sites:
         now_ms = time.time() * 1000
         until(lambda: self.facts().good_ms > now_ms, "the copy has caught up")
 
-    def send(self, host: str, user: str) -> str:
+    def send(self, host: str | Node, user: str) -> str:
+        """A node gets the mail from one of its own programs, which works while its ports are closed too."""
         subject = f"m{next(NUMBERS)}"
+        if isinstance(host, Node):
+            text = message("friend@client.lab", user, subject).decode()
+            host.run(["sendmail", "-f", "friend@client.lab", user], input=text)
+            self.acknowledged[subject] = user, time.time()
+            return subject
         with in_netns(netns(self.lab, "client")):
             smtp = smtplib.SMTP(host, 25, "client.lab", timeout=30)
         try:
@@ -70,7 +77,7 @@ class Sites:
         return subject
 
     @contextmanager
-    def sending(self, users: list[str], round_s: float, *hosts: str) -> Iterator[None]:
+    def sending(self, users: list[str], round_s: float, *hosts: str | Node) -> Iterator[None]:
         """Send to each user in turn. A refused mail is not tried again."""
         stop = threading.Event()
 
@@ -113,6 +120,9 @@ class Sites:
     def is_open(self, port: int) -> bool:
         with in_netns(netns(self.lab, "client")), socket.socket() as client:
             return client.connect_ex((self.far_address, port)) == 0
+
+    def main_site_answers(self) -> bool:
+        return any(answers(self.lab, self.main_address, port) for port in (25, 143))
 
     def in_far_history(self) -> set[str]:
         """Return the subjects in the history. A mail that needs a copy of its own reaches the inboxes there later."""

@@ -7,6 +7,7 @@ from tests.cluster.far_copy.far_copy_kit import USERS, Sites
 from tests.lab.clients import ok
 from tests.lab.instruments import netns
 from tests.lab.kernel import in_netns
+from tests.lab.node import Node
 from tests.lab.waiting import until
 from tests.profiles.administrator import witness
 
@@ -17,7 +18,7 @@ def far_facts(sites: Sites) -> dict:
     return json.loads(sites.far.run("hamailctl copies --json").stdout)["far"]["mail"]
 
 
-def send_to_all(sites: Sites, host: str) -> None:
+def send_to_all(sites: Sites, host: str | Node) -> None:
     for user in FEW_USERS:
         sites.send(host, user)
 
@@ -30,14 +31,15 @@ def assert_all_mail(sites: Sites, host: str) -> None:
     assert set(sites.read_all(host, FEW_USERS).values()) == {1}
 
 
-def assert_taken_over(sites: Sites) -> None:
-    """The main site is still running, and must leave the name alone."""
+def assert_taken_over(sites: Sites, *, closes_ports: bool = True) -> None:
+    """The main site is still running, and must leave the name alone. That of hamail 0.5.0 keeps its ports open."""
     until(lambda: sites.names.addresses() == {sites.far_address}, "the name has moved")
     until(lambda: not far_facts(sites)["takeover_unfinished"], "the takeover is finished")
     send_to_all(sites, sites.far_address)
     assert_all_mail(sites, sites.far_address)
     until(lambda: "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
-    send_to_all(sites, sites.main_address)
+    until(lambda: sites.main_site_answers() != closes_ports, "the ports of the main site are as expected")
+    send_to_all(sites, sites.active if closes_ports else sites.main_address)
 
 
 def assert_merged(sites: Sites, *, has_history: bool = True) -> None:

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.far_copy.far_copy_kit import ACCESS, BOX, REFUSED, USERS, Sites, command, two_sites
+from tests.cluster.far_copy.handover_kit import never_answering
 from tests.lab import cluster
 from tests.lab.waiting import until
 from tests.profiles.administrator import witness
@@ -157,9 +158,10 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     until(lambda: sites.read_all(far).keys() == sites.acknowledged.keys() - {*stranded}, "the new mail is there")
     sites.far.run(f"echo Subject: waits | sendmail 'somebody@[{lab.addresses.v4('pdu')}]'")
 
-    lab.all_on()
-    until(lambda: lab.status("n3") and "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
-    until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
+    with never_answering(lab, main, (25, 143)):
+        lab.all_on()
+        until(lambda: lab.status("n3") and "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
+        until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
     command(sites.active, "status", 1)
     assert sites.names.addresses() == {far} and not sites.on_far_disk({}) & {*stranded}
     command(sites.lab.nodes["n3"], f"dissolve --keep {sites.active.name} --yes", REFUSED)
@@ -168,7 +170,8 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     sites.active.run(f"kill -KILL $(cat /proc/{merging}/task/{merging}/children)")  # This is its worker.
     until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has reopened")
     until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
-    with sites.sending(USERS[:12], 5, main, far):
+    assert not sites.main_site_answers()
+    with sites.sending(USERS[:12], 5, sites.active, far):
         began_s = time.time()
         command(sites.active, "far merge --yes")
         print(f"the merge took {time.time() - began_s:.0f} s")

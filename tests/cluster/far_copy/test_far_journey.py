@@ -1,11 +1,13 @@
-"""A far copy, three takeovers and three merges.
+"""A far copy, four takeovers and four merges.
 
-In the first two, each command loses its terminal or its machine while mail is stopped. In the last, the main site is
-lost and returns, and meanwhile files are lost on the far server.
+The first takeover is planned, and a user works throughout. In the next two, each command loses its terminal or its
+machine while mail is stopped. In the last, the main site is lost and returns, and meanwhile files are lost on the far
+server.
 """
 
 import json
 import shlex
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -21,12 +23,14 @@ from tests.cluster.far_copy.far_journey_kit import (
     delete_as_client,
     send_to_all,
 )
+from tests.cluster.far_copy.handover_kit import Commuter, never_answering
 from tests.lab.node import Node
 from tests.lab.waiting import until
 from tests.profiles.administrator import witness
 
 pytestmark = pytest.mark.debian(13)
 
+OUTAGE_S = 60  # Within this time, ports that are closed by accident would raise an alert.
 FAR_STATE = "var/lib/hamail-far"
 # While this file is there, Dovecot's unit on the far server does not finish stopping. Both commands stop it once the
 # server is closed, so each interruption comes at that very point, however fast the machine is.
@@ -75,6 +79,36 @@ def test_the_mail_is_copied(sites: Sites) -> None:
     sites.far.run(f"cat >{drop_in}; sync {drop_in} $(dirname {drop_in}); systemctl daemon-reload", input=PAUSING_UNIT)
 
 
+def test_a_planned_takeover_a_switchover_and_the_merge_never_show_a_user_less_mail(sites: Sites) -> None:
+    lab, main, far, name = sites.lab, sites.main_address, sites.far_address, FEW_USERS[0]
+    user = Commuter(lab, 143, lambda host: sites.send(host, name), lambda host: sites.read(host, name))
+    sites.active.run(f"echo Subject: stuck | sendmail 'nobody@[{lab.addresses.v4('pdu')}]'")
+    until(lambda: '"deferred"' in sites.active.run("postqueue -j").stdout, "the mail is deferred")
+    with user.using(main, far):
+        user.wait_until_served_by(main)
+        command(sites.far, "far takeover --yes")
+        assert "nobody@" in sites.far.run("postqueue -j").stdout and not sites.active.run("postqueue -j").stdout
+        with never_answering(lab, main, (25, 143)):
+            user.wait_until_served_by(far)
+            until(lambda: sites.facts().ports_closed, "status knows of the closed ports")
+            command(sites.active, "status", 1)
+            first = sites.active
+            command(first, "switchover mail --yes --force")
+            assert "hamail_far" not in first.run("nft list tables").stdout
+            time.sleep(OUTAGE_S)
+            assert sites.active is not first and "clients-not-served" not in sites.alerts()
+            assert not witness(lab).status().groups[0].failures
+        command(sites.active, "far merge --yes")
+        user.wait_until_served_by(main)
+    assert user.journey() == [main, far, main]
+    assert sites.active.run("postqueue -j").stdout.count('"nobody@') == 1
+    sites.active.run("postsuper -d ALL deferred")
+    # A site may have taken a mail whose acknowledgement it could no longer send.
+    for subject in set(sites.read(main, name)) - sites.acknowledged.keys():
+        sites.acknowledged[subject] = name, time.time()
+    assert_merged(sites)
+
+
 def test_a_takeover_goes_on_after_a_hang_up(sites: Sites) -> None:
     with paused_in(sites, sites.far, "far takeover") as pid:
         hang_up(sites.far, pid)
@@ -114,6 +148,7 @@ def test_after_a_power_cut_in_a_merge_the_far_server_reopens_and_status_leads_ho
         return waiting[0] if waiting and status["groups"][0]["phase"] == "active" else None
 
     advice = until(first_advice, "status names the merge")
+    assert not sites.main_site_answers()
     program, *words = shlex.split(advice["command"])
     assert program == "hamailctl"
     command(sites.lab.nodes[advice["node"]], f"{shlex.join(words)} --yes")
@@ -138,12 +173,14 @@ def test_a_lost_site_returns_and_gets_only_the_deletion_that_a_client_has_made(s
     with sites.sending(FEW_USERS, 3, sites.far_address):
         assert not set(lost) & set(sites.read(sites.far_address, user))
         delete_as_client(sites, sites.far_address, user, deleted)
-        lab.all_on()
-        until(lambda: lab.status("n3") and "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
-        until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
+        with never_answering(lab, sites.main_address, (25, 143)):
+            lab.all_on()
+            until(lambda: lab.status("n3") and witness(lab).status().groups, "the witness knows the group")
+            until(lambda: witness(lab).status().groups[0].phase == "active" and sites.facts().ports_closed, "closed")
+        assert "far-copy-active" in sites.alerts()
         plan = json.loads(sites.active.run("hamailctl far merge --dry-run --json").stdout)["mails"]
         assert (plan["deleted"], plan["added_there"]) == (1, len(lost)) and plan["added"] > 0
-        with sites.sending(FEW_USERS, 3, sites.main_address):
+        with sites.sending(FEW_USERS, 3, sites.active):
             command(sites.active, "far merge --yes")
     acknowledgement = sites.acknowledged.pop(deleted)
     assert_merged(sites)

@@ -190,7 +190,7 @@ def test_the_release_sets_everything_up(installation: Installation) -> None:
 def test_an_unmerged_takeover_prevents_the_upgrade_of_both_sites(installation: Installation) -> None:
     sites = installation.sites
     command(sites.far, "far takeover --yes")
-    assert_taken_over(sites)
+    assert_taken_over(sites, closes_ports=False)
     installation.assert_upgrade_refused(sites.far)
     installation.assert_upgrade_refused(sites.active)
     command(sites.active, "far merge --yes")

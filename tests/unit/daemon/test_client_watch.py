@@ -21,6 +21,7 @@ from hamail.core.model.client_access import PortResult, PortState
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.executor_messages import GroupStatus
 from hamail.core.model.group_parts import mail_program_of
+from hamail.core.model.jobs import FarFacts, JobReport
 from hamail.core.model.node_report import MailPort
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.reason import reason
@@ -193,6 +194,7 @@ class Cluster:
             held={"mail": GroupStatus(epoch=10, state="up", resources=self.resources)},
         )
         peers = SimpleNamespace(peers=("n3", "n2"))
+        self.jobs = []
         self.engine = SimpleNamespace(me="n1", spec=SPEC, state=active(SPEC), members=peers, local=local, facts=facts)
         parts = SimpleNamespace(
             shell=SimpleNamespace(engine=self.engine, time_ms=lambda: self.now_ms),
@@ -206,6 +208,7 @@ class Cluster:
             ),
             ports=SimpleNamespace(current=lambda *_, **__: asyncio.sleep(0, dict(self.ports))),
             readings=tuple,
+            jobs=lambda: self.jobs,
             reports=SimpleNamespace(monitor_now=lambda *_: asyncio.sleep(0, self.has_monitored)),
             run_folder=Path("/nonexistent"),
         )
@@ -272,6 +275,22 @@ async def test_nobody_talks_to_postfix_while_dovecot_is_away(net, sign):
     troubles.clear()
     await net.rounds(1)
     assert any(PORTS[0] in request.talk for _, request in net.asked)
+
+
+async def test_ports_that_are_closed_for_the_far_server_are_no_outage_and_are_not_checked(net, monkeypatch):
+    monkeypatch.setattr(clients, "DOUBT_ROUND_S", 0.001)
+    net.sees = fails(PortState.BLOCKED, 25, 143, 993)
+    assert (await net.rounds(4)).outage
+    net.jobs = [JobReport(group="mail", resource="far", far=FarFacts(ports_closed=True))]
+    net.asked.clear()
+    watching = asyncio.create_task(net.watch.run())
+    while net.access.outage:
+        await asyncio.sleep(0.001)
+    net.asked.clear()
+    await asyncio.sleep(0.02)
+    watching.cancel()
+    assert not net.asked and not net.access.doubt
+    assert (await net.rounds(1)).outage is None and net.access.doubt
 
 
 async def test_a_failure_counts_when_it_has_lasted_and_no_other_node_disagrees(net):

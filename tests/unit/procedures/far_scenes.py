@@ -14,6 +14,7 @@ from hamail.disaster_recovery.far_copy.takeover_drill import FarDrill
 from hamail.system import work_records
 from tests.unit.disaster_recovery.far_copy.bare_machine import BareMachine
 from tests.unit.disaster_recovery.far_copy.far_history import ANN, FarHistory, at_hour
+from tests.unit.disaster_recovery.far_copy.handing_over import LiveMainSite
 from tests.unit.disaster_recovery.far_copy.sites import (
     DOVECOT,
     FAR_ADDRESS,
@@ -177,6 +178,37 @@ class FarTakeoverWithAPowerCut(FarTakeoverThatIsRepeated):
         sites.run_recovery()
         if sites.state.mode is not Mode.COPY:
             self.verify()
+
+
+class PlannedFarTakeover(FarScene):
+    """Only the far server's command is killed. The main site goes on, and so does the far server's recovery."""
+
+    procedure = FarTakeover
+
+    def __init__(self, folder, patch):
+        super().__init__(folder, patch)
+        self.live = LiveMainSite(self.sites, patch)
+        self.machine = self.sites.far
+
+    def make(self, context):
+        return FarTakeover(context)
+
+    def snapshot(self):
+        """Mail keeps arriving, and reports keep coming."""
+        return self.sites.state.is_mere_copy, self.sites.far.serves(), self.sites.zone.addresses
+
+    def after_interruption(self):
+        self.live.turn()
+        self.sites.run_recovery()
+        self.live.turn()
+        if self.sites.far.serves():
+            self.verify()
+        else:
+            self.live.assert_serves_alone()
+
+    def verify(self):
+        self.live.assert_handed_over()
+        assert self.sites.zone.addresses == [FAR_ADDRESS]
 
 
 class FarTakeoverAtAChosenTime(FarScene):

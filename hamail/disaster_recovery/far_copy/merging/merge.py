@@ -1,10 +1,10 @@
 """`hamailctl far merge`: merge the mail of a far server that has taken over with that of the returned main site.
 
 1. `mailbox_merge` compares both sides for the plan, and `left_behind` names what a merge does not carry.
-2. While both sides serve, `mailbox_merge` merges each changed user with `two_way`, in two passes.
+2. While the far server serves, `mailbox_merge` merges each changed user with `two_way`, in two passes.
 3. The far server closes (`merge_session`), and a last pass merges the rest.
 4. `queue_transfer` fetches the mail that still waits in its queue.
-5. `names` points the DNS at this site, and the far server becomes a copy again.
+5. `names` points the DNS at this site, the far server becomes a copy again, and the ports here open.
 
 Clients may come home only when each far mail has the same UID here, so that no UID they know can mean another mail.
 
@@ -28,9 +28,10 @@ from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.unfinished_work import work_in_log
 from hamail.core.wording.render import format_bytes, format_time
-from hamail.disaster_recovery.far_copy import dovecot_versions, holds, link, names, protocol, restores
+from hamail.disaster_recovery.far_copy import changes, dovecot_versions, holds, link, names, protocol, restores
 from hamail.disaster_recovery.far_copy.document import FarDocument
 from hamail.disaster_recovery.far_copy.history.format import KEPT_DAYS
+from hamail.disaster_recovery.far_copy.main_site import MainSite
 from hamail.disaster_recovery.far_copy.merging import merge_notes
 from hamail.disaster_recovery.far_copy.merging.differences import Counts
 from hamail.disaster_recovery.far_copy.merging.heartbeat import SharedSession
@@ -49,8 +50,10 @@ from hamail.services.mail import losses
 from hamail.services.mail.losses import FAR_COPY, Loss
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.text import lists
+from hamail.system.waiting import wait_until
 
 USERS_SHOWN = 10
+DELIVERY_S = 10.0  # Nobody is served meanwhile, and mail for other servers may take much longer.
 GIVE_UP = "--give-up-unmerged"
 
 
@@ -104,6 +107,7 @@ class MergeFarCopy(Procedure[MergeResult]):
         self._served_at_ms = self._session.ask(protocol.SERVED_TIME)
         self._left_behind = LeftBehind(self._store, self._session, self._mailboxes.local_users)
         self._queue = QueueTransfer(self._store, self._session, self.machine)
+        self._site = MainSite.of(self._store, self.machine)
         self._names = names.names_of(self._store.group)
         steps = [
             Step("Beginning the merge", self._begin),
@@ -112,9 +116,10 @@ class MergeFarCopy(Procedure[MergeResult]):
             Step(f"Closing {server}", self._mailboxes.close_far_server, no_return=True),
             Step("Merging the rest", self._merge),
             Step("Noting what has been merged", self._note_result),
-            Step("Fetching the queue", self._queue.fetch),
+            Step("Fetching the queue", self._fetch_queue),
             Step("Pointing the names here", self._point_names_home),
             Step(f"Making {server} a copy again", self._resume),
+            Step("Opening the mail ports", self._site.open),
         ]
         actions = [
             *_describe_mail(self._forecast, server),
@@ -124,7 +129,7 @@ class MergeFarCopy(Procedure[MergeResult]):
             *([_describe_giving_up(server)] if self._gives_up else []),
             f"stop mail and logins on {server}, and merge what has changed meanwhile",
             "point the names at this site" if self._names else "then you must point the DNS at this site",
-            f"make {server} a copy again",
+            f"make {server} a copy again, and open the mail ports here",
         ]
         question = f"Bring {self.group} home from {server}?"
         return Plan(steps=steps, actions=actions, warnings=self._plan_warnings(), question=question)
@@ -244,6 +249,12 @@ class MergeFarCopy(Procedure[MergeResult]):
                 loss = Loss(user=name, kept_in=FAR_COPY, mails=counts.get(name, 0), cause=cause)
                 self._losses_of_unmerged_users[name] = loss
                 losses.note(self._store.mounts[0], loss)
+
+    def _fetch_queue(self) -> None:
+        """Users who come home are to find the fetched mail in their mailboxes, so its delivery gets a moment."""
+        self._queue.fetch()
+        if self._site.is_closed:
+            wait_until(lambda: changes.is_settled(self._store, self.machine.ask), DELIVERY_S)
 
     def _resume(self) -> None:
         if self._gives_up or not self._mailboxes.unmerged:

@@ -33,6 +33,7 @@ from hamail.disaster_recovery.far_copy.merging import (
     unmerged_holds,
 )
 from hamail.disaster_recovery.far_copy.merging.merge_side import Side, list_folders
+from hamail.disaster_recovery.far_copy.merging.queue_transfer import ArrivingMail
 from hamail.disaster_recovery.far_copy.protocol import (
     ChangedFlags,
     FarChanges,
@@ -297,6 +298,8 @@ class MergeSession:
             self._require_own_merge()
             self._publish(is_late=True)
             recovery.forget_takeover(self._state)  # The names go home next, and must not be taken back.
+            # A planned takeover may have been cut off while its queue was moving.
+            ArrivingMail(self._state.store, self._state.machine, "the main site").enqueue()
             modes.close(self._state)
 
     def _queued_files(self) -> dict[str, Path]:

@@ -1,4 +1,4 @@
-"""Moves the mail that a closed far server could not deliver into the queue here."""
+"""Takes the other site's queued mail into the queue here: at the end of a merge, and after a planned takeover."""
 
 import os
 import pwd
@@ -19,8 +19,8 @@ from hamail.services.postfix import settings as postfix
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
-ARRIVING = "hamail-far"  # The folder in a queue where a mail waits until the far server has deleted its own file.
-# Matches the far server's name for a queued mail, such as "0.deferred.4F2A1B": its queue, folder and ID.
+ARRIVING = "hamail-far"  # The folder in a queue where a mail waits until the other site has deleted its own file.
+# Matches the other site's name for a queued mail, such as "0.deferred.4F2A1B": its queue, folder and ID.
 KEY = re.compile(r"(?P<queue>[0-9]{1,3})\.(?P<folder>maildrop|incoming|active|deferred|hold)\.[0-9A-Za-z]{1,100}")
 MAILS_MAX = 100_000  # More mails need another merge, so that a far server cannot use up the inodes unnoticed.
 
@@ -30,12 +30,12 @@ def postfix_ids() -> tuple[int, int]:
     return account.pw_uid, account.pw_gid
 
 
-class QueueTransfer:
-    """Fetches the far server's queued mails, and puts any suspicious one on hold."""
+class ArrivingMail:
+    """Takes in another site's queued mails, and puts any suspicious one on hold. `origin` names that site."""
 
-    def __init__(self, store: Store, session: SharedSession, machine: Machine) -> None:
+    def __init__(self, store: Store, machine: Machine, origin: str) -> None:
         self._store = store
-        self._session = session
+        self._origin = origin
         self._machine = machine
         self.fetched = 0
         self._held: list[str] = []
@@ -45,33 +45,23 @@ class QueueTransfer:
         for folder in self._store.configs("postfix"):
             self._machine.run(postfix_commands.flush_queue(folder))
 
-    def fetch(self) -> None:
-        """Move the far server's queued mail into the queue here.
+    def _queues(self) -> list[Path]:
+        return [Path(queue) for queue in changes.queue_folders(self._store, self._machine.ask)]
 
-        Raises HamailError or OSError. A mail is deleted there only after it is safely stored here.
-        """
-        queues = [Path(queue) for queue in changes.queue_folders(self._store, self._machine.ask)]
-        received: set[str] = set()
-        while len(received) < MAILS_MAX:
-            mails = self._session.ask(protocol.GIVE_QUEUE)
-            if not mails:
-                break
-            if received & mails.keys() or len(mails) > MAILS_MAX:
-                raise SetupError(f"{self._session.server} sends the same mails again, or too many at once")
-            for key, content in mails.items():
-                self._keep(queues, key, content)
-            received.update(mails)
-            self._session.ask(protocol.DROP_QUEUE, list(mails))
-        for config, queue in zip(self._store.configs("postfix"), queues, strict=True):
+    def keep(self, mails: dict[str, bytes]) -> None:
+        """Store the mails safely, where Postfix does not see them yet. The other site may then delete them."""
+        queues = self._queues()
+        for key, content in mails.items():
+            self._keep(queues, key, content)
+
+    def enqueue(self) -> None:
+        for config, queue in zip(self._store.configs("postfix"), self._queues(), strict=True):
             self._enqueue_arrived(config, queue)
-        self.flush()
-        if len(received) >= MAILS_MAX:
-            raise SetupError(f"{self._session.server} has more than {MAILS_MAX:,} mails in its queue")
 
     def _keep(self, queues: list[Path], key: str, content: bytes) -> None:
         parts = KEY.fullmatch(key)
         if parts is None or int(parts["queue"]) >= len(queues):
-            raise SetupError(f"{self._session.server} has sent {harmless(key, 100)}, which is no name of a queued mail")
+            raise SetupError(f"{self._origin} has sent {harmless(key, 100)}, which is no name of a queued mail")
         folder = queues[int(parts["queue"])] / ARRIVING
         make_private_folder(folder)
         if len(content) > spare_bytes(folder):
@@ -113,3 +103,31 @@ class QueueTransfer:
             "name a content filter that this site does not use. Read each with postcat -eq ID, and release it with "
             "postsuper -r ID."
         ]
+
+
+class QueueTransfer(ArrivingMail):
+    """Fetches the far server's queued mails for a merge."""
+
+    def __init__(self, store: Store, session: SharedSession, machine: Machine) -> None:
+        super().__init__(store, machine, session.server)
+        self._session = session
+
+    def fetch(self) -> None:
+        """Move the far server's queued mail into the queue here.
+
+        Raises HamailError or OSError. A mail is deleted there only after it is safely stored here.
+        """
+        received: set[str] = set()
+        while len(received) < MAILS_MAX:
+            mails = self._session.ask(protocol.GIVE_QUEUE)
+            if not mails:
+                break
+            if received & mails.keys() or len(mails) > MAILS_MAX:
+                raise SetupError(f"{self._origin} sends the same mails again, or too many at once")
+            self.keep(mails)
+            received.update(mails)
+            self._session.ask(protocol.DROP_QUEUE, list(mails))
+        self.enqueue()
+        self.flush()
+        if len(received) >= MAILS_MAX:
+            raise SetupError(f"{self._origin} has more than {MAILS_MAX:,} mails in its queue")

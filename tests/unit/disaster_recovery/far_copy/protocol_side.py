@@ -8,14 +8,14 @@ client FILE COMMAND    send the requests in FILE to the server that COMMAND star
 import json
 import sys
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 
 import msgspec
 
 from hamail.admin.ssh.session import Session, serve
 from hamail.disaster_recovery.far_copy import protocol, server
 
-REQUESTS = {handler.request.name: handler.request for handler in server.handlers(Mock(), Mock(), {})}
+REQUESTS = {handler.request.name: handler.request for handler in server.handlers(MagicMock(), MagicMock(), {})}
 
 
 def has_all_of(received, sent):

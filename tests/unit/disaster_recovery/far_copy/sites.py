@@ -6,6 +6,7 @@ real encoding, but the far server answers in the test's process.
 
 import os
 import re
+import shutil
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -29,6 +30,7 @@ from hamail.disaster_recovery.far_copy import (
     changes,
     dsync,
     enrolment,
+    handover_request,
     link,
     mail_services,
     names,
@@ -58,6 +60,7 @@ from hamail.services.dns.settings import Records
 from hamail.services.dovecot import uid_reuse_guard, versions
 from hamail.services.dovecot.mailboxes import overrides
 from hamail.services.dovecot.mailboxes.users import User
+from hamail.services.far import ports
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError
 from hamail.system.programs import Result
@@ -152,6 +155,7 @@ class MailMachine(Machine):
         self.enabled = {POSTFIX, DOVECOT}
         self.running = {POSTFIX: True, DOVECOT: True}  # For each unit, whether it has its listeners.
         self.failing = set()  # Words that make a program fail.
+        self.has_rules = False  # True while nftables closes the mail ports.
         self.before_closing = lambda: None
         write(self.main_cf, "myhostname = mail.example.test\n")
         for name in ("private", *changes.MOVING, *changes.RESTING):
@@ -189,6 +193,8 @@ class MailMachine(Machine):
 
     def boot(self):
         self.running = {}
+        self.has_rules = False
+        shutil.rmtree(self.path("/run/hamail-agents"), ignore_errors=True)
         for unit in self.enabled:
             self._start(unit)
 
@@ -218,6 +224,11 @@ class MailMachine(Machine):
             self._systemctl(*arguments)
         elif program == "postconf":
             output = self._postconf(arguments)
+        elif program == "nft":
+            kill_point()
+            self.has_rules = "drop" in arguments[0]
+        elif program == "postsuper":
+            self._postsuper(arguments[2:])
         elif program == "dovecot":
             output = f"{VERSION} (abc)\n"
         elif program == "postfix" and "reload" in arguments and POSTFIX in self.running:
@@ -241,6 +252,15 @@ class MailMachine(Machine):
             starts = verb in ("start", "restart", "reload-or-restart") or (verb == "enable" and is_now)
             if starts or (verb == "try-restart" and was_running):
                 self._start(unit)
+
+    def _postsuper(self, arguments):
+        folders = [word for word in arguments if word.isalpha() and word.islower()]
+        for option, name in zip(arguments[: -len(folders) : 2], arguments[1::2], strict=False):
+            for file in filter(Path.exists, (self.queue / folder / name for folder in folders)):
+                if option == "-d":
+                    file.unlink()
+                else:
+                    file.rename(self.queue / {"-h": "hold", "-H": "deferred"}[option] / name)
 
     def _postconf(self, arguments):
         if "-e" in arguments:
@@ -435,6 +455,9 @@ class Sites:
         patch.setattr(takeover_test, "test_live", self._test_live)
         patch.setattr(mail_services, "unit_for", lambda _: POSTFIX)
         patch.setattr(mail_services, "RELOAD_S", 0)
+        patch.setattr(handover_request, "ALIVE_S", 0)
+        patch.setattr(merge, "DELIVERY_S", 0)
+        patch.setattr(ports, "clients_of", lambda _: [])
         patch.setattr(protocol, "HEARTBEAT_S", 3600)
         patch.setattr(queue_transfer, "postfix_ids", lambda: (-1, -1))
         patch.setattr(os, "sync", lambda: None)

@@ -18,6 +18,11 @@ from tests.unit.disaster_recovery.far_copy.released_source import source_of
 from tests.unit.disaster_recovery.far_copy.sites import HOST_KEY
 
 SIDE = Path(__file__).with_name("protocol_side.py")
+NEWER_FIELDS = {"handover", "ports_closed"}  # Today's code sends these too, and the release must ignore them.
+
+
+def as_released(text):
+    return json.loads(text, object_hook=lambda fields: {key: fields[key] for key in fields.keys() - NEWER_FIELDS})
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +55,7 @@ def samples(sites):
 def samples_file(samples, tmp_path):
     by_name = {request.name: {"arguments": given, "result": result} for request, (given, result) in samples.items()}
     file = tmp_path / "samples.json"
-    file.write_bytes(msgspec.json.encode(by_name))
+    file.write_text(json.dumps(as_released(msgspec.json.encode(by_name))))
     return file
 
 
@@ -64,4 +69,4 @@ def test_the_release_lacks_the_request_with_which_all_work_on_mail_begins(sides)
 def test_they_understand_each_other(sides, samples_file, main_site, far_server):
     output = subprocess.check_output([*sides[main_site], "client", samples_file, *sides[far_server]])
     expected = {name: sample["result"] for name, sample in json.loads(samples_file.read_text()).items()}
-    assert json.loads(output) == expected
+    assert as_released(output) == expected

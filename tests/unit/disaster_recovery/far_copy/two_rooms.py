@@ -23,7 +23,16 @@ from pathlib import Path
 
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.core.model.jobs import FarFacts
-from hamail.disaster_recovery.far_copy import account_refresh, changes, copier, keeper, link, own_tree, takeover_test
+from hamail.disaster_recovery.far_copy import (
+    account_refresh,
+    changes,
+    copier,
+    handover_request,
+    keeper,
+    link,
+    own_tree,
+    takeover_test,
+)
 from hamail.disaster_recovery.far_copy.readiness.messages import Readiness
 from hamail.disaster_recovery.far_copy.readiness.periodic_test import RegularTest
 from hamail.disaster_recovery.far_copy.state import FarState
@@ -221,6 +230,7 @@ class TwoRooms(RoomNode):
         self.spared_machine = str(Path(f"/proc/{self.far.pid}/ns/net").readlink())
         self._copier_pid = 0
         takeover_test.rehearse = takeover_test.test_live = lambda *_: Readiness()  # There is no Postfix to test.
+        handover_request.ALIVE_S = 0  # The copier stands still during a command, as that of a lost site does.
         self.hamailctl("far", "add", SERVER, "--yes").check()
 
     def far_hamailctl(self, *words: str, kill_at: Kill | None = None) -> Done:
