@@ -59,6 +59,8 @@ class AddFarCopy(Procedure[FarDocument]):
         self._configuration.check(self._draft())
         if not self.machine.has_program("ssh"):
             raise SetupError("a far copy needs SSH on each mail server", "Install it: apt install openssh-client")
+        if not self.machine.has_program("nft"):
+            self._warnings.append("This server cannot close its ports after a takeover. Run: apt install nftables")
         self._far_plan = make_plan(self._store, server, self._addresses)
         self._login = self.resources.enter_context(own_login.shared_connection(server))
         steps, actions = self._plan_build()
