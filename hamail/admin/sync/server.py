@@ -141,7 +141,8 @@ class Server:
         self.client = client
         self.state = client.state()
         groups = self.state.spec.groups.values()
-        self._mounts = [storage.directory for group in groups for storage in GroupParts(group).file_systems]
+        disks = [storage for group in groups for storage in GroupParts(group).file_systems]
+        self._mounts = [storage.directory for storage in disks if not storage.is_plain]
 
     def history(self, groups: Collection[str] = ()) -> History:
         """Return this server's record. In it, the server counts as active while it runs one of these groups."""

@@ -21,8 +21,7 @@ from hamail.disaster_recovery.far_copy.accidents.folders import Folders
 from hamail.disaster_recovery.far_copy.copier import FILE_LIST
 from hamail.disaster_recovery.far_copy.history.format import Hold
 from hamail.disaster_recovery.far_copy.sending.file_list import FileList, UnitFiles
-from hamail.disaster_recovery.far_copy.sending.units import Unit
-from hamail.disaster_recovery.far_copy.store_layout import OTHER_FILES
+from hamail.disaster_recovery.far_copy.sending.units import OTHER_FILES, Unit
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.mail import losses
 from hamail.services.mail.losses import Loss

@@ -68,7 +68,7 @@ def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
     store = open_store(here.state, group, here.name)
     peers.STATE.mkdir(0o700, exist_ok=True)
     with locks.locked(peers.STATE / f"far-{group}.lock", wait_s=LOCK_WAIT_S), link.connect(store, server) as session:
-        pair = FarPair(here.sharing(store.mounts), group, session)
+        pair = FarPair(here.sharing(store.places), group, session)
         try:
             yield pair
         finally:
@@ -160,7 +160,7 @@ def _refresh_group(group: str) -> str:
     addresses = resource.parameters.get("public_address", "")
     plan = make_plan(store, resource.parameters["server"], addresses, known_accounts.remembered(store))
     # With manual sync, the spare still gets each change on the storage at once. So the far server does too.
-    only = plan.mounts if is_sync_manual else []
+    only = plan.mail_disks if is_sync_manual else []
     pair = refresh(cluster, store, plan, only=only)
     _note_unsent_files(cluster, store, plan.server, is_sync_manual=is_sync_manual)
     return pair.transfer.error or _outdated_system_users(store, pair)

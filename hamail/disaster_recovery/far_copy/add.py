@@ -72,7 +72,8 @@ class AddFarCopy(Procedure[FarDocument]):
             actions.append(f"stop Postfix and all logins on {server}, until a takeover")
             actions.append("replace its mail settings, and its databases of the same names, with those from here")
             steps.append(Step("Copying accounts and settings", self._copy_accounts))
-        actions.append(f"keep a copy of the mailboxes of {group} there, in {' and '.join(self._far_plan.mounts)}")
+        where = " and ".join(self._far_plan.mail_disks) or "the same folders as here"
+        actions.append(f"keep a copy of the mailboxes of {group} there, in {where}")
         steps.append(Step("Starting the copier", self._add_resource))
         question = f"Make {server} ({self._addresses or 'no known address'}) the far copy of {group}?"
         return Plan(steps=steps, actions=actions, question=question)

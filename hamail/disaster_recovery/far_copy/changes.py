@@ -121,12 +121,8 @@ def forget_deleted_folders(user: User) -> None:
                 os.unlink(log.name, dir_fd=folder)
 
 
-def is_stored(store: Store, path: Path) -> bool:
-    return any(path.is_relative_to(mount) for mount in store.mounts)
-
-
 def has_place_in_store(store: Store, user: User) -> bool:
-    return any(is_stored(store, place) for place in mail_places(user))
+    return any(map(store.holds, mail_places(user)))
 
 
 def all_users(store: Store) -> dict[str, User]:
@@ -146,7 +142,7 @@ def queue_parts(queues: Iterable[str]) -> list[str]:
 
 def ownerless(store: Store, users: Iterable[User], queues: Iterable[str]) -> list[str]:
     """Return the paths that show mail on the storage outside the folders of these users."""
-    return mail_walk.signs_of_other_mail(store.mounts, users, queue_parts(queues))
+    return mail_walk.signs_of_other_mail(store.places, users, queue_parts(queues))
 
 
 def queue_folders(store: Store, ask: Callable[..., str] = programs.output) -> list[str]:

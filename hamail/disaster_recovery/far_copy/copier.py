@@ -119,7 +119,7 @@ class Copier:
             self._note_answer(session.ask(protocol.BEGIN))  # A takeover must be noticed even if nothing is copied.
         except Refusal as refusal:
             raise StoreRefused(refusal.reason, refusal.hint) from None
-        link.greet(session)
+        link.greet(session, self.store)
 
     def _drop_sender(self) -> None:
         if self.sender is not None:
@@ -283,7 +283,7 @@ class Copier:
     def _describe_uncopied_mail(self, sender: Sender, left_alone: Collection[str]) -> Iterator[str]:
         if left_alone:
             yield f"new mail of {some_of(left_alone)}, who must first be merged with hamailctl far merge"
-        yield from self.follower.to_copy.lacking()
+        yield from self.follower.lacking()
         unreadable = [f"{path} ({cause})" for paths in sender.unreadable.values() for path, cause in paths.items()]
         if unreadable:
             yield f"what cannot be read: {some_of(unreadable)}"
@@ -303,6 +303,8 @@ def facts_after_error(facts: FarFacts, error: Exception) -> FarFacts:
     facts = replace(facts, error=one_line(str(error)), merge_running=False)
     if isinstance(error, StoreRefused):
         return replace(facts, good_ms=INCOMPLETE)
+    if isinstance(error, link.StorageMoved):
+        return replace(facts, lacking=f"all new mail, as {error}")
     return facts
 
 

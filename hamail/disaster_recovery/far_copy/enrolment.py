@@ -14,12 +14,14 @@ from hamail.admin.setup.migration import folder_switch, joining_server
 from hamail.admin.ssh import keys
 from hamail.admin.sync import files
 from hamail.core.model.group_parts import GroupParts
-from hamail.disaster_recovery.far_copy import dsync, keeper, known_accounts, own_tree, protocol
+from hamail.disaster_recovery.far_copy import dsync, growth, keeper, known_accounts, own_tree, protocol
+from hamail.disaster_recovery.far_copy.history import limits
 from hamail.disaster_recovery.far_copy.history.reading import HistoryReader
 from hamail.disaster_recovery.far_copy.history.tree import FOLLOWS
 from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.disaster_recovery.far_copy.state import SYNC_DESCRIPTOR, FarState, Mode, write_file
 from hamail.entry_points import EntryPoint
+from hamail.services.base import places
 from hamail.services.dovecot import mailbox_paths, versions
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.dovecot import units as dovecot_units
@@ -98,6 +100,7 @@ class Enrolment:
         version = versions.number_in(self._machine.run(list(versions.SHOW_VERSION)).stdout)
         if version.split(".")[:2] != plan.dovecot.split(".")[:2]:  # Compare the series, such as 2.3 or 2.4.
             raise SetupError(f"its Dovecot {version} cannot read the settings of Dovecot {plan.dovecot}")
+        growth.check(self._state, plan)
         return self._state.mode is not Mode.COPY
 
     def missing_packages(self, plan: FarPlan) -> list[str]:
@@ -125,11 +128,11 @@ class Enrolment:
         return owners
 
     def _refuse_other_mail(self, plan: FarPlan) -> None:
-        places = {*plan.mounts, *plan.links.links, *USUAL_PLACES}
+        searched = {*plan.mail_disks, *plan.places, *plan.links.links, *USUAL_PLACES}
         if self._machine.has_program(DOVECONF):
             settings = dovecot.read_settings(self._machine.ask, dovecot.CONFIG).global_settings()
-            places.update(root.path for root in mailbox_paths.mail_roots(settings))
-        for place in sorted(places - {"", "/"}):
+            searched.update(root.path for root in mailbox_paths.mail_roots(settings))
+        for place in sorted(searched - {"", "/"}):
             folder = self._machine.path(place)
             mail = safe_walk.survey(folder, queue=False).personal if folder.is_dir() else ""
             if mail:
@@ -140,8 +143,10 @@ class Enrolment:
         has_taken_over = self.check(plan)
         line = keys.authorized_line(public_key, command=f"sh {self._state.folder}/gate", comment=KEY_COMMENT)
         self._state.folder.mkdir(0o755, parents=True, exist_ok=True)
+        growth.follow(self._state, plan)
         if not has_taken_over:
             self._make_folders(plan)
+            self._admit_places(plan)
             self._state.save_plan(plan)
             self._make_store_records(plan)
             self.prepare(plan)
@@ -151,6 +156,12 @@ class Enrolment:
         os.sync()
         key_files = sorted(self._machine.path(str(keys.HOST_KEY.parent)).glob("ssh_host_*.pub"))
         return [" ".join(file.read_text().split()[:2]) for file in key_files]
+
+    def _admit_places(self, plan: FarPlan) -> None:
+        mounts = [self._machine.path(mount) for mount in plan.mounts]
+        for mount in mounts if plan.is_plain else ():
+            places.record(mount, ())
+        limits.admit(mounts, plan.places, takes_files=True)  # The copier reports those that are refused.
 
     def _make_store_records(self, plan: FarPlan) -> None:
         for file in self._state.store_record_files(plan):

@@ -29,8 +29,8 @@ class FarSyncServer(Server):
         config = ConfigRevision(revision=0, index=0, applied_at_ms=0, actor="", reason="", source="")
         self.state = ClusterState(spec=spec, config=config)
         self.name = plan.server
-        self._mounts = plan.mounts
-        self.shared_mounts = tuple(map(os.path.realpath, plan.mounts))
+        self._mounts = plan.mail_disks
+        self.shared_mounts = tuple(map(os.path.realpath, plan.mail_disks))
 
     def _try_files(self, services: list[trial.Service], entries: Entries | None) -> trial.TrialResult:
         return trial.try_files(services, self._mounts, entries, uses_storage=True)

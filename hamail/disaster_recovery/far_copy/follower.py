@@ -3,7 +3,8 @@ for its own tree after a takeover.
 """
 
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from functools import partial
 from pathlib import Path
 
 from hamail.admin.mail_store.store import Store
@@ -11,13 +12,15 @@ from hamail.disaster_recovery.far_copy import service_units, store_layout
 from hamail.disaster_recovery.far_copy.history.format import escape
 from hamail.disaster_recovery.far_copy.sending.sender import Sender
 from hamail.disaster_recovery.far_copy.sending.units import UnitKind
-from hamail.disaster_recovery.far_copy.users_to_copy import UsersToCopy
+from hamail.disaster_recovery.far_copy.users_to_copy import UsersToCopy, some_of
+from hamail.services.base.places import Places
 from hamail.services.dovecot.mailboxes.users import User
-from hamail.system.changed_paths import ChangedPaths
+from hamail.system.changed_paths import ChangedPaths, path_and_parents
 from hamail.system.errors import HamailError
 from hamail.system.processes import boottime_s
 
 SCAN_S = 1800  # How often everything is looked at, in case the kernel has not reported a change.
+ASK_AGAIN_S = 60  # How often the history is asked again for a place that it has refused.
 LIST_AGAIN_S = 15  # How soon Dovecot is asked for its users again after a failure.
 
 
@@ -28,15 +31,16 @@ class Follower:
     """
 
     def __init__(self, store: Store, queues: list[str]) -> None:
-        self._store = store
         self._mounts = [str(mount) for mount in store.mounts]
         self._left_out = store_layout.postfix_folders(store)
         self._changed_paths = ChangedPaths()
-        self._changed_paths.follow(self._mounts)
+        self._follow(store_layout.outermost_paths(store, (), self._left_out))
+        self._refused: dict[str, str] = {}  # Why the history does not take some paths of a plain disk.
+        self._ask_again_s = 0.0
         self._next_scan_s = boottime_s() + SCAN_S
         self._next_listing_s = 0.0
         self._unnoticed: set[str] = set()  # What the kernel has reported since the last turn began.
-        self._laid_out: tuple[Sender, dict[str, User], list[str], list[Path]] | None = None
+        self._laid_out: tuple[Sender, dict[str, User], list[str], list[Path], Places] | None = None
         self._unwatched: list[str] = []
         self.to_copy = UsersToCopy(store, queues)
         self.listing_error = ""  # Why the list of users may be outdated. Files are still copied.
@@ -44,7 +48,13 @@ class Follower:
     @property
     def is_polling(self) -> bool:
         """True if each turn has to look at everything, because the kernel does not report changes."""
-        return not set(self._changed_paths.unwatched).isdisjoint(self._mounts)
+        return not self._above.isdisjoint(self._changed_paths.unwatched)
+
+    def lacking(self) -> Iterator[str]:
+        """Describe the mail that is not copied."""
+        yield from self.to_copy.lacking()
+        if self._refused:
+            yield f"the mail in {some_of([f'{path} ({cause})' for path, cause in self._refused.items()])}"
 
     def turn(self, sender: Sender, settled_s: float, left_alone: Collection[str] = ()) -> None:
         """Give the sender a turn. `settled_s` is a boot time before this call, and `left_alone` has names of units."""
@@ -62,14 +72,35 @@ class Follower:
         self._log_unwatched()
         self.to_copy.note_changed(path for path in paths if not self._is_inside_a_mailbox(sender, path))
         self._list_users()
-        wanted = (sender, self.to_copy.users, self.to_copy.ownerless, service_units.places_in(self._store))
-        if wanted != self._laid_out:
-            sender.set_layout(store_layout.layout_of(self._store, wanted[1], wanted[2], self._left_out))
+        store = self.to_copy.store
+        wanted = (sender, self.to_copy.users, self.to_copy.ownerless, service_units.places_in(store), store.places)
+        if wanted != self._laid_out or (self._refused and boottime_s() >= self._ask_again_s):
+            self._lay_out(sender, store)
             self._laid_out = wanted
         sender.note_changed(paths)
 
+    def _lay_out(self, sender: Sender, store: Store) -> None:
+        users = self.to_copy.users
+        layout_without = partial(store_layout.layout_of, store, users, self.to_copy.ownerless, self._left_out)
+        layout = layout_without()
+        if store.is_plain:
+            self._follow(store_layout.outermost_paths(store, users.values(), self._left_out))
+            self._refused = store_layout.ask_for_tops(sender.history(), layout)
+            self._ask_again_s = boottime_s() + ASK_AGAIN_S
+        sender.set_layout(layout_without(self._refused) if self._refused else layout)
+
+    def _follow(self, paths: Collection[str]) -> None:
+        self._followed = frozenset(paths)
+        self._above = frozenset(place for path in paths for place in path_and_parents(path))  # With the paths.
+        self._changed_paths.follow(paths)
+
     def _latest_changes(self) -> set[str]:
-        self._unnoticed |= self._changed_paths.take()
+        """The kernel reports a whole file system, and on a plain disk most of that is not mail."""
+        for path in self._changed_paths.take():
+            if path in self._above or not self._followed.isdisjoint(path_and_parents(path)):
+                self._unnoticed.add(path)
+            else:
+                self.to_copy.note_changed_elsewhere(path)
         return self._unnoticed
 
     def _is_inside_a_mailbox(self, sender: Sender, path: str) -> bool:
@@ -90,7 +121,7 @@ class Follower:
             self._next_listing_s = boottime_s() + LIST_AGAIN_S
 
     def _log_unwatched(self) -> None:
-        unwatched = sorted(set(self._changed_paths.unwatched).intersection(self._mounts))
+        unwatched = sorted(self._above.intersection(self._changed_paths.unwatched))
         if unwatched and unwatched != self._unwatched:
             points = ", ".join(unwatched)
             sys.stderr.write(f"The kernel does not report changes in {points}, so the copier keeps scanning there.\n")

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 
 from hamail.admin.mail_store.room import NoRoom
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
-from hamail.disaster_recovery.far_copy import ballast, own_tree
+from hamail.disaster_recovery.far_copy import ballast, growth, own_tree
 from hamail.disaster_recovery.far_copy.history import checks
 from hamail.disaster_recovery.far_copy.history.replay import Replay
 from hamail.disaster_recovery.far_copy.history.store import History
@@ -106,8 +106,18 @@ class Keeper:
         self._errors: dict[str, str] = {}
 
     def turn(self) -> None:
+        if self._state.growth_file.exists():
+            self._finish_growth()
         for job in (self._record, self._tick, self._check):
             self._try(job)
+
+    def _finish_growth(self) -> None:
+        self._recorder = None
+        self._recording.close()
+        try:
+            growth.finish(self._state)
+        except (HamailError, OSError) as error:
+            sys.stderr.write(f"The store cannot move to the paths of the pair: {error}\n")
 
     def _try(self, job: Callable[[History], None]) -> None:
         error = ""

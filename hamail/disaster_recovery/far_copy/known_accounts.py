@@ -18,13 +18,15 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import Accounts
 from hamail.disaster_recovery.backup.mailboxes import last_manifest
 from hamail.disaster_recovery.far_copy import link
+from hamail.disaster_recovery.far_copy.moved_users import with_moved_paths
 from hamail.disaster_recovery.far_copy.state import STORE_RECORD, FarState, Mode, write_file
 from hamail.services.dovecot.mailboxes import stand_in
-from hamail.services.dovecot.mailboxes.users import Dovecot, KnownUser, User, find_user
+from hamail.services.dovecot.mailboxes.users import Dovecot, KnownUser, User, find_user, mail_places
 from hamail.services.far.agent import FAR_PLAN
 from hamail.system import locks
 from hamail.system.errors import SetupError
 from hamail.system.private_folders import is_private_folder
+from hamail.system.real_paths import real_path
 
 RECORD = "accounts.json"
 SUSPENDED_NAMES = "suspended"
@@ -43,7 +45,13 @@ def find(store: Store) -> Accounts:
         return _find_on_far_server(store, FAR_PLAN.parent)
     folder = link.folder_path(store)
     recorded = _read(folder) if is_private_folder(folder.parent) else {}
-    return user_list.find_accounts(store, last_manifest(store).users | recorded)
+    earlier = last_manifest(store).users | recorded
+    return user_list.find_accounts(store, {name: _with_present_paths(store, user) for name, user in earlier.items()})
+
+
+def _with_present_paths(store: Store, user: User) -> User:
+    """A record may be from before the growth into a pair, and nothing else tells where a suspended account is now."""
+    return user if any(map(store.holds, mail_places(user))) else with_moved_paths(user, real_path)
 
 
 def remember(store: Store, users: Mapping[str, User]) -> None:

@@ -16,10 +16,15 @@ from hamail.services.base.records import make_private_folder
 from hamail.services.far import ports
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.text.shell import shell_words
 
 HOST_ALIAS = "hamail-far"  # The far server's name in KNOWN_HOSTS, whatever its address is.
 KEY = "key"
 KNOWN_HOSTS = "known_hosts"
+
+
+class StorageMoved(SetupError):
+    """The far server was set up for other mount points, as it is after a single server has become a pair."""
 
 
 def far_server_of(store: Store) -> str:
@@ -86,12 +91,15 @@ def require_supported(session: Session) -> None:
         return  # It knows the request. A fault of its Dovecot is reported where that matters.
 
 
-def greet(session: Session) -> None:
+def greet(session: Session, store: Store) -> None:
     """Prepare the far server for work on its mail. This must come before any mail is copied, fetched or merged.
 
     Its gate is written again, because it may date from before an upgrade.
     """
     require_supported(session)
+    if not session.ask(protocol.HAS_STORAGE, list(map(str, store.mounts)), store.is_plain):
+        command = shell_words("hamailctl", "far", "add", session.server, "--group", store.group.name)
+        raise StorageMoved(f"the storage has moved, so run: {command}", "That keeps the mail and the history there")
     session.ask(protocol.RENEW_GATE)
 
 

@@ -117,10 +117,11 @@ class NewerMail:
     def _bring_home(self, heads: Mapping[str, State], users: Mapping[str, User]) -> list[_Result]:
         """This runs in the background, with a session of its own."""
         results = []
+        store = self._store.refreshed()
         try:
             with link.connect(self._store, self._server) as session:
                 for unit, head in heads.items():
-                    results.append(_Return(self._store, RemoteHistory(session), unit, head).run(users))
+                    results.append(_Return(store, RemoteHistory(session), unit, head).run(users))
         except (HamailError, OSError) as error:
             results += [_Result(unit, (), error=str(error)) for unit in islice(heads, len(results), None)]
         return results

@@ -35,6 +35,7 @@ from hamail.system.processes import boottime_s
 FILE_LIST = "own-files.sqlite"
 HAS_FOLLOWED = "tree-has-followed"  # Without this file in the history, the tree may be a copy of hamail 0.5.0.
 STAYS_OWN = "tree-stays-own"  # This file is in the state's folder while hamail is being removed or downgraded.
+RECORDER_LOCK = "recorder.lock"
 LOCK_WAIT_S = 120.0
 REQUEST_S = 20.0  # One request of the copier records for about this long.
 
@@ -113,7 +114,7 @@ def recording(state: FarState, *, adopts: bool = False) -> Iterator[Recorder]:
         history.sync()  # A file must be on the disk before it is adopted.
         checks.verify_served(history)
         older_states.record(state, history)
-    lock = locks.locked(history.folder / "recorder.lock", wait_s=LOCK_WAIT_S)
+    lock = locks.locked(history.folder / RECORDER_LOCK, wait_s=LOCK_WAIT_S)
     with lock, closing(Recorder(state, history, adopts=adopts)) as recorder:
         yield recorder
 

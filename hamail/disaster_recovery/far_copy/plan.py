@@ -12,12 +12,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.packages import MORE_SETTINGS, PACKAGES
+from hamail.admin.mail_store.places import may_be_place
 from hamail.admin.mail_store.store import Store
 from hamail.admin.node_provisioning import ETC, load_mail_folders
 from hamail.admin.sync import files
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.backup import contents
-from hamail.disaster_recovery.far_copy import changes, names
+from hamail.disaster_recovery.far_copy import changes, names, store_layout
 from hamail.disaster_recovery.far_copy.protocol import FarPlan
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.companions.model import all_folders, companions_in
@@ -40,7 +41,10 @@ def make_plan(store: Store, server: str, addresses: str, users: dict[str, User] 
     _refuse_mbox(users)
     links = _links_to_storage(store)
     entries = _files_beyond_sync(store)
-    for folder in _folders_to_create(store, users, links):
+    places = []
+    if store.is_plain:
+        places = store_layout.outermost_paths(store, users.values(), store_layout.postfix_folders(store))
+    for folder in _folders_above(places) if store.is_plain else _folders_to_create(store, users, links):
         entries[str(folder)] = files.read_folder_as_given(folder)
     packages = [name for name in installed_packages() if PACKAGES.fullmatch(name)]
     return FarPlan(
@@ -53,6 +57,7 @@ def make_plan(store: Store, server: str, addresses: str, users: dict[str, User] 
         files={path: entry for path, entry in entries.items() if not stat.S_ISLNK(entry.mode)},
         packages=sorted(name for name in packages if not name.startswith(ONLY_FOR_NODES)),
         dovecot=versions.installed(),
+        places=places,
     )
 
 
@@ -64,7 +69,7 @@ def _refuse_mbox(users: dict[str, User]) -> None:
 
 def _links_to_storage(store: Store) -> MailFolders:
     folders = load_mail_folders(ETC)
-    links = {path: link for path, link in folders.links.items() if changes.is_stored(store, Path(link.target))}
+    links = {path: link for path, link in folders.links.items() if store.holds(Path(link.target))}
     return replace(folders, links=links)
 
 
@@ -111,6 +116,15 @@ def _folders_to_create(store: Store, users: dict[str, User], links: MailFolders)
         if folder.is_dir() and folder.stat().st_uid != folder.parent.stat().st_uid:
             needed_paths.add(str(folder))
     return set(map(Path, _with_parents(store, needed_paths)))
+
+
+def _folders_above(places: list[str]) -> set[Path]:
+    """Return the folders above the places of a plain disk that root does not own, such as homes.
+
+    All others, such as /home, belong to the far server's own system.
+    """
+    parents = {parent for place in places for parent in Path(place).parents if may_be_place(parent)}
+    return {parent for parent in parents if parent.is_dir() and parent.stat().st_uid}
 
 
 def _with_parents(store: Store, paths: set[str]) -> set[str]:

@@ -11,9 +11,16 @@ from hamail.system.errors import SetupError
 from hamail.system.text.shell import shell_words
 
 
+def has_storage(state: FarState, mounts: list[str], is_plain: bool) -> bool:
+    """True if this server was set up for such a storage."""
+    plan = state.plan
+    return (plan.mounts, plan.is_plain) == (mounts, is_plain)
+
+
 def require_harmless(state: FarState, plan: FarPlan) -> None:
     """Raise SetupError if a new plan would change the history, the stored plan, or the way to them."""
-    if plan.mounts != state.plan.mounts:  # The expiry would remove the objects of the journals that it cannot see.
+    # The expiry would remove the objects of the journals that it cannot see.
+    if not has_storage(state, plan.mounts, plan.is_plain):
         hint = f"Set it up for the new ones: {shell_words('hamailctl', 'far', 'add', state.plan.server)}"
         raise SetupError("the storage no longer has the mount points for which this far server was set up", hint)
     if any(stat.S_ISLNK(entry.mode) for entry in plan.files.values()):

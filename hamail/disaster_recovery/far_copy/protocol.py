@@ -16,6 +16,7 @@ from hamail.admin.ssh.session import SessionRequest
 from hamail.admin.sync.files import Entries
 from hamail.admin.twin.accounts import Account, Ageing
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy.history.format import Change, Hold, Number, ObjectName, State
 from hamail.disaster_recovery.far_copy.history.messages import Heads, Part, Proposal, Receipt, Replaced, ReplacedQuery
@@ -36,7 +37,7 @@ SILENCE_S = 45.0
 Count = Annotated[int, Meta(ge=0, le=1 << 53)]
 
 
-class FarPlan(Struct, frozen=True, kw_only=True):
+class FarPlan(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a far server must know to hold a group's mail, and to serve it alone."""
 
     cluster: str
@@ -48,6 +49,16 @@ class FarPlan(Struct, frozen=True, kw_only=True):
     files: Entries  # The folders above the mailboxes, and the few files that sync does not copy.
     packages: list[str]
     dovecot: str  # The version.
+    places: list[str] = []  # What is copied from a plain disk at first. The copier names later places itself.
+
+    @property
+    def is_plain(self) -> bool:
+        return any(file_system.is_plain for file_system in GroupParts(self.group).file_systems)
+
+    @property
+    def mail_disks(self) -> list[str]:
+        """The mount points that are storage as a whole, which those of a single server are not."""
+        return [] if self.is_plain else self.mounts
 
     @property
     def owner(self) -> str:
@@ -177,6 +188,7 @@ LEAVE = SessionRequest[[], None]("leave", answer_bytes_max=SHORT_BYTES)
 
 # These reach the history. `history.messages.Destination` describes them.
 HEADS = SessionRequest[[], Heads]("heads")
+ADMIT = SessionRequest[[list[str]], dict[str, str]]("admit")
 FILES = SessionRequest[[str, Number, str], list[Change]]("files")
 STATES = SessionRequest[[str, Number], list[State]]("states")
 REPLACED = SessionRequest[[ReplacedQuery, Number], list[Replaced]]("replaced")
@@ -185,6 +197,9 @@ READ = SessionRequest[[list[tuple[ObjectName, Number]]], list[bytes | None]]("re
 LACKS = SessionRequest[[list[ObjectName]], list[str]]("lacks")
 PUT = SessionRequest[[list[Part]], None]("put")
 COMMIT = SessionRequest[[list[Proposal]], list[Receipt]]("commit")
+
+# This takes the main site's mount points, and whether they are plain disks. The answer is False if it has others.
+HAS_STORAGE = SessionRequest[[list[str], bool], bool]("has_storage", answer_bytes_max=SHORT_BYTES)
 
 # This has the gate written again, which may date from before an upgrade.
 RENEW_GATE = SessionRequest[[], None]("renew_gate", answer_bytes_max=SHORT_BYTES)

@@ -21,6 +21,9 @@ class RemoteHistory:
             reason = f"hamail on {self.session.server} keeps no history yet, so you must upgrade it there"
             raise SetupError(reason) from None
 
+    def admit(self, paths: list[str]) -> dict[str, str]:
+        return self.session.ask(protocol.ADMIT, paths)
+
     def files(self, unit: str, number: int, after: str) -> list[Change]:
         return self.session.ask(protocol.FILES, unit, number, after)
 

@@ -245,7 +245,8 @@ class SavedStates:
 
     def _local_copies(self, path: str) -> list[Path]:
         """Return where a real path is in the live store and in the open backups."""
-        return [Path(path), *filter(None, (unpacked.find(path) for unpacked in self.nearby))]
+        live = [Path(path)] if self._store.holds(Path(path)) else []  # The far server must learn of no other file.
+        return [*live, *filter(None, (unpacked.find(path) for unpacked in self.nearby))]
 
     def _similar_to(self, path: str) -> Iterator[Path]:
         """Yield the files here that may have the bytes of a saved one. A Maildir's mail may have other flags by now."""

@@ -85,9 +85,11 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         *set_up,
         protocol.PREPARE.answered_by(partial(_prepare, state)),
         protocol.RENEW_GATE.answered_by(Enrolment(state).renew_gate),
+        protocol.HAS_STORAGE.answered_by(partial(plan_limits.has_storage, state)),
         key_renewal.ACCEPT_KEYS.answered_by(partial(key_renewal.accept_keys, state)),
         # Keeping the copy up to date
         protocol.HEADS.answered_by(writing(lambda: own_tree.heads_for_copier(state, history()))),
+        protocol.ADMIT.answered_by(lambda paths: history().admit(paths)),
         protocol.FILES.answered_by(lambda unit, number, after: history().files(unit, number, after)),
         protocol.STATES.answered_by(lambda unit, after: history().states(unit, after)),
         protocol.REPLACED.answered_by(lambda query, start: history().replaced(query, start)),

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Store
 from hamail.core.model.jobs import FarFacts
+from hamail.disaster_recovery.far_copy.far_store import FarStore
 from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot_commands import CONFIG_NAME
@@ -68,6 +69,7 @@ class FarState:
         self.names_allowed_file = self.folder / "names-allowed"  # This takeover has passed its test, or was forced.
         self.test_mail_file = self.folder / "test-mail.json"  # It names the users who may still have a test mail.
         self.expectation_file = self.folder / "expectation.json"  # What the main site has last expected in a test.
+        self.growth_file = self.folder / "growth.json"  # It is there while the store moves to the paths of a pair.
         self.sessions_file = self.folder / "sessions"
         self.accounts_file = self.folder / "accounts"  # Its time is that of the accounts and settings.
 
@@ -82,7 +84,8 @@ class FarState:
     def store(self) -> Store:
         plan = self.plan
         mounts = tuple(self.machine.path(mount) for mount in plan.mounts)
-        return Store(cluster=plan.cluster, group=plan.group, mounts=mounts, source="")
+        has_taken_over = self.mode is not Mode.COPY
+        return FarStore(cluster=plan.cluster, group=plan.group, mounts=mounts, source="", has_taken_over=has_taken_over)
 
     @property
     def mode(self) -> Mode:
@@ -128,6 +131,9 @@ class FarState:
 
     def store_record(self) -> StoreRecord:
         """Return the last report of the main site, with the present mode. Raises SetupError if the store is gone."""
+        if self.growth_file.exists():
+            hint = "Try again in a moment. If that does not help, see: journalctl -u hamail-far-history"
+            raise SetupError("its store is moving to the paths of the pair", hint)
         files = self.store_record_files(self.plan)
         try:
             records = [msgspec.json.decode(file.read_bytes(), type=StoreRecord) for file in files]

@@ -59,7 +59,7 @@ class FarAccounts:
 
     def __init__(self, state: FarState) -> None:
         self._machine = state.machine
-        self._stored = [*state.plan.mounts, *state.plan.links.links]
+        self._stored = [*map(str, state.store.places), *state.plan.links.links]
         self._file = state.folder / RECORD
         self._administrators = accounts.read_members(self._machine.root).get(accounts.ADMINISTRATORS, [])
         self._present = accounts.read_users(self._machine.root)

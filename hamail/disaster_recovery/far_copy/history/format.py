@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote_to_bytes
 from msgspec import Meta, Struct
 
 from hamail.system.errors import SetupError
+from hamail.system.host import is_below
 
 FOLDER = ".hamail-history"  # This lies in each mount point. The first one has the journals.
 KEPT_DAYS = 30
@@ -118,7 +119,12 @@ def unescape(path: str) -> str:
 
 def mount_of(path: str, mounts: Iterable[str]) -> str | None:
     """Return the innermost of these mount points that holds a path."""
-    return max((mount for mount in mounts if f"{path}/".startswith(f"{mount}/")), default=None)
+    return max((mount for mount in mounts if is_below(path, mount)), default=None)
+
+
+def below_mount(path: str, mount: str) -> str:
+    """Return the way from a mount point to a path in it, which is "" for the mount point itself."""
+    return path[len(mount.rstrip("/")) + 1 :]
 
 
 def check(change: Change, mounts: Iterable[str]) -> None:
@@ -129,7 +135,7 @@ def check(change: Change, mounts: Iterable[str]) -> None:
     is_plain = escape(path) == change.path and "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")[1:])
     if mount is None or not is_plain or len(change.path) > PATH_CHARACTERS_MAX:
         raise BadRequest(f"{change.path[:200]!r} is not a path on the storage")
-    if path[len(mount) + 1 :].startswith(NOT_IN_ANY_UNIT) or (path == mount and entry and entry.kind != "folder"):
+    if below_mount(path, mount).startswith(NOT_IN_ANY_UNIT) or (path == mount and entry and entry.kind != "folder"):
         raise BadRequest(f"{change.path[:200]!r} belongs to hamail")
     if entry is None:
         return

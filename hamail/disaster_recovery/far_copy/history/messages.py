@@ -68,6 +68,9 @@ class Destination(Protocol):
 
     def heads(self) -> Heads: ...
 
+    def admit(self, paths: list[str]) -> dict[str, str]:
+        """Ask for leave to send the files at these real paths of a plain disk. Return the reason for each refusal."""
+
     def files(self, unit: str, number: int, after: str) -> list[Change]:
         """Return the next files of a state after a path, or none at the end."""
 

@@ -5,11 +5,12 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from pathlib import Path
 
 import msgspec
 
 from hamail.admin.mail_store import room
-from hamail.disaster_recovery.far_copy.history import checks, searches
+from hamail.disaster_recovery.far_copy.history import checks, limits, searches
 from hamail.disaster_recovery.far_copy.history.format import BadRequest, Change, State
 from hamail.disaster_recovery.far_copy.history.messages import (
     PAGE_CHANGES,
@@ -73,6 +74,10 @@ class HistoryService:
                 states={unit: state for unit, state in states.items() if state},
                 damaged=checks.damaged_units(history),
             )
+
+    def admit(self, paths: list[str]) -> dict[str, str]:
+        with self._locked():
+            return limits.admit(list(map(Path, self.history.mounts)), paths, takes_files=self._is_far)
 
     def files(self, unit: str, number: int, after: str) -> list[Change]:
         with self._locked():

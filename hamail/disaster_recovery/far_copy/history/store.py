@@ -17,7 +17,7 @@ import sqlite3
 import stat
 import time
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from itertools import chain, takewhile
 from pathlib import Path
@@ -28,10 +28,12 @@ from msgspec.structs import replace
 
 from hamail.admin.mail_store import room
 from hamail.disaster_recovery.far_copy.history import format as history_format
+from hamail.disaster_recovery.far_copy.history import limits
 from hamail.disaster_recovery.far_copy.history.format import OBJECT, Change, State, object_name, size_of
 from hamail.disaster_recovery.far_copy.history.messages import MISSING_MAX, Part, Proposal, Receipt
 from hamail.disaster_recovery.far_copy.history.reading import HistoryReader, StateLine, StoredState, blocks
 from hamail.disaster_recovery.far_copy.history.replay import Replay
+from hamail.services.base.places import Places
 from hamail.system import locks, safe_walk
 from hamail.system.errors import SetupError
 from hamail.system.private_folders import make_private_folder
@@ -186,7 +188,8 @@ class History(HistoryReader):
 
     def append(self, proposals: Sequence[tuple[Proposal, Iterable[Change]]]) -> list[Receipt]:
         """Add a state to the journal of each unit. Its changes are given separately, and are read twice."""
-        missing = [self._missing_in(proposal, changes) for proposal, changes in proposals]
+        places = limits.admitted(list(map(Path, self.mounts)))
+        missing = [self._missing_in(proposal, changes, places) for proposal, changes in proposals]
         self.sync()  # The names of the objects are on the disk before any journal has them.
         receipts = []
         for (proposal, changes), paths in zip(proposals, missing, strict=True):
@@ -207,7 +210,7 @@ class History(HistoryReader):
         self.sync()
         return receipts
 
-    def _missing_in(self, proposal: Proposal, changes: Iterable[Change]) -> list[str]:
+    def _missing_in(self, proposal: Proposal, changes: Iterable[Change], places: Places) -> list[str]:
         """Check a state, and return some paths whose objects are missing. "" stands for the unit's description."""
         label = proposal.label
         newest = self.newest(proposal.unit)
@@ -215,6 +218,8 @@ class History(HistoryReader):
         size = 0
         for change in changes:
             history_format.check(change, self.mounts)
+            if not places.holds(history_format.unescape(change.path)):
+                raise history_format.BadRequest(f"{change.path[:200]!r} is in no place for mail")
             size += len(msgspec.json.encode(change))
             if change.entry and len(missing) < MISSING_MAX and not all(map(self.find, change.entry.objects)):
                 missing.append(change.path)
@@ -222,6 +227,20 @@ class History(HistoryReader):
         if not only_ends_holds:  # That must work on a full disk, which it helps to empty.
             room.require(self.folder, size + len(msgspec.json.encode(label)), PURPOSE)
         return missing
+
+    def rename_paths(self, unit: str, moved: Callable[[str], str], about: Callable[[State], str | None]) -> None:
+        """Give each state of a unit other paths and another description. Only the administrator can ask for that.
+
+        The states get new IDs, so that each sender compares its own list with them.
+        """
+        draft = self.folder / "incoming" / "journal"
+        with draft.open("wb") as new:
+            for stored in self.states(unit):
+                label = replace(stored.state.label, about=about(stored.state))
+                changes = (Change(moved(change.path), change.entry) for change in self.changes(unit, stored))
+                _write_state(new, replace(stored.state, id=secrets.token_hex(8), label=label), changes)
+        self.sync()  # The descriptions are on the disk too, before the journal names them.
+        draft.rename(self.journal(unit))
 
     def verify(self, name: str) -> bool:
         """True if an object is intact. Otherwise its file gets another name, so that the object can be sent again.

@@ -26,6 +26,7 @@ from hamail.disaster_recovery.far_copy.history.format import (
     KEPT_DAYS,
     Change,
     Entry,
+    below_mount,
     mount_of,
     size_of,
     unescape,
@@ -175,13 +176,14 @@ class TreeWriter:
     def _enter(self, path: str, *, create: bool) -> tuple[int, str]:
         """Return the open folder of a path, and the name in it. For a mount point, that name is "."."""
         parent, _, name = (f"{path}/." if path in self._history.mounts else path).rpartition("/")
+        parent = parent or "/"
         if parent != self._folder_path:
             self._folder_path = ""
             self._open_folder.close()
             mount = mount_of(parent, self._history.mounts)
             assert mount is not None
             self._folder = self._open_folder.enter_context(open_descriptor(mount, os.O_RDONLY | os.O_DIRECTORY))
-            for part in parent[len(mount) :].split("/")[1:]:
+            for part in filter(None, below_mount(parent, mount).split("/")):
                 if create:
                     with suppress(FileExistsError):
                         os.mkdir(part, 0o755, dir_fd=self._folder)

@@ -67,14 +67,16 @@ def find(state: FarState, marks: TakeoverMarks, by_name: Mapping[str, User], *, 
 
     With `takes_all`, all files on the storage count as changed, because the main site has begun with an empty one.
     """
+    store = state.store
     users = by_name.values()
     namespaces = {path: name for name, public in public_folders(by_name).items() for path in public.owner.paths}
     own_paths = {path for user in users for path in user.paths}
     # dsync carries the content of these places.
     carried = {user.settings.get(key, "") for user in users for key in (ATTACHMENTS, ATTRIBUTES)}
-    of_services = [f"{mount}/{bind_mounts.TOP}" for mount in state.store.mounts]  # The plan names these as a whole.
-    skipped = {*carried, *of_services, *changes.queue_folders(state.store, state.machine.ask)}
-    stored = (path for mount in state.store.mounts for path in _files_below(mount, own_paths, skipped))
+    of_services = [str(mount / bind_mounts.TOP) for mount in store.mounts]  # The plan names these as a whole.
+    skipped = {*carried, *of_services, *changes.queue_folders(store, state.machine.ask)}
+    places = (place for place in store.places if str(place) not in skipped)
+    stored = (path for place in places for path in _files_below(place, own_paths, skipped))
     limit_s = 0 if takes_all else marks.at_s
     files = []
     public = Counter[str]()
@@ -92,7 +94,7 @@ def find(state: FarState, marks: TakeoverMarks, by_name: Mapping[str, User], *, 
             changed_scripts.add(path)
         elif not (is_in_users_folder and path.name in _CARRIED_WITH_MAIL):
             files.append(path)
-    digests = _script_digests(state.store, users, changed_scripts)
+    digests = _script_digests(store, users, changed_scripts)
     # A changed script that belongs to none of the users is reported like any other file.
     files += [path for path in changed_scripts if printable(str(path)) not in digests]
     return Changed(sorted(files, key=str), digests, public, _by_outermost_folder(mail))
@@ -107,8 +109,8 @@ def settings_files(state: FarState) -> set[Path]:
     return {state.machine.path(SYSTEM_PASSWORDS), *map(Path, service_files)}
 
 
-def _files_below(mount: Path, own_paths: Collection[str], skipped: Collection[str]) -> Iterator[Path]:
-    for parent, folders, names in os.walk(mount):
+def _files_below(place: Path, own_paths: Collection[str], skipped: Collection[str]) -> Iterator[Path]:
+    for parent, folders, names in os.walk(place):
         folder = Path(parent)
         left_out = SEARCH_INDEXES  # The subfolders that are not entered.
         # This is a Maildir. dsync carries a user's mail, so only a Maildir that belongs to no user is searched.

@@ -99,7 +99,7 @@ class MergeFarCopy(Procedure[MergeResult]):
         names.check_access(self._store.group)
         session = link.connect(self._store, server)
         self._session = self.resources.enter_context(SharedSession(session))
-        link.greet(session)
+        link.greet(session, self._store)
         dovecot_versions.require_known(dovecot_versions.far_version(self._session), "nothing is merged")
         left_earlier = unmerged_users(self._store)
         self._mailboxes = MailboxMerge(self._store, self._session, self.console.progress, left_earlier)

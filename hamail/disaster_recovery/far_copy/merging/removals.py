@@ -7,13 +7,14 @@ script again. What the far server had at its takeover shows which side has chang
 import hashlib
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
 from hamail.admin.mail_store.mail_walk import SDBOX
 from hamail.disaster_recovery.far_copy import changes
+from hamail.services.base.places import recorded, tops_below
 from hamail.services.dovecot.mailboxes.users import User, printable
 from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
 from hamail.system import safe_walk
@@ -36,11 +37,13 @@ class Removal(NamedTuple):
     line: str  # The entry of an ACL file. It is empty for a script, and for a link it has the target that replaces it.
 
 
-def read_store(mounts: Iterable[Path]) -> dict[str, str]:
+def read_store(mounts: Sequence[Path]) -> dict[str, str]:
     """Return the scripts and ACLs of all users."""
     paths = []
     for mount in mounts:
-        for parent, folders, names in os.walk(mount):
+        paths += [str(place) for place in recorded(mount) or () if place.name.endswith(SCRIPT)]  # The links in homes.
+    for top in (top for mount in mounts for top in tops_below(mount)):
+        for parent, folders, names in os.walk(top):
             is_maildir = MESSAGE_FOLDERS.issubset(folders)
             skipped = {SDBOX, *MESSAGE_FOLDERS} if is_maildir else {SDBOX}  # These hold the mail files.
             folders[:] = [name for name in folders if name not in skipped and not name.startswith(OWN_PREFIX)]

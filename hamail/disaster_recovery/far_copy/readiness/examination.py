@@ -14,8 +14,8 @@ from hamail.admin.sync.server import services_of
 from hamail.disaster_recovery.far_copy import keeper, own_tree
 from hamail.disaster_recovery.far_copy.readiness import rehearsal, surroundings
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
+from hamail.disaster_recovery.far_copy.sending.units import OTHER_FILES
 from hamail.disaster_recovery.far_copy.state import FarState, write_file
-from hamail.disaster_recovery.far_copy.store_layout import OTHER_FILES
 from hamail.system.errors import HamailError
 
 
@@ -70,5 +70,5 @@ def flaws_of_a_spare(state: FarState) -> Iterator[str]:
     """
     keeper.check_unit(own_tree.history_of(state), OTHER_FILES)  # The tree may not have the newest tables yet.
     services = [service._replace(addresses="", folders=()) for service in services_of(state.plan.group)]
-    for flaw in trial.try_files(services, state.plan.mounts, None, uses_storage=True).flaws:
+    for flaw in trial.try_files(services, state.plan.mail_disks, None, uses_storage=True).flaws:
         yield flaw.text

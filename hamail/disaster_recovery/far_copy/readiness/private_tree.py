@@ -19,8 +19,7 @@ from hamail.disaster_recovery.far_copy.history.service import HistoryService
 from hamail.disaster_recovery.far_copy.history.store import History
 from hamail.disaster_recovery.far_copy.history.tree import Tree, TreeWriter
 from hamail.disaster_recovery.far_copy.sending.sender import read_description
-from hamail.disaster_recovery.far_copy.sending.units import Layout, UnitKind
-from hamail.disaster_recovery.far_copy.store_layout import OTHER_FILES
+from hamail.disaster_recovery.far_copy.sending.units import OTHER_FILES, Layout, UnitKind
 from hamail.services.dovecot.mailboxes.users import User
 
 COPIED_BYTES_MAX = 128 << 20  # The most that is copied for one unit.
@@ -65,7 +64,8 @@ class PrivateTree:
         self._bytes_left = COPIED_BYTES_MAX
         with listing_files(), Replay(history) as replay, TreeWriter(history, may_link=False) as writer:
             replay.add(name, self._numbers.get(name, newest.number))
-            self._hide(map(unescape, self._layout.tops_of(name)))
+            if name != OTHER_FILES:  # Its folders hold the mailboxes too.
+                self._hide(map(unescape, self._layout.tops_of(name)))
             for file in replay.files(name):
                 with suppress(OSError):  # A takeover would serve the rest too.
                     self._place(writer, file)

@@ -31,7 +31,7 @@ from hamail.disaster_recovery.far_copy.sending import large_files, pause
 from hamail.disaster_recovery.far_copy.sending.file_list import FileList, UnitFiles, UnitRecord
 from hamail.disaster_recovery.far_copy.sending.outbox import Content, Outbox, Overflow, name_of
 from hamail.disaster_recovery.far_copy.sending.survey import TICK_S, OutOfTime, Reader, Survey
-from hamail.disaster_recovery.far_copy.sending.units import Layout, Unit, UnitKind
+from hamail.disaster_recovery.far_copy.sending.units import OTHER_FILES, Layout, Unit, UnitKind
 from hamail.system.changed_paths import path_and_parents
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
@@ -200,7 +200,7 @@ class Sender:
         with self._listing():
             for path in map(escape, paths):
                 mount = history_format.mount_of(path, self._mounts)
-                if mount and path[len(mount) + 1 :].startswith(history_format.NOT_IN_ANY_UNIT):
+                if mount and history_format.below_mount(path, mount).startswith(history_format.NOT_IN_ANY_UNIT):
                     continue
                 for inner in self.layout.units_below(path):
                     self.make_due(inner)
@@ -390,7 +390,8 @@ class Sender:
         is_mailbox = unit.kind is not UnitKind.FILES
         read = self._wrap_reader(self._reader_for(work))
         # The far server's disk may have files of its own, which must never become subject to the main site's states.
-        only_known = self._is_far and not is_mailbox and not set(tops).isdisjoint(self._mounts)
+        is_rest = name == OTHER_FILES or not set(tops).isdisjoint(self._mounts)
+        only_known = self._is_far and not is_mailbox and is_rest
         is_service = unit.kind is UnitKind.SERVICE
         survey = Survey(
             files,
@@ -399,6 +400,7 @@ class Sender:
             large_files.reader_for(read, self._outbox) if is_service else read,
             is_mailbox=is_mailbox,
             only_known=only_known,
+            is_copied=lambda path: layout.unit_of(path) is not None,
             read_again_s=self._read_again_s,
             all_must_rest=is_service,
             is_blind=work.paths is None,

@@ -10,7 +10,7 @@ import os
 import stat
 import time
 import zlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -87,7 +87,7 @@ class Survey:
     `foreign` has the paths below the unit's tops that are not its own. With `only_known`, no path is added that the
     history lacks. `read_again_s` is the sender's record of the large files that were read recently. With
     `all_must_rest`, any file counts, and not only those of Dovecot. `is_blind` says that the kernel may not have
-    named each changed file.
+    named each changed file. `is_copied` tells whether any unit has a path.
     """
 
     def __init__(
@@ -99,6 +99,7 @@ class Survey:
         *,
         is_mailbox: bool,
         only_known: bool,
+        is_copied: Callable[[str], bool],
         read_again_s: dict[str, float],
         all_must_rest: bool,
         is_blind: bool,
@@ -109,6 +110,7 @@ class Survey:
         self._read = read
         self._is_mailbox = is_mailbox
         self._only_known = only_known
+        self._is_copied = is_copied
         self._all_must_rest = all_must_rest
         self._is_blind = is_blind
         self._read_again_s = read_again_s
@@ -247,7 +249,7 @@ class Survey:
         entry = Entry(kind="link", mode=0o777, uid=status.st_uid, gid=status.st_gid, target=target)
         self._set(path, status, "", entry, seen, doubt=False)
         real = Path(real_path(unescape(path)))
-        if self._is_mailbox and mount_of(escape(str(real)), self._mounts) is None:
+        if self._is_mailbox and not self._is_copied(escape(str(real))):
             is_mail = kind_of(path).holds_mail or name in MAIL_FOLDERS
             is_among_mail = "/mailboxes/" in path or safe_walk.stat_entry(folder, "cur")
             signs = [real] if is_among_mail else [real / inner for inner in MAIL_FOLDERS]

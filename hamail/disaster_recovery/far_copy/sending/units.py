@@ -33,6 +33,9 @@ class UnitKind(Enum):
         return name
 
 
+OTHER_FILES = UnitKind.FILES.name_for("other")
+
+
 class Unit(Struct, frozen=True, kw_only=True):
     """A unit's description, which the history keeps with each state."""
 

@@ -69,7 +69,7 @@ class FarCopy:
         session = self._resources.enter_context(link.connect(self.store, server))
         if session.ask(protocol.IS_SERVING):
             raise SetupError(f"{server} has taken over, so its mail comes home with hamailctl far merge")
-        link.greet(session)
+        link.greet(session, self.store)
         history = RemoteHistory(session)
         heads = history.heads()
         if not heads.is_ready:
