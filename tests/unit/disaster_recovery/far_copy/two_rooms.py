@@ -69,6 +69,7 @@ done
 mount --bind /run/dovecot-programs /usr/lib/dovecot
 for folder in {home} /root/.ssh; do mkdir -p $folder; mount -t tmpfs -o mode=755 none $folder; done
 mkdir {home}/bin
+touch {home}/installed.json
 printf '#!/bin/sh\\nexec {python} -I -m hamail "$@"\\n' >{home}/bin/hamail-run
 chmod +x {home}/bin/hamail-run
 mount --bind {disk}/systemctl /usr/bin/systemctl
