@@ -117,9 +117,13 @@ def _takeover_alert(subject: str, far: FarFacts, make: Callable[..., Alert]) -> 
         why += f"; {far.server} is closed now, and serves nobody"
     if far.error:
         why += f"; the last error is {quote(far.error)}"
-    if far.ports_closed:
-        return make("far-copy-active", subject, why)
-    return make("far-copy-active", subject, why, impact=OPEN_AFTER_TAKEOVER, plan=PLAN_AFTER_TAKEOVER)
+    if not far.ports_closed:
+        return make("far-copy-active", subject, why, impact=OPEN_AFTER_TAKEOVER, plan=PLAN_AFTER_TAKEOVER)
+    step = ""
+    if far.error:
+        remove = f"hamailctl far remove --group {subject.partition('/')[0]}"
+        step = f"check {far.server}; if it is lost for good, open the ports on the active node with {remove}"
+    return make("far-copy-active", subject, why, step=step)
 
 
 def far_alerts(subject: str, far: FarFacts, status: Status, make: Callable[..., Alert]) -> Iterator[Alert]:

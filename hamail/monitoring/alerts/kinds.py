@@ -176,12 +176,9 @@ KINDS: dict[str, AlertKind] = {
         severity=Severity.CRITICAL,
         about="far copy",
         meaning="the far server has taken over, so the main site keeps its mail ports closed, and nothing is copied",
-        impact="its mail ports are closed",
+        impact="the mail ports are closed",
         plan="hamail opens them when you have merged, so that users do not work in two places",
-        step=(
-            "on {node}, run hamailctl far merge --group {group}; "
-            "if the far server is lost for good, run hamailctl far remove --group {group} instead"
-        ),
+        step="on {node}, run hamailctl far merge --group {group}",
     ),
     "address-elsewhere": AlertKind(
         severity=Severity.CRITICAL,

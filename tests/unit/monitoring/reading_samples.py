@@ -78,5 +78,8 @@ JOBS = [
     (far_copy(good_ms=NOW, unfit="454 Relay access denied"), "far-copy-unfit", "mail/far", ("oslo", "454")),
     (far_copy(good_ms=NOW, tested_ms=NOW, differences="/etc/users"), "far-copy-differs", "mail/far", ("/etc/users",)),
     (far_copy(taken_over=True), "far-copy-active", "mail/far", ("oslo",)),
+    (far_copy(taken_over=True, ports_closed=True), "far-copy-active", "mail/far", ("oslo",)),
+    (far_copy(taken_over=True, ports_closed=True, error="no route"), "far-copy-active", "mail/far", ("no route",)),
+    (far_copy(taken_over=False, ports_closed=True), "far-copy-active", "mail/far", ("oslo",)),
     ({"readings": (Reading(measure="backup_age", value=60, where="doubtful"),)}, "backup-doubtful", "mail-pair", ()),
 ]  # fmt: skip
