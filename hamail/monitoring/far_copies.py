@@ -75,6 +75,12 @@ def describe_test(far: FarFacts, at_ms: int) -> str:
     return f"it passed its test {format_rough_duration(max(1000, at_ms - far.tested_ms))} ago"
 
 
+def describe_alerting(far: FarFacts) -> str:
+    if far.cannot_alert:
+        return f"it could not report a silent main site: {far.cannot_alert}"
+    return "it would report a silent main site"
+
+
 def not_copied(far: FarFacts) -> Iterator[str]:
     """Yield a line for each kind of data that the far copy lacks."""
     if far.lacking:
@@ -107,6 +113,8 @@ def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
             yield "", "to let such a mailbox expire, run: hamailctl storage accept-drop --user NAME"
         if not job.far.taken_over:
             yield "", describe_test(job.far, status.at_ms)
+        if job.far.cannot_alert and not job.far.taken_over:
+            yield "", describe_alerting(job.far)
 
 
 def _takeover_alert(subject: str, far: FarFacts, make: Callable[..., Alert]) -> Alert:
@@ -142,6 +150,8 @@ def far_alerts(subject: str, far: FarFacts, status: Status, make: Callable[..., 
         yield make("far-copy-lacks-mail", subject, f"the far copy {far.server} is incomplete ({quote(far.lacking)})")
     if far.differences:
         yield make("far-copy-differs", subject, f"files differ on {far.server} ({quote(far.differences)})")
+    if far.cannot_alert and status.notify and not is_behind:  # Without any channel, `protect` has an open step.
+        yield make("far-cannot-alert", subject, f"no channel works from {far.server} ({quote(far.cannot_alert)})")
     untested_ms = abs(status.at_ms - (far.tested_ms or far.expected_ms))
     if far.unfit:
         yield make("far-copy-unfit", subject, f"{far.server} has failed its test with {quote(far.unfit)}")

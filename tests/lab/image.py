@@ -123,10 +123,10 @@ class Images:
         kind, script = ("installed", mailhost.MACHINE) if profile else ("hamail", mailhost.SCRIPT)
         return self._with_hamail(below, kind, script)
 
-    def bare_layers(self, profile: Profile) -> list[Path]:
-        """The layers of a Debian with only hamail and sshd. The top one offers apt what the profile's server has."""
+    def bare_layers(self, packages: Sequence[str]) -> list[Path]:
+        """The layers of a Debian with only hamail and sshd. The top one offers apt what a mail server has."""
         base = self._cached("base", self._base_key(), self._build_base)
-        software = self._software(base, profile.packages)[0]
+        software = self._software(base, packages)[0]
 
         def build_bare(target: Path) -> None:
             with tempfile.TemporaryDirectory() as archives:

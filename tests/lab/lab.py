@@ -110,12 +110,13 @@ class Lab:
         the LUN is empty (see `ordinary.up`). `volatile`: see `Node.mount_root`. `packages`: further Debian packages
         for nodes without a profile. `storage`: a shared "lun"; "drbd", set up and in sync (see `drbd.py`); or
         "drbd-empty", with DRBD's tools and two empty disks. `newcomer`: a fourth machine on the LUN and the PDU, which
-        is not a node; it needs `hamail=False`. `bare`: the nodes that lack the software of the profile.
+        is not a node; it needs `hamail=False`. `bare`: the nodes that lack the mail software.
         """
         if storage not in STORAGES:
             raise LabError(f"there is no storage {storage!r}: {', '.join(STORAGES)}")
         layers = self.build(profile, packages)
-        bare_layers = Images(top_folder() / "images", self.say).bare_layers(profile) if bare else []
+        software = profile.packages if profile else packages
+        bare_layers = Images(top_folder() / "images", self.say).bare_layers(software) if bare else []
         machine = None if storage == "lun" else self._build_storage_machine()
         self.down()
         started_s = time.monotonic()

@@ -4,7 +4,7 @@ import importlib
 import json
 import shlex
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 
@@ -23,7 +23,7 @@ INIT = (
 )
 
 
-def machines(lab: Lab, *packages: str, newcomer: bool = False) -> None:
+def machines(lab: Lab, *packages: str, newcomer: bool = False, bare: Sequence[str] = ()) -> None:
     """Postfix, Dovecot and the package are installed, and nothing of hamail is set up."""
 
     def furnish(node: Node) -> None:
@@ -33,12 +33,13 @@ def machines(lab: Lab, *packages: str, newcomer: bool = False) -> None:
         if node.name == "n1":
             shutil.copy(lab.pdu_password_file, node.root / PASSWORD_FILE)
 
-    lab.up(hamail=False, furnish=furnish, newcomer=newcomer, watchdog_resets=True, volatile=True, packages=packages)
+    more = {"newcomer": newcomer, "packages": packages, "bare": bare}
+    lab.up(hamail=False, furnish=furnish, watchdog_resets=True, volatile=True, **more)
 
 
-def pair(lab: Lab, *packages: str, newcomer: bool = False) -> None:
+def pair(lab: Lab, *packages: str, newcomer: bool = False, bare: Sequence[str] = ()) -> None:
     """The state in which docs/install.md leaves the machines, with mail on n1."""
-    machines(lab, *packages, newcomer=newcomer)
+    machines(lab, *packages, newcomer=newcomer, bare=bare)
     hosts = {host: lab.addresses.v4(host) for host in ("n1", "n2", "n3", "pdu")}
     init = shlex.split(INIT.format(**hosts, vip=lab.addresses.vip))
     lab.nodes["n1"].run("mkfs.ext4 -q -F /dev/lun")

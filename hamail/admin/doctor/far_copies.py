@@ -35,6 +35,11 @@ def _judge(group: str, server: str, far: FarFacts, at_ms: int) -> CheckResults:
         yield warn(server, "it has not been tested recently whether it would serve", drill)
     else:
         yield ok(server, far_copies.describe_test(far, at_ms))
+    if far.cannot_alert:
+        remedy = "fix that, or add a channel that works without the main site: hamailctl notify add"
+        yield warn(server, far_copies.describe_alerting(far), remedy)
+    elif far.cannot_alert is not None:
+        yield ok(server, far_copies.describe_alerting(far))
     if far.differences:
         yield warn(
             server, f"these files differ there: {far.differences}", "if the change is right: hamailctl sync --diff"

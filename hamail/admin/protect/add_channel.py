@@ -1,12 +1,9 @@
 """The procedure `notify add`: it tries a channel, releases its secrets for the other nodes, and configures it."""
 
 import secrets
-import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-
-import msgspec
 
 from hamail.admin.configuration import Configuration
 from hamail.admin.node_provisioning import CA_FOLDER
@@ -16,25 +13,22 @@ from hamail.config.in_child import parse_in_child
 from hamail.config.problem import ConfigError
 from hamail.core.model.cluster_spec import SECRET_PREFIX, Channel, MailChannel, WebhookChannel, secret_files
 from hamail.core.model.notifications import (
-    SEND_LIMIT_S,
     TEST_PATH,
     NotifyTest,
     NotifyTestRequest,
     SendOrder,
-    SendResult,
 )
 from hamail.core.model.state import ClusterState
 from hamail.monitoring.notify.compose import build_test_notification
+from hamail.monitoring.notify.direct import NOTIFY_SOCKET, send_directly
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import DEFAULT_PORT
 from hamail.pki.enrolment.offers import SecretOffers
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
-from hamail.system.patience import stretched_s
 from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
-NOTIFY_SOCKET = "/run/hamail-executor/notify.sock"
 TEAMS_HINT = "The history of the workflow's runs in Teams shows why it has failed"
 BY_HAND = "Without a CA, put the secret on every node, and add the channel with: hamailctl config edit"
 
@@ -206,15 +200,3 @@ class AddChannel(Procedure[NotifyTest]):
 
 def _channels(state: ClusterState) -> dict[str, Channel]:
     return state.spec.notify.channels if state.spec.notify else {}
-
-
-def send_directly(path: Path, order: SendOrder) -> SendResult:
-    """Have hamail-notify send a message through a channel that hamaild does not know yet."""
-    try:
-        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
-            connection.settimeout(stretched_s(3 * SEND_LIMIT_S))
-            connection.connect(str(path))
-            connection.sendall(msgspec.json.encode(order) + b"\n")
-            return msgspec.json.decode(answers.readline(), type=SendResult)
-    except (OSError, msgspec.DecodeError):
-        raise SetupError("hamail-notify has not answered", "See: systemctl status 'hamail-notify*'") from None

@@ -80,6 +80,7 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     differences: str = ""  # The files of the mail services that differ there, and wait for a manual sync.
     unfit: str = ""  # Why the far server would not serve after a takeover.
     tested_ms: int = 0  # When that was last tested.
+    cannot_alert: str | None = None  # Why it could not report a silent main site. None until that has been tested.
     dovecot: str = ""  # The version of the far server's Dovecot, if both sides are new enough to report it.
     taken_over: bool | None = None  # None until the far server has answered.
     closed: bool | None = None  # True if it serves nobody, within a takeover or at the end of a merge.
@@ -108,6 +109,8 @@ class FarFacts(Struct, frozen=True, kw_only=True):
         new = replace(self, expected_ms=old.expected_ms, good_ms=max(0, self.good_ms or old.good_ms))
         if not self.tested_ms:  # A copier that has just started has no result of its own yet.
             new = replace(new, unfit=self.unfit or old.unfit, tested_ms=old.tested_ms)
+        if self.cannot_alert is None:
+            new = replace(new, cannot_alert=old.cannot_alert)
         if self.taken_over is None:  # Without an answer, it is not known that a merge still runs.
             return replace(new.with_mode_of(old), merge_running=False, lacking=self.lacking or old.lacking)
         return new

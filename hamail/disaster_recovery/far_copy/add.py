@@ -74,6 +74,7 @@ class AddFarCopy(Procedure[FarDocument]):
             steps.append(Step("Copying accounts and settings", self._copy_accounts))
         where = " and ".join(self._far_plan.mail_disks) or "the same folders as here"
         actions.append(f"keep a copy of the mailboxes of {group} there, in {where}")
+        actions.append("give it the notification channels and their secrets, so that it can report a silent main site")
         steps.append(Step("Starting the copier", self._add_resource))
         question = f"Make {server} ({self._addresses or 'no known address'}) the far copy of {group}?"
         return Plan(steps=steps, actions=actions, question=question)
@@ -113,7 +114,7 @@ class AddFarCopy(Procedure[FarDocument]):
     def _build(self) -> None:
         if self._session.ask(building.IS_BARE, self._far_plan):  # It may have lacked only hamail.
             remarks = self._session.ask(building.BUILD, self._far_plan, self._blueprint, self._settings)
-            self._warnings += [f"{self._server}: {harmless(remark)}" for remark in remarks[:REMARKS_MAX]]
+            self._warnings += [f"{self._server} reports: {harmless(remark)}" for remark in remarks[:REMARKS_MAX]]
 
     def _public_addresses(self) -> str:
         present = GroupParts(self._store.group).far_copy

@@ -6,7 +6,6 @@ The active node describes itself, and sends the requests with the administrator'
 import os
 from collections.abc import Iterator
 from ipaddress import ip_address
-from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -21,7 +20,6 @@ from hamail.admin.sync.files import Entries
 from hamail.admin.sync.server import Server
 from hamail.api.client import ControlClient
 from hamail.config.toml_reader import parse_ip
-from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.own_relays import own_addresses
 from hamail.disaster_recovery.far_copy.enrolment import Enrolment
 from hamail.disaster_recovery.far_copy.plan import ONLY_FOR_NODES
@@ -58,8 +56,7 @@ BUILD = SessionRequest[[FarPlan, Blueprint, Settings], list[str]]("build", limit
 def describe_main_site(machine: Machine, cluster: ControlClient, plan: FarPlan) -> tuple[Blueprint, Settings]:
     """Return what a bare machine gets. It has no file that `hamailctl sync` withholds from a far server."""
     server = Server(local_node.own_name(), cluster).for_far_server()
-    plain_disks = [Path(disk.directory) for disk in GroupParts(plan.group).file_systems if disk.is_plain]
-    source = SourceServer(machine, server.sharing(plain_disks), [plan.group], unwanted=UNWANTED)
+    source = SourceServer(machine, server, [plan.group], unwanted=UNWANTED)
     blueprint = source.blueprint()
     wanted = blueprint.accounts
     # The plan brings the homes that have mail, so these get none of the files that a new user would.

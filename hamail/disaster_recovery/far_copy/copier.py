@@ -6,6 +6,7 @@ It takes a turn about every second:
 2. `follower` finds the units that have changed, and `sending` gives their files to the far server's `history`.
 3. It reports to the far server (`protocol`), and learns whether that has taken over or wants a `handover`.
 4. In the background, `account_refresh` sends the settings and databases, and `readiness` tests the far server.
+   `alarm` sends the notification channels.
 
 The sender knows a moment before which all files are copied, which gives the lag.
 """
@@ -40,6 +41,7 @@ from hamail.disaster_recovery.far_copy import (
 )
 from hamail.disaster_recovery.far_copy.accidents.watch import Accidents
 from hamail.disaster_recovery.far_copy.account_refresh import AccountRefresh
+from hamail.disaster_recovery.far_copy.alarm.supply import ChannelSupply
 from hamail.disaster_recovery.far_copy.follower import Follower
 from hamail.disaster_recovery.far_copy.handover import Handover
 from hamail.disaster_recovery.far_copy.history.format import Hold
@@ -100,6 +102,7 @@ class Copier:
         self.accidents = Accidents(store)
         self.accounts = AccountRefresh(store)
         self.test = RegularTest(store, server)
+        self.channels = ChannelSupply(store, server, ControlClient(), Machine())
         self.migration = Migration(store, server)
         self.restore = RestoreWatch(store)
         self.newer_mail = NewerMail(store, server)
@@ -335,6 +338,7 @@ def _copy_until_error(job: Job, copier: Copier, handover: Handover, reporter: Re
     handover.tick()
     with link.connect(copier.store, copier.facts.server) as session:
         copier.connect(session)
+        copier.channels.after_new_connection()
         key_watch = KeyWatch(copier.store, ControlClient())
         while True:
             began_s = boottime_s()
@@ -342,6 +346,8 @@ def _copy_until_error(job: Job, copier: Copier, handover: Handover, reporter: Re
             scheduler.require_storage(job)
             key_watch.advance(session)
             handover.tick()
+            copier.channels.advance()
+            copier.facts = replace(copier.facts, cannot_alert=copier.channels.cannot_alert)
             copier.turn(session)
             handover.advance(session)
             reporter.report(copier.facts)

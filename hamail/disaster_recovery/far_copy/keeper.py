@@ -1,7 +1,8 @@
 """Looks after the far server's history. A systemd unit runs this module for as long as the machine is a far server.
 
 It counts the running time, lets old states expire once a day, and looks for damage. While the server is a copy, it
-keeps the tree ready for a takeover. After a takeover, it records the tree in the history.
+keeps the tree ready for a takeover. After a takeover, it records the tree in the history. It also reports a
+main site that has fallen silent (`alarm`).
 """
 
 import os
@@ -10,10 +11,12 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 
 from hamail.admin.mail_store.room import NoRoom
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.disaster_recovery.far_copy import ballast, growth, own_tree
+from hamail.disaster_recovery.far_copy.alarm.watch import SilenceWatch
 from hamail.disaster_recovery.far_copy.history import checks
 from hamail.disaster_recovery.far_copy.history.replay import Replay
 from hamail.disaster_recovery.far_copy.history.store import History
@@ -97,6 +100,7 @@ class Keeper:
 
     def __init__(self, state: FarState) -> None:
         self._state = state
+        self._watch = SilenceWatch(state)
         self._recording = ExitStack()
         self._recorder: own_tree.Recorder | None = None
         self._next_tick_s = 0.0
@@ -108,8 +112,9 @@ class Keeper:
     def turn(self) -> None:
         if self._state.growth_file.exists():
             self._finish_growth()
+        self._try("watch", self._watch.turn)  # This needs no history, so it works even without the mail disk.
         for job in (self._record, self._tick, self._check):
-            self._try(job)
+            self._try(job.__name__, partial(self._with_history, job))
 
     def _finish_growth(self) -> None:
         self._recorder = None
@@ -119,15 +124,18 @@ class Keeper:
         except (HamailError, OSError) as error:
             sys.stderr.write(f"The store cannot move to the paths of the pair: {error}\n")
 
-    def _try(self, job: Callable[[History], None]) -> None:
+    def _with_history(self, job: Callable[[History], None]) -> None:
+        job(own_tree.history_of(self._state))
+
+    def _try(self, name: str, job: Callable[[], None]) -> None:
         error = ""
         try:
-            job(own_tree.history_of(self._state))
+            job()
         except (HamailError, OSError, sqlite3.Error) as failure:
             error = str(failure)
-        if error and error != self._errors.get(job.__name__):
+        if error and error != self._errors.get(name):
             sys.stderr.write(f"{error}\n")
-        self._errors[job.__name__] = error
+        self._errors[name] = error
 
     def _record(self, history: History) -> None:
         """Record the tree while users are served. A takeover must not wait for that, and a merge does it itself."""

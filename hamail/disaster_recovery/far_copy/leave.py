@@ -9,6 +9,7 @@ from contextlib import suppress
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.ssh import keys
 from hamail.disaster_recovery.far_copy import enrolment, keeper, modes, own_tree, recovery
+from hamail.disaster_recovery.far_copy.alarm.channels import FarChannels
 from hamail.disaster_recovery.far_copy.document import FarDocument
 from hamail.disaster_recovery.far_copy.history.format import FOLDER
 from hamail.disaster_recovery.far_copy.mail_services import MailServices
@@ -28,6 +29,7 @@ def leave(state: FarState) -> None:
         state.end_syncs()
         _serve_again_after_takeover(state)
         keeper.remove(state)
+        FarChannels(state).remove()
         with suppress(SetupError):  # The store may be gone.
             own_tree.take(state)
         recovery.remove(state)

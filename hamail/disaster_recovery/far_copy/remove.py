@@ -16,7 +16,7 @@ from hamail.system.errors import SetupError
 from hamail.system.programs import read_head
 
 REMOVING = "removing"  # This file beside the key names the far server, once the configuration no longer does.
-RUN_THERE = "Run there: hamailctl far remove"
+RUN_THERE = "Run there: hamailctl far remove. Until then, it reports that the main site is silent"
 NAMED = 5  # The most losses that the plan warns of.
 
 

@@ -2,7 +2,7 @@
 
 import os
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import NoReturn
@@ -22,6 +22,8 @@ from hamail.disaster_recovery.far_copy import (
     protocol,
     system_users,
 )
+from hamail.disaster_recovery.far_copy.alarm import watch
+from hamail.disaster_recovery.far_copy.alarm.channels import CHANNELS, FarChannels
 from hamail.disaster_recovery.far_copy.enrolment import Enrolment
 from hamail.disaster_recovery.far_copy.handover_request import HandoverSession
 from hamail.disaster_recovery.far_copy.merging.merge_session import MergeSession
@@ -107,6 +109,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.WRITE_DUMP.answered_by(receiver.write_dump),
         protocol.SYSTEM_USERS.answered_by(partial(system_users.receive, state)),
         protocol.SYNC.answered_by(receiver.sync),
+        CHANNELS.answered_by(FarChannels(state).receive),
         protocol.STAND_BY.answered_by(receiver.stand_by),
         protocol.TEST.answered_by(partial(examination.examine, state, main_site)),
         protocol.LEAVE.answered_by(lambda: leave.leave(state)),
@@ -144,13 +147,17 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
 class WatchedWire(Wire):
     """A connection that times out if the main site goes silent during a merge. sshd would take hours to notice."""
 
-    def __init__(self, incoming: int, outgoing: int, merge: MergeSession) -> None:
+    def __init__(self, incoming: int, outgoing: int, merge: MergeSession, on_request: Callable[[], None]) -> None:
         super().__init__(incoming, outgoing)
         self._merge = merge
+        self._on_request = on_request
 
     def read_line(self) -> bytes | None:
         self.limit(self._merge.silence_s())
-        return super().read_line()
+        line = super().read_line()
+        if line is not None:
+            self._on_request()
+        return line
 
     def write(self, data: bytes) -> None:
         """Write an answer in parts, each with its own time limit, because a large one may take long on a slow link."""
@@ -161,8 +168,9 @@ class WatchedWire(Wire):
 
 def answer_session(state: FarState, environment: Mapping[str, str], incoming: int, outgoing: int) -> None:
     merge = MergeSession(state)
+    wire = WatchedWire(incoming, outgoing, merge, partial(watch.note_request, state))
     try:
-        serve(handlers(state, merge, environment), prefix=protocol.PREFIX, wire=WatchedWire(incoming, outgoing, merge))
+        serve(handlers(state, merge, environment), prefix=protocol.PREFIX, wire=wire)
     finally:
         merge.end()
 

@@ -172,6 +172,17 @@ KINDS: dict[str, AlertKind] = {
         plan="hamail restarts the service once, and may then move {subject}",
         step="on {node}, run journalctl --facility=mail -p warning -e",
     ),
+    "main-site-silent": AlertKind(
+        severity=Severity.CRITICAL,
+        about="group",
+        meaning=(
+            "its far server has heard nothing from the main site for 5 minutes. Only that server sends this alert, so "
+            "no status and no metric has it"
+        ),
+        impact="the main site of {subject} is silent, so mail may be down",
+        plan="hamail does not take over automatically",
+        step="check whether users get their mail; only if the site is lost, on {server}, run hamailctl far takeover",
+    ),
     "far-copy-active": AlertKind(
         severity=Severity.CRITICAL,
         about="far copy",
@@ -698,6 +709,14 @@ KINDS: dict[str, AlertKind] = {
         impact="the far server might not serve users after a takeover",
         plan="hamail keeps testing the far server",
         step="for details, on {node}, run {command}",
+    ),
+    "far-cannot-alert": AlertKind(
+        severity=Severity.WARNING,
+        about="far copy",
+        meaning="none of the cluster's notification channels works from the far server",
+        impact="nobody would be told if the main site failed",
+        plan="hamail keeps testing the channels from there",
+        step="fix that, or add a channel that works without the main site with hamailctl notify add",
     ),
     "far-copy-differs": AlertKind(
         severity=Severity.WARNING,

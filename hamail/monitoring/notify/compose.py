@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -181,6 +182,44 @@ def build_test_notification(name: str, status: Status, channel: str, sender: str
     )
 
 
+class Sender(NamedTuple):
+    """A far server at the time at which it writes. It has no status, because it is no node."""
+
+    cluster: str
+    server: str
+    at_ms: int
+
+
+def build_far_alert(sender: Sender, alert: Alert, *, is_new: bool) -> Notification:
+    title = f"{'' if is_new else 'STILL '}{alert.severity.upper()}: {alert.impact}"
+    notification = _from_far_server(sender, title, f"Why: {alert.why}\n{_plan_and_step(alert)}")
+    return replace(notification, kind="alert" if is_new else "reminder", severity=alert.severity, alerts=(alert,))
+
+
+def build_far_resolution(sender: Sender, alert: Alert, outcome: str) -> Notification:
+    text = f"{outcome}\nAlert: {alert.name} ({alert.subject})"
+    notification = _from_far_server(sender, f'RESOLVED: the alert "{alert.impact}" has ended', text)
+    return replace(notification, kind="resolved", resolved=(alert,))
+
+
+def build_far_test(name: str, sender: Sender, channel: str) -> Notification:
+    text = f"This is a test of the channel {channel}, through which it reports a silent main site. No action is needed."
+    return replace(_from_far_server(sender, f"TEST: {sender.server} can send notifications", text), id=name)
+
+
+def _from_far_server(sender: Sender, title: str, text: str) -> Notification:
+    return Notification(
+        id=f"{sender.server}-{sender.at_ms}",
+        cluster=sender.cluster,
+        node=sender.server,
+        at_ms=sender.at_ms,
+        kind="test",
+        severity=Severity.INFO,
+        title=to_single_line(f"[{sender.cluster}] {title}"),
+        text=f"{text}\n\nWritten by the far server {sender.server} at {format_time(sender.at_ms)}.",
+    )
+
+
 def without_details(notification: Notification) -> Notification:
     """Return a minimal version of the notification, for a receiver that refuses the full text."""
     text = "The full text was refused by the receiver. Run hamailctl status"
@@ -267,10 +306,13 @@ def _alert_section(alert: Alert, status: Status, label: str) -> tuple[str, str, 
         statement = f"{status.node} cannot reach {' and '.join(silent)}, so {groups} may be down"
     elif lost := [view.owner for view in status.groups if view.name == alert.subject and view.owner in silent]:
         statement = f"{lost[0]} stopped answering; {statement}"
+    return f"{label}: {statement}", f"Why: {why}" if why else "", _plan_and_step(alert)
+
+
+def _plan_and_step(alert: Alert) -> str:
     since = f", since {format_time(alert.since_ms)}" if alert.since_ms else ""
     plan = f"Plan: {alert.plan}\n" if alert.plan else ""
-    rest = f"{plan}Next: {alert.next_step}\nAlert: {alert.name} ({alert.subject}){since}"
-    return f"{label}: {statement}", f"Why: {why}" if why else "", rest
+    return f"{plan}Next: {alert.next_step}\nAlert: {alert.name} ({alert.subject}){since}"
 
 
 def _resolved_section(alert: Alert, open_alerts: Sequence[Alert], status: Status) -> tuple[str, str, str]:

@@ -32,6 +32,7 @@ from hamail.system.processes import boottime_s
 FAR_PLAN = Path("/var/lib/hamail-far/plan.json")  # This file exists only on a far server.
 INSTALLED_FILE = Path(hamail.__file__)  # Each installation of hamail replaces this file.
 PARALLEL = 16  # The default number of users that are copied at once.
+ALERT_AFTER_S = 300  # The default for the silence that the far server reports. A reboot takes less time.
 PATIENCE_S = 60  # An error counts as a failure of the job once it has lasted this long.
 CHILDREN_S = 5  # How long the programs that an old copier has started may take to release their locks.
 
@@ -64,6 +65,13 @@ PARAMETERS = (
     Parameter(name="server", short="Far server, as SSH reaches it", required=True, unique=True, check=server_problem),
     Parameter(name="public_address", short="Its addresses for hamail:dns", check=addresses_problem),
     Parameter(name="parallel", short="Users copied at once", kind=Kind.INTEGER, default=str(PARALLEL), minimum=1),
+    Parameter(
+        name="alert_after",
+        short="Silence that the far server reports, in seconds",
+        kind=Kind.INTEGER,
+        default=str(ALERT_AFTER_S),
+        minimum=30,
+    ),
 )
 
 

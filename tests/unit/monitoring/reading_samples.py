@@ -1,5 +1,6 @@
 """Readings beyond their thresholds, and the alert that each gives alone."""
 
+from hamail.core.model.cluster_spec import NotifyView
 from hamail.core.model.jobs import BackupFacts, FarFacts, JobFailure, JobView
 from hamail.core.model.lost_mail import LossReport, UserLoss
 from hamail.core.model.resource_reports import Trouble
@@ -77,6 +78,8 @@ JOBS = [
     (far_copy(good_ms=NOW, tested_ms=NOW, lacking="anna"), "far-copy-lacks-mail", "mail/far", ("oslo", "anna")),
     (far_copy(good_ms=NOW, unfit="454 Relay access denied"), "far-copy-unfit", "mail/far", ("oslo", "454")),
     (far_copy(good_ms=NOW, tested_ms=NOW, differences="/etc/users"), "far-copy-differs", "mail/far", ("/etc/users",)),
+    (far_copy(good_ms=NOW, tested_ms=NOW, cannot_alert="chat: refused") | {"notify": NotifyView()},
+     "far-cannot-alert", "mail/far", ("oslo", "refused")),
     (far_copy(taken_over=True), "far-copy-active", "mail/far", ("oslo",)),
     (far_copy(taken_over=True, ports_closed=True), "far-copy-active", "mail/far", ("oslo",)),
     (far_copy(taken_over=True, ports_closed=True, error="no route"), "far-copy-active", "mail/far", ("no route",)),
