@@ -17,6 +17,7 @@ from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
 BY_HAND = "Without a CA, put the password on every mail server, and add the account with: hamailctl config edit"
+RESTART = "Dovecot restarts, which disconnects its clients for a moment."
 
 
 class AddTestAccount(Procedure[None]):
@@ -52,7 +53,7 @@ class AddTestAccount(Procedure[None]):
         self._configuration.check(self._draft)
         return Plan(
             actions=[f"use {self._account.user} as the test account of {self._group}"],
-            question="Go ahead? Dovecot restarts, which disconnects its clients for a moment.",
+            question="Go ahead?" if state.spec.is_single else f"Go ahead? {RESTART}",
             steps=[
                 Step("Storing the password", self._store_password),
                 Step("Changing the configuration", self._configure),

@@ -157,6 +157,10 @@ class KeepStopped(GroupAction[None], frozen=True):
     """Keep systemd from starting a single server's mail services, even after a reboot, until hamail starts them."""
 
 
+class LetGo(ResourceAction[None], frozen=True):
+    """Count a single server's service as down, but leave it running, so that its next start adopts it."""
+
+
 class IsGone(ResourceAction[bool], frozen=True):
     """Find out whether the resource is certainly absent from this node."""
 

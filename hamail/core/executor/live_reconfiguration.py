@@ -24,6 +24,7 @@ from hamail.core.executor.scheduler import Future, Procedure, Scheduler, Task, w
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import ResourceName
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.resource_kinds import ResourceKind
 from hamail.core.state import resource_changes as plan
 from hamail.core.state.resource_changes import Specs
 
@@ -145,6 +146,8 @@ class ResourceChanger:
         """
         resources, before = self._resources, self._resources.spec.resources
         stopping, changes = plan.resources_to_stop(before, target, restart), plan.diff_resources(before, target)
+        if resources.spec.is_single:
+            await self._let_go(stopping.difference(set(restart).difference(changes.altered, changes.removed)))
         if remnants := await resources.stop_ordered(stopping.intersection(resources.not_down())):
             return {
                 name: f"it could not be stopped ({'; '.join(describe_remnants(remnants))})"
@@ -163,6 +166,13 @@ class ResourceChanger:
         resources.on_trial |= {name: 0 for name in changes.added if name not in needed and not resume}
         names = {*stopping, *changes.added, *resume}
         return await self._start({name for name in names if resources.states.get(name) is ResourceState.DOWN})
+
+    async def _let_go(self, names: Collection[ResourceName]) -> None:
+        """Leave a single server's services running through a change, which concerns only how hamail checks them."""
+        resources = self._resources
+        for name in sorted(set(names).intersection(resources.not_down())):
+            if resources.kinds[name] is ResourceKind.SERVICE:
+                await self._run.call(fx.LetGo(resources.handle, name))
 
     async def _save(self, save: CheckpointWriter) -> str:
         saved: Future[str] = Future()

@@ -23,6 +23,7 @@ from hamail.core.model.group_parts import is_plain_disk
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.core.resource_order import all_dependencies
+from hamail.executor.resources import single
 from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of
 from hamail.executor.resources.dns import DnsResource
 from hamail.executor.resources.double_checked import DoubleCheckedResource
@@ -31,7 +32,6 @@ from hamail.executor.resources.hold_keeper import HoldKeeper
 from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.promotable import PromotableResource
 from hamail.executor.resources.resource import Resource, ResourceTools, failure_of, shows_running
-from hamail.executor.resources.single import AdoptedService, PlainDisk, keep_stopped
 from hamail.executor.runner.agents import INSTALLED, NOT_RUNNING, AgentContext, AgentError, Severity
 from hamail.executor.runner.metadata import Metadata
 
@@ -86,9 +86,8 @@ class GroupDriver:
                 if action.leaving and isinstance(resource, DrainResource):
                     return await resource.drain(action.leaving)
                 return await resource.stop(action.budget_ms)
-            case fx.KeepStopped():
-                await keep_stopped(self.resources.values())
-                return None
+            case fx.KeepStopped() | fx.LetGo():
+                return await single.perform(action, self.resources)
             case fx.IsGone():
                 return await self.resources[action.resource].is_gone()
             case fx.IsBroken():
@@ -245,7 +244,7 @@ class GroupDriver:
         if counterpart_of(spec) is not None:
             kind = DoubleCheckedResource
         if self.spec.is_single:
-            kind = PlainDisk if is_plain_disk(spec) else AdoptedService
+            kind = single.PlainDisk if is_plain_disk(spec) else single.AdoptedService
         resource = kind(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
         if isinstance(resource, DoubleCheckedResource):
             resource.counterpart_metadata = self._counterparts.get(spec.name)

@@ -2,9 +2,11 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from hamail.core.executor import effects
+from hamail.core.executor.events import ResourceState
 from hamail.core.model.group_parts import mail_program_of
 from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.executor.resources.resource import Resource, shows_running
@@ -23,6 +25,12 @@ class AdoptedService(Resource):
 
     async def keep_stopped(self) -> list[str]:
         return await self._tell_systemd(unit_inhibit.keep_stopped)
+
+    async def let_go(self) -> None:
+        self.end_monitoring()
+        async with self._busy:
+            self.close()
+            self.state = ResourceState.DOWN
 
     async def leave_stopped(self) -> ActionResult:
         await self._tell_systemd(unit_inhibit.end_keeping_stopped)
@@ -67,10 +75,13 @@ class AdoptedService(Resource):
         return []
 
 
-async def keep_stopped(resources: Iterable[Resource]) -> None:
-    for resource in resources:
-        if isinstance(resource, AdoptedService):
-            await resource.keep_stopped()
+async def perform(action: effects.KeepStopped | effects.LetGo, resources: Mapping[str, Resource]) -> object:
+    """Carry out an action that only the services of a single server have."""
+    services = {name: resource for name, resource in resources.items() if isinstance(resource, AdoptedService)}
+    if isinstance(action, effects.LetGo):
+        await services[action.resource].let_go()
+        return None
+    return [await service.keep_stopped() for service in services.values()]
 
 
 class PlainDisk(Resource):

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
+import tomlkit
 
 from tests.cluster import package
 from tests.cluster.single import kit
@@ -126,6 +127,16 @@ def test_a_dovecot_that_could_not_start_again_is_left_running(server: Node, clie
     assert server.run(MASTERS).stdout == masters
     server.run("rm /etc/dovecot/conf.d/99-broken.conf")
     kit.deliver(client, "dovecot-is-repaired")
+
+
+def test_a_changed_resource_is_not_restarted_unless_that_is_ordered(server: Node, client: Client) -> None:
+    config = tomlkit.parse(server.run("hamailctl config show").stdout)
+    config["groups"]["mail"]["resources"]["dovecot"]["parameters"] = {"greeting_timeout": 7}
+    server.run("cat >/root/new.toml", input=tomlkit.dumps(config))
+    undisturbed(server, client, "changed", "hamailctl config apply --yes --interrupt /root/new.toml")
+    master = server.run("cat /run/dovecot/master.pid").stdout
+    server.run("hamailctl restart mail dovecot --yes", timeout_s=kit.COMMAND_S)
+    assert server.run("cat /run/dovecot/master.pid").stdout != master
 
 
 def test_a_broken_configuration(server: Node, client: Client) -> None:
