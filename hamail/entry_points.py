@@ -52,6 +52,7 @@ class EntryPoint(Enum):
     SETUP_GUARD = "hamail.cli.setup.guard"
     SHUTDOWN_HOOK = "hamail.daemon.shutdown_hook"
     TIDY = "hamail.disaster_recovery.backup.tidy"
+    TUNNEL = "hamail.admin.tunnel.refresh"
     VERIFY_REVOCATIONS = "hamail.pki.revocations"
 
     @property

@@ -9,10 +9,14 @@ from msgspec.structs import replace
 
 from hamail.api.client import ControlClient, OutcomeUnknown
 from hamail.api.messages import OrderResult
+from hamail.config.machine_checks import Interfaces
+from hamail.config.toml_reader import parse_ip
 from hamail.core.model.api_requests import NodeRequest
+from hamail.core.model.cluster_spec import TUNNEL_INTERFACE, ClusterSpec
 from hamail.core.model.preflight import NodesPreview
 from hamail.core.model.status import NodeView
 from hamail.core.timing import derive
+from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
 
 POLL_S = 0.5
@@ -31,6 +35,22 @@ class Links(Enum):
 
 def preview(cluster: ControlClient, order: NodeRequest) -> NodesPreview:
     return cluster.post("nodes/check", order, NodesPreview)
+
+
+def require_address_in_tunnel(spec: ClusterSpec, order: NodeRequest, interfaces: Interfaces) -> None:
+    """Refuse a new machine's real address if all nodes are in hamail's tunnel, where nobody could reach it."""
+    wanted = parse_ip(order.address or "")
+    if order.what == "renumber" or wanted is None:
+        return
+    taken = {parse_ip(node.address) for node in spec.nodes.values()}
+    for own in interfaces.get(TUNNEL_INTERFACE, ()):
+        if wanted not in own.network and all(ip is not None and ip in own.network for ip in taken):
+            free = next((ip for ip in own.network.hosts() if ip not in taken), "ADDRESS")
+            advice = f"Give it a free one: --address {free}" if order.what == "add" else "Leave --address out"
+            raise SetupError(
+                f"the nodes have addresses in the tunnel {own.network}, and {wanted} is none; nothing was changed",
+                f"{advice}. The machine's real address is noted when it joins",
+            )
 
 
 def wait_for_last_change(cluster: ControlClient, order: NodeRequest) -> None:

@@ -18,6 +18,7 @@ ENABLED_UNITS = (
     "hamail-renew.timer",
     "hamail-metrics.timer",
     "hamail-verify.timer",
+    "hamail-tunnel.timer",
     "hamail-issuer.socket",
     "hamail-page.socket",
 )
@@ -38,6 +39,7 @@ UNITS_TO_STOP = (
     "hamail-resume.*",
     "hamail-secrets*.*",
     "hamail-sync*.*",
+    "hamail-tunnel.*",
     "hamail-verify.*",
 )
 WATCHDOG_FEEDER = "feed-watchdog.service"

@@ -222,6 +222,7 @@ UNITS = (
     "moved-folder@*",
     "hamail-page",
     "hamail-system-mail",
+    "hamail-tunnel",
     "hamail-verify",
 )
 MAIL_UNITS = ("postfix*", "dovecot*", "opendkim*", "rspamd*", "docker.service")

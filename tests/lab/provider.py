@@ -1,7 +1,7 @@
 """A mock of four providers' APIs, after their published descriptions. They share one floating address.
 
 Each API is below its own path: /hetzner-cloud, /hetzner-robot, /ovh and /aws-route, named like the examples in
-etc/providers, whose server names and placeholder credentials it accepts.
+etc/providers, whose server names and placeholder credentials it accepts. Hetzner Cloud's is also at its real path, /v1.
 """
 
 import base64
@@ -44,7 +44,8 @@ def example_credentials(name: str) -> str:
 def certificate(folder: Path, host: str) -> Path:
     """Self-signed; its key is beside it."""
     words = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=provider -keyout provider.key -out provider.pem".split()
-    subprocess.run([*words, "-addext", f"subjectAltName=IP:{host}"], cwd=folder, check=True, capture_output=True)
+    name = f"IP:{host}" if host[0].isdigit() else f"DNS:{host}"
+    subprocess.run([*words, "-addext", f"subjectAltName={name}"], cwd=folder, check=True, capture_output=True)
     return folder / "provider.pem"
 
 
@@ -59,11 +60,12 @@ class Move:
 class Provider:
     """Tests set the attributes. `pause` lets time pass inside a request."""
 
-    def __init__(self, host: str = "127.0.0.1", tls: Path | None = None) -> None:
+    def __init__(self, host: str = "127.0.0.1", tls: Path | None = None, port: int = 0) -> None:
         self.clock: Callable[[], float] = time.monotonic
         self.pause: Callable[[float], None] = time.sleep
         self.on_move: Callable[[str], None] = lambda _node: None
         self.at = ""
+        self.cloud_address = ADDRESS
         self.main_ips = dict(SERVERS["hetzner-robot"])
         self.move_s = 0.0
         self.read_only = self.moves_fail = self.filters_packets = False
@@ -75,7 +77,7 @@ class Provider:
         self.moves: list[Move] = []
         self._lock, self._closed = threading.RLock(), threading.Event()
         self._server = ThreadingHTTPServer((host, 0), _Handler, bind_and_activate=False)
-        self._server.socket.bind((host, 0))  # server_bind would look the host's name up
+        self._server.socket.bind((host, port))  # server_bind would look the host's name up
         self._server.server_activate()
         self._server.provider = self
         self.url = f"http{'s' if tls else ''}://{host}:{self._server.socket.getsockname()[1]}"
@@ -115,7 +117,7 @@ class Provider:
         _, name, path = request.path.split("/", 2)
         self.requests.append(f"{request.command} /{path}")
         self.settle()
-        api = {"hetzner-cloud": _cloud, "hetzner-robot": _robot, "ovh": _ovh, "aws-route": _aws}[name]
+        api = {"hetzner-cloud": _cloud, "v1": _cloud, "hetzner-robot": _robot, "ovh": _ovh, "aws-route": _aws}[name]
         found = self.broken or api(self, request, f"{request.command} /{path}", body)
         if request.command == self.silent:
             self._closed.wait()
@@ -155,10 +157,14 @@ def _cloud(p: Provider, request: BaseHTTPRequestHandler, asked: str, body: str) 
     if p.limited:
         p.limited -= 1
         return _error(429, "rate_limit_exceeded", "limit reached")
-    ours = {"id": 42, "ip": ADDRESS, "server": int(SERVERS["hetzner-cloud"][p.at]) if p.at else None}
+    ours = {"id": 42, "ip": p.cloud_address, "server": int(SERVERS["hetzner-cloud"][p.at]) if p.at else None}
     if asked.startswith("GET /floating_ips?"):
         first, other = asked.endswith("page=1"), {"id": 41, "ip": "2001:db8:1::/64", "server": None}
         return 200, {"floating_ips": [other if first else ours], "meta": {"pagination": {"next_page": first and 2}}}
+    if asked.startswith("GET /servers?"):
+        ids = SERVERS["hetzner-cloud"]
+        servers = [{"id": int(ids[node]), "public_net": {"ipv4": {"ip": ip}}} for node, ip in p.main_ips.items()]
+        return 200, {"servers": servers, "meta": {"pagination": {"next_page": None}}}
     if asked == "PUT /floating_ips/42":
         return 200, {"floating_ip": ours}
     if asked == "POST /floating_ips/42/actions/assign":

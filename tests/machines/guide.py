@@ -9,7 +9,6 @@ from tests.machines.rack import Rack
 from tests.manual import output, pages
 from tests.manual.pages import Command
 from tests.manual.terminal import Terminal
-from tests.manual_labs import rented
 
 COMMAND_S = 1800
 PID_FILE = "/run/typed-command.pid"
@@ -18,24 +17,11 @@ PID_FILE = "/run/typed-command.pid"
 class Guide:
     def __init__(self, rack: Rack) -> None:
         self.lab = rack
-        self.block = ""  # With `lab`, this is what `rented.write_tunnels` needs of a reader.
         self._items = [item for part in pages.read(pages.find("rented-servers")) for item in part.items]
 
     def command(self, node: str, beginning: str) -> Command:
         commands = (item for item in self._items if isinstance(item, Command))
         return next(command for command in commands if command.node == node and command.text.startswith(beginning))
-
-    def connect_machines(self) -> None:
-        """Do everything that the page has before `init`."""
-        for item in self._items[: self._items.index(self.command("n1", "hamailctl init"))]:
-            if isinstance(item, Command):
-                self.type(item)
-            elif item.name == "file":
-                node, path = item.arguments
-                self.lab.nodes[node].run(f'mkdir -p "$(dirname {path})"; cat >{path}', input=item.block)
-            elif item.name == "call":
-                self.block = item.block
-                rented.write_tunnels(self)
 
     def type(self, command: Command, token: str = "") -> list[str]:
         with self.typing(command, re.sub(r"hamail1\.\S+", token, command.text)) as terminal:

@@ -1,5 +1,6 @@
 """The steps of a run, in their order. Each returns the machines that were active during it, in turn."""
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,23 +27,18 @@ class Steps:
         self.package = package
 
     def install(self) -> list[str]:
-        """Install the package on three machines."""
+        """Install the package on three machines, and load softdog."""
 
         def install_on(machine: Machine) -> None:
             machine.run(f"cat >{self.package.name}", input=self.package.read_bytes())
             machine.run("apt install --yes ./hamail_*.deb")
 
         self.rack.on_each(install_on)
+        self.rack.on_each(lambda machine: machine.run("modprobe softdog && echo softdog >>/etc/modules"), MAIL_SERVERS)
         first = self.rack.nodes["n1"]
         self.cluster.wait(
             "n1 has mail to migrate", lambda: "" if self.cluster.mail.send(first.address) else "It has none."
         )
-        return []
-
-    def tunnel(self) -> list[str]:
-        """Load softdog, and connect the machines with WireGuard."""
-        self.rack.on_each(lambda machine: machine.run("modprobe softdog && echo softdog >>/etc/modules"), MAIL_SERVERS)
-        self.guide.connect_machines()
         return []
 
     def init(self) -> list[str]:
@@ -51,7 +47,8 @@ class Steps:
         witness = self.rack.nodes["n3"]
         command = self.guide.command("n1", "hamailctl init")
         option = f" --detection {EMULATED_DETECTION}" if self.rack.accelerator == qemu.EMULATION else ""
-        with self.guide.typing(command, f"echo $$ >{PID_FILE}; exec {command.text}{option}") as terminal:
+        text = re.sub(r" --provider \S+", "", command.text)  # In this network, ARP moves the address.
+        with self.guide.typing(command, f"echo $$ >{PID_FILE}; exec {text}{option}") as terminal:
             self.guide.follow(command, terminal, until="Waiting for n3")
             # Suspend init, which would otherwise begin to need the witness just when that loses its power.
             first.run(f"kill -STOP $(cat {PID_FILE})")
@@ -78,6 +75,23 @@ class Steps:
             self.rack.boot(second)
             self.cluster.wait_for_spare(second)
         return ["n1"]
+
+    def tunnel(self) -> list[str]:
+        """Check that each machine has a connection to both others in the kernel's WireGuard, and that DRBD uses it."""
+        active, _ = self.cluster.active_and_spare()
+
+        def obstacle() -> str:
+            for machine in self.rack.nodes.values():
+                times = machine.run("wg show hamail0 latest-handshakes").stdout.split()[1::2]
+                if len(times) != 2 or "0" in times:
+                    return f"{machine.name} has these handshakes: {times}"
+            return ""
+
+        self.cluster.wait("all machines are connected in the tunnel", obstacle)
+        active.run("grep -q DEVTYPE=wireguard /sys/class/net/hamail0/uevent")
+        resource = active.run("drbdadm dump mail").stdout
+        _require("10.74.60.2:" in resource and "203.0.113." not in resource, "DRBD does not use the tunnel.")
+        return [active.name]
 
     def doctor(self) -> list[str]:
         """Let doctor check the pair."""
@@ -179,9 +193,9 @@ STEPS = {
     step.__name__: step
     for step in (
         Steps.install,
-        Steps.tunnel,
         Steps.init,
         Steps.join,
+        Steps.tunnel,
         Steps.doctor,
         Steps.watchdog,
         Steps.switchover,

@@ -1,26 +1,29 @@
-"""Three machines with WireGuard and two empty disks, for docs/guides/rented-servers.md.
+"""Three machines with WireGuard, two empty disks and a mock of Hetzner Cloud, for docs/guides/rented-servers.md.
 
 The host's kernel may lack WireGuard, so the nodes have wireguard-go. DRBD runs in the storage machines, on a plain link
 of their own. Each gets its node's address in the tunnel when the tunnel comes up, so DRBD cannot start any earlier.
 """
 
-import re
+import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
-from tests.lab import cluster
+from tests.lab import cluster, instruments
+from tests.lab.kernel import in_netns
 from tests.lab.lab import Lab
 from tests.lab.node import Node
-from tests.lab.switch import HOSTS
+from tests.lab.provider import Provider, certificate
+from tests.lab.waiting import until
 from tests.manual.reader import Reader
 from tests.manual_labs import machines, recovery
 
 DISK_BYTES = 32 << 20
+API = "api.hetzner.cloud"  # Inside the lab, this name leads to the mock.
 LEND_ADDRESS = """#!/usr/bin/python3 -IS
 import marshal, socket
 link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 link.connect("/run/storage-machine/commands")
-link.send(marshal.dumps(["/bin/sh", "-c", "ip address add 10.9.0.{host}/24 dev eth0"]))
+link.send(marshal.dumps(["/bin/sh", "-c", "ip address add 10.74.60.{host}/24 dev eth0"]))
 link.recv(1 << 16)
 """
 # Debian 12 installs wireguard-go under a name that wg-quick does not try.
@@ -38,7 +41,18 @@ def up(lab: Lab) -> Iterator[None]:
         volatile=True,
         watchdog_resets=True,
     )
-    yield
+    host = lab.addresses.v4("pdu")
+    trusted = certificate(lab.folder, API)
+    with in_netns(instruments.netns(lab, "pdu")):
+        mock = Provider(host, trusted, port=443)
+    with closing(mock):
+        mock.cloud_address = lab.addresses.vip
+        mock.main_ips = {name: lab.addresses.v4(name) for name in cluster.MAIL_NODES}
+        for name in cluster.MAIL_NODES:
+            lab.nodes[name].run(f"echo {host} {API} >>/etc/hosts")
+            lab.nodes[name].run("cat >>/etc/ssl/certs/ca-certificates.crt", input=trusted.read_text())
+        yield
+        assert {move.to for move in mock.moves} == {"n1", "n2"}, "both servers have used the provider's token"
 
 
 def remove_configuration(node: Node) -> None:
@@ -52,22 +66,39 @@ def _furnish(node: Node) -> None:
     unit = USERSPACE.format(program=min((node.root / "usr/bin").glob("wireguard*")).name)
     if node.replicates:
         script = node.root / "usr/local/bin/lend-address"
-        cluster.write(script, LEND_ADDRESS.format(host=HOSTS[node.name]))
+        cluster.write(script, LEND_ADDRESS.format(host=node.name[1]))
         script.chmod(0o755)
         unit += "ExecStartPost=/usr/local/bin/lend-address\n"
-    cluster.write(node.root / "etc/systemd/system/wg-quick@wg0.service.d/lab.conf", unit)
+    cluster.write(node.root / "etc/systemd/system/wg-quick@hamail0.service.d/lab.conf", unit)
 
 
-def write_tunnels(reader: Reader) -> None:
-    """Writes the page's file on each node, with that node in the role of n1."""
-    nodes = reader.lab.nodes
-    public = {name: node.run("wg pubkey </etc/wireguard/key").stdout.strip() for name, node in nodes.items()}
-    for name, node in nodes.items():
-        roles = {"1": name[1], name[1]: "1"}
-        text = re.sub(r"(?<=\.1)\d(?=[/:])|(?<=OF-n)\d", lambda at, to=roles: to.get(at[0], at[0]), reader.block)
-        text = re.sub(r"PUBLIC-KEY-OF-(n\d)", lambda at: public[at[1]], text)
-        text = text.replace("CONTENT-OF-/etc/wireguard/key", node.run("cat /etc/wireguard/key").stdout.strip())
-        node.run("umask 077; cat >/etc/wireguard/wg0.conf", input=text)
+def _keys_known_to(node: Node) -> set[str]:
+    return set(node.run("wg show hamail0 peers").stdout.split())
+
+
+def replace_witness(reader: Reader) -> None:
+    """Both mail servers drop the old witness's key, and learn that of a new machine."""
+    lab = reader.lab
+    witness = lab.nodes["n3"]
+    servers = [lab.nodes[name] for name in cluster.MAIL_NODES]
+    old_key = witness.run("wg show hamail0 public-key").stdout.strip()
+    witness.remove()
+    for folder in ("upper", "work"):
+        shutil.rmtree(witness.folder / folder)
+    witness.mount_root(volatile=True)
+    cluster.configure(witness.root, "n3", lab.addresses, lab.cluster_toml(), lab.folder / "pki", lab.pdu_password_file)
+    _furnish(witness)
+    witness.on()
+    replace = "hamailctl node replace n3 --i-know-it-is-off n3"
+    reader.step_until("n1", "possible-now", f"{replace} --dry-run && echo possible-now")
+    reader.step_run("n1", f"{replace} --yes")
+    until(lambda: all(old_key not in _keys_known_to(server) for server in servers), "the old key is dropped")
+    reader.step_run("n3", "hamailctl join TOKEN --witness --yes")
+    new_key = witness.run("wg show hamail0 public-key").stdout.strip()
+    assert all(new_key in _keys_known_to(server) for server in servers)
+    until(lambda: "joining" not in reader.step_run("n1", "hamailctl node list"), "the new witness votes")
+    for node in lab.nodes.values():
+        reader.step_until(node.name, "is-idle", "systemctl is-active --quiet hamail-tunnel.service || echo is-idle")
 
 
 def fail_over(reader: Reader) -> None:
@@ -82,5 +113,5 @@ def fail_over(reader: Reader) -> None:
     def moment(unit: str, name: str) -> int:
         return int(lab.nodes["n1"].run(f"systemctl show -P {name}TimestampMonotonic {unit}").stdout)
 
-    tunnel = moment("wg-quick@wg0", "ActiveEnter")
+    tunnel = moment("wg-quick@hamail0", "ActiveEnter")
     assert 0 < tunnel <= min(moment(unit, "ExecMainStart") for unit in ("hamail-executor", "hamaild"))

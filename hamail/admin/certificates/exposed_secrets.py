@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from hamail.admin.tunnel import wireguard
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, secret_files
 from hamail.core.model.group_parts import GroupParts, has_own_agent, is_dns_name
@@ -35,13 +36,16 @@ def _node_secrets(host: Host, spec: ClusterSpec, node: NodeName) -> Iterator[str
     for name, channel in channels.items():
         if files := secret_files(channel):
             yield f"the secret of the notification channel {name}: {', '.join(sorted(files.values()))}"
-    if _uses_wireguard(host):
+    if _uses_own_wireguard(host):
         yield "its WireGuard key: remove its peer on every other machine"
 
 
-def _uses_wireguard(host: Host) -> bool:
-    has_link = any("DEVTYPE=wireguard" in read_head(file) for file in host.path("/sys/class/net").glob("*/uevent"))
-    return has_link or any(host.path("/etc/wireguard").glob("*.conf"))
+def _uses_own_wireguard(host: Host) -> bool:
+    """True if the administrator has set up a tunnel. hamail's tunnel drops a removed or replaced machine itself."""
+    interfaces = host.path("/sys/class/net").glob("*/uevent")
+    names = {file.parent.name for file in interfaces if "DEVTYPE=wireguard" in read_head(file)}
+    names |= {file.stem for file in host.path("/etc/wireguard").glob("*.conf")}
+    return bool(names - {wireguard.INTERFACE})
 
 
 def _group_secrets(group: GroupSpec) -> Iterator[str]:

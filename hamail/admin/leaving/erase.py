@@ -11,6 +11,7 @@ from hamail.admin.leaving import departure, replication
 from hamail.admin.leaving.boot_plan import ADDRESS_UNIT, BootPlan
 from hamail.admin.leaving.departure import DissolveRecord
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.admin.tunnel import wireguard
 from hamail.api.client import ControlError
 from hamail.config.cluster import load_cluster
 from hamail.config.node_settings import load_node
@@ -201,6 +202,7 @@ class EraseNode(Procedure[ErasedNode]):
     def _delete_files(self) -> None:
         for mirror in self._record.copies.mirrors:
             remove(self.machine.path(f"{mirror.file}{RETIRED_SUFFIX}"))  # It contains DRBD's shared secret.
+        wireguard.erase(self.machine)
         delete_node_files(self.machine, keeps_backup_secrets=self._may_be_last)
 
     def _delete_boot_files(self) -> None:

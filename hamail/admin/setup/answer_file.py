@@ -11,8 +11,8 @@ from typing import Any
 from msgspec import Struct
 
 from hamail.admin.local_databases import TITLES
-from hamail.admin.setup import probe_account
-from hamail.admin.setup.answers import SECRETS, Answers, FenceAnswers
+from hamail.admin.setup import new_tunnel, probe_account
+from hamail.admin.setup.answers import SECRETS, Answers, FenceAnswers, ProviderAnswers
 from hamail.admin.setup.config_template import cluster_toml
 from hamail.config import rules, toml_reader
 from hamail.config.cluster import read_cluster, read_device_kind
@@ -67,6 +67,8 @@ class AnswerFile(Struct, frozen=True, kw_only=True):
     interface: str
     device: str
     drbd: bool
+    tunnel: bool
+    tunnel_network: str
     meta_device: str
     mount: str
     fstype: str
@@ -177,6 +179,8 @@ def _read_answers(root: TomlSection) -> AnswerFile:
         interface=root.optional_text("interface") or "",
         device=root.optional_path("device") or "",
         drbd=root.boolean("drbd", False),
+        tunnel=root.boolean("tunnel", False),
+        tunnel_network=root.optional_text("tunnel_network") or "",
         meta_device=root.optional_path("meta_device") or "",
         mount=(root.optional_path("mount") or "").rstrip("/"),
         fstype=root.optional_text("fstype") or "",
@@ -278,6 +282,10 @@ def _check_values(answers: AnswerFile, problems: ProblemCollector) -> None:
         parse_floating_addresses(" ".join(answers.vip))
     except ValueError as error:
         problems.add(("vip",), str(error))
+    try:
+        new_tunnel.parse_network(answers.tunnel_network or new_tunnel.DEFAULT_NETWORK)
+    except SetupError as error:
+        problems.add(("tunnel_network",), error.reason)
     for kind in (kind for kind in answers.database if kind.partition(":")[0] not in TITLES):
         problems.add(("database",), f"hamail replicates {' and '.join(TITLES)}, not {kind!r}")
     if answers.watchdog not in ("", NO_WATCHDOG) and path_problem(answers.watchdog):
@@ -340,7 +348,7 @@ def _check_configuration(answers: AnswerFile, problems: ProblemCollector) -> Non
         cluster=answers.cluster,
         nodes=answers.addresses(witness=False),
         witness=answers.addresses(witness=True),
-        provider=answers.provider,
+        provider=ProviderAnswers(parameters=answers.provider) if answers.provider else None,
         vips=answers.vip,
         sites=answers.values("site"),
         public=answers.values("public_address"),
@@ -393,6 +401,8 @@ apply_mail_settings = true          # change Postfix and Dovecot, and move the m
 # interface = "eth0"                # for the floating addresses; default: the one in their network
 # drbd = false                      # true: each server has its own disk, and DRBD mirrors them; [fencing] is optional
 # meta_device = "/dev/vg/meta"      # for DRBD's meta-data; default: the end of the disk
+# tunnel = false                    # true: connect the nodes by WireGuard; DRBD between public addresses always gets it
+# tunnel_network = "10.74.60.0/24"  # for the addresses in that tunnel; [nodes.NAME] has the real ones
 # mount = "/srv/mail"
 # fstype = "ext4"                   # default: what is on the disk
 # database = ["postgresql"]         # replicate these: "mariadb", "postgresql" or "postgresql:15/main"

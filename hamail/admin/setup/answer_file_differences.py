@@ -19,6 +19,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, Resourc
 from hamail.core.model.group_parts import GroupParts, folders_of
 from hamail.core.wording.render import format_exact_duration
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
+from hamail.pki.enrolment.tunnel_peers import Tunnel
 from hamail.services.base.companion_table import kind_of
 from hamail.services.base.setup_host import Machine
 from hamail.services.companions.model import companion_of
@@ -30,15 +31,18 @@ from hamail.system.text.shell import shell_words
 Differences = Iterator[tuple[KeyPath, str]]  # Each is a key of the answer file, and a message.
 
 
-def cluster_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
+def cluster_differences(answers: AnswerFile, spec: ClusterSpec, tunnel: Tunnel | None = None) -> Differences:
     """Yield each setting of the answer file that the cluster's configuration lacks or contradicts."""
     yield from _compare(("cluster",), answers.cluster, spec.name)
+    yield from _tunnel_differences(answers, tunnel)
     for name, node in answers.nodes.items():
         configured = spec.nodes.get(name)
         if configured is None:
             yield ("nodes", name), f"the cluster has no such node, only {', '.join(spec.nodes)}"
             continue
-        yield from _compare(("nodes", name, "address"), node.address, str(parse_ip(configured.address)))
+        # In hamail's tunnel, the file has the real addresses, which may change without the cluster's knowledge.
+        if not (tunnel and tunnel.contains(configured.address)):
+            yield from _compare(("nodes", name, "address"), node.address, str(parse_ip(configured.address)))
         yield from _compare(("nodes", name, "witness"), node.witness, configured.witness)
         for key in ("site", "public_address"):
             if getattr(node, key):
@@ -108,6 +112,13 @@ def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return repr(value) if value else "none"
+
+
+def _tunnel_differences(answers: AnswerFile, tunnel: Tunnel | None) -> Differences:
+    if answers.tunnel:
+        yield from _compare(("tunnel",), True, tunnel is not None)
+    if answers.tunnel_network:
+        yield from _compare(("tunnel_network",), answers.tunnel_network, tunnel.network if tunnel else "")
 
 
 def _address_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:

@@ -57,6 +57,16 @@ class FenceAnswers(Struct, frozen=True, kw_only=True):
         return f"{SECRETS}/{self.name}" if parameter == first else f"{SECRETS}/{self.name}.{parameter}"
 
 
+class ProviderAnswers(Struct, frozen=True, kw_only=True):
+    """How the agent hamail:vip moves the floating address through a hosting provider's API."""
+
+    parameters: dict[str, str]
+    secret: str = ""  # The text for the credentials file, or "" if the administrator has written that.
+
+    def __repr__(self) -> str:
+        return f"Provider({self.parameters})"
+
+
 class Answers(Struct, frozen=True, kw_only=True):
     """Everything that `hamailctl init` needs to know to write the first cluster.toml."""
 
@@ -81,12 +91,13 @@ class Answers(Struct, frozen=True, kw_only=True):
     instances: tuple[str, ...] = ()  # The configuration folders of additional Postfix instances.
     drbd: bool = False  # If True, `device` is this server's own disk, which DRBD mirrors.
     meta_device: str = ""
+    tunnel: bool = False  # True to connect the nodes by WireGuard even if their addresses are private.
+    tunnel_network: str = ""
     drbd_resource: str = ""
     drbd_device: str = ""
     databases: tuple[Database, ...] = ()
     companions: tuple[Companion, ...] = ()  # The other services that move with the mail.
-    # The parameters with which the agent hamail:vip moves a floating address through a hosting provider's API.
-    provider: dict[str, str] = {}
+    provider: ProviderAnswers | None = None
     probe: ProbeAccount | None = None
     stack_ports: tuple[int, ...] = ()  # The mail ports of a mail server in containers. `init` finds them itself.
 

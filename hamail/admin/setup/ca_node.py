@@ -15,6 +15,7 @@ from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.state import ClusterState
 from hamail.pki.ca_store import CaStore, fingerprint
+from hamail.pki.enrolment import tunnel_peers
 from hamail.pki.enrolment.issuer import AuditLog
 from hamail.pki.enrolment.messages import DEFAULT_PORT, MAIL_FOLDERS_FILE
 from hamail.pki.enrolment.tokens import OpenToken, Token, TokenStore, encode_token
@@ -83,6 +84,11 @@ class CaNode:
             return load_node(self.node_file).node
         except ConfigError as error:
             raise _unusable(error) from error
+
+    def real_address(self, spec: ClusterSpec, node: NodeName) -> str:
+        """Return the address at which a machine outside hamail's tunnel reaches the node, as far as it is known."""
+        tunnel = tunnel_peers.load(self.cluster_file.parent / tunnel_peers.PEERS_FILE)
+        return tunnel_peers.with_real_addresses(spec, tunnel).nodes[node].address
 
     def has_joined(self, node: NodeName) -> bool:
         return node in CaStore(self.folder).state.joined
@@ -176,7 +182,7 @@ class CaNode:
         )
         token = Token(
             cluster=spec.name,
-            host=spec.nodes[me].address,
+            host=self.real_address(spec, me),
             port=DEFAULT_PORT,
             fingerprint=bytes.fromhex(fingerprint(authority.certificate)),
             id=token_id,

@@ -248,7 +248,8 @@ def _location(answers: Answers, node: NodeName) -> str:
 
 
 def _extra_vip_parameters(answers: Answers) -> str:
-    parameters = ({"interface": answers.interface} if answers.interface else {}) | answers.provider
+    parameters = {"interface": answers.interface} if answers.interface else {}
+    parameters |= answers.provider.parameters if answers.provider else {}
     if answers.interface and not answers.provider and _vip_is_in_another_network(answers):
         # Turn off the check whether another machine already has the floating address. If a hosting provider routes the
         # address, the provider's router may answer for it, which would look like a conflict.

@@ -92,5 +92,5 @@ class CreateToken(Procedure[NewToken]):
         return NewToken(
             text=self._text,
             command=self._ca.join_command(self._text, witness=self._witness),
-            address=self._spec.nodes[self._node].address if self._node else "",
+            address=self._ca.real_address(self._spec, self._node) if self._node else "",
         )

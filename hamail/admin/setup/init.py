@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -21,7 +22,7 @@ from hamail.admin.node_provisioning import (
     require_vips_fit_interfaces,
     setup_transaction,
 )
-from hamail.admin.setup import companion_choice, probe_account, stack_planner
+from hamail.admin.setup import companion_choice, new_tunnel, probe_account, stack_planner
 from hamail.admin.setup.answers import Answers
 from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.fence_test import read_secrets
@@ -36,16 +37,18 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.pki.authority import new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import drbd_secret_file
-from hamail.services.base.file_transaction import remove
+from hamail.pki.enrolment.tunnel_peers import PEERS_FILE, Tunnel
+from hamail.services.base.file_transaction import NewFile, remove
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import setup
-from hamail.services.drbd.checks import unencrypted_path
 from hamail.services.drbd.setup import NewResource
 from hamail.services.job import cron, own_backups
 from hamail.services.mail.setup import MailPlan, MailPlanner
 from hamail.services.postfix import commands as postfix_commands
 from hamail.services.shared_settings.shared_files import RULES
+from hamail.services.vip.provider.account import WRITTEN_BY_INIT
 from hamail.system.errors import SetupError
+from hamail.system.programs import read_head
 
 CERTIFICATE_DAYS = 730
 LOAD_SOFTDOG = "before init, run on both mail servers: modprobe softdog; echo softdog >/etc/modules-load.d/softdog.conf"
@@ -62,6 +65,7 @@ class InitPlan(Struct, frozen=True, kw_only=True):
     remarks: tuple[str, ...]
     drbd: NewResource | None = None
     databases: tuple[ReplicatedDatabase, ...] = ()
+    tunnel: Tunnel | None = None
 
     def __repr__(self) -> str:
         return f"FirstPlan({self.node})"
@@ -88,10 +92,10 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     if not answers.vips and not (node in answers.sites and node in answers.public):
         raise SetupError(f"without --vip, {node} needs --site and --public-address; nothing was changed")
     require_vips_fit_interfaces(spec, machine, node)
-    secrets = _fence_secrets(answers)
+    if tunnel := new_tunnel.plan(answers, machine):
+        answers = new_tunnel.with_tunnel_addresses(answers, tunnel)
+    secrets = _secrets(answers)
     drbd_resource = _plan_drbd(answers, machine)
-    if answers.probe:
-        secrets[probe_account.PASSWORD_FILE] = f"{answers.probe.password}\n"
     is_disk_blank = drbd_resource is not None and bool(drbd_resource.disk.new_uuid)
     remarks = [text for text in warnings(spec) if not text.startswith(NO_CHANNEL_WARNING)]  # `protect` adds a channel.
     remarks += check_storage(machine, answers.device, answers.mount, answers.fstype, is_disk_blank)
@@ -107,8 +111,6 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     remarks += companion_choice.what_stays_behind(machine, answers.mount, answers.companions, replicated)
     remarks += _protection_remarks(answers, spec.groups["mail"])
     if drbd_resource:
-        if unencrypted := unencrypted_path(machine, answers.nodes.values(), machine.interfaces):
-            raise SetupError(unencrypted.text, unencrypted.remedy)
         answers = replace(answers, drbd_resource=drbd_resource.resource, drbd_device=drbd_resource.device)
         secrets[drbd_secret_file(drbd_resource.resource)] = f"{randomness.token_hex(24)}\n"
     # List this node first, because a new cluster treats its first node's replica as the up-to-date one.
@@ -123,6 +125,7 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
         mail=mail,
         remarks=tuple(remarks),
         drbd=drbd_resource,
+        tunnel=tunnel,
         databases=tuple(
             ReplicatedDatabase(database=database, group="mail", node=node, nodes=answers.nodes)
             for database in answers.databases
@@ -241,13 +244,18 @@ def apply_plan(plan: InitPlan, layout: FileLayout, *, keep: Path = CA_FOLDER) ->
     with contextlib.suppress(OSError):
         keep.rmdir()  # Remove the empty CA folder that systemd may have created for the issuer's service.
     files = partial(node_files, layout, node=plan.node, spec=plan.spec, secrets=plan.secrets, command="init")
-    with setup_transaction(layout, files(configuration=plan.configuration, pair="", authorities=""), [keep]) as write:
+    peers = NewFile(path=layout.etc / PEERS_FILE, content=msgspec.json.encode(plan.tunnel), mode=0o644)
+    tunnel_files = [peers] if plan.tunnel else []
+    planned = files(configuration=plan.configuration, pair="", authorities="")
+    with setup_transaction(layout, [*tunnel_files, *planned], [keep]) as write:
         ca_store.create(plan.spec.name)
         ca_store.record_joined(plan.node)
         key = new_key()
         certificate = ca_store.certify(plan.node, key.public_key(), days=CERTIFICATE_DAYS)
         pair = (private_pem(key) + public_pem(certificate)).decode()
-        write(files(configuration=plan.configuration, pair=pair, authorities=ca_store.bundle()), False)
+        write(
+            [*tunnel_files, *files(configuration=plan.configuration, pair=pair, authorities=ca_store.bundle())], False
+        )
 
 
 def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) -> None:
@@ -259,6 +267,9 @@ def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) 
         for resource in group.resources:
             if resource.parameters.get("probe_password_file"):
                 secrets.append(Path(resource.parameters["probe_password_file"]))
+            credentials = resource.parameters.get("credentials_file")
+            if credentials and read_head(Path(credentials)).startswith(WRITTEN_BY_INIT):
+                secrets.append(Path(credentials))
     own_files = [path for path in secrets if path.parent == layout.etc / "secrets"]
     rules = layout.etc / RULES.name
     if rules.exists() and rules.read_bytes() == SYNC_RULES:
@@ -271,13 +282,18 @@ def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) 
             raise SetupError(f"{path} could not be removed")
 
 
-def _fence_secrets(answers: Answers) -> dict[str, str]:
-    """Return the fence devices' secrets, keyed by the path of the file in which each will be stored.
+def _secrets(answers: Answers) -> dict[str, str]:
+    """Return the secrets among the answers, keyed by the path of the file in which each will be stored.
 
     Raises SetupError. The message never includes a secret.
     """
-    return {
+    secrets = {
         fence.secret_file(parameter): f"{secret}\n"
         for fence in answers.fences
         for parameter, secret in read_secrets(fence).items()
     }
+    if answers.probe:
+        secrets[probe_account.PASSWORD_FILE] = f"{answers.probe.password}\n"
+    if answers.provider and answers.provider.secret:
+        secrets[answers.provider.parameters["credentials_file"]] = answers.provider.secret
+    return secrets

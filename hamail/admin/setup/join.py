@@ -32,6 +32,7 @@ from hamail.pki.enrolment.client import CertificateAndKey, IssuerClient, IssuerE
 from hamail.pki.enrolment.messages import (
     Acknowledged,
     Credential,
+    EnterTunnel,
     GetMailFolders,
     Join,
     JoinAccepted,
@@ -39,9 +40,11 @@ from hamail.pki.enrolment.messages import (
     JoinOffer,
     MailFolders,
     PreviewJoin,
+    TunnelPeers,
     node_of,
 )
 from hamail.pki.enrolment.tokens import Token
+from hamail.pki.enrolment.tunnel_peers import Tunnel
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import setup
 from hamail.services.filesystem.setup import Storage, group_storages
@@ -145,6 +148,13 @@ class JoinSession:
         except IssuerError as error:
             raise SetupError(error.reason, error.hint) from error
         return offer, self._parse_configuration(offer.configuration)
+
+    def enter_tunnel(self, node: NodeName, key: str) -> Tunnel:
+        """Tell the cluster this machine's public key for WireGuard, and return the tunnel's machines."""
+        assert self._ask is not None
+        ask = self._ask
+        request = EnterTunnel(credential=self._credential, node=node, key=key, addresses=self._machine.addresses())
+        return _with_retries(lambda: ask(request, TunnelPeers)).tunnel
 
     def plan(self, *, node: NodeName, addresses: tuple[str, ...], witness: bool, is_built: bool = False) -> JoinPlan:
         """Check that this machine fits the token's node, and return the plan for the join.

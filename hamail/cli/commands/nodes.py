@@ -14,6 +14,7 @@ from hamail.cli.app import App, ExitCode, ask_node_name
 from hamail.cli.order_options import OrderOptions
 from hamail.cli.views.layout import Table
 from hamail.cli.views.status import nodes_table
+from hamail.config.machine_checks import local_interfaces
 from hamail.config.toml_reader import FILE_BYTES_MAX
 from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.base import NodeName, RequestId
@@ -132,6 +133,8 @@ def _change_node(app: App, options: OrderOptions, what: Any, *, name: str, file:
     order = NodeRequest(what=what, node=name, source=app.read_file(file, FILE_BYTES_MAX) if file else "", **given)
     document = NodeChangeDocument(result="possible", request="", node=name, revision=0, changes=(), notes=(), next=())
     if options.needs_preflight:
+        if order.address:
+            node_changes.require_address_in_tunnel(app.client.state().spec, order, local_interfaces())
         order, preview = _preview_change(app, order, asking=not (yes or dry_run), waiting=not dry_run)
         document = changed(
             document, revision=preview.revision, changes=preview.changes, notes=(*preview.warnings, *preview.notes)

@@ -55,7 +55,9 @@ def print_cancel_result(app: App, result: CancelResult) -> None:
     app.print_json(InitDocument(result="cancelled", node=result.node, join={}, troubles=(), configuration=""))
     app.print(f"Cancelled. {result.server_state}", "bold green")
     for name in result.joined:
-        app.print(f"On {name}: systemctl disable --now hamaild; rm -r /etc/hamail/* /var/lib/hamail/*")
+        app.print(
+            f"On {name}: systemctl disable --now {shell_words(*result.units)}; rm -r /etc/hamail/* /var/lib/hamail/*"
+        )
 
 
 def print_checked_file(app: App, file: LoadedFile) -> None:

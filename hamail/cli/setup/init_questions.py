@@ -14,6 +14,7 @@ from hamail.admin.setup import companion_choice, probe_account
 from hamail.admin.setup.answers import (
     Answers,
     FenceAnswers,
+    ProviderAnswers,
     parse_fence_option,
     parse_name_and_address,
     parse_public_address,
@@ -21,6 +22,7 @@ from hamail.admin.setup.answers import (
 from hamail.admin.setup.companion_choice import ALL, NONE
 from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.cli.app import App, ExitCode
+from hamail.cli.setup import provider_questions
 from hamail.cli.setup.account_questions import ask_for_account
 from hamail.cli.setup.fence_questions import FenceQuestions
 from hamail.cli.setup.output_and_prompts import ask_until_valid, print_answer_error, show_disks
@@ -85,6 +87,7 @@ class InitQuestions:
             self._require_options()
         while True:
             answers = self._collect_answers()
+            answers = replace(answers, provider=self._choose_provider(answers))
             self._last_answers = answers
             try:
                 check(answers)
@@ -149,7 +152,6 @@ class InitQuestions:
         reason = str(given["no_fencing"])
         if self._interactive:
             fences, reason = self._ask_fencing(nodes, drbd)
-        provider = given.get("provider")
         detection_ms = given.get("detection")
         return Answers(
             cluster=cluster,
@@ -171,10 +173,11 @@ class InitQuestions:
             hoster=machine.hosting_provider(),
             unsafe_reason=reason,
             drbd=drbd,
+            tunnel=bool(given.get("tunnel")),
+            tunnel_network=self._optional_answer("Network of the tunnel", given.get("tunnel_network")),
             meta_device=self._ask_meta_device(drbd),
             databases=self._ask_databases(),
             companions=self._ask_companions(mount),
-            provider=provider if isinstance(provider, dict) else {},
             probe=self._choose_probe_account(),
         )
 
@@ -350,6 +353,30 @@ class InitQuestions:
         return self._answer_for(
             f"Move {titles(companions)} with the mail", "? (yes, no, or some names)", "", "yes", read
         )
+
+    def _choose_provider(self, answers: Answers) -> ProviderAnswers | None:
+        """Return the hosting provider's account from the answer file, the earlier answers or the dialogue."""
+        from_file = self._options.get("provider")
+        if from_file and isinstance(from_file, dict):
+            return ProviderAnswers(parameters=from_file)
+        named = str(self._options.get("provider_name") or "")
+        if named and not self._interactive:
+            why = "--provider asks for a secret, and init may not ask (--yes, or no terminal); nothing was changed"
+            self._app.abort(
+                ExitCode.USAGE, why, hint="Use [provider] in an answer file: hamailctl init --print-answers"
+            )
+        topic = provider_questions.TOPIC
+        provider = provider_questions.provider_to_ask_for(answers, named) if self._interactive else ""
+        if not provider:
+            self._accepted.pop(topic, None)
+            return None
+        last = self._last_answers
+        is_answered = topic in self._accepted and topic != self._topic_to_change
+        if is_answered and last and (last.nodes, last.vips) == (answers.nodes, answers.vips):
+            return last.provider
+        chosen = provider_questions.ask_for_provider(self._app, provider, answers, self._machine.addresses())
+        self._accepted[topic] = provider if chosen else "none"
+        return chosen
 
     def _choose_probe_account(self) -> ProbeAccount | None:
         """Return the test account from the answer file, the earlier answers or the dialogue."""

@@ -37,6 +37,8 @@ def show_answers(app: App, answers: Answers, me: str) -> None:
         "witness": [f"{name} ({address})" for name, address in answers.witness.items()],
         "floating address": list(answers.vips),
     }
+    if provider := answers.provider:
+        rows["moved by"] = [f"{provider.parameters['provider']} ({provider.parameters['servers']})"]
     if answers.sites:
         rows["sites"] = [f"{name} in {site}" for name, site in answers.sites.items()]
     if answers.public:

@@ -106,8 +106,23 @@ def _validate_detection(context: click.Context, _option: click.Parameter, detect
     default="",
     help="Interface for the floating address.  [default: the one in its network]",
 )
+@click.option(
+    "--provider",
+    "provider_name",
+    type=click.Choice(("hetzner-cloud", "hetzner-robot", "ovh")),
+    help="Ask for the account that moves the floating address at this hosting provider."
+    "  [default: the one that the firmware names]",
+)
 @click.option("--device", metavar="PATH", default="", help="The disk for mail, by a name that never changes.")
 @click.option("--drbd", is_flag=True, help="That disk is this server's own: mirror it to the other one with DRBD.")
+@click.option(
+    "--tunnel",
+    is_flag=True,
+    help="Connect the nodes by WireGuard.  [default: if DRBD would otherwise cross a public network unencrypted]",
+)
+@click.option(
+    "--tunnel-network", metavar="NETWORK", default="", help="The addresses in that tunnel.  [default: 10.74.60.0/24]"
+)
 @meta_option
 @click.option("--shrink", is_flag=True, help="Shrink its file system a little if DRBD's meta-data needs the room.")
 @click.option("--mount", metavar="PATH", default="", help="Where it is mounted.  [default: /srv/mail]")

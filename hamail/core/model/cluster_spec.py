@@ -216,6 +216,11 @@ DEFAULT_QUARANTINE = RateLimit(limit=3, window_ms=600_000)
 DEFAULT_GIVE_UP_MS = 86_400_000
 
 
+TUNNEL_INTERFACE = (
+    "hamail0"  # The WireGuard tunnel that `init` may set up, in which the nodes then have their addresses.
+)
+
+
 class NodeSpec(Struct, frozen=True, kw_only=True):
     """A machine that runs hamaild. A witness votes and may never own a group."""
 

@@ -8,14 +8,18 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hamail.admin.mail_store.store import Store
+from hamail.admin.tunnel import wireguard
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.private_files import private_files
 from hamail.services.shared_settings.shared_files import FILE_FINDERS, Search
 from hamail.system.real_paths import mail_folders, real_path
 
 ETC = Path("/etc")
-# A cluster that is set up again gets new certificates and a new log. The old CA would only help an intruder.
-LEFT_OUT = (Path("/etc/hamail/pki"), Path("/var/lib/hamail"), Path("/var/lib/hamail-issuer"))
+# A cluster that is set up again gets new certificates, keys and a new log. The old ones would only help an intruder.
+LEFT_OUT = (
+    *map(Path, ("/etc/hamail/pki", "/var/lib/hamail", "/var/lib/hamail-issuer")),
+    *map(Path, (wireguard.KEY_FILE, wireguard.CONFIG_FILE)),
+)
 
 
 def left_out(manifest: Manifest, node_files: Sequence[Path]) -> list[Path]:

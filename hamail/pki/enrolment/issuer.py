@@ -24,6 +24,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, secret_files
 from hamail.core.model.group_parts import backup_secret_name, has_own_agent, is_backup, is_mirror
 from hamail.pki.authority import PkiError, public_pem, sign_database_certificate, verified_key_from_request
 from hamail.pki.ca_store import CaStore, CertificateStatus, NodeCertificateReport, RotationPhase, fingerprint
+from hamail.pki.enrolment import tunnel_peers
 from hamail.pki.enrolment.messages import (
     MAIL_FOLDERS_FILE,
     Acknowledged,
@@ -34,9 +35,11 @@ from hamail.pki.enrolment.messages import (
     ChannelSecrets,
     CheckCertificates,
     Credential,
+    EnterTunnel,
     GetAuthorities,
     GetChannelSecrets,
     GetMailFolders,
+    GetTunnel,
     Join,
     JoinAccepted,
     Joined,
@@ -47,11 +50,13 @@ from hamail.pki.enrolment.messages import (
     Renew,
     Renewed,
     Request,
+    TunnelPeers,
     drbd_secret_file,
 )
 from hamail.pki.enrolment.offers import SecretOffers
 from hamail.pki.enrolment.tokens import OpenToken, TokenRefused, TokenStore
-from hamail.system.errors import HamailError
+from hamail.pki.enrolment.tunnel_peers import Peer, Tunnel
+from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.names import did_you_mean
 from hamail.system.text.shell import shell_words
 
@@ -187,6 +192,11 @@ class Issuer:
                 self._store.record_joined(node)
                 self._audit.append("joined", node=node, host=peer.host)
                 return Acknowledged()
+            case EnterTunnel():
+                return self._enter_tunnel(request, peer)
+            case GetTunnel():
+                self._authenticate_node(peer)
+                return TunnelPeers(tunnel=self._required_tunnel())
             case GetChannelSecrets():
                 return self._channel_secrets(request, peer)
             case CheckCertificates():
@@ -197,11 +207,62 @@ class Issuer:
     def _preview_join(self, request: PreviewJoin, peer: Requester) -> JoinOffer:
         token = self._authenticate_token(request.credential)
         spec, source = self._spec()
-        node = request.node or token.node or self._node_by_address(spec, request, token)
+        tunnel = self._tunnel()
+        real_spec = tunnel_peers.with_real_addresses(spec, tunnel)
+        node = request.node or token.node or self._node_by_address(real_spec, request, token)
         self._require_token_fits_node(spec, token, node, request.witness)
         return JoinOffer(
-            node=node, witness=spec.nodes[node].witness, configuration=source, rejoining=self._was_set_up_before(node)
+            node=node,
+            witness=spec.nodes[node].witness,
+            configuration=source,
+            rejoining=self._was_set_up_before(node),
+            tunnel=tunnel if tunnel and tunnel.contains(spec.nodes[node].address) else msgspec.UNSET,
         )
+
+    def _tunnel(self) -> Tunnel | None:
+        """Return this node's list of the tunnel's machines with the latest arrivals, or None if there is no tunnel."""
+        try:
+            own = tunnel_peers.load(self._cluster_file.parent / tunnel_peers.PEERS_FILE)
+            arrivals = tunnel_peers.load(self._store.folder / tunnel_peers.ARRIVALS_FILE)
+        except SetupError as error:
+            raise EnrolmentRefused(f"the first node's {error.reason}", error.hint) from error
+        return own.merged_with(arrivals) if own and arrivals else own
+
+    def _required_tunnel(self) -> Tunnel:
+        tunnel = self._tunnel()
+        if tunnel is None:
+            raise EnrolmentRefused("hamail has set up no tunnel in this cluster")
+        return tunnel
+
+    def _enter_tunnel(self, request: EnterTunnel, peer: Requester) -> TunnelPeers:
+        token = self._authenticate_token(request.credential)
+        if token.used_by:
+            raise token.refusal_as_used()
+        spec, _ = self._spec()
+        node = request.node
+        self._require_token_fits_node(spec, token, node, token.witness)
+        tunnel = self._required_tunnel()
+        known = tunnel.peers.get(node, Peer(address="", endpoint=""))
+        is_same_place = known.endpoint in (peer.host, *request.addresses)
+        revocation = self._store.state.revoked.get(node)
+        revoked_below = revocation.below if revocation else 0
+        # A new key shuts the old machine out, which may be serving mail.
+        if node in self._store.state.joined and known.key and known.since >= revoked_below and not is_same_place:
+            raise EnrolmentRefused(
+                f"{node} is the machine at {known.endpoint}, which this one would shut out of the tunnel",
+                f"If that machine is gone, run on the first node: hamailctl pki revoke {node}. Then make a new token",
+            )
+        entry = Peer(
+            address=spec.nodes[node].address,
+            endpoint=known.endpoint if is_same_place else peer.host.partition("%")[0],
+            key=request.key,
+            since=max(int(self._wall().timestamp()), revoked_below, known.since + 1),
+        )
+        tunnel = tunnel.with_peer(node, entry)
+        self._audit.append("entered the tunnel", node=node, host=peer.host, token=token.id, key=request.key)
+        tunnel_peers.save(self._store.folder / tunnel_peers.ARRIVALS_FILE, tunnel)
+        members = {name: member for name, member in tunnel.peers.items() if name in spec.nodes}
+        return TunnelPeers(tunnel=Tunnel(network=tunnel.network, peers=members))
 
     def _was_set_up_before(self, node: NodeName) -> bool:
         """True if the node is recorded as having joined, or has a revoked certificate.
@@ -452,4 +513,4 @@ def _is_signed_by(certificate: x509.Certificate | None, authority: x509.Certific
 
 
 def _token_id(request: Request) -> str:
-    return request.credential.id if isinstance(request, PreviewJoin | GetMailFolders | Join) else ""
+    return request.credential.id if isinstance(request, PreviewJoin | GetMailFolders | EnterTunnel | Join) else ""

@@ -8,9 +8,10 @@ The issuer is the service on the node with the CA that hands out certificates to
 import re
 
 from cryptography import x509
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from hamail.core.model.base import CERTIFICATE_URI, ISSUER_URI, NAME_PATTERN, NodeName
+from hamail.pki.enrolment.tunnel_peers import PublicKey, Tunnel
 
 # The size limit of a message. An answer may hold the whole configuration, or a symlink for each system user.
 LINE_BYTES_MAX = 8 << 20
@@ -105,8 +106,23 @@ class GetChannelSecrets(_Message, frozen=True, tag="channels"):
     stored: tuple[str, ...] = ()
 
 
+class EnterTunnel(_Message, frozen=True, tag="enter"):
+    """Adds a joining machine's public key to the WireGuard tunnel. This request does not use up the join token."""
+
+    credential: Credential
+    node: NodeName
+    key: PublicKey
+    addresses: tuple[str, ...]
+
+
+class GetTunnel(_Message, frozen=True, tag="tunnel"):
+    """Asks for the tunnel's machines and their keys. The node authenticates with its certificate."""
+
+
 Request = (
     GetChannelSecrets
+    | EnterTunnel
+    | GetTunnel
     | GetAuthorities
     | PreviewJoin
     | GetMailFolders
@@ -135,6 +151,11 @@ class JoinOffer(_Answer, frozen=True, tag="offer"):
     witness: bool
     configuration: str  # The text of cluster.toml.
     rejoining: bool
+    tunnel: Tunnel | UnsetType = UNSET  # The WireGuard tunnel that the node must enter first.
+
+
+class TunnelPeers(_Answer, frozen=True, tag="tunnel"):
+    tunnel: Tunnel
 
 
 class MailLink(Struct, frozen=True, array_like=True):
@@ -212,6 +233,7 @@ class Refused(_Answer, frozen=True, tag="refused"):
 Answer = (
     Authorities
     | JoinOffer
+    | TunnelPeers
     | MailFolders
     | JoinAccepted
     | CertificateInstructions

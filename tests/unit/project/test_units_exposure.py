@@ -18,6 +18,7 @@ EXPOSURE_MAX = {
     "hamail-renew": 1.7,
     "hamail-metrics": 1.0,
     "hamail-resume": 1.5,
+    "hamail-tunnel": 2.5,
     "hamail-ping": 2.0,
     "hamail-page": 0.8,
     "hamail-mailtest": 4.7,

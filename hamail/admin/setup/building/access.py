@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from hamail.admin.ssh import commands, keys, single
 from hamail.admin.sync import peers
+from hamail.admin.tunnel import wireguard
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.cluster_spec import NodeSpec
 from hamail.entry_points import EntryPoint
@@ -80,6 +81,12 @@ def withdraw_keys(machine: Machine, *, except_for: Sequence[OpenToken] = ()) -> 
         keys.replace_lines(machine.path(keys.AUTHORIZED_KEYS), rf" {COMMENT}(?!({kept})$)\w+$")
 
 
+def host_of(machine: Machine, token: Token) -> str:
+    """Return the address of the server that has made the token. In hamail's tunnel, the key works only through that."""
+    tunnel = wireguard.saved_tunnel(machine)
+    return tunnel.address_of(token.host) if tunnel else token.host
+
+
 def send(machine: Machine, token: Token, own_address: str, request: bytes) -> bytes:
     """Send a request to the server that has made the token, and return the answer. Raises HamailError."""
     options = [f"BindAddress={own_address}"] if str(parse_ip(own_address)) in machine.addresses() else []
@@ -89,7 +96,7 @@ def send(machine: Machine, token: Token, own_address: str, request: bytes) -> by
         known_hosts = Path(folder, "known_hosts")
         known_hosts.write_text(f"{HOST_ALIAS} ssh-ed25519 {base64.b64encode(token.host_key).decode()}\n")
         command = commands.with_key(
-            token.host, key=key, known_hosts=known_hosts, host_alias=HOST_ALIAS, options=options
+            host_of(machine, token), key=key, known_hosts=known_hosts, host_alias=HOST_ALIAS, options=options
         )
         try:
             return single.exchange([*command, "false"], request)

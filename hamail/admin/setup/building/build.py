@@ -294,6 +294,6 @@ class Build:
         server.adopt_versions(record.versions)
         with suppress(access.NotAdmitted):  # An interrupted run may have come further, which closes the token.
             self._ask(ENABLE_SYNC, str(own))
-        require_sync_login(first.node, self.token.host)
+        require_sync_login(first.node, access.host_of(self._machine, self.token))
         # This is last, because `protect` counts sync as done once the timer is enabled.
         peers.set_triggers(self._machine, automatic=record.blueprint.syncs_automatically)

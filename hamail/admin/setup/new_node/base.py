@@ -114,7 +114,10 @@ class SetupProcedure(Procedure[Result]):
         return self.plan_new() if self._migration is None else self.plan_rest()
 
     def _plan_and_run(self) -> None:
-        plan = self._plan()
+        self.ask_and_run(self._plan())
+
+    def ask_and_run(self, plan: Plan) -> None:
+        """Get the consent to a plan that could be made only after other steps, and run it."""
         self.ask_consent()
         if plan.steps and plan.question and not self._yes:
             require_yes(self.console, plan.question)

@@ -11,6 +11,7 @@ from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import CancelResult
 from hamail.admin.setup.single.growth import Growth
+from hamail.admin.tunnel import wireguard
 from hamail.pki.authority import PkiError
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
 from hamail.system.errors import SetupError
@@ -27,6 +28,7 @@ class CancelInit(SetupProcedure[CancelResult]):
         self._server_state = "This server works as it did before."
         self._joined: tuple[str, ...] = ()
         self._is_agreed = False
+        self._units_elsewhere: tuple[str, ...] = ("hamaild",)
 
     @property
     def continue_command(self) -> str:
@@ -53,6 +55,8 @@ class CancelInit(SetupProcedure[CancelResult]):
         if self.ca.node_file.exists():
             self.node = self.ca.own_name()
         self._joined = self._other_nodes_that_joined()
+        if self.machine.path(wireguard.PEERS_FILE).exists():
+            self._units_elsewhere += (wireguard.REFRESH_TIMER, wireguard.UNIT)
         self._server_state = describe_restored_state(self.migration.record)
         steps = [
             Step("Noting the cancellation", self._begin),
@@ -95,6 +99,7 @@ class CancelInit(SetupProcedure[CancelResult]):
             (self.layout.etc / MAIL_FOLDERS_FILE).unlink(missing_ok=True)
         service_control.remove_mail_recovery_unit(self.machine)
         service_control.forget_epochs(self.machine, self.layout.state)
+        wireguard.erase(self.machine)
         init.undo_init(self._spec, self.layout, keep=self.ca.folder)
         self.records.delete()
 
@@ -103,4 +108,6 @@ class CancelInit(SetupProcedure[CancelResult]):
         return False if self._is_agreed else super().undo()
 
     def result(self) -> CancelResult:
-        return CancelResult(node=self.node, server_state=self._server_state, joined=self._joined)
+        return CancelResult(
+            node=self.node, server_state=self._server_state, joined=self._joined, units=self._units_elsewhere
+        )

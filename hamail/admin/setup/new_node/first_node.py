@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from hamail.admin import node_provisioning
 from hamail.admin.procedure.exit_codes import CANCELLED, CommandFailed, ExitCode
 from hamail.admin.procedure.model import Context, Plan, Step
-from hamail.admin.setup import companion_choice, fence_agents, fence_test, init, probe_account
+from hamail.admin.setup import companion_choice, fence_agents, fence_test, init, new_tunnel, probe_account
 from hamail.admin.setup.answers import Answers, parse_choice
 from hamail.admin.setup.ca_node import ISSUER_SOCKET
 from hamail.admin.setup.migration import copying, joining_server
@@ -42,6 +42,7 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.mailtest import MailTest
 from hamail.core.timing import stretch_factor
 from hamail.core.wording.render import format_elapsed, format_two_units
+from hamail.pki.enrolment.tunnel_peers import with_real_addresses
 from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.postfix import commands as postfix_commands
 from hamail.services.postfix import settings as postfix_settings
@@ -202,7 +203,9 @@ class Init(SetupProcedure[SetupResult]):
         if with_details:
             self.dialogue.show_details(setup, self._migration_plan)
         self.dialogue.show_answers(self._proposal.answers, setup)
-        self.dialogue.show_distance(setup.spec, setup.node)
+        if setup.tunnel:
+            self.console.say(new_tunnel.describe(setup.tunnel))
+        self.dialogue.show_distance(with_real_addresses(setup.spec, setup.tunnel), setup.node)
         for warning in (*setup.remarks, *self._fence_warnings):
             self.console.warn(warning)
         self.dialogue.show_mail_changes(setup.mail, diffs=False)
@@ -288,6 +291,7 @@ class Init(SetupProcedure[SetupResult]):
 
     def _migration_steps(self) -> list[Step]:
         return [
+            new_tunnel.step_for_init(self.machine, self.node),
             *fence_agents.steps_for_init(self.console, self._spec, self.node),
             Step("Preparing the disk", self._prepare_disk),
             Step("Inviting the witness", self._invite_witnesses),

@@ -1,6 +1,6 @@
 """The procedure of `hamailctl join`, for a mail server or a witness.
 
-1. Ask the certificate issuer which node the token is for (`setup.join`).
+1. Ask the certificate issuer which node the token is for (`setup.join`), and enter any tunnel (`join_tunnel`).
 2. If a mail server lacks Postfix or Dovecot, build it like the first one (`building.build`).
 3. Check the machine (`setup.join`), choose its DRBD disk (`join_disk`), and plan its folders (`migration.plan`).
 4. Exchange the token for the certificate and the configuration, and write the node's files (`setup.join`).
@@ -38,7 +38,9 @@ from hamail.admin.setup.new_node.base import SetupProcedure
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.join_disk import DrbdDiskChooser
+from hamail.admin.setup.new_node.join_tunnel import TunnelEntry
 from hamail.admin.setup.new_node.results import JoinDocument, SetupResult
+from hamail.admin.tunnel import wireguard
 from hamail.config.sites import layout_problems
 from hamail.core.model.api_requests import CopyRequest
 from hamail.core.model.cluster_spec import ClusterSpec
@@ -47,6 +49,7 @@ from hamail.core.model.mailtest import MailTest
 from hamail.core.timing import stretch_factor
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.pki.enrolment.tokens import Token
+from hamail.pki.enrolment.tunnel_peers import Tunnel, with_real_addresses
 from hamail.services.companions.model import companions_on
 from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.mail.setup import MailPlan
@@ -96,6 +99,7 @@ class Join(SetupProcedure[SetupResult]):
         self._location = sites.OwnLocation(options.site, options.public_address)
         self._is_witness = False
         self._is_building = False
+        self._has_entered_tunnel = False  # True if this run has begun to set up the tunnel.
         self._seeded: list[ReplicatedDatabase] = []  # The databases whose first copy has been requested.
         self._test: MailTest | None = None
         self._dns_records: tuple[str, ...] | UnsetType = UNSET
@@ -130,7 +134,7 @@ class Join(SetupProcedure[SetupResult]):
 
     # A new join
 
-    def check_cluster(self, spec: ClusterSpec) -> None:
+    def check_cluster(self, spec: ClusterSpec, tunnel: Tunnel | None) -> None:
         """Check the cluster before the token is used up. A subclass may refuse to join here."""
 
     def plan_new(self) -> Plan:
@@ -141,7 +145,30 @@ class Join(SetupProcedure[SetupResult]):
         if token is None:
             reason = "no join is unfinished here, so this one needs a TOKEN"
             raise CommandFailed(ExitCode.USAGE, reason, INVITATION_HINT)
-        self._ask_issuer(token)
+        tunnel = self._ask_issuer(token)
+        if tunnel is None:
+            return self._plan_build_or_join(token)
+        entry = TunnelEntry(
+            machine=self.machine, console=self.console, session=self._session, token=token, offered=tunnel, me=self.node
+        )
+        return self._plan_build_or_join(token) if entry.is_done else self._plan_tunnel(entry)
+
+    def _plan_tunnel(self, entry: TunnelEntry) -> Plan:
+        """Plan the entry into the tunnel. The rest is planned later, because it needs the first server's answers."""
+
+        def enter() -> None:
+            self._has_entered_tunnel = True
+            entry.enter()
+
+        entry.check_and_show()
+        steps = [
+            self.last_check_step(),
+            Step("Entering the tunnel", enter),
+            Step("Joining", lambda: self.ask_and_run(self._plan_build_or_join(entry.token))),
+        ]
+        return Plan(steps=steps, question="Enter the tunnel?")
+
+    def _plan_build_or_join(self, token: Token) -> Plan:
         if not self._builds(token):
             return self._plan_join()
         server = Build(self.context, self.layout.etc, self._spec, self.node, token)
@@ -221,9 +248,13 @@ class Join(SetupProcedure[SetupResult]):
 
     def undo(self) -> bool:
         """Undo the join, and return True if nothing is left. Packages and users stay, so that a build can continue."""
-        if self._is_building:
-            return not self._has_begun_build
-        return super().undo() and not self._has_begun_build
+        is_undone = self._is_building or super().undo()
+        if self._has_begun_build:
+            return False
+        if self._has_entered_tunnel and not self.ca.cluster_file.exists():
+            wireguard.stop(self.machine)
+            return True
+        return is_undone
 
     def _disk_chooser(self) -> DrbdDiskChooser:
         return DrbdDiskChooser(
@@ -268,12 +299,14 @@ class Join(SetupProcedure[SetupResult]):
         ]
         return Plan(steps=steps, question=f"Join as {self.node}, as shown?")
 
-    def _ask_issuer(self, token: Token) -> None:
+    def _ask_issuer(self, token: Token) -> Tunnel | None:
+        """Learn and show which node this machine becomes. Return the tunnel that it must be in, if any."""
         self._session = JoinSession(token, self.machine, self.layout, self.console.progress)
         offer, spec = self._session.preview(
             node=self.options.node, addresses=self.options.addresses, witness=self.options.witness
         )
-        self.check_cluster(spec)
+        tunnel = offer.tunnel or None
+        self.check_cluster(spec, tunnel)
         self.node = offer.node
         self._is_witness = offer.witness
         role = "the witness" if offer.witness else "a mail server"
@@ -281,9 +314,10 @@ class Join(SetupProcedure[SetupResult]):
         if offer.rejoining and not self.chosen.new_cluster:
             self.console.warn(f"{offer.node} was set up before: this machine takes its place, as after a lost disk")
         self._locate(spec)
-        self.dialogue.show_distance(self._spec, self.node)
+        self.dialogue.show_distance(with_real_addresses(self._spec, tunnel), self.node)
         for problem, remedy in layout_problems(self._spec):
             self.console.warn(f"{problem}; {remedy}")
+        return tunnel
 
     def _locate(self, spec: ClusterSpec) -> None:
         """Adopt the cluster's configuration, with this node's site and public address added to it."""

@@ -51,7 +51,8 @@ class Invitations:
         if self._choices.test_to and not other.witness:
             command += f" --test-mail-to {shell_words(self._choices.test_to)}"
         self.join_commands[other.name] = command
-        self._console.say(f"\nOn {other.name} ({other.address}), as root, within 30 minutes:", "bold")
+        address = self._ca.real_address(spec, other.name)
+        self._console.say(f"\nOn {other.name} ({address}), as root, within 30 minutes:", "bold")
         self._console.say(f"  {command}")
         if is_awaited and self._choices.json:
             self._dialogue.alert(command)

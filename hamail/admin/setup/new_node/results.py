@@ -51,3 +51,4 @@ class CancelResult:
     node: NodeName
     server_state: str  # Tells the administrator how mail runs now.
     joined: tuple[NodeName, ...]  # The other machines that still belong to the abandoned cluster.
+    units: tuple[str, ...] = ("hamaild",)  # The units that run on those machines.

@@ -20,6 +20,7 @@ from hamail.admin.setup.new_node.first_node import Init
 from hamail.admin.setup.new_node.further_node import Join, JoinOptions
 from hamail.admin.setup.new_node.results import InitDocument, JoinDocument, SetupResult
 from hamail.admin.setup.single.growth import Growth
+from hamail.admin.tunnel import wireguard
 from hamail.api.client import ControlError
 from hamail.config.cluster import load_cluster
 from hamail.config.node_settings import load_node
@@ -28,6 +29,7 @@ from hamail.config.toml_reader import parse_ip
 from hamail.core.model.cluster_spec import ClusterSpec, NodeSpec
 from hamail.pki.authority import PkiError
 from hamail.pki.enrolment.tokens import Token, decode_token
+from hamail.pki.enrolment.tunnel_peers import Tunnel
 from hamail.services.base.setup_host import Machine
 from hamail.system import trusted_files
 from hamail.system.errors import SetupError
@@ -173,8 +175,8 @@ class JoinFromFile(Join):
         self._unchanged = JoinDocument(result="unchanged", changed=False, node=self.node, troubles=existing.problems)
         return Plan(steps=())
 
-    def check_cluster(self, spec: ClusterSpec) -> None:
-        _require_matching_cluster(self._file, spec)
+    def check_cluster(self, spec: ClusterSpec, tunnel: Tunnel | None) -> None:
+        _require_matching_cluster(self._file, spec, tunnel)
 
     def _read_token(self) -> Token:
         piped = self._read_piped_token()
@@ -243,6 +245,8 @@ def _as_options(answers: AnswerFile, me: str) -> dict[str, object]:
         "detection": answers.detection,
         "interface": answers.interface,
         "drbd": answers.drbd,
+        "tunnel": answers.tunnel,
+        "tunnel_network": answers.tunnel_network,
         "mount": answers.mount,
         "fstype": answers.fstype,
         "no_fencing": answers.no_fencing,
@@ -328,7 +332,7 @@ def _compare_with_existing_node(procedure: SetupProcedure[Any], file: LoadedFile
     if not is_witness:
         for key, why in machine_differences(file.answers, spec, me, procedure.machine, procedure.layout):
             file.problems.add(key, why)
-    _require_matching_cluster(file, spec)
+    _require_matching_cluster(file, spec, wireguard.saved_tunnel(procedure.machine))
     # Stopped services are only reported, because they may have been stopped on purpose.
     stopped = [
         unit for unit in node_provisioning.hamail_units(is_witness) if not procedure.machine.is_unit_active(unit)
@@ -339,8 +343,8 @@ def _compare_with_existing_node(procedure: SetupProcedure[Any], file: LoadedFile
     return ExistingNode(spec=spec, configuration=source, problems=problems)
 
 
-def _require_matching_cluster(file: LoadedFile, spec: ClusterSpec) -> None:
-    for key, why in cluster_differences(file.answers, spec):
+def _require_matching_cluster(file: LoadedFile, spec: ClusterSpec, tunnel: Tunnel | None) -> None:
+    for key, why in cluster_differences(file.answers, spec, tunnel):
         file.problems.add(key, why)
     if file.problems:
         raise SetupError(

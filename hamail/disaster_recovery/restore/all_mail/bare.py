@@ -274,7 +274,8 @@ class BareRestore(Procedure[RestoreAllDocument]):
         old_disk, new_disk = new_cluster.old_and_new_disk(self.machine, spec.groups[manifest.group], manifest.mounts[0])
         if not old_disk.device.startswith("/dev/drbd"):
             file.write_text(source.replace(f'"{old_disk.device}"', f'"{new_disk.device}"'))
-        self._commands = [new_cluster.init_command(spec, manifest.group, new_disk), apply_command]
+        init_command = new_cluster.init_command(spec, manifest.group, new_disk, self._old_machine.tunnel)
+        self._commands = [init_command, apply_command]
 
     def planned(self) -> RestoreAllDocument:
         return RestoreAllDocument(result="planned", backup=self._journal.backup, warnings=self._warnings)

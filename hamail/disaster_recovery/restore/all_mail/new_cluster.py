@@ -10,6 +10,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.timing import STRETCH_ABOVE_MS
 from hamail.core.wording.render import format_exact_duration
+from hamail.pki.enrolment.tunnel_peers import Tunnel, with_real_addresses
 from hamail.services.base.companion_table import KINDS
 from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS, Machine
 from hamail.services.companions.model import companions_in
@@ -34,10 +35,13 @@ def old_and_new_disk(machine: Machine, group: GroupSpec, mount: str) -> tuple[St
     return old_disk, replace(old_disk, device=device)
 
 
-def init_command(spec: ClusterSpec, group_name: str, disk: Storage) -> str:
+def init_command(spec: ClusterSpec, group_name: str, disk: Storage, tunnel: Tunnel | None = None) -> str:
     """Return the `init` for the old cluster's nodes and addresses. The old cluster.toml later brings the rest."""
     group = spec.groups[group_name]
-    words = ["hamailctl", "init", "--cluster", spec.name, *_node_options(spec, group), *_address_options(group)]
+    words = ["hamailctl", "init", "--cluster", spec.name, *_node_options(with_real_addresses(spec, tunnel), group)]
+    if tunnel:
+        words += ["--tunnel-network", tunnel.network]
+    words += _address_options(group)
     words += ["--device", disk.device, "--mount", disk.mount]
     if spec.detection_ms > STRETCH_ABOVE_MS:  # The watchdog's timeout follows it, and each node keeps that itself.
         words += ["--detection", format_exact_duration(spec.detection_ms).replace(" ", "")]

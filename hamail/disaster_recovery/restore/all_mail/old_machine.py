@@ -3,6 +3,7 @@
 The old machine's network, fstab and identity are never taken over. They stay in the unpacked /etc, to be read.
 """
 
+import contextlib
 import filecmp
 import grp
 import os
@@ -21,6 +22,7 @@ from hamail.admin.sync import files
 from hamail.admin.twin import accounts
 from hamail.disaster_recovery.backup import whole_backup
 from hamail.disaster_recovery.backup.manifest import Manifest
+from hamail.pki.enrolment import tunnel_peers
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
 from hamail.services.filesystem import mail_folders
@@ -49,6 +51,9 @@ class OldMachine:
     def __init__(self, root: Path, manifest: Manifest) -> None:
         self.root = root
         self._manifest = manifest
+        self.tunnel: tunnel_peers.Tunnel | None = None
+        with contextlib.suppress(SetupError, OSError):  # A damaged list must not keep the mail from being restored.
+            self.tunnel = tunnel_peers.load(self._path(ETC / tunnel_peers.PEERS_FILE))
         self.folders = node_provisioning.load_mail_folders(self._path(ETC))
         self._accounts = accounts.read_users(root)
         self._uids = {name: account.uid for name, account in self._accounts.items()}

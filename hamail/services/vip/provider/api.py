@@ -6,10 +6,11 @@ A hosting provider's network ignores ARP announcements, so a floating address mo
 route it to another server.
 """
 
+import contextlib
 import ipaddress
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -95,6 +96,7 @@ REQUEST_TIMEOUT_S = 8.0
 # The time limit for a move request. It is long, because some providers answer only when the address has moved.
 MOVE_TIMEOUT_S = 150.0
 RESERVE_S = 2.0
+REASON_CHARS_MAX = 200
 PROGRESS_EVERY_S = 5.0
 
 
@@ -244,6 +246,18 @@ def without_secrets(message: str, text: str) -> str:
     for value in sorted((value for value in values if len(value) >= SECRET_CHARS_MIN), key=len, reverse=True):
         message = message.replace(value, "(secret)")
     return message
+
+
+@contextlib.contextmanager
+def errors_without_secrets(text: str) -> Iterator[None]:
+    """Turn every error of the block into a ProviderError, without the secrets of the credentials file `text`."""
+    try:
+        yield
+    except ProviderError as error:
+        message = without_secrets(str(error), text)
+        raise type(error)(" ".join(message.split())[:REASON_CHARS_MAX], error.wait_s) from None
+    except Exception as error:  # noqa: BLE001 - the provider's answer can have any shape
+        raise ProviderError(f"its answer cannot be read ({type(error).__name__})") from None
 
 
 def _parse_assignment(line: str) -> tuple[str, str] | None:

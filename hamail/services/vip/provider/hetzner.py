@@ -2,6 +2,7 @@
 
 import base64
 import json
+from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from typing import Any
 from urllib.parse import urlencode
@@ -20,7 +21,7 @@ from hamail.services.vip.provider.json_client import HttpReply, JsonClient
 
 CLOUD_URL = "https://api.hetzner.cloud/v1"
 ROBOT_URL = "https://robot-ws.your-server.de"
-PAGES_MAX = 20  # The most pages of floating IPs that are searched.
+PAGES_MAX = 20  # The most pages of floating IPs or servers that are searched.
 # Hetzner Cloud sends these with a status from 400 to 499, although the request is right and may succeed later.
 CLOUD_PASSING_ERRORS = ("maintenance", "service_error", "resource_unavailable", "unavailable")
 ROBOT_BLOCK_S = 600  # After three failed logins, Hetzner's Robot API blocks the client for this long.
@@ -37,16 +38,24 @@ class HetznerCloud:
         self._id = 0
 
     def where(self) -> str:
-        for page in range(1, PAGES_MAX + 1):
-            listed = self._call("GET", f"/floating_ips?per_page=50&page={page}")
-            for entry in listed["floating_ips"]:
-                if self._request.ip in ip_network(entry["ip"], strict=False):
-                    self._id = int(entry["id"])
-                    self._request.seen.block = entry["ip"]
-                    return str(entry["server"] or "")
-            if not listed["meta"]["pagination"]["next_page"]:
-                break
+        for entry in self._list("floating_ips"):
+            if self._request.ip in ip_network(entry["ip"], strict=False):
+                self._id = int(entry["id"])
+                self._request.seen.block = entry["ip"]
+                return str(entry["server"] or "")
         raise ProviderMisconfigured(f"the token's project has no floating IP {self._request.ip}")
+
+    def servers_by_address(self) -> dict[str, str]:
+        """Map the public IPv4 address of each server in the token's project to the server's ID."""
+        servers = (server for server in self._list("servers") if server["public_net"]["ipv4"])
+        return {server["public_net"]["ipv4"]["ip"]: str(int(server["id"])) for server in servers}
+
+    def _list(self, kind: str) -> Iterator[Any]:
+        for page in range(1, PAGES_MAX + 1):
+            listed = self._call("GET", f"/{kind}?per_page=50&page={page}")
+            yield from listed[kind]
+            if not listed["meta"]["pagination"]["next_page"]:
+                return
 
     def move(self) -> str:
         body = json.dumps({"server": int(self._request.server)})

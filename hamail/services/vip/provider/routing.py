@@ -38,11 +38,11 @@ from hamail.services.vip.provider.api import (
     RouteRequest,
     Seen,
     Spare,
+    errors_without_secrets,
     load_all_notes,
     load_note,
     read_credentials,
     save_notes,
-    without_secrets,
 )
 from hamail.system.processes import boottime_s
 
@@ -56,7 +56,6 @@ WATCH_PAUSE_MIN_S = 5.0  # The shortest interval between checks while the previo
 # If a spare's test of whether it could get the address fails, the spare waits this long before it tests again.
 RETEST_S = 60.0
 DECLINE_EVERY_S = 3600.0  # A start is failed on purpose, to send the group back, at most this often.
-REASON_CHARS_MAX = 200
 SPARE_TEST_S = 60  # hamail tests at this interval whether a spare could get the address.
 
 
@@ -126,15 +125,10 @@ class ProviderAccount:
     def open_api(self, seen: Seen) -> Iterator[ProviderApi]:
         """Yield the provider's client. Every error becomes a ProviderError, with secrets removed from its message."""
         path = self._call.text("credentials_file")
-        secret = ""
-        try:
+        with errors_without_secrets(""):
             secret = read_credentials(path) if path else ""
+        with errors_without_secrets(secret):
             yield self._create_client(secret, path, seen)
-        except ProviderError as error:
-            message = without_secrets(str(error), secret)
-            raise type(error)(" ".join(message.split())[:REASON_CHARS_MAX], error.wait_s) from None
-        except Exception as error:  # noqa: BLE001 - the provider's answer can have any shape
-            raise ProviderError(f"its answer cannot be read ({type(error).__name__})") from None
 
     def _create_client(self, secret: str, path: str, seen: Seen) -> ProviderApi:
         """Create the provider's client. The imports are late, so that HTTP and TLS are loaded only for a request."""
@@ -152,13 +146,9 @@ class ProviderAccount:
                     operation = parameter.partition("_")[0]  # For example, "move" from "move_command".
                     programs[operation] = call.text(parameter)
             return CommandProvider(request, secret, programs)
-        from hamail.services.vip.provider import hetzner, ovh
+        from hamail.services.vip.provider import account
 
-        if kind == hosting_provider.OVH:
-            return ovh.Ovh(request, secret, path)
-        if kind == hosting_provider.HETZNER_CLOUD:
-            return hetzner.HetznerCloud(request, secret, path)
-        return hetzner.HetznerRobot(request, secret, path)
+        return account.client_for(kind, request, secret, path)
 
 
 def start(call: Call, name: str) -> None:
