@@ -114,4 +114,6 @@ def fail_over(reader: Reader) -> None:
         return int(lab.nodes["n1"].run(f"systemctl show -P {name}TimestampMonotonic {unit}").stdout)
 
     tunnel = moment("wg-quick@hamail0", "ActiveEnter")
-    assert 0 < tunnel <= min(moment(unit, "ExecMainStart") for unit in ("hamail-executor", "hamaild"))
+    assert 0 < tunnel <= min(moment(unit, "ExecMainStart") for unit in ("hamail-executor", "hamaild")), (
+        "the tunnel is first"
+    )

@@ -132,12 +132,13 @@ def silent_peers(machine: Machine, tunnel: Tunnel, me: NodeName) -> list[NodeNam
 
 def stop(machine: Machine) -> None:
     """Take the tunnel down for good, if there is one. The key stays."""
-    if not (machine.path(PEERS_FILE).exists() or machine.path(CONFIG_FILE).exists()):
+    folder = machine.path(PEERS_FILE).parent  # It is the first thing to be made, and the last to go.
+    if not folder.exists():
         return
     machine.systemd.disable(REFRESH_TIMER, REFRESH_SERVICE, now=True, check=False)
     machine.systemd.disable(UNIT, now=True, check=False)
     remove(machine.path(CONFIG_FILE))
-    remove(machine.path(PEERS_FILE).parent)
+    remove(folder)
 
 
 def erase(machine: Machine) -> None:

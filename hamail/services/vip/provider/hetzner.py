@@ -138,7 +138,8 @@ class HetznerRobot:
 
     def _configured_spelling(self, address: str | None) -> str:
         """Return the address as the parameter `servers` spells it, since an IPv6 address has several spellings."""
-        known = {ip_address(server): server for server in (self._request.server, *self._request.others.values())}
+        servers = filter(None, (self._request.server, *self._request.others.values()))  # `init` knows none at first.
+        known = {ip_address(server): server for server in servers}
         return known.get(ip_address(address), address) if address else ""
 
     def _call(self, method: str, path: str, body: str = "") -> Any:

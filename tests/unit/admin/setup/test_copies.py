@@ -2,7 +2,6 @@
 
 import itertools
 import shutil
-from contextlib import nullcontext
 from ipaddress import ip_interface
 from types import SimpleNamespace
 
@@ -169,13 +168,15 @@ def disk_chooser(machine: Bench, choices: SetupChoices) -> DrbdDiskChooser:
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_init_refuses_a_public_path_unless_it_is_encrypted(ready: Bench, encrypted: bool) -> None:
+def test_a_public_path_gets_a_tunnel_unless_it_is_encrypted(ready: Bench, encrypted: bool) -> None:
     """The addresses are only compared; nothing is sent to them."""
     ready.here["link0"] = (ip_interface("11.0.0.1/24"),)
     write(ready.root / "sys/class/net/link0/uevent", "DEVTYPE=wireguard\n" if encrypted else "")
     given = answers(ready.root, drbd=True, nodes={"n1": "11.0.0.1", "n2": "11.0.0.2"}, vips=("11.0.0.9/32",))
-    with nullcontext() if encrypted else pytest.raises(SetupError, match=r"11\.0\.0\.2"):
-        init.plan_init(given, ready, layout(ready.root))
+    ready.programs.add("wireguard-go")
+    plan = init.plan_init(given, ready, layout(ready.root))
+    assert plan.drbd.nodes == (given.nodes if encrypted else {"n1": "10.74.60.1", "n2": "10.74.60.2"})
+    assert (plan.tunnel is None) == encrypted
 
 
 @pytest.mark.parametrize(
