@@ -131,7 +131,7 @@ def silent_peers(machine: Machine, tunnel: Tunnel, me: NodeName) -> list[NodeNam
 
 
 def stop(machine: Machine) -> None:
-    """Take the tunnel down for good, if there is one. The key stays."""
+    """Take the tunnel down permanently, if there is one. The key stays."""
     folder = machine.path(PEERS_FILE).parent  # It is the first thing to be made, and the last to go.
     if not folder.exists():
         return

@@ -66,7 +66,7 @@ def _stored_secret(provider: str) -> str:
 
 def _ask_for_secret(provider: str) -> str:
     """Return the text of a credentials file, or "" if an answer is empty."""
-    values = {}
+    values: dict[str, str] = {}
     for name, title in accounts.CREDENTIALS[provider].items():
         question = title if values else f"{title} (empty: go on without)"
         is_hidden = name not in SHOWN_WHILE_TYPED

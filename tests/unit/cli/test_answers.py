@@ -149,7 +149,7 @@ def test_join_gets_the_consents_of_its_own_node_only(server: Server) -> None:
 
     def plan(join: Join) -> None:
         token = join.options.read_token()
-        join.check_cluster(spec)
+        join.check_cluster(spec, None)
         choices = join.chosen
         joined.append((token.cluster, join.options.node, join.options.witness, choices.aside, choices.overwrite))
         raise SetupError("the test ends here")
