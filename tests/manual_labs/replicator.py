@@ -2,7 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
+from tests.cluster.far_copy.far_copy_kit import REFUSED, command
+from tests.cluster.far_copy.handover_kit import answers
+from tests.cluster.single import kit
 from tests.lab import ordinary, profile, waiting
 from tests.lab.clients import Client, Folder, message
 from tests.lab.instruments import netns
@@ -10,7 +14,8 @@ from tests.lab.lab import Lab
 from tests.manual import labs
 from tests.manual.reader import Reader
 
-PROFILE = profile.load("tls-only")
+_MDBOX = profile.load("tls-only")
+PROFILE = replace(_MDBOX, packages=(*_MDBOX.packages, "openssh-server"))
 USER = PROFILE.users[0]
 FILE = "/etc/dovecot/conf.d/90-replication.conf"
 SETTINGS = """mail_plugins = $mail_plugins notify replication
@@ -73,7 +78,8 @@ def replicate(lab: Lab, node: str, partner: str) -> None:
 
 @contextmanager
 def up(lab: Lab) -> Iterator[None]:
-    labs.server(lab, PROFILE.name)
+    ordinary.up(lab, PROFILE)
+    kit.allow_ssh(lab, "n2")
     replicate(lab, "n2", "n1")
     replicate(lab, "n1", "n2")
     for user in PROFILE.users:
@@ -94,31 +100,19 @@ def fall_behind(reader: Reader) -> None:
     assert inbox_size(lab, "n2") == inbox_size(lab, "n1") + 1
 
 
-def init_warns(reader: Reader) -> None:
-    first = reader.lab.nodes["n1"]
-    done = first.run([*ordinary.init_command(reader.lab, PROFILE), "--dry-run"], timeout_s=labs.PATIENCE_S)
-    print(done.stderr, file=reader.transcript)
-    assert "mail_replica" in done.stdout + done.stderr, done
-    first.run("test ! -e /etc/hamail/cluster.toml -a ! -L /var/vmail")
+def old_mail_is_refused(reader: Reader) -> None:
+    command(reader.lab.nodes["n1"], f"far add {reader.lab.addresses.v4('n2')} --yes", REFUSED)
 
 
-def nothing_is_lost(reader: Reader) -> None:
-    assert accounts(reader.lab, "n2") == _expected
-    reader.lab.nodes["n2"].run("test -d /var/vmail.before-hamail/example.test/alice")
+def nothing_is_lost(reader: Reader, node: str) -> None:
+    lab = reader.lab
+    assert accounts(lab, node) == _expected
+    assert [name for name in ("n1", "n2") if answers(lab, lab.addresses.v4(name), PROFILE.imap)] == [node]
 
 
 def comes_back(reader: Reader) -> None:
-    """The active n2 gets the old settings of n1, as sync would copy them, and so replicates with itself."""
     lab = reader.lab
-    replicate(lab, "n2", "n2")
-    deliver(lab, "n2", "with-itself")
-    done = lab.nodes["n2"].run("hamailctl doctor --only dovecot", check=False, timeout_s=labs.PATIENCE_S)
+    replicate(lab, "n1", "n2")
+    done = lab.nodes["n1"].run("hamailctl doctor --only dovecot", check=False, timeout_s=labs.PATIENCE_S)
     print(done.stdout, file=reader.transcript)
     assert "mail_replica" in done.stdout, done
-    for user in PROFILE.users:
-        done = lab.nodes["n2"].run(f"doveadm sync -u {user} -d -f -l 2", check=False, timeout_s=labs.PATIENCE_S)
-        print(done.stderr, file=reader.transcript)
-    found = accounts(lab, "n2")
-    inbox = found[USER]["INBOX"].mails
-    del inbox[max(inbox)]
-    assert found == _expected

@@ -397,7 +397,6 @@ def _set_common_lock_hostname(editor: DovecotEditor) -> None:
     "dovecot-replicator",
     "Dovecot's own replication is switched off",
     "Dovecot exchanges changes with outdated mailboxes, or with itself after a move",
-    Scope.PAIR,
 )
 def check_replicator(findings: Findings) -> CheckResults:
     for node, survey in _surveys(findings).items():
@@ -412,7 +411,7 @@ def check_replicator(findings: Findings) -> CheckResults:
 
 def replication_problem(settings: Sequence[str]) -> str:
     """Describe a replicator that is still on. init has no fix, because the other server may still have newer mail."""
-    return f"Dovecot's replicator is still set up ({', '.join(settings)}), but a pair has only one set of mailboxes"
+    return f"Dovecot's replicator is still set up ({', '.join(settings)}), but hamail has only one set of mailboxes"
 
 
 @check(
