@@ -130,7 +130,7 @@ def _takeover_alert(subject: str, far: FarFacts, make: Callable[..., Alert]) -> 
     step = ""
     if far.error:
         remove = f"hamailctl far remove --group {subject.partition('/')[0]}"
-        step = f"check {far.server}; if it is lost for good, open the ports on the active node with {remove}"
+        step = f"check {far.server}; if it is permanently lost, open the ports on the active node with {remove}"
     return make("far-copy-active", subject, why, step=step)
 
 

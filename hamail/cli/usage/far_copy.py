@@ -63,7 +63,7 @@ def merge(app: App, /, **given: Any) -> None:
 def remove(app: App, /, **given: Any) -> None:
     """End the far copy. Run it as root on the active node. The mail on the far server is not deleted.
 
-    It also opens the mail ports here if a far server that has taken over is lost for good.
+    It also opens the mail ports here if a far server that has taken over is permanently lost.
 
     On the far server itself, it only removes the cluster's access. After a takeover, that server then goes on serving.
     """

@@ -161,7 +161,7 @@ class Closure:
         os.utime(self._ports_file)
 
     def has_been_away(self) -> bool:
-        """True unless the site has listened to the far server lately, and since this machine's boot.
+        """True unless the site has listened to the far server recently, and since this machine's boot.
 
         A wrong clock costs a needless question, or else leaves the question to the copier.
         """

@@ -14,7 +14,7 @@ TEMPLATE_UNIT = f"{INSTANCE_UNIT_PREFIX}.service"
 CHROOT_SCRIPT = "/usr/lib/postfix/configure-instance.sh"  # The unit of Debian 12 runs this before a start.
 SNI_SETTING = "tls_server_sni_maps"
 SHOW_DOMAIN = (POSTCONF, "-xh", "mydomain")
-DELIVERED_FROM = ("incoming", "active", "deferred")  # The folders of a queue whose mail Postfix delivers by itself.
+DELIVERED_FROM = ("incoming", "active", "deferred")  # The folders of a queue whose mail Postfix tries to deliver.
 
 
 def check(folder: str) -> list[str]:
