@@ -87,7 +87,7 @@ class FarChannels:
         return errors
 
     def _store(self, supply: Supply) -> Record:
-        channels = {}
+        channels: dict[str, c.Channel] = {}
         files: dict[str, tuple[bytes, int]] = {}  # Each with its content and its mode.
         for number, (name, channel) in enumerate(supply.spec.channels.items()):
             for path in c.secret_files(channel).values():

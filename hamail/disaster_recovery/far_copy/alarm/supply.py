@@ -38,7 +38,7 @@ _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\sA-Za-z0-9+/=]+-----EN
 def gather(machine: Machine, spec: c.ClusterSpec) -> tuple[Supply, dict[str, str]]:
     """Return the channels that could work without the main site, and for each other one the reason."""
     notify = spec.notify or c.NotifySpec()
-    files = {}
+    files: dict[str, bytes] = {}
     errors = {}
     for name, channel in notify.channels.items():
         try:

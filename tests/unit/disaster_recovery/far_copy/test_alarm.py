@@ -103,7 +103,7 @@ def test_a_silence_is_reported_once_repeated_and_ended(alarm):
 
 
 def test_a_new_limit_reaches_the_far_server(alarm):
-    alarm.source = alarm.source.replace(f'server = "{SERVER}"', f'alert_after = "40"\nserver = "{SERVER}"')
+    alarm.source = alarm.source.replace("parameters.server", 'parameters.alert_after = "40"\nparameters.server')
     alarm.configure(CHAT)
     assert alarm.after(40) == ["alert"]
 
