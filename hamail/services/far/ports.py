@@ -1,7 +1,7 @@
 """Keeps other machines away from a group's mail ports while its far server serves, with rules of nftables.
 
-Postfix and Dovecot keep running, because a merge needs them, and connections from this machine pass, so their checks
-do too. A sender gets no answer, and tries the next MX host or comes back later.
+Postfix and Dovecot keep running, because a merge needs them. Connections from this machine pass, so that their checks
+and filters work, but a webmail cannot log in. A sender gets no answer, and tries the next MX host or comes back later.
 
 The rules last until the next boot. The files that decide on them lie beside the far server's key on the storage, so
 they move with the group. `disaster_recovery.far_copy.main_site` has the rule for when the ports are closed.
@@ -9,6 +9,7 @@ they move with the group. `disaster_recovery.far_copy.main_site` has the rule fo
 
 import math
 import os
+import pwd
 import time
 from contextlib import suppress
 from enum import Enum
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.entry_points import EntryPoint
 from hamail.ocf import commands, saved_state
@@ -24,6 +26,7 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Failure
 from hamail.services.base import tcp_sockets
 from hamail.services.base.records import RECORDS
+from hamail.services.docker import mail_ports
 from hamail.services.drain.firewall import FAMILIES, SYN
 from hamail.system import processes
 from hamail.system.disk import RealDisk, write_atomically
@@ -32,6 +35,7 @@ from hamail.system.host import Host
 from hamail.system.processes import boottime_s
 from hamail.system.programs import read_head
 
+DAEMON_USER = "hamail"
 LEASE_S = 90  # The kernel ends a closure for a handover after this time, unless it is renewed.
 LISTENED_S = 120  # A site whose copier has listened to the far server within this time has not been away.
 QUESTION_S = 30  # The time limit for the program that asks the far server.
@@ -77,22 +81,32 @@ def _removal(group: str) -> str:
     return f"table inet {_table(group)} {{}}\ndelete table inet {_table(group)}\n"
 
 
-def _rules(ports: MailPorts, interface: str, end: str, packets: str) -> str:
+def _rules(ports: MailPorts, packets: str, end: str, flags: str = "") -> str:
     """Return the rules of one chain. `end` is "d" or "s", for the packets to or from the ports."""
     numbers = ", ".join(map(str, ports.numbers))
     places = [f"{FAMILIES[ip_address(address).version]} {end}addr {address}" for address in ports.addresses] or [""]
     return "".join(
-        f"{interface} != lo {place} tcp {end}port {{ {numbers} }} {packets} meta l4proto @closed drop\n"
-        for place in places
+        f"{packets} {place} tcp {end}port {{ {numbers} }} {flags} meta l4proto @closed drop\n" for place in places
     )
+
+
+def _webmail_rules(ports: MailPorts) -> str:
+    """Return the rules that keep this machine's programs away from the mailboxes, except those of root and hamaild."""
+    checkers = ["0"]
+    with suppress(KeyError):
+        checkers.append(str(pwd.getpwnam(DAEMON_USER).pw_uid))
+    numbers = [number for number in (*mail_ports.IMAP, *mail_ports.POP3) if number in ports.numbers]
+    if not numbers:
+        return ""
+    return _rules(replace(ports, numbers=numbers), f"oif lo meta skuid != {{ {', '.join(checkers)} }}", "d")
 
 
 def _install(host: Host, ports: MailPorts, seconds: float, *, only_new: bool = False) -> None:
     """Replace the rules in one step. They apply while the set `closed` has its element."""
     timeout = "" if math.isinf(seconds) else f" timeout {seconds}s"
-    inward = _rules(ports, "iif", "d", SYN if only_new else "")
+    inward = _rules(ports, "iif != lo", "d", SYN if only_new else "")
     # No acknowledgement may reach a client that is still connected, but the end of its connection may.
-    outward = "" if only_new else _rules(ports, "oif", "s", "tcp flags & rst == 0")
+    outward = "" if only_new else _rules(ports, "oif != lo", "s", "tcp flags & rst == 0") + _webmail_rules(ports)
     table = f"""table inet {_table(ports.group)} {{
         set closed {{ type inet_proto; flags timeout; elements = {{ tcp{timeout} }}; }}
         chain inward {{ type filter hook input priority -300; policy accept;\n{inward} }}

@@ -64,6 +64,10 @@ class Servers:
         kit.wait_until_watched(self.main)
         until(lambda: self.facts().get("ports_closed") and "far-copy-active" in self.alerts(), "status says so")
 
+    def lets_webmail_in(self) -> bool:
+        connect = "runuser -u www-data -- timeout 3 bash -c ': </dev/tcp/127.0.0.1/143'"
+        return self.main.run(connect, check=False).returncode == 0
+
     def switch_main_on(self) -> None:
         self.lab.on("n1")
         running = "ss -Hltn 'sport = 25' | grep -q . && ss -Hltn 'sport = 143' | grep -q ."
@@ -120,9 +124,10 @@ def test_a_planned_takeover_and_its_merge_never_show_a_user_less_mail(servers: S
             servers.switch_main_on()
             servers.wait_until_status_shows_closed_ports()
             command(servers.main, "status", 1)
+            assert not servers.lets_webmail_in()
         command(servers.main, "far merge --yes")
         user.wait_until_served_by(home)
-    assert user.journey() == [home, away, home]
+    assert user.journey() == [home, away, home] and servers.lets_webmail_in()
     until(lambda: set(servers.read(home)) >= user.accepted_by.keys(), "the last mails are delivered")
     subjects = servers.read(home)
     assert all(subjects.count(subject) == 1 for subject in user.accepted_by)
