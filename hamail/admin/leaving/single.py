@@ -70,7 +70,7 @@ class DissolveSingle(Procedure[DissolveDocument]):
         ]
         steps = [
             Step("Stopping hamail", lambda: parts.stop_hamail(self.machine, self._disks), no_return=True),
-            Step("Deleting the records on the disks", self._delete_records),
+            Step("Deleting the records on the disks", lambda: parts.delete_records(self._disks)),
             Step("Deleting the configuration and the keys", self._delete_files),
         ]
         return Plan(steps=steps, actions=self._actions, warnings=warnings, question=f"End hamail on {self._node}?")
@@ -88,11 +88,6 @@ class DissolveSingle(Procedure[DissolveDocument]):
         is_stopped = any(state.group(group.name).stopped for group in groups)
         warnings = ["Mail is stopped. Start it afterwards: systemctl start dovecot postfix"] if is_stopped else []
         return (state.spec if state.spec.is_single else spec), warnings
-
-    def _delete_records(self) -> None:
-        for disk in self._disks:
-            for record in parts.records_in(disk):
-                remove(record)
 
     def _delete_files(self) -> None:
         caches = (path for pattern in CACHES for path in self.machine.root.glob(pattern))

@@ -51,7 +51,7 @@ class Shell:
                 self.page = page
             case fx.Sleep(ms):
                 self.now_ns += ms * 1_000_000
-            case fx.StopResource(handle, name):
+            case fx.StopResource(handle, name) | fx.LetGo(handle, name):
                 self.step(ev.ResourceObserved(handle, name, ev.StateChanged(ev.ResourceState.DOWN)))
             case fx.StartResource(handle, name):
                 self.step(

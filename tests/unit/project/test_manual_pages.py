@@ -51,7 +51,7 @@ def test_every_command_that_a_page_names_is_tested(page: Path, tested: set[str])
 
 
 def test_the_commands_of_the_readme_are_those_of_the_installation():
-    parts = [*pages.read(pages.DOCS / "install.md"), *pages.read(pages.DOCS / "protect.md")]
+    parts = [part for page in ("install", "protect", "single-server") for part in pages.read(pages.DOCS / f"{page}.md")]
     typed = [command.text for part in parts for command in part.commands]
     shown = re.findall(r"(?m)^((?:hamailctl|apt) .*?) +#", PAGES[0].read_text())
     assert shown

@@ -10,10 +10,11 @@ from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure, des
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import CancelResult
-from hamail.admin.setup.single.growth import Growth
+from hamail.admin.setup.single.growth import FOLDER, Growth
 from hamail.admin.tunnel import wireguard
 from hamail.pki.authority import PkiError
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
+from hamail.services.base.file_transaction import remove
 from hamail.system.errors import SetupError
 
 
@@ -44,9 +45,11 @@ class CancelInit(SetupProcedure[CancelResult]):
 
     def plan_new(self) -> Plan:
         if Growth.begun(self.machine, self.layout) and (self._has_incomplete_files() or self.ca.load_spec().is_single):
-            return Plan(steps=[Step("Noting the cancellation", self._begin), *self._steps_back_to_single()])
+            return Plan(steps=self._steps_back_to_single())
         if self.has_removed_leftovers and not self.ca.cluster_file.exists():
             return Plan(steps=())
+        if self.has_removed_leftovers and self.ca.load_spec().is_single:
+            return Plan(steps=[Step("Deleting the copy of its files", lambda: remove(self.machine.path(FOLDER)))])
         raise SetupError("there is no unfinished init here", "From a pair back to one server: hamailctl dissolve")
 
     def plan_rest(self) -> Plan:
@@ -69,7 +72,13 @@ class CancelInit(SetupProcedure[CancelResult]):
 
     def _steps_back_to_single(self) -> list[Step]:
         growth = Growth.begun(self.machine, self.layout)
-        return [Step("Starting hamail as a single server again", growth.bring_back)] if growth else []
+        if growth is None:
+            return []
+        return [
+            Step("Noting the cancellation", self._begin),
+            Step("Starting hamail as a single server again", growth.bring_back),
+            Step("Deleting the record of the work", self.records.delete),
+        ]
 
     def _other_nodes_that_joined(self) -> tuple[str, ...]:
         try:

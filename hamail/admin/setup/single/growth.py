@@ -48,6 +48,7 @@ class Growth:
         self._source = source
         self._spec = parse_cluster(source, "the single server's configuration")
         self._folder = machine.path(FOLDER)
+        self._draft = self._folder.with_suffix(".draft")
         self._disks = parts.plain_disks(machine, self._spec)
 
     def is_same_as(self, other: "Growth | None") -> bool:
@@ -68,12 +69,15 @@ class Growth:
                 return None
         except ConfigError:
             return None
-        if (growth := cls.begun(context.machine, layout)) or not file.exists():
-            return growth
+        begun = cls.begun(context.machine, layout)
+        if not file.exists():
+            return begun
         try:
             state = context.cluster.state()
             parts.require_nothing_unfinished(context.cluster.status())
         except ControlError as error:
+            if begun:
+                return begun
             hint = "Its configuration is needed for the pair. Start it: systemctl start hamail-executor hamaild"
             raise SetupError(f"this single server's hamaild does not answer: {error.reason}", hint) from None
         if list(state.spec.groups) != [GROUP] or state.group(GROUP).stopped:
@@ -122,21 +126,17 @@ class Growth:
             else:
                 yield path, value
 
-    @property
-    def _has_begun(self) -> bool:
-        return (self._folder / CONFIGURATION).exists()
-
     def set_aside(self) -> None:
         """Stop the single server's hamail, and make room for the files of the pair's first node."""
         etc = self._layout.etc
-        if not self._has_begun:
-            draft = self._folder.with_suffix(".draft")
+        if not (self._folder / "log").exists():  # The log leaves first and returns last, so the server is still whole.
+            draft = self._draft
             remove(draft)
-            remove(self._folder)
             draft.mkdir(0o700)
             self._machine.run_checked("cp", "-a", str(etc), str(draft / "etc"))
             (draft / CONFIGURATION).write_text(self._source)
             node_provisioning.flush(draft)
+            self._forget()
             draft.rename(self._folder)
             node_provisioning.flush(self._folder)
         parts.stop_hamail(self._machine, self._disks)
@@ -153,17 +153,18 @@ class Growth:
 
     def bring_back(self) -> None:
         """Make this a single server again. The files of the pair must be gone."""
-        if not self._has_begun:
+        remove(self._draft)
+        if not (self._folder / CONFIGURATION).exists():
             return
         self._machine.run_checked("cp", "-a", "-T", str(self._folder / "etc"), str(self._layout.etc))
         service_control.forget_epochs(self._machine, self._layout.state)
-        for place, name in self._state_folders():
+        for place, name in reversed(self._state_folders()):
             if (self._folder / name).exists():
                 remove(place)
                 self._machine.run_checked("mv", "-T", str(self._folder / name), str(place))
         node_provisioning.flush(self._layout.etc, self._folder)
-        self._forget()
         parts.start_hamail(self._machine)
+        self._forget()
 
     def copy_records(self, mount: str) -> None:
         """Copy hamail's records from the plain disk to the pair's mounted storage."""
@@ -176,9 +177,7 @@ class Growth:
     def finish(self, mount: str) -> list[str]:
         """Delete what is left of the single server, once the pair has the mail. Return warnings."""
         former = [disk for disk in self._disks if disk != self._machine.path(mount) and disk.is_dir()]
-        for disk in former:
-            for record in parts.records_in(disk):
-                remove(record)
+        parts.delete_records(former)
         self._forget()
         return parts.describe_kept_mail(self._machine, former)
 

@@ -78,6 +78,13 @@ def records_in(disk: Path) -> list[Path]:
     return sorted(path for path in own if path.name not in (CLAIM_FILE, *SET_ASIDE) or _holds_no_file(path))
 
 
+def delete_records(disks: Iterable[Path]) -> None:
+    for record in [record for disk in disks for record in records_in(disk)]:
+        remove(record)
+        if os.path.lexists(record):  # `remove` ignores the errors within a folder.
+            raise SetupError(f"{record} could not be deleted")
+
+
 def _holds_no_file(path: Path) -> bool:
     return path.is_dir() and not any(files for _, _, files in os.walk(path))
 
