@@ -22,10 +22,11 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from hamail.admin.local_node import own_name
+from hamail.admin.local_node import GROWING, own_name
 from hamail.admin.mail_store.store import Store, open_store
 from hamail.admin.ssh.session import FullDisk, Refusal, Session
 from hamail.api.client import ControlClient
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.jobs import INCOMPLETE, DropAdvice, FarFacts
 from hamail.disaster_recovery.far_copy import (
     changes,
@@ -50,6 +51,7 @@ from hamail.disaster_recovery.far_copy.merging import unmerged_holds
 from hamail.disaster_recovery.far_copy.migration import judge as migration_judge
 from hamail.disaster_recovery.far_copy.migration.progress import Migration, left_over
 from hamail.disaster_recovery.far_copy.newer_mail import NewerMail
+from hamail.disaster_recovery.far_copy.plan import make_plan
 from hamail.disaster_recovery.far_copy.protocol import StoreRecord
 from hamail.disaster_recovery.far_copy.readiness.periodic_test import RegularTest
 from hamail.disaster_recovery.far_copy.remote_history import RemoteHistory
@@ -122,6 +124,22 @@ class Copier:
             self._note_answer(session.ask(protocol.BEGIN))  # A takeover must be noticed even if nothing is copied.
         except Refusal as refusal:
             raise StoreRefused(refusal.reason, refusal.hint) from None
+        try:
+            link.greet(session, self.store)
+        except link.StorageMoved as moved:
+            self._follow_growth(session, moved)
+
+    def _follow_growth(self, session: Session, moved: link.StorageMoved) -> None:
+        """Have the far server of a former single server move its store. That cannot be undone, as `init` still can."""
+        if GROWING.exists():
+            raise SetupError("nothing is copied until hamailctl init has made the pair")
+        resource = GroupParts(self.store.group).far_copy
+        addresses = resource.parameters.get("public_address", "") if resource else ""
+        try:
+            session.ask(protocol.GROW, make_plan(self.store, self.facts.server, addresses))
+        except Refusal as refusal:
+            sys.stderr.write(f"{refusal}\n")
+            raise moved from None
         link.greet(session, self.store)
 
     def _drop_sender(self) -> None:

@@ -3,8 +3,10 @@
 /var/vmail becomes a link to /srv/mail/var/vmail, as on any far server of a pair, and all states get those paths. No
 mail is copied, and the states keep their numbers, times and holds. So nothing else needs to know of the growth.
 
-Only `far add` begins this. Its record keeps all others away from the store, and the keeper finishes an interrupted
-move without the main site. The functions raise HamailError or OSError.
+The pair's copier begins this, or `far add` if the far server has files in the way. A record keeps all others away from
+the store meanwhile, and the keeper finishes an interrupted move without the main site.
+
+The functions raise HamailError or OSError.
 """
 
 import os
@@ -17,7 +19,8 @@ from msgspec.structs import replace
 
 from hamail.admin.mail_store import room
 from hamail.admin.setup.migration import folder_switch, joining_server
-from hamail.disaster_recovery.far_copy import own_tree
+from hamail.disaster_recovery.far_copy import own_tree, plan_limits
+from hamail.disaster_recovery.far_copy.history import limits
 from hamail.disaster_recovery.far_copy.history.format import FOLDER, State, escape, mount_of, unescape
 from hamail.disaster_recovery.far_copy.history.messages import Part
 from hamail.disaster_recovery.far_copy.history.service import HistoryService
@@ -55,6 +58,9 @@ def check(state: FarState, plan: FarPlan) -> None:
     """Refuse a move that would need a copy of the mail, or that would meet another history."""
     if state.growth_file.exists() or not is_due(state, plan):
         return
+    plan_limits.require_own_folders_spared(state, plan)
+    if not plan.mounts or not all(mount_of(link.target, plan.mounts) for link in plan.links.links.values()):
+        raise SetupError("the pair's mail folders are not on its storage")
     history = own_tree.history_of(state)
     mount = Path(plan.mounts[0])
     if mount / FOLDER not in history.folders and os.path.lexists(mount / FOLDER):
@@ -68,6 +74,20 @@ def check(state: FarState, plan: FarPlan) -> None:
             raise SetupError(f"its {folder} cannot move to {mount}, which is on another disk", hint)
     journals = (history.folder / "journals").glob("*")
     room.require(history.folder, 2 * sum(journal.stat().st_size for journal in journals), PURPOSE)
+
+
+def follow_unattended(state: FarState, plan: FarPlan) -> None:
+    """Move the store at the copier's request. Like a new place, the new paths must take nothing from this server."""
+    if is_due(state, plan) and not state.growth_file.exists():
+        if plan.owner != state.plan.owner:
+            raise SetupError(f"it is the far copy of {state.plan.owner}")
+        known = limits.admitted(state.store.mounts)
+        targets = (link.target for link in plan.links.links.values())
+        for path in (*plan.mounts, *targets, *plan.links.links):
+            if objection := limits.objection_to(path, [limits.ROOT], known, takes_files=False):
+                raise SetupError(f"it cannot use {path!r}, because {objection}")
+        check(state, plan)
+    follow(state, plan)
 
 
 def follow(state: FarState, plan: FarPlan) -> None:

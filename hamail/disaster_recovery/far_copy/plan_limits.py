@@ -23,9 +23,15 @@ def require_harmless(state: FarState, plan: FarPlan) -> None:
     if not has_storage(state, plan.mounts, plan.is_plain):
         hint = f"Set it up for the new ones: {shell_words('hamailctl', 'far', 'add', state.plan.server)}"
         raise SetupError("the storage no longer has the mount points for which this far server was set up", hint)
+    require_own_folders_spared(state, plan)
+
+
+def require_own_folders_spared(state: FarState, plan: FarPlan) -> None:
+    """Raise SetupError if the plan's files or links would change the history, in its present place or in a new one."""
     if any(stat.S_ISLNK(entry.mode) for entry in plan.files.values()):
         raise SetupError("the files of a plan must not be links")
-    own_folders = [_real(folder) for folder in (state.folder, *(mount / FOLDER for mount in state.store.mounts))]
+    mounts = map(state.machine.path, {*state.plan.mounts, *plan.mounts})
+    own_folders = [_real(folder) for folder in (state.folder, *(mount / FOLDER for mount in mounts))]
     for name in (*plan.files, *plan.links.links, *(link.target for link in plan.links.links.values())):
         path = state.machine.path(name)
         place = _real(path.parent) / path.name

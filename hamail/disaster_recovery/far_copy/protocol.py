@@ -200,6 +200,8 @@ COMMIT = SessionRequest[[list[Proposal]], list[Receipt]]("commit")
 
 # This takes the main site's mount points, and whether they are plain disks. The answer is False if it has others.
 HAS_STORAGE = SessionRequest[[list[str], bool], bool]("has_storage", answer_bytes_max=SHORT_BYTES)
+# This has the far server of a single server move its store to the paths of the pair. Any other one ignores it.
+GROW = SessionRequest[[FarPlan], None]("grow", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
 # This has the gate written again, which may date from before an upgrade.
 RENEW_GATE = SessionRequest[[], None]("renew_gate", answer_bytes_max=SHORT_BYTES)

@@ -14,6 +14,7 @@ from hamail.admin.ssh.wire import Wire
 from hamail.disaster_recovery.far_copy import (
     building,
     dovecot_versions,
+    growth,
     key_renewal,
     known_accounts,
     leave,
@@ -88,6 +89,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.PREPARE.answered_by(partial(_prepare, state)),
         protocol.RENEW_GATE.answered_by(Enrolment(state).renew_gate),
         protocol.HAS_STORAGE.answered_by(partial(plan_limits.has_storage, state)),
+        protocol.GROW.answered_by(partial(growth.follow_unattended, state)),
         key_renewal.ACCEPT_KEYS.answered_by(partial(key_renewal.accept_keys, state)),
         # Keeping the copy up to date
         protocol.HEADS.answered_by(writing(lambda: own_tree.heads_for_copier(state, history()))),

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamail.admin import node_provisioning
+from hamail.admin import local_node, node_provisioning
 from hamail.admin.procedure.model import Context
 from hamail.admin.setup import probe_account
 from hamail.admin.setup.init import InitPlan
@@ -28,7 +28,7 @@ from hamail.services.base.setup_host import Machine
 from hamail.services.mail import losses
 from hamail.system.errors import SetupError
 
-FOLDER = "/var/lib/hamail-single"
+FOLDER = str(local_node.GROWING)
 CONFIGURATION = "configuration.toml"  # The single server's newest configuration, in FOLDER.
 GROUP = "mail"  # The name of the group that `init` makes.
 STORAGE = "storage"  # The name of that group's file system.

@@ -34,7 +34,7 @@ def admit(mounts: Sequence[Path], paths: Iterable[str], *, takes_files: bool) ->
     Only with `takes_files` may a new place have files already, because the main site's would replace them.
     """
     known = admitted(mounts)
-    new = {path: _objection(mounts, known, path, takes_files) for path in paths if not known.holds(path)}
+    new = {path: objection_to(path, mounts, known, takes_files=takes_files) for path in paths if not known.holds(path)}
     names = list(map(str, mounts))
     for mount in mounts:
         own = [Path(path) for path, objection in new.items() if not objection and mount_of(path, names) == str(mount)]
@@ -43,14 +43,15 @@ def admit(mounts: Sequence[Path], paths: Iterable[str], *, takes_files: bool) ->
     return {path: objection for path, objection in new.items() if objection}
 
 
-def _objection(mounts: Sequence[Path], known: Places, path: str, takes_files: bool) -> str:
+def objection_to(path: str, mounts: Sequence[Path], known: Places, *, takes_files: bool) -> str:
+    """Return why a path in these mount points cannot be added to the `known` places, or ""."""
     if not may_be_place(path) or ".ssh" in Path(path).parts or mount_of(path, map(str, mounts)) is None:
         return "it is no place for mail"
     folder = path if os.path.isdir(path) else str(Path(path).parent)  # noqa: PTH112 - It never raises.
     if os.path.realpath(folder) != folder:
         return "a link is in its way on the far server"
     if not takes_files and _has_files(Path(path), known):
-        return "the far server has files of its own there; remove them, or repeat hamailctl far add to replace them"
+        return "the far server has files of its own there, which only hamailctl far add replaces"
     return ""
 
 

@@ -65,7 +65,7 @@ class SingleSites(Sites):
         links = {}
         for folder in self.main.store.refreshed().places:
             if folder.exists():
-                sh("cp", "--archive", "--parents", folder, MOUNT)
+                sh("env", "--chdir=/", "cp", "--archive", "--parents", folder.relative_to(TOP), MOUNT)
                 sh("mount", "--bind", f"{MOUNT}{folder}", folder)
                 parent = os.stat(folder.parent)
                 mode = stat.S_IMODE(parent.st_mode)

@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+from hamail.admin.local_node import GROWING
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.disaster_recovery.far_copy import growth, keeper, plan
 from hamail.disaster_recovery.far_copy.history.format import FOLDER
@@ -45,7 +46,9 @@ def growing(form: str, system: bool) -> None:
 
     sites.grow()
     sites.save("bob", "grown")
-    follow_advice(sites)
+    GROWING.mkdir()
+    assert sites.settle().error and sites.far.path(f"/{FOLDER}").exists(), "init may still be cancelled"
+    GROWING.rmdir()
     sites.copy()
     facts = sites.settle()
     assert facts.users == 3 and not (facts.lacking or facts.drop or open_holds(sites) or losses.current(MOUNT)), facts
@@ -73,6 +76,7 @@ def takeover_in_between() -> None:
     far = take_over(sites)
     save(sites, far, "ann", "far")
     sites.keep()
+    far.path(MOUNT / "own").write_text("own")
     assert sites.hamailctl("far", "merge", "--yes").code
     follow_advice(sites)
     save(sites, far, "ann", "moved")
@@ -80,9 +84,10 @@ def takeover_in_between() -> None:
     sites.copy()
     assert sites.main.tokens("ann") == sorted([*tokens["ann"], "far", "moved", "stranded"])
     assert not (open_holds(sites) or losses.current(MOUNT))
+    assert far.path(MOUNT / "own").exists()
 
 
-def test_a_far_server_that_has_taken_over_meanwhile_is_merged():
+def test_far_add_moves_a_far_server_that_has_taken_over_and_has_files_in_the_way():
     inside(takeover_in_between)
 
 
