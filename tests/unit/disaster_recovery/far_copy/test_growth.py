@@ -2,6 +2,7 @@
 
 import shlex
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -30,7 +31,9 @@ def follow_advice(sites: SingleSites) -> None:
 
 
 def stored_bytes(sites: SingleSites, mount) -> int:
-    return sum(file.stat().st_size for file in sites.far.path(mount).glob(f"{FOLDER}/objects/*/*"))
+    """The objects of a file that has grown share their bytes."""
+    files = map(Path.stat, sites.far.path(mount).glob(f"{FOLDER}/objects/*/*"))
+    return sum({file.st_ino: file.st_size for file in files}.values())
 
 
 def growing(form: str, system: bool) -> None:
