@@ -31,6 +31,7 @@ from hamail.services.mail.setup import FolderMove
 from hamail.services.postfix import commands as postfix_commands
 from hamail.system import locks, safe_walk
 from hamail.system.errors import SetupError
+from hamail.system.mounts import Disks
 from hamail.system.packages.dpkg import installed_packages
 from hamail.system.programs import read_head
 from hamail.system.text.shell import shell_words
@@ -170,7 +171,8 @@ class Enrolment:
 
     def hold_back_mail(self, plan: FarPlan) -> None:
         """Stop mail, and keep it from opening a port before a takeover. Its packages need not be installed yet."""
-        mounts = " ".join(f'"{mount}"' for mount in plan.mounts).replace("%", "%%")
+        disks = sorted({*plan.mounts, *map(str, map(Disks().top_of, map(Path, plan.places)))})
+        mounts = " ".join(f'"{mount}"' for mount in disks).replace("%", "%%")
         for unit in DROPPED_IN_UNITS:
             text = f"# This is a far server of hamail.\n[Unit]\nRequiresMountsFor={mounts}\n"
             if unit == dovecot_units.SERVICE:

@@ -123,7 +123,8 @@ def _folders_above(places: list[str]) -> set[Path]:
 
     All others, such as /home, belong to the far server's own system.
     """
-    parents = {parent for place in places for parent in Path(place).parents if may_be_place(parent)}
+    existing = filter(os.path.lexists, places)  # The far server gets only the accounts that have mail.
+    parents = {parent for place in existing for parent in Path(place).parents if may_be_place(parent)}
     return {parent for parent in parents if parent.is_dir() and parent.stat().st_uid}
 
 

@@ -54,6 +54,7 @@ class UsersToCopy:
         self._changed_paths: set[str] = set()  # Where ownerless mail may have changed since the last `refresh`.
         self._signs_of_accounts: list[str] = []  # On a plain disk, a new user with a home changes one of these.
         self._accounts_digest = ""
+        self._doubts: tuple[str, ...] = ()  # Why places may be missing, although Dovecot answers.
         self._outside: list[str] = []  # The users whose mail is outside the storage.
         self.ownerless: list[str] = []  # The folders with ownerless mail, outside of homes and public namespaces.
 
@@ -133,6 +134,7 @@ class UsersToCopy:
         ]
         if set(self._signs) <= set(signs_before):  # Otherwise mail has appeared meanwhile, and may be a new user's.
             self._ownerless_digest = digest if self._signs == signs_before else changes.digest(self._signs)
+        self._doubts = self.store.found.doubts
         self._listed_s = boottime_s()
 
     def _find_signs(self) -> list[str]:
@@ -157,5 +159,5 @@ class UsersToCopy:
     def lacking(self) -> Iterator[str]:
         if self._outside:
             yield f"the mail of {some_of(self._outside)}, which is outside the storage"
-        for doubt in self.store.found.doubts:
+        for doubt in self._doubts:
             yield f"perhaps further mail, because {doubt}"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.far_copy.far_copy_kit import allow_fanotify, command
+from tests.cluster.far_copy.far_copy_kit import command
 from tests.cluster.single import kit
 from tests.lab.clients import Client, message
 from tests.lab.instruments import netns
@@ -22,31 +22,11 @@ MAIL = kit.SYSTEM_USERS
 USER = MAIL.users[0]
 NEW_USER = "dora"
 COPIED_S = 300
-# This writes 200 files a second into 20 folders, and appends to a log 200 times a second.
-OTHER_WRITES = """
-import os, time
-end_s = time.monotonic() + 20
-while time.monotonic() < end_s:
-    for number in range(20):
-        os.makedirs(f"/var/tmp/busy/{number}", exist_ok=True)
-        with open(f"/var/tmp/busy/{number}/{time.time_ns()}", "w") as file, open("/var/log/busy.log", "a") as log:
-            print("text", file=file)
-            print("line", file=log)
-    time.sleep(0.1)
-"""
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with kit.ordinary_server() as lab:
-        server = lab.nodes["n1"]
-        allow_fanotify(server)
-        server.run("sync")
-        lab.cut("n1")
-        lab.on("n1")
-        server.wait_booted()
-        until(lambda: not server.run("systemctl is-active postfix dovecot", check=False).returncode, "mail runs")
-        server.run(kit.INIT, timeout_s=kit.COMMAND_S)
+    with kit.single_server() as lab:
         kit.allow_ssh(lab, "n3")
         try:
             yield lab
@@ -75,11 +55,6 @@ def wait_until_copied(server: Node) -> None:
     assert not far_facts(server)["lacking"]
 
 
-def copier_ticks(server: Node) -> int:
-    pid = server.run("pgrep -of 'far.copie[r]'").stdout.strip()
-    return sum(map(int, server.run(f"cut -d' ' -f14,15 /proc/{pid}/stat").stdout.split()))
-
-
 def test_the_far_server_gets_only_the_mail_and_passes_a_drill(lab: Lab, server: Node, far: Node) -> None:
     server.run(f"echo private >/home/{USER}/thesis.txt")
     command(server, f"far add {lab.addresses.v4('n3')} --yes")
@@ -88,18 +63,6 @@ def test_the_far_server_gets_only_the_mail_and_passes_a_drill(lab: Lab, server: 
     until(lambda: far_facts(server)["tested_ms"], "the far server is tested", kit.COMMAND_S)
     assert not far_facts(server)["unfit"]
     command(server, "drill far-takeover")
-
-
-def test_other_writes_send_nothing(server: Node) -> None:
-    wait_until_copied(server)
-    syncs = far_facts(server)["syncs"]
-    ticks = [copier_ticks(server)]
-    for work in (["sleep", "20"], ["python3", "-c", OTHER_WRITES]):
-        server.run(work)
-        ticks.append(copier_ticks(server))
-    print(f"in 20 s, the copier used {ticks[1] - ticks[0]} ticks when idle, and {ticks[2] - ticks[1]} beside writes")
-    wait_until_copied(server)
-    assert far_facts(server)["syncs"] <= syncs + 2 * len(MAIL.users)  # hamail's own checks may open a mailbox.
 
 
 def test_a_new_system_user_is_copied_and_restored(lab: Lab, server: Node, far: Node) -> None:

@@ -79,6 +79,7 @@ def takeover_in_between() -> None:
     far = take_over(sites)
     save(sites, far, "ann", "far")
     sites.keep()
+    far.path(MOUNT).mkdir()
     far.path(MOUNT / "own").write_text("own")
     assert sites.hamailctl("far", "merge", "--yes").code
     follow_advice(sites)

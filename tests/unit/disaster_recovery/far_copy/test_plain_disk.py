@@ -2,19 +2,25 @@
 
 import os
 import shutil
+import time
 from pathlib import Path
 
 import pytest
 
 from hamail.admin.ssh.session import Refusal
 from hamail.disaster_recovery.far_copy import link
+from hamail.disaster_recovery.far_copy.follower import Follower
 from hamail.disaster_recovery.far_copy.history.format import FOLDER, Change, Entry, Label
 from hamail.disaster_recovery.far_copy.history.messages import Proposal
 from hamail.disaster_recovery.far_copy.history.reading import HistoryReader
+from hamail.disaster_recovery.far_copy.history.service import HistoryService
+from hamail.disaster_recovery.far_copy.history.store import History
 from hamail.disaster_recovery.far_copy.remote_history import RemoteHistory
+from hamail.disaster_recovery.far_copy.sending.sender import Sender
 from hamail.services.mail import losses
-from tests.unit.disaster_recovery.backup.plain_room import TOP
-from tests.unit.disaster_recovery.backup.room import UID, inside, mail, write_maildir
+from hamail.system.processes import boottime_s
+from tests.unit.disaster_recovery.backup.plain_room import TOP, PlainRoom
+from tests.unit.disaster_recovery.backup.room import UID, WORK, inside, mail, write_maildir
 from tests.unit.disaster_recovery.far_copy.history_rooms import delete, open_holds
 from tests.unit.disaster_recovery.far_copy.single_rooms import FAR_DISK_MB, SingleSites
 from tests.unit.disaster_recovery.far_copy.test_restore_from_history import between_two_seconds
@@ -143,3 +149,33 @@ def user_of_the_far_server() -> None:
 
 def test_the_active_script_is_served_and_a_user_who_was_added_after_the_takeover_is_merged():
     inside(user_of_the_far_server)
+
+
+def other_writes() -> None:
+    room = PlainRoom(system=True)
+    room.fill(5)
+    busy = [Path(f"/var/tmp/{number}") for number in range(20)]
+    for folder in busy:
+        folder.mkdir()
+    sender = Sender([TOP], WORK / "files.sqlite", HistoryService(History([TOP]), is_far=True), is_far=True)
+    sender.read_heads()
+    follower = Follower(room.store, [])
+    for _ in range(3):  # A folder that has just changed is looked at again.
+        follower.turn(sender, boottime_s())
+        time.sleep(1)
+    store = follower.to_copy.store
+    for files in (0, 10, 200):
+        for file in (folder / f"{files}-{number}" for folder in busy for number in range(files)):
+            file.write_text("text")
+        (room.home("ann") / "thesis.txt").write_text("more")
+        began_s = time.process_time()
+        follower.notice_changes(sender)
+        print(f"{files * len(busy)} new files elsewhere cost {(time.process_time() - began_s) * 1000:.1f} ms")
+        assert not (follower.is_polling or sender.due) and follower.to_copy.store is store
+    room.fill(1, users=["bob"])
+    follower.notice_changes(sender)
+    assert list(sender.due) == ["user/bob"]
+
+
+def test_writes_beside_the_mail_make_no_work():
+    inside(other_writes)
