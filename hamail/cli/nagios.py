@@ -26,9 +26,10 @@ def report(status: Status, convert_times: Callable[[str], str]) -> NoReturn:
     # Each figure has Nagios's form NAME=VALUE;WARNING;CRITICAL;MINIMUM;MAXIMUM.
     figures = (
         f"critical={alerts.count(Severity.CRITICAL)};;;0 warnings={alerts.count(Severity.WARNING)};;;0 "
-        f"nodes_online={sum(node.alive for node in status.nodes)};;;0;{len(status.nodes)} "
-        f"spares={min((len(group.reliable_spares) for group in status.groups), default=0)};;;0"
+        f"nodes_online={sum(node.alive for node in status.nodes)};;;0;{len(status.nodes)}"
     )
+    if not status.is_single:
+        figures += f" spares={min((len(group.reliable_spares) for group in status.groups), default=0)};;;0"
     text = convert_times(". ".join(line.whole_text.rstrip(".") for line in lines))
     finish(EXIT_CODES[lines[0].level], text, figures)
 

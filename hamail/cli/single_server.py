@@ -11,6 +11,7 @@ PAIR_COMMANDS = frozenset(
     {
         *("switchover", "failover", "scheduled", "cancel", "standby", "unstandby", "ban", "unban"),
         *("fence", "takeover", "quarantine", "token", "database", "system-mail", "test spare", "pki revoke"),
+        *("plan", "timing"),  # They describe failovers.
         *("node add", "node remove", "node replace", "storage adopt", "storage grow"),
         *("copies suspend", "copies resume", "copies seed", "copies use", "copies verify"),
         *("sync enable", "sync machine"),

@@ -170,7 +170,7 @@ _LISTED: tuple[DoctorCheck, ...] = (
         "UUID and size of the file system, read from the disk on each node",
         "two disks under one name: after a move the mail is not there",
     ),
-    _define_check(
+    _define_pair_check(
         "storage-mount-point", filesystem_checks.check_mount_points,
         "the mount point while nothing is mounted: missing, or empty and not writable; while it is mounted: "
         "whether hamail can protect its own folders there",

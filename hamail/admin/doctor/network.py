@@ -109,8 +109,11 @@ def check_own_ports(findings: Findings) -> CheckResults:
         view = group.clients
         if view is None or not _has_critical_mail_server(findings.spec.groups.get(group.name)):
             continue
+        down = [name for name, trouble in group.troubles.items() if trouble.down and name not in group.optional]
         if view.outages:
             yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")
+        elif down:  # Their closed ports do not count as an outage, because another alert reports them.
+            yield fail(group.name, f"it runs without {' and '.join(down)}", "hamailctl status")
         elif view.access.unchecked or view.access.blind:
             which = "its mail ports" if view.access.blind else describe_ports(view.access.unchecked)
             text = f"hamail cannot check {which}, so a fault there goes unnoticed"

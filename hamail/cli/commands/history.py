@@ -140,4 +140,5 @@ def why(app: App, what: str) -> None:
         return
     moves = [move for move in app.client.history().moves if move.group == answer.group]
     if moves:
-        app.print(f"\nThe decisions of its last move: hamailctl why {moves[-1].id}", "dim")
+        what = "start or stop" if app.client.status().is_single else "move"
+        app.print(f"\nThe decisions of its last {what}: hamailctl why {moves[-1].id}", "dim")

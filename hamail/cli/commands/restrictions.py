@@ -169,13 +169,15 @@ def _print_maintenance_state(app: App, on: bool, group: str, node: str) -> None:
         return
     state = app.client.state()
     if group or node:
-        app.print(MAINTENANCE_ON_MESSAGES["group" if group else "node"].format(name=group or node), "yellow")
+        message = MAINTENANCE_ON_MESSAGES["group" if group else "node"].format(name=group or node)
         term = state.group(group).maintenance if group else state.node(node).maintenance
         until_ms = term.until_ms if term is not None else 0
     else:
-        message = "Maintenance is on, and every reachable node has acknowledged it."
-        app.print(f"{message} NOBODY takes over until it is off.", "yellow")
+        message = "Maintenance is on, and every reachable node has acknowledged it. NOBODY takes over until it is off."
         until_ms = state.maintenance.until_ms
+    if state.spec.is_single:
+        message = "Maintenance is on. hamail restarts nothing until it is off."
+    app.print(message, "yellow")
     app.print(
         f"It ends automatically at {format_local_time(until_ms)}." if until_ms else "It lasts until somebody ends it."
     )

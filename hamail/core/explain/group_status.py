@@ -198,7 +198,8 @@ def why_stopped(state: ClusterState, group: GroupName) -> Reason | None:
         return None
     if group_state.owner is None:
         return reason("why.stopped", group=group, why=why)
-    return reason("why.stop_unfinished", why=why, owner=group_state.owner, group=group)
+    code = "why.single_stop_unfinished" if state.spec.is_single else "why.stop_unfinished"
+    return reason(code, why=why, owner=group_state.owner, group=group)
 
 
 def pending_changes(state: ClusterState, group: GroupName) -> Reason | None:

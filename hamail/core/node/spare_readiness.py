@@ -57,6 +57,8 @@ def why_unready(ctx: EngineContext, host: LocalMachine, cleaning: BootCleanup) -
 def update_watchdog_status(ctx: EngineContext, host: LocalMachine, watchdog: a.WatchdogStatus) -> None:
     """Store the watchdog status from the executor, and warn if the watchdog is unusable."""
     host.watchdog = watchdog
+    if ctx.spec.is_single:
+        return  # It has no use for a watchdog.
     if problem := (not watchdog.armed and watchdog.detail) or why_watchdog_too_slow(ctx, host):
         ctx.note("warning", render_reason(problem))
 

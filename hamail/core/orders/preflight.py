@@ -145,7 +145,7 @@ def start_findings(
         )
     cleanup_notes = (
         []
-        if start_obstacle
+        if start_obstacle or state.spec.is_single
         else [make_check("before", PreflightVerdict.NOTE, reason("check.cleans_first", group=group))]
     )
     return [*checks, *cleanup_notes], target

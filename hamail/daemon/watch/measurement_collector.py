@@ -363,7 +363,8 @@ class ReadingsCollector:
         epochs = {name: status.epoch for name, status in engine.local.held.items()}
         measurements = await asyncio.to_thread(self._reader.read, epochs)
         measurements += disk_readings(self._disk_space.last_statvfs, self._disk_space.path)
-        if engine.clocks.is_own_offset_certain:  # Otherwise the last reading stays.
+        # The offset needs other nodes to compare with. While it is uncertain, the last reading stays.
+        if engine.clocks.is_own_offset_certain and not engine.spec.is_single:
             measurements.append(Reading(measure="clock_offset", value=engine.clocks.ahead_ms(engine.me) / 1000))
         own = [
             self._with_alert_level(reading)

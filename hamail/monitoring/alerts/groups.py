@@ -32,8 +32,9 @@ DOWN_TEXTS = {
     Phase.WAITING: ("{owner} may still hold {group}", "hamail starts {group} once the lease of {owner} has expired"),
 }
 SINGLE_SERVER_DOWN_TEXTS = DOWN_TEXTS | {
-    Phase.IDLE: ("hamail has not started {group} yet", "hamail starts {group} as soon as it can"),
-    Phase.STARTING: ("{group} is still starting on {owner}", "hamail tries again if that start fails"),
+    Phase.IDLE: ("hamail has not begun to watch {group} yet", "hamail starts what does not run, as soon as it can"),
+    Phase.STARTING: ("hamail is still checking and starting the services", "hamail tries again if that fails"),
+    Phase.STOPPING: ("hamail has stopped watching {group}", "hamail watches {group} again as soon as it can"),
 }
 DISK_DOWN = "shared-disk-down"
 # The codes of the reasons that mean that the shared disk has failed.
@@ -173,7 +174,14 @@ def _retry_alert(group: GroupView) -> Alert:
     for (service, error), names in nodes.items():
         failures.append(f"{service} failed on {' and '.join(names)}" + (f" with {quote(error)}" if error else ""))
     why = "; ".join(failures) or f"{name} could not be started{'' if group.is_single else ' anywhere'}"
-    return make_alert(NOT_ACTIVE, name, why, group.retry_cause, plan=plan, step=step)
+    return make_alert(
+        NOT_ACTIVE, name, why, group.retry_cause, impact=_impact_if_not_active(group), plan=plan, step=step
+    )
+
+
+def _impact_if_not_active(group: GroupView) -> str:
+    """Return "" for the usual impact. A single server's services may run although its group is not active."""
+    return f"{group.name} is not watched, and may be down" if group.is_single else ""
 
 
 def _not_active_alert(group: GroupView, status: Status) -> Alert:
@@ -181,7 +189,7 @@ def _not_active_alert(group: GroupView, status: Status) -> Alert:
     if not is_planned_move(group, status):
         texts = SINGLE_SERVER_DOWN_TEXTS if group.is_single else DOWN_TEXTS
         why, plan = (text.format(group=name, owner=group.owner) for text in texts[group.phase])
-        return make_alert(NOT_ACTIVE, name, why, group.cause, plan=plan)
+        return make_alert(NOT_ACTIVE, name, why, group.cause, impact=_impact_if_not_active(group), plan=plan)
     target = group.owner if group.phase is Phase.STARTING else group.target
     why = "an automatic move is due" if group.actor in ("", "hamail") else f"{group.actor} has requested the move"
     if group.trigger == Trigger.LEFT:

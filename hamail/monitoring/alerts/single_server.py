@@ -15,10 +15,11 @@ class Wording(NamedTuple):
     impact: str = ""
     plan: str = ""
     step: str = ""
+    why: str = ""
 
 
 # These alerts would only report that the server is alone.
-ONLY_FOR_PAIRS = ("no-standby", "drill-overdue", "failovers-used-up")
+ONLY_FOR_PAIRS = ("no-standby", "failovers-used-up")
 NOT_WATCHED = "mail on {node} is neither checked nor repaired"
 LEFT_TO_SYSTEMD = "hamail leaves Postfix and Dovecot to systemd until that is fixed"
 MAKE_ROOM = "on {node}, delete something or enlarge the disk; to see the space, run df -h"
@@ -29,6 +30,12 @@ WORDINGS = {
     "no-majority": Wording(NOT_WATCHED, LEFT_TO_SYSTEMD),
     "no-coordinator": Wording(NOT_WATCHED, LEFT_TO_SYSTEMD, "if this lasts, run journalctl -u hamaild"),
     "node-not-ready": Wording(NOT_WATCHED, LEFT_TO_SYSTEMD, "on {node}, run journalctl -u hamaild -u hamail-executor"),
+    "deadman-suspended": Wording(
+        NOT_WATCHED,
+        LEFT_TO_SYSTEMD,
+        "if this lasts, on {node}, run systemctl status hamaild hamail-executor",
+        why="maintenance is off, but hamail-executor has not confirmed that yet",
+    ),
     "state-disk-low": Wording("hamail will stop watching mail on {node} once its disk is full"),
     "storage-full": Wording(plan="hamail deletes no mail, and waits for room", step=MAKE_ROOM),
     "storage-low": Wording(plan="hamail deletes no mail", step=MAKE_ROOM),
@@ -64,8 +71,9 @@ def adapted(alerts: Iterable[Alert], status: Status) -> Iterator[Alert]:
 
 
 def _reworded(alert: Alert, wording: Wording, status: Status) -> Alert:
-    impact, plan, step = (part.format(subject=alert.subject, node=status.node) for part in wording)
+    impact, plan, step, why = (part.format(subject=alert.subject, node=status.node) for part in wording)
     impact = impact or alert.impact
     plan = plan or alert.plan
-    text = join_parts(impact, alert.why, plan)
-    return replace(alert, impact=impact, plan=plan, text=text, next_step=step or alert.next_step)
+    why = why or alert.why
+    text = join_parts(impact, why, plan)
+    return replace(alert, impact=impact, why=why, plan=plan, text=text, next_step=step or alert.next_step)

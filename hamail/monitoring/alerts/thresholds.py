@@ -153,7 +153,7 @@ def backup_and_drill_ages(state: ClusterState, at_ms: int) -> list[Reading]:
     readings = []
     for measure, last_ms in (("backup_age", state.backup_ms), ("drill_age", drill_ms)):
         since_ms = last_ms or state.expected_since_ms.get(measure, 0)
-        if since_ms:
+        if since_ms and not (measure == "drill_age" and state.spec.is_single):
             reading = Reading(measure=measure, value=max(0, at_ms - since_ms) // 1000, where="" if last_ms else NEVER)
             threshold = threshold_of(state.spec.thresholds, measure)
             readings.append(with_level(reading, threshold, level_of(reading, threshold)))

@@ -71,7 +71,8 @@ def _mount_points(group: GroupSpec) -> list[str]:
 
 def _content_facts(groups: tuple[GroupSpec, ...]) -> dict[str, str]:
     """Return the private keys that a backup would leave out, and whether Dovecot's setting LAZY is on."""
-    mounts = [mount for group in groups for mount in _mount_points(group)]
+    # Only the mail on a plain disk is backed up, so a key elsewhere on it does not count as saved.
+    mounts = [disk.directory for group in groups for disk in GroupParts(group).file_systems if not disk.is_plain]
     files = []
     for folder in config_folders(groups):
         files += shared_files.postfix_files(folder, mounts, for_backup=True)

@@ -18,8 +18,17 @@ from tests.single_server import pair_words
 
 REFUSED = 3
 WALK_S = 900
-ALERT_S = 400
-VIEWS = ("status", "status -v", "status --nagios", "why mail", "plan", "events", "config check", "protect --list")
+ALERT_S = 240
+VIEWS = (
+    "status",
+    "status -v",
+    "status --nagios",
+    "why mail",
+    "events",
+    "config check /etc/hamail/cluster.toml",
+    "protect --list",
+)
+MASTERS = "cat /run/dovecot/master.pid /var/spool/postfix/pid/master.pid"
 BROKEN = "/etc/dovecot/conf.d/99-broken.conf"
 
 
@@ -67,6 +76,8 @@ def test_one_walk_leads_to_alerts_and_a_proven_backup(lab: Lab, server: Node, me
     user = kit.SYSTEM_USERS.users[1]
     answers = {
         "now?": "",
+        "again?": "later",
+        "continue connecting": "yes",
         "[y/N]": "y",
         "Notify": "mail",
         "Mail relay": lab.addresses.v4("client"),
@@ -81,12 +92,14 @@ def test_one_walk_leads_to_alerts_and_a_proven_backup(lab: Lab, server: Node, me
         "Its password": profile.PASSWORD,
         "password": PASSWORD,
     }
+    masters = server.run(MASTERS).stdout
     with closing(Terminal(server, "hamailctl protect", {})) as terminal:
         try:
             code = terminal.follow(lambda asked: next(text for key, text in answers.items() if key in asked), WALK_S)
         finally:
             print(walk := "\n".join(terminal.lines))
     assert code == 0
+    assert server.run(MASTERS).stdout == masters
     assert {step["name"]: step["state"] for step in kit.status(server)["steps"]} == dict.fromkeys(
         ("notifications", "backups", "saved-secret", "test-account"), "done"
     )
@@ -125,6 +138,7 @@ def test_a_broken_configuration_is_reported_until_it_is_fixed(server: Node, mess
         until(lambda: "99-broken" in messages.read_text(), "a mail names the broken file", ALERT_S)
         assert show(server, "status")[0] == 1
         expect_nothing_of_a_pair(server, "doctor --no-dns")
+        assert show(server, "doctor --only nodes")[0] == 1
         assert not pair_words(messages.read_text())
     finally:
         print(messages.read_text())

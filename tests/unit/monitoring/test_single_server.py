@@ -30,7 +30,7 @@ from tests.unit.monitoring.alert_samples import SAMPLES
 NEED_A_PAIR = (
     *("fence", "witness", "quarantined", "taken-over", "spare", "standby", "no-standby", "mail-not-linked", "copy-"),
     *("only-old-copy", "writes-wait", "primary-disk", "shared-disk", "group-blocked", "link-broken", "path-down"),
-    *("watchdog", "deadman", "address-", "storage-claim", "storage-restored", "ports-restricted", "clock-wrong"),
+    *("watchdog", "address-", "storage-claim", "storage-restored", "ports-restricted", "clock-wrong"),
     *("node-not-heard", "failovers", "drill", "database-disk", "certificate-revoked", "backup-doubtful"),
 )
 

@@ -9,6 +9,10 @@ WORDING = {
         "The last start or stop ({started_at_ms:clock}, {result}): {trigger}<<, requested by {actor}>><<: {why}>>"
         "<<. {detail}>>"
     ),
+    "why.single_stop_unfinished": (
+        "{why:bare}, but it may still be running: {owner} has not verified the stop. If that has failed, fix the cause "
+        "and run hamailctl clear {group}"
+    ),
     "chain.single": "restart, and {give_up_ms:stop trying|keep trying}<< after {give_up_ms:span}>>",
     "chain.single_restarted": "{resource} was restarted {count} time{count:s}",
     "chain.single_useless": "{resource} is left running, because a restart would not help",

@@ -12,7 +12,7 @@ from hamail.services.base.checks import DnsAnswer, DnsFacts, Findings, Verdict
 from tests.single_server import SPEC, alone, pair_words
 from tests.unit.admin.doctor import support
 from tests.unit.cli.status_samples import status
-from tests.unit.monitoring.alert_samples import BLOCKED
+from tests.unit.monitoring.alert_samples import BLOCKED, GONE
 
 UNITS = dict.fromkeys(("postfix.service", "dovecot.service", "hamaild.service", "hamail-executor.service"), "enabled")
 # Each of these settings would be a fault in a pair.
@@ -24,7 +24,7 @@ STOCK = {
         settings={"listen": "203.0.113.11", "mail_fsync": "optimized", "shutdown_clients": "no"}
         | {"mail_location": "maildir:~/Maildir", "base_dir": "/run/dovecot", "dovecot_version": "2.3.19"}
     ),
-    "storage": {"mail/storage": StorageFacts(directory="/", device="", mounted=True, bare="hidden")},
+    "storage": {"mail/storage": StorageFacts(directory="", device="", bare="filled")},
     "units": UNITS,
     "virtual": "kvm",
     "sleeps": ("suspend",),
@@ -64,6 +64,12 @@ def test_a_healthy_server_has_no_finding_and_learns_what_is_not_checked():
 )
 def test_a_real_fault_is_found(changed, check):
     assert problems(findings(**changed)) == {check}
+
+
+def test_the_ports_do_not_pass_while_a_service_is_down():
+    now = alone(status(group={"clients": SERVED, "troubles": GONE}))
+    (result,) = support.opinions("nodes-ports", replace(findings(), status=now))
+    assert result.verdict is Verdict.FAIL
 
 
 def test_the_dns_is_compared_with_the_addresses_of_the_machine():
