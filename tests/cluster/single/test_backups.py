@@ -97,7 +97,7 @@ def test_the_first_backup_runs_by_itself_and_is_proven(site: Site) -> None:
     assert record["users"] == len(site.mail.users) and record["mails"] >= ordinary.MAILS_PER_USER * record["users"]
     saved = site.run("hamailctl backup restic ls latest | grep -v -e /cur/ -e ^/etc/").splitlines()
     assert not [path for path in saved if path.endswith("thesis.txt") or path.startswith("/.hamail-backup/tree/srv")]
-    site.run("hamailctl drill restore --yes -o /root")
+    site.run("hamailctl drill restore --yes")
 
 
 def test_a_user_gets_deleted_mail_back(site: Site) -> None:
