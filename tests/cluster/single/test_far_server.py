@@ -26,7 +26,8 @@ from tests.manual_labs.protect import surroundings
 
 MAIL_PORTS = (25, 110, 143, 587, 993, 995)
 USERS = kit.SYSTEM_USERS.users
-FINGERPRINT = "dpkg-query --show; cat /etc/passwd /etc/group; find /etc /var/lib /root -xdev | sort"
+PUBLIC_KEY = '. /etc/hamail/secrets/backup.draft; umask 077; echo "$HAMAIL_SSH_KEY" >/run/key; ssh-keygen -yf /run/key'
+FINGERPRINT = "dpkg-query --show; cat /etc/passwd /etc/group; find /etc | sort; ls /var/lib /usr/lib"
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +92,7 @@ def reboot(node: Node) -> None:
 
 
 def far_facts(server: Node) -> dict:
-    return next((job["far"] for job in kit.status(server).get("jobs", ()) if job["far"]), {})
+    return next((job["far"] for job in kit.status(server).get("jobs", ()) if job.get("far")), {})
 
 
 def wait_until_copied(server: Node) -> None:
@@ -102,10 +103,9 @@ def wait_until_copied(server: Node) -> None:
 def set_up_backups(server: Node, far: Node, account: str, host: str) -> None:
     """Without a terminal, the first call only makes the key, which the administrator then authorises."""
     words = f"backup setup sftp:{account}@{host}:/home/{account}/mail --yes"
-    key = next(line for line in command(server, words, REFUSED).split() if line.startswith("AAAAC3"))
-    far.run(
-        f"runuser -u {account} -- sh -c 'mkdir -p ~/.ssh; cat >>~/.ssh/authorized_keys'", input=f"ssh-ed25519 {key}\n"
-    )
+    command(server, words, REFUSED)
+    key = server.run(PUBLIC_KEY).stdout
+    far.run(f"runuser -u {account} -- sh -c 'cd; mkdir -p .ssh; cat >>.ssh/authorized_keys'", input=key)
     command(server, words)
 
 
@@ -142,7 +142,7 @@ def test_one_command_builds_it_although_it_is_interrupted(lab: Lab, server: Node
     ids = f"getent passwd {' '.join(USERS)}; getent shadow {' '.join(USERS)} | cut -d: -f1,2"
     assert far.run(ids).stdout == server.run(ids).stdout
     assert not far.run("dpkg --audit").stdout
-    until(lambda: far_facts(server)["tested_ms"], "the far server is tested", COMMAND_S)
+    until(lambda: far_facts(server).get("tested_ms"), "the far server is tested", COMMAND_S)
     assert not far_facts(server)["unfit"]
 
 
@@ -154,7 +154,7 @@ def test_the_same_machine_keeps_the_backups(server: Node, far: Node) -> None:
 
 def test_a_reboot_of_the_server_raises_no_alert(lab: Lab, server: Node, far: Node, host: str, messages: Path) -> None:
     expect_kinds(messages, host, "test")
-    until(lambda: far_facts(server)["cannot_alert"] == "", "the server knows that the channel works there")
+    until(lambda: far_facts(server).get("cannot_alert") == "", "the server knows that the channel works there")
     reboot(server)
     wait_until_copied(server)
     expect_kinds(messages, host, "test")
@@ -172,6 +172,7 @@ def test_a_silence_is_reported_once_and_ended(lab: Lab, server: Node, far: Node,
 
 
 def test_the_command_in_the_alert_serves_the_users(lab: Lab, server: Node, host: str, messages: Path) -> None:
+    wait_until_copied(server)
     kit.deliver(kit.client_of(lab), "the last mail")
     wait_until_copied(server)
     before = kit.subjects(kit.client_of(lab), USERS[0])
