@@ -54,7 +54,8 @@ class MailServices:
         """Create any missing queue of Postfix. Dovecot has sockets there, and cannot start without their folder."""
         for folder in self._store.configs("postfix"):
             queue = Path(postfix.read_main(self._machine.ask, folder, "queue_directory")["queue_directory"])
-            if not (queue / "private").exists():
+            # Debian's package makes only some folders, and leaves the others to the first start.
+            if not all((queue / name).exists() for name in ("private", "hold")):
                 safe_walk.make_folder(queue)
                 self._machine.run(postfix_commands.check(folder))
 
