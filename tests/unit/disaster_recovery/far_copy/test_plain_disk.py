@@ -21,6 +21,7 @@ from hamail.services.mail import losses
 from hamail.system.processes import boottime_s
 from tests.unit.disaster_recovery.backup.plain_room import TOP, PlainRoom
 from tests.unit.disaster_recovery.backup.room import UID, WORK, inside, mail, write_maildir
+from tests.unit.disaster_recovery.far_copy.accident_kit import MANY_USERS
 from tests.unit.disaster_recovery.far_copy.history_rooms import delete, open_holds
 from tests.unit.disaster_recovery.far_copy.single_rooms import FAR_DISK_MB, SingleSites
 from tests.unit.disaster_recovery.far_copy.test_restore_from_history import between_two_seconds
@@ -179,3 +180,19 @@ def other_writes() -> None:
 
 def test_writes_beside_the_mail_make_no_work():
     inside(other_writes)
+
+
+def deleted_system_user() -> None:
+    sites = SingleSites(users=MANY_USERS, system=True)
+    tokens = sites.main.fill(2)
+    sites.copy()
+    sites.main.remove_user("bob")
+    shutil.rmtree("/home/bob")
+    sites.copy()
+    assert not (open_holds(sites) or losses.current(TOP) or sites.far.path("/home/bob/mail").exists())
+    sites.hamailctl("restore", "bob", "--since", "1h", "--to", "ann", "--yes").check()
+    assert sites.main.tokens("ann") == tokens["ann"] + tokens["bob"]
+
+
+def test_a_deleted_system_user_is_no_loss_and_stays_in_the_history():
+    inside(deleted_system_user)
