@@ -18,7 +18,8 @@ from tests.unit.disaster_recovery.far_copy.released_source import source_of
 from tests.unit.disaster_recovery.far_copy.sites import HOST_KEY
 
 SIDE = Path(__file__).with_name("protocol_side.py")
-NEWER_FIELDS = {"handover", "ports_closed"}  # Today's code sends these too, and the release must ignore them.
+# Today's code sends these too, and the release must ignore them.
+NEWER_FIELDS = {"cannot_alert", "handover", "ports_closed"}
 
 
 def as_released(text):
