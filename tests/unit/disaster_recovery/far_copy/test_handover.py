@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from hamail.admin.procedure.exit_codes import ExitCode
-from hamail.disaster_recovery.far_copy import handover, link, main_site, protocol
+from hamail.disaster_recovery.far_copy import handover, link, main_site, modes, protocol
 from hamail.disaster_recovery.far_copy.takeover import FarTakeover
 from hamail.services.far import ports
 from hamail.system.errors import HamailError
@@ -111,6 +111,19 @@ def test_ports_that_have_opened_meanwhile_spoil_the_handover(sites, live):
     once_closed(live, lambda: setattr(live, "skipped_s", live.skipped_s + ports.LEASE_S))
     assert exit_code(sites.take_over) is ExitCode.REFUSED
     live.assert_serves_alone()
+
+
+def test_the_ports_stay_closed_once_the_takeover_is_recorded(sites, live, monkeypatch):
+    def fail(*_):
+        raise HamailError("it is interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(modes, "serve", fail)
+        assert exit_code(sites.take_over) is ExitCode.FAILED
+    live.turn()
+    sites.run_recovery()
+    live.turn()
+    live.assert_handed_over()
 
 
 def test_a_new_copier_finishes_the_handover(sites, live):
