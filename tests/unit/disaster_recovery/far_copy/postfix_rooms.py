@@ -66,14 +66,14 @@ def _set_up_postfix() -> None:
     sh("postfix", "start")
 
 
-def _add_account() -> None:
+def add_account() -> None:
     with Path("/etc/passwd").open("a") as file:
         file.write(f"vmail:x:{UID}:{UID}::/nonexistent:/bin/false\n")
     with Path("/etc/group").open("a") as file:
         file.write(f"vmail:x:{UID}:\n")
 
 
-def _install_agents(folder: Path) -> None:
+def install_agents(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for name in ("postfix", "dovecot"):
         (folder / name).write_text(f"#!{sys.executable} -I\n{(ROOT / 'agents' / name).read_text()}")
@@ -83,7 +83,7 @@ def _install_agents(folder: Path) -> None:
 class FarServerWithAgents(two_rooms.FarServer):
     def __init__(self) -> None:
         super().__init__()
-        _install_agents(self.path(AGENTS))
+        install_agents(self.path(AGENTS))
         sh("cp", "-a", TABLE.parent, two_rooms.FAR_DISK / "mail")
         self.run("install", "-d", "-o", "postfix", "/var/lib/postfix")
         self.run("sh", "-c", "touch /var/log/dovecot.log; chmod 666 /var/log/dovecot.log")
@@ -94,7 +94,7 @@ class PostfixRooms(two_rooms.TwoRooms):
 
     def __init__(self, form: str, extra: str = "") -> None:
         def make_room() -> Room:
-            _add_account()
+            add_account()
             Path("/var/log/dovecot.log").touch(0o666)
             room = Room(form, USERS, extra=DOVECOT + extra, postfix=True)
             _set_up_postfix()

@@ -4,6 +4,7 @@ import dataclasses
 import os
 import stat
 from pathlib import Path
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -14,6 +15,7 @@ from hamail.services.base import places
 from tests.unit.disaster_recovery.backup.plain_room import TOP, PlainRoom
 from tests.unit.disaster_recovery.backup.room import CLUSTER, MOUNT, POSTFIX, USERS
 from tests.unit.disaster_recovery.backup.room_commands import BACKUP_RESOURCE
+from tests.unit.disaster_recovery.far_copy import two_rooms
 from tests.unit.disaster_recovery.far_copy.accident_kit import Sites
 from tests.unit.disaster_recovery.far_copy.two_rooms import FAR_RESOURCE, FAR_SETUP
 from tests.unit.services.support import sh
@@ -39,6 +41,7 @@ pivot_root . old
 cd /
 umount --lazy /old
 """
+PLAIN_FAR_SETUP = OWN_ROOT + FAR_SETUP.replace("mount --bind {disk}/mail {mount}\n", "").replace(" /root; do", "; do")
 
 
 class RoomWithoutPostfix(PlainRoom):
@@ -48,8 +51,9 @@ class RoomWithoutPostfix(PlainRoom):
 
 
 class SingleSites(Sites):
-    room_class = RoomWithoutPostfix
-    far_setup = OWN_ROOT + FAR_SETUP.replace("mount --bind {disk}/mail {mount}\n", "").replace(" /root; do", "; do")
+    def __init__(self, *arguments, **options) -> None:
+        with patch.multiple(two_rooms, Room=RoomWithoutPostfix, FAR_SETUP=PLAIN_FAR_SETUP):
+            super().__init__(*arguments, **options)
 
     def add_user(self, name: str) -> None:
         """The copier of a room sends no accounts, so the far server gets this one directly."""

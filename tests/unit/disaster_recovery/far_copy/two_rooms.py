@@ -124,13 +124,13 @@ def _install_script(file: Path, text: str) -> None:
 class FarServer:
     """It begins as a bare server with the main site's settings of Dovecot."""
 
-    def __init__(self, setup: str = FAR_SETUP) -> None:
+    def __init__(self) -> None:
         shutil.copytree("/etc", FAR_DISK / "etc", symlinks=True, ignore=shutil.ignore_patterns("hamail"))
         (FAR_DISK / "mail").mkdir()
         (FAR_DISK / "etc/ssh").mkdir(exist_ok=True)
         (FAR_DISK / "etc/ssh/ssh_host_ed25519_key.pub").write_text(f"{HOST_KEY} root@{SERVER}\n")
         _install_script(FAR_DISK / "systemctl", SYSTEMCTL)
-        script = setup.format(disk=FAR_DISK, mount=MOUNT, home=Path(HOME), python=sys.executable)
+        script = FAR_SETUP.format(disk=FAR_DISK, mount=MOUNT, home=Path(HOME), python=sys.executable)
         self.pid = subprocess.Popen(["unshare", "--mount", "--net", "sh", "-e", "-c", script]).pid
         until((FAR_DISK / "ready").exists)
         _install_script(FAR_DISK / "ssh", SSH.format(pid=self.pid, unreachable=UNREACHABLE))
@@ -224,12 +224,9 @@ def _run_copier(store, orders) -> None:
 class TwoRooms(RoomNode):
     """`main` is an ordinary `Room`, which gets the arguments. `far add` has been run, but no mail is copied yet."""
 
-    room_class: type[Room] = Room
-    far_setup = FAR_SETUP
-
     def __init__(self, *arguments, **options) -> None:
-        self.main = self.room_class(*arguments, **options)
-        self.far = FarServer(self.far_setup)
+        self.main = Room(*arguments, **options)
+        self.far = FarServer()
         super().__init__(self.main, FAR_RESOURCE)
         self.spared_machine = str(Path(f"/proc/{self.far.pid}/ns/net").readlink())
         self._copier_pid = 0
