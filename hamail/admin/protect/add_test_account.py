@@ -16,7 +16,6 @@ from hamail.pki.enrolment.offers import SecretOffers
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 
-RESTART = "Dovecot restarts, which disconnects its clients for a moment."
 BY_HAND = "Without a CA, put the password on every mail server, and add the account with: hamailctl config edit"
 RESTART = "Dovecot restarts, which disconnects its clients for a moment."
 

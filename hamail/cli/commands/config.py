@@ -205,7 +205,8 @@ def check(app: App, file: Path) -> None:
     witnesses = sum(node.witness for node in spec.nodes.values())
     nodes = f"{pluralize(len(spec.nodes), 'node')} ({witnesses} of them witness)"
     rest = f"{pluralize(len(spec.groups), 'group')}, {pluralize(len(spec.fencing), 'fence device')}"
-    app.print(f"{file} is valid: {nodes}, {rest}", "green")
+    contents = "a single server" if spec.is_single else f"{nodes}, {rest}"
+    app.print(f"{file} is valid: {contents}", "green")
     app.warn(document.warnings)
     if document.changes is None:
         app.print(f"Not compared with a running cluster: {document.running}", "dim")
