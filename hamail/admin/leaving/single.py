@@ -20,7 +20,7 @@ from hamail.system.errors import SetupError
 from hamail.system.host import Host
 
 CLUSTER_FILE = "/etc/hamail/cluster.toml"
-CACHES = ("var/cache/hamail-backup", "var/lib/hamail-notify/*")
+LEFTOVERS = ("var/cache/hamail-backup", "var/lib/hamail-notify/*", "etc/hamail/.migration.lock")
 
 
 def _configured(machine: Host) -> ClusterSpec | None:
@@ -90,8 +90,8 @@ class DissolveSingle(Procedure[DissolveDocument]):
         return (state.spec if state.spec.is_single else spec), warnings
 
     def _delete_files(self) -> None:
-        caches = (path for pattern in CACHES for path in self.machine.root.glob(pattern))
-        for path in (self.machine.path(str(unit_inhibit.STOPPED)), *caches, self.machine.path(NODE_CONFIG)):
+        leftovers = (path for pattern in LEFTOVERS for path in self.machine.root.glob(pattern))
+        for path in (self.machine.path(str(unit_inhibit.STOPPED)), *leftovers, self.machine.path(NODE_CONFIG)):
             remove(path)
         erase.delete_node_files(self.machine, keeps_backup_secrets=True)
         work_records.forget_all_except(self.name)

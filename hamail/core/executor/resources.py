@@ -316,9 +316,9 @@ class LeftoverCleaner:
         spec, remnants = resources.spec, await resources.clean()
         if not remnants:
             self.cleaned[spec.name] = spec
-            self._jobs.in_background(
-                effects.PrepareStart(spec, frozenset({ResourceKind.SERVICE, ResourceKind.STORAGE}))
-            )
+            if not spec.is_single:  # A single server's services usually run already.
+                kinds = frozenset({ResourceKind.SERVICE, ResourceKind.STORAGE})
+                self._jobs.in_background(effects.PrepareStart(spec, kinds))
             self._on_clean(spec)
         return remnants
 

@@ -179,7 +179,7 @@ class Journal:
         except CorruptJournal as error:
             raise JournalError(
                 f"the state file {self.path / FILE} is damaged: {error}. This node must not vote; "
-                "replace its disk and initialise it as a replaced disk"
+                "check its disk, and run hamailctl node reset"
             ) from None
         except OSError as error:
             raise JournalError(f"cannot open the state file in {self.path}: {error}") from error

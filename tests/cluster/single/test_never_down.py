@@ -123,7 +123,9 @@ def test_a_dovecot_that_could_not_start_again_is_left_running(server: Node, clie
     masters = server.run(MASTERS).stdout
     server.run("echo 'no such { setting' >/etc/dovecot/conf.d/99-broken.conf; systemctl restart hamail-executor")
     kit.wait_until_watched(server)
-    until(lambda: any(alert["subject"].endswith("dovecot") for alert in kit.status(server)["alerts"]), "it is reported")
+    assert server.run("hamailctl doctor --no-dns", check=False, timeout_s=kit.COMMAND_S).returncode != 0
+    with kit.Traffic(client, "broken-dovecot") as traffic:
+        traffic.wait_for_more(BEYOND_THE_LEASE)
     assert server.run(MASTERS).stdout == masters
     server.run("rm /etc/dovecot/conf.d/99-broken.conf")
     kit.deliver(client, "dovecot-is-repaired")
