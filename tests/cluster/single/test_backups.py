@@ -22,6 +22,7 @@ from tests.lab.waiting import until
 
 REFUSED = 3
 FIRST_BACKUP_S = 600
+ALERT_S = 150
 PROFILES = {"homes": kit.SYSTEM_USERS, "virtual": profile.load("sql")}
 LEARNT = "/var/lib/rspamd/learnt"
 OTHER_FILES = """
@@ -71,8 +72,12 @@ class Site:
 
     def expect_good_backup(self) -> None:
         self.run("hamailctl backup run")
-        alerts = {alert["name"] for alert in kit.status(self.server)["alerts"]}
-        assert not {name for name in alerts if name.startswith(("backup", "mail-"))}
+
+        def alerts() -> list[str]:
+            names = (alert["name"] for alert in kit.status(self.server)["alerts"])
+            return [name for name in names if name.startswith(("backup", "mail-"))]
+
+        until(lambda: not alerts(), "no alert about backups or lost mail is left", ALERT_S)
 
 
 @pytest.fixture(
@@ -95,7 +100,7 @@ def test_the_first_backup_runs_by_itself_and_is_proven(site: Site) -> None:
     record = site.record()
     assert record["tests_passed"] and not record["lacking"], record
     assert record["users"] == len(site.mail.users) and record["mails"] >= ordinary.MAILS_PER_USER * record["users"]
-    saved = site.run("hamailctl backup restic ls latest | grep -v -e /cur/ -e ^/etc/").splitlines()
+    saved = site.server.run("hamailctl backup restic ls latest").stdout.splitlines()
     assert not [path for path in saved if path.endswith("thesis.txt") or path.startswith("/.hamail-backup/tree/srv")]
     site.run("hamailctl drill restore --yes")
 
@@ -128,7 +133,8 @@ def test_reclaim_raises_only_the_uids_of_the_mail(site: Site) -> None:
     others = site.run(OTHER_STATES)
     before = site.next_uid()
     site.run("hamailctl storage reclaim --yes")
-    assert site.next_uid() > before and site.run(OTHER_STATES) == others
+    kit.deliver(site.client, "reclaimed")  # Until a mailbox changes, Dovecot answers from its list index.
+    assert site.next_uid() > before + 1_000_000 and site.run(OTHER_STATES) == others
 
 
 def test_a_new_machine_becomes_the_single_server(site: Site) -> None:

@@ -46,7 +46,7 @@ def require_no_mail(machine: Machine, journal: Journal) -> None:
         return
     for place in set(journal.places or ()) - set(journal.manifest.queues):
         if mail := safe_walk.survey(Path(place), queue=False).personal:
-            hint = "To restore into a working server, run hamailctl init --single, backup setup and restore --all"
+            hint = "Is it the right machine? If that mail is not needed, move it away first"
             raise SetupError(f"this machine has mail already, such as {mail}; nothing was changed", hint)
 
 
