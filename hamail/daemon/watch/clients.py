@@ -195,6 +195,7 @@ class GroupWatch:
         return self._engine.spec.groups[self._group]
 
     async def run(self) -> None:
+        await self._rest_while_closed_for_far_server()
         await self._choose_own_address()
         if self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS:
             # An administrator may be waiting. So use the former active node's list of ports, and skip slow ports.
