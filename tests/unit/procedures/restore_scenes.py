@@ -514,6 +514,7 @@ class OnABareMachine(RestoreScene):
             install_settings=self._noting("settings", after="accounts", answer=[]),
             mount_mail_folders=self._noting("links", after="settings"),
             postfix_instances=lambda: ["/etc/postfix"],
+            tunnel=None,
         )
 
     def _run(self, words):

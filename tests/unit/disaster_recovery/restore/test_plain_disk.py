@@ -5,21 +5,30 @@ import os
 import shutil
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from hamail.admin.mail_store.room import is_short, spare_bytes
+from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.config.cluster import parse_cluster
 from hamail.disaster_recovery.backup import run
-from hamail.disaster_recovery.backup.manifest import FOLDER, MANIFEST, TREE, Manifest
+from hamail.disaster_recovery.backup.manifest import FOLDER, MANIFEST, TREE, Manifest, SavedService
+from hamail.disaster_recovery.restore.all_mail import bare_single
+from hamail.disaster_recovery.restore.all_mail.old_machine import OldMachine
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.backup.settings import load_record
+from hamail.services.base.companion_table import OPENLDAP
+from hamail.services.companions import openldap
+from hamail.services.dovecot import uid_raise
 from hamail.services.mail import drops, losses
 from tests.unit.disaster_recovery.backup.plain_room import QUEUE, TOP, PlainRoom
-from tests.unit.disaster_recovery.backup.room import UID, inside, quiet, write_maildir
+from tests.unit.disaster_recovery.backup.room import UID, WORK, inside, quiet, write_maildir
 from tests.unit.disaster_recovery.backup.room_commands import Kill, RoomNode
 from tests.unit.disaster_recovery.restore.room_kit import all_tokens, append, restore
+from tests.unit.disaster_recovery.restore.test_ldap_replica import SUFFIX, Directory
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.slow, pytest.mark.privileged, *map(pytest.mark.needs, ("dovecot", "postfix", "restic"))]
@@ -123,6 +132,78 @@ def killed_restores() -> None:
 
 def test_a_killed_restore_is_continued():
     inside(killed_restores)
+
+
+def nearly_full_disk() -> None:
+    room, node = server_with_backup("maildir", system=True)
+    room.fill(20, 200_000)
+    node.hamailctl("backup", "run").check()
+    append(room, "ann", "INBOX", "newer")
+    expected = all_tokens(room)
+    sh("fallocate", "-l", str(spare_bytes(TOP) - 3_000_000), "/srv/ballast")
+    before = other_files(room)
+    assert node.hamailctl("restore", "--all", "--yes").code == ExitCode.REFUSED
+    restore(node, "--overwrite")
+    assert all_tokens(room) == expected and other_files(room) == before and not is_short(TOP)
+
+    # Now the backup would fit only into the reserve, which the rest of the machine needs too.
+    node.hamailctl("backup", "run", "--keep", "full").check()
+    room.doveadm("expunge", "-u", "ann", "mailbox", "*", "all")
+    sh("rm", "-rf", "/srv/ballast", TOP / entries.FOLDER, SNAPSHOT)
+    sh("fallocate", "-l", str(spare_bytes(TOP) - 1_000_000), "/srv/ballast")
+    assert node.hamailctl("restore", "--all", "--yes", "--overwrite").code == ExitCode.REFUSED
+
+
+def test_a_restore_leaves_the_reserve_of_the_root_disk_free():
+    inside(nearly_full_disk)
+
+
+def raised_uids() -> None:
+    room = PlainRoom(system=True)
+    room.fill(1)
+    write_maildir(ARCHIVE, ["archived"])
+    (ARCHIVE / "dovecot-uidlist").write_text("3 V1 N2\n")
+    before = other_files(room)
+    assert uid_raise.raise_uids("/", quiet) == (0, [])  # Nothing is walked until the places are recorded.
+    room.store.record_places()
+    for _ in range(2):
+        earlier = next_uid(room, "ann")
+        room.stop()
+        uid_raise.raise_uids("/", quiet)
+        room.start()
+        append(room, "ann", "INBOX", "new")
+        assert next_uid(room, "ann") > earlier + 1_000_000
+    assert other_files(room) == before
+
+
+def test_uids_are_raised_only_in_the_places():
+    inside(raised_uids)
+
+
+def directory_on_a_new_machine() -> None:
+    directory = Directory("slapd", 0, "")
+    directory.add("accounts", parent="")
+    directory.add("anna")
+    manifest = Manifest(cluster="c", group="mail", mounts=["/"], places=[])
+    folder = "/var/lib/ldap"
+    manifest.local_services[OPENLDAP.title] = SavedService(units=["slapd"], places={folder: folder})
+    old = WORK / "old"
+    manifest.dumps_folder(old).mkdir(parents=True)
+    (manifest.dumps_folder(old) / openldap.DUMPS.replace("*", "1")).write_bytes(openldap.dump(SUFFIX))
+    (old / "var/lib").mkdir(parents=True)
+    for saved in ("/etc", folder):
+        sh("cp", "-aT", saved, f"{old}{saved}")
+    (old / "var/lib/ldap/data.mdb").write_text("torn")
+    directory.add("of-the-new-machine")
+    systemd = SimpleNamespace(stop=lambda _: directory.stop(), start=lambda _: directory.start())
+    machine = SimpleNamespace(systemd=systemd, run_checked=sh)
+    assert not bare_single.install_services(machine, OldMachine(old, manifest), manifest, WORK / "replaced")
+    assert directory.names() == {"anna"} and (WORK / "replaced/var/lib/ldap/data.mdb").exists()
+
+
+@pytest.mark.needs("slapd")
+def test_a_new_machine_gets_its_directory_from_the_dump():
+    inside(directory_on_a_new_machine)
 
 
 def repository_names_other_folders() -> None:
