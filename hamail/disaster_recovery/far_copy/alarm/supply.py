@@ -120,7 +120,7 @@ class ChannelSupply:
         self.cannot_alert: str | None = None  # As in FarFacts.
 
     def after_new_connection(self) -> None:
-        """Supply it again soon, because it may have been set up anew."""
+        """Supply it again soon, because it may have been reinstalled."""
         self._next_run_s = min(self._next_run_s, boottime_s() + self._retry_s)
 
     def advance(self) -> None:
