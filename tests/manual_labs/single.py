@@ -6,12 +6,10 @@ from contextlib import contextmanager
 from tests.cluster.single import kit
 from tests.lab import ordinary
 from tests.lab.lab import Lab
-from tests.manual_labs.protect import surroundings
 
 
 @contextmanager
 def up(lab: Lab) -> Iterator[None]:
-    ordinary.up(lab, kit.SYSTEM_USERS, bare=True, newcomer=True)
+    ordinary.up(lab, kit.SYSTEM_USERS, bare=True)
     kit.allow_ssh(lab, "n3")
-    with surroundings(lab):
-        yield
+    yield

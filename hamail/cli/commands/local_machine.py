@@ -86,7 +86,9 @@ def reset(app: App, adopt: bool, new_cluster: bool, dry_run: bool, yes: bool) ->
         return
     done = run_procedure(app, make, yes=yes)
     app.print_json(ThisNodeDocument(result="done", node=done.node))
-    if done.votes:
+    if done.votes and is_single_server(Host()):
+        text = "has a new state file, with the same configuration. See: hamailctl status"
+    elif done.votes:
         text = "has caught up with the log, and votes again. See: hamailctl status"
     elif new_cluster:
         text = "has an empty state file. Let the first new machine join with --new-cluster."

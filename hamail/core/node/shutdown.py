@@ -93,14 +93,18 @@ class PlannedShutdown:
         Do nothing if only hamail is being stopped during maintenance or on a single server, because the services then
         keep running. A single server with a fault does not even end its checks before the machine goes down.
         """
-        is_single = not self.ctx.members.peers  # The log of a node with a fault may have no configuration.
-        if is_single and self.ctx.fatal_problem:
+        if self._is_single and self.ctx.fatal_problem:
             return
         is_in_maintenance = self.maintenance.suspended and self.ctx.state.maintenance.on
-        services_keep_running = how == STOP_HAMAIL_ONLY and (is_in_maintenance or is_single)
+        services_keep_running = how == STOP_HAMAIL_ONLY and (is_in_maintenance or self._is_single)
         if not self.how and not services_keep_running and not self._is_starting_up():
             self.how, self._since_ns, self._done_ns = how, None, None
             self.ctx.request_tick()
+
+    @property
+    def _is_single(self) -> bool:
+        spec = self.ctx.state.spec
+        return spec.is_single if spec.nodes else not self.ctx.members.peers  # A damaged log has no configuration.
 
     def step(self) -> None:
         """Advance the shutdown: announce it in the log, and then stop all groups.
@@ -186,7 +190,7 @@ class PlannedShutdown:
         """Return what the shutdown must still wait for, or ""."""
         host, ctx = self.host, self.ctx
         if not self.how:
-            return "hamaild has just started" if ctx.members.peers and self._is_starting_up() else ""
+            return "hamaild has just started" if self._is_starting_up() and not self._is_single else ""
         if stopping := [name for name, status in sorted(host.held.items()) if status.state != "stop_failed"]:
             return f"{', '.join(stopping)} is being stopped"
         if ctx.fatal_problem or not failure_detector.hears_majority(ctx.members, ctx.missed_nodes()):
