@@ -8,7 +8,7 @@ While hamail runs the service on another node, a marker file (see unit_inhibit) 
 here. Package scripts then succeed without starting anything. The marker file has an effect only while hamail-executor
 runs.
 
-A single server needs neither, because its services belong there whoever has started them.
+A single server needs neither, because its services belong there, no matter who has started them.
 """
 
 from collections.abc import Iterator

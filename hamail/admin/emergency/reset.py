@@ -69,7 +69,7 @@ class ResetNode(Procedure[ResetResult]):
         super().__init__(context)
         self._new_cluster = new_cluster
         self._is_repeated = False  # True if an earlier run was interrupted.
-        self._is_single = False  # A single server has nobody to catch up with, so its log begins anew.
+        self._is_single = False  # A single server has nobody to catch up with, so it gets a new log.
         self._is_reserved = False
         self._has_stopped = False  # True once hamail may have been stopped, after which nothing is undone.
         self._votes = False  # True once this node votes again.
@@ -79,7 +79,7 @@ class ResetNode(Procedure[ResetResult]):
         return "hamailctl node reset --new-cluster" if self._new_cluster else "hamailctl node reset"
 
     @property
-    def _begins_anew(self) -> bool:
+    def _needs_new_log(self) -> bool:
         return self._new_cluster or self._is_single
 
     def check(self) -> Plan:
@@ -230,7 +230,7 @@ class ResetNode(Procedure[ResetResult]):
         A node that does not vote anyway needs no reservation, and may be unable to write one.
         """
         status = self._status()
-        if self._begins_anew or status is None or not _has_vote(status):
+        if self._needs_new_log or status is None or not _has_vote(status):
             return
         self._is_reserved = True
         holder = self.cluster.post(node_reset.RESERVATION_PATH, ReservationRequest(reserve=True), Reservation).holder
@@ -271,7 +271,7 @@ class ResetNode(Procedure[ResetResult]):
             file_transaction.replace_contents(cluster_file, self._progress.source.encode())
         # Only a new cluster counts its epochs from the start. The log goes first, because a node that has its log but
         # not its barred epochs could renew a lease that it has declared expired.
-        names = ("log", "barred", "served") if self._begins_anew else ("log",)
+        names = ("log", "barred", "served") if self._needs_new_log else ("log",)
         for name in names:
             file = self._state_file(name)
             target = self._set_aside_path(name, self._progress)
@@ -283,7 +283,7 @@ class ResetNode(Procedure[ResetResult]):
 
     def _create_state_file(self) -> None:
         layout = node_provisioning.FileLayout(self.machine.path(NODE_CONFIG).parent)
-        node_provisioning.initialise_journal(layout, rejoining=not self._begins_anew)
+        node_provisioning.initialise_journal(layout, rejoining=not self._needs_new_log)
 
     def _start(self) -> None:
         self.machine.systemd.start(*self._units())

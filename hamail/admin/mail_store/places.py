@@ -39,7 +39,7 @@ class FoundPlaces(NamedTuple):
 
 
 def may_be_place(path: str | Path) -> bool:
-    """False for a path that is never mail, whoever names it: /etc, /home, hamail's own folders and the like."""
+    """False for a path that is never mail, no matter who names it: /etc, /home, hamail's own folders and the like."""
     text = str(path)
     is_canonical = text.startswith("/") and not text.startswith("//") and text == os.path.normpath(text)
     is_hamails_own = f"/{OWN_PREFIX}" in text or text.startswith("/var/lib/hamail")

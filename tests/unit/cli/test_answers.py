@@ -30,7 +30,7 @@ def test_the_template_has_a_key_for_every_option() -> None:
     assert keys >= {*AnswerFile.__struct_fields__, *CONSENT_KEYS}
     options = {o.opts[0][2:].replace("-", "_") for c in (setup.init, setup.join) for o in c.params if "--" in o.opts[0]}
     only_options = {"fence", "no_start", "answers", "check", "print_answers", "cancel", "json", "yes", "new_cluster"}
-    assert options - keys == only_options | {"dry_run", "build"}
+    assert options - keys == only_options | {"dry_run", "build", "single"}
 
 
 @pytest.mark.parametrize("text", ["30s", "0s", "199ms", "31s", "5", "-5s", "soon", ""])

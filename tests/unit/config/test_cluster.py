@@ -141,7 +141,7 @@ REFUSED = {
         "groups.mail.resources.Vip",
         ("'Vip'",),
     ),
-    "a floating address on a single server": (
+    "one node with an address resource": (
         [('[nodes.n2]\naddress = "10.0.0.12"\n', ""), (WITNESS, "")],
         "groups.mail.resources.vip",
         (),

@@ -39,7 +39,7 @@ def start_hamail(machine: Machine) -> None:
 
 
 def stop_hamail(machine: Machine, disks: Iterable[Path]) -> None:
-    """Stop hamail and its jobs for good, and free the space of the backups' snapshots. Mail keeps running."""
+    """Stop hamail and its jobs permanently, and free the space of the backups' snapshots. Mail keeps running."""
     own_units.disable_all(machine, watchdog="")
     drop_in = machine.path(ISSUER_DROP_IN)
     remove(drop_in)

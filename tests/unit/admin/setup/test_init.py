@@ -182,7 +182,7 @@ def test_what_is_there_is_not_overwritten(
     init.apply_plan(made, place, keep=bench.root / "keep")
     before = tree(bench.root)
     with pytest.raises(SetupError) as caught:
-        plan(bench)
+        node_provisioning.require_not_set_up(place, bench)
     expect_message(caught.value)
     assert len(caught.value.reasons) == 4
     expect_message(caught.value.reasons, "cluster.toml", "node.toml")
