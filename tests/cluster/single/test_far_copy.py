@@ -62,7 +62,7 @@ def test_the_far_server_gets_only_the_mail_and_passes_a_drill(lab: Lab, server: 
     far.run(f"test -d /home/{USER}/Maildir/cur; test ! -e /home/{USER}/thesis.txt")
     until(lambda: far_facts(server)["tested_ms"], "the far server is tested", kit.COMMAND_S)
     assert not far_facts(server)["unfit"]
-    command(server, "drill far-takeover")
+    command(server, "drill far-takeover --yes")
 
 
 def test_a_new_system_user_is_copied_and_restored(lab: Lab, server: Node, far: Node) -> None:

@@ -1,5 +1,6 @@
 """The far server of a single server is tested and takes over, with a real Postfix and a real Dovecot."""
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -8,8 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from hamail.admin.installation.files import AGENTS
-from hamail.disaster_recovery.far_copy import changes, mail_services, takeover_test
-from hamail.disaster_recovery.far_copy.readiness import expectation, periodic_test
+from hamail.core.model.jobs import FarFacts, JobView
+from hamail.disaster_recovery.far_copy import mail_services, takeover_test
+from tests.unit.api.fake import FakeBackend
 from tests.unit.disaster_recovery.backup.plain_room import QUEUE, PlainRoom
 from tests.unit.disaster_recovery.backup.room import MOUNT, WORK, inside
 from tests.unit.disaster_recovery.far_copy import postfix_rooms, two_rooms
@@ -66,10 +68,11 @@ def drill_and_takeover() -> None:
     facts = sites.settle()
     assert facts.good_ms > 0 and not (facts.error or facts.lacking), facts
     assert not sites.far.path(QUEUE / "hold/waiting").exists()
-    store = sites.main.store
-    expected = expectation.of_main_site(store, changes.list_users(store), is_drill=True)
-    readiness = periodic_test.ask_far_server(store, two_rooms.SERVER, expected)
-    assert readiness.delivered and not (readiness.failures or readiness.flaws), readiness
+    current = FarFacts(server=two_rooms.SERVER, good_ms=FakeBackend().status().at_ms, taken_over=False)
+    sites.cluster.jobs = (JobView(group="mail", resource="far", far=current),)
+    sites.cluster.send_order = lambda _: None
+    report = json.loads(sites.hamailctl("drill", "far-takeover", "--yes", "--json").check().output)
+    assert sorted(report["delivered"]) == [*USERS]
     sites.far_hamailctl("far", "takeover", "--yes").check()
     assert {user: sites.far.tokens(user) for user in USERS} == tokens
 
