@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamail.admin.node_provisioning import node_toml
+from hamail.admin.node_provisioning import node_toml, require_not_set_up
 from hamail.admin.setup import init
 from hamail.admin.setup.answers import parse_fence_option, parse_name_and_address
 from hamail.admin.setup.config_template import cluster_toml
@@ -182,7 +182,7 @@ def test_what_is_there_is_not_overwritten(
     init.apply_plan(made, place, keep=bench.root / "keep")
     before = tree(bench.root)
     with pytest.raises(SetupError) as caught:
-        node_provisioning.require_not_set_up(place, bench)
+        require_not_set_up(place, bench)
     expect_message(caught.value)
     assert len(caught.value.reasons) == 4
     expect_message(caught.value.reasons, "cluster.toml", "node.toml")
