@@ -27,8 +27,8 @@ from hamail.services.mail import drops, losses
 from tests.unit.disaster_recovery.backup.plain_room import QUEUE, TOP, PlainRoom
 from tests.unit.disaster_recovery.backup.room import UID, WORK, inside, quiet, write_maildir
 from tests.unit.disaster_recovery.backup.room_commands import Kill, RoomNode
+from tests.unit.disaster_recovery.restore.ldap_kit import SUFFIX, Directory
 from tests.unit.disaster_recovery.restore.room_kit import all_tokens, append, restore
-from tests.unit.disaster_recovery.restore.test_ldap_replica import SUFFIX, Directory
 from tests.unit.services.support import sh
 
 pytestmark = [pytest.mark.slow, pytest.mark.privileged, *map(pytest.mark.needs, ("dovecot", "postfix", "restic"))]
