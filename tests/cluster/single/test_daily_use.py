@@ -16,6 +16,8 @@ from tests.manual.terminal import Terminal
 from tests.manual_labs.protect import PASSWORD, surroundings
 from tests.single_server import pair_words
 
+pytestmark = pytest.mark.debian(13)
+
 REFUSED = 3
 WALK_S = 900
 ALERT_S = 240
