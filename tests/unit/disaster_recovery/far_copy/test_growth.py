@@ -15,9 +15,8 @@ from hamail.services.mail import losses
 from tests.unit.disaster_recovery.backup.room import MOUNT, inside
 from tests.unit.disaster_recovery.backup.room_commands import DeadlyTrap, Kill, fork
 from tests.unit.disaster_recovery.far_copy.accident_kit import remove_account
-from tests.unit.disaster_recovery.far_copy.history_rooms import delete, lost_users, open_holds
+from tests.unit.disaster_recovery.far_copy.history_rooms import between_two_seconds, delete, lost_users, open_holds
 from tests.unit.disaster_recovery.far_copy.single_rooms import SingleSites
-from tests.unit.disaster_recovery.far_copy.test_restore_from_history import between_two_seconds
 from tests.unit.disaster_recovery.far_copy.two_rooms import SERVER
 from tests.unit.disaster_recovery.far_copy.usual_server import merge, save, take_over
 

@@ -22,9 +22,8 @@ from hamail.system.processes import boottime_s
 from tests.unit.disaster_recovery.backup.plain_room import TOP, PlainRoom
 from tests.unit.disaster_recovery.backup.room import UID, WORK, inside, mail, write_maildir
 from tests.unit.disaster_recovery.far_copy.accident_kit import MANY_USERS
-from tests.unit.disaster_recovery.far_copy.history_rooms import delete, open_holds
+from tests.unit.disaster_recovery.far_copy.history_rooms import between_two_seconds, delete, open_holds
 from tests.unit.disaster_recovery.far_copy.single_rooms import FAR_DISK_MB, SingleSites
-from tests.unit.disaster_recovery.far_copy.test_restore_from_history import between_two_seconds
 from tests.unit.disaster_recovery.far_copy.two_rooms import SERVER
 from tests.unit.disaster_recovery.far_copy.usual_server import merge, save, take_over
 

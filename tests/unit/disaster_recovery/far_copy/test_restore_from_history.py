@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import time
 from collections import Counter
 
 import pytest
@@ -11,9 +10,15 @@ from hamail.disaster_recovery.far_copy import holds
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox, digest_of
 from hamail.services.dovecot.mailboxes.users import find_user
 from hamail.services.mail.mailtest import MESSAGE_ID_PREFIX
-from hamail.system.text.times import format_time
 from tests.unit.disaster_recovery.backup.room import MOUNT, UID, USERS, inside, mail, quiet
-from tests.unit.disaster_recovery.far_copy.history_rooms import delete, lost_users, mail_files, open_holds, settled
+from tests.unit.disaster_recovery.far_copy.history_rooms import (
+    between_two_seconds,
+    delete,
+    lost_users,
+    mail_files,
+    open_holds,
+    settled,
+)
 from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE, TwoRooms
 from tests.unit.disaster_recovery.far_copy.usual_server import (
     PUBLIC,
@@ -35,13 +40,6 @@ def filled(driver: str) -> tuple[TwoRooms, list[str]]:
     tokens = sites.main.fill(10)["ann"]
     settled(sites)
     return sites, tokens
-
-
-def between_two_seconds() -> str:
-    """Return a time that is later than all states so far, and earlier than all to come. It is typed in seconds."""
-    now_s = int(time.time()) + 1
-    time.sleep(now_s + 1 - time.time())
-    return format_time(now_s * 1000)
 
 
 def times(driver: str) -> None:
