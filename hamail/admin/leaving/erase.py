@@ -34,7 +34,7 @@ ERASED_PATTERNS = (
     "var/lib/hamail-issuer/*",
     "var/lib/hamail/*",
     "var/lib/hamail-agents/*",
-    "var/lib/hamail-single",
+    "var/lib/hamail-single*",
     "var/backups/hamail-restore",  # Earlier releases have unpacked all of /etc there.
     "var/cache/hamail-restore/*",
     "run/hamail-executor/executor.held",

@@ -1,4 +1,4 @@
-"""A single server becomes a pair, and keeps its channel, its backups and its far copy. The tests build on each other."""
+"""A single server becomes a pair, and keeps its channel, backups and far copy. The tests build on each other."""
 
 import json
 import subprocess

@@ -144,6 +144,7 @@ class SingleServerGrows(UsedSingleServer, FirstServer):
         assert list(spec.notify.channels) == ["chat"]
         assert [disk.is_plain for disk in mail.file_systems] == [False]
         assert (self.layout.state / "log/journal").read_text() == "empty"
+        assert not self.machine.path(FOLDER).exists() and not (self.root / RECORD).exists()
         for kept in (self.root / "disk" / RECORD, self.root / SET_ASIDE, self.root / SECRET):
             assert kept.read_text() == "kept"
 

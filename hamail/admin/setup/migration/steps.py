@@ -23,6 +23,7 @@ from hamail.admin.setup.migration import folder_switch, joining_server, service_
 from hamail.admin.setup.migration.folder_copier import FolderCopier
 from hamail.admin.setup.migration.progress_record import MigrationRecord, Phase, RecordStore
 from hamail.admin.setup.migration.service_folders import ServiceMover
+from hamail.admin.setup.single.growth import Growth
 from hamail.services.base.file_transaction import replace_contents
 from hamail.services.base.setup_host import Machine
 from hamail.services.companions import sync_rules
@@ -276,6 +277,8 @@ class Migration:
             self.save_record(replace(record, detection_ms=0))
         for queue in self._queues():
             folder_switch.set_queue_aside(machine.path(queue.path), record.suffix)
+        if growth := Growth.begun(machine, node_provisioning.FileLayout()):
+            growth.finish(record.storage.mount)
         self._flush_settings()
         self._records.delete()
         return trouble

@@ -10,7 +10,7 @@ from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure, des
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import CancelResult
-from hamail.admin.setup.single.growth import FOLDER, Growth
+from hamail.admin.setup.single.growth import DISCARDED, Growth
 from hamail.admin.tunnel import wireguard
 from hamail.pki.authority import PkiError
 from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE
@@ -49,7 +49,7 @@ class CancelInit(SetupProcedure[CancelResult]):
         if self.has_removed_leftovers and not self.ca.cluster_file.exists():
             return Plan(steps=())
         if self.has_removed_leftovers and self.ca.load_spec().is_single:
-            return Plan(steps=[Step("Deleting the copy of its files", lambda: remove(self.machine.path(FOLDER)))])
+            return Plan(steps=[Step("Deleting the copy of its files", lambda: remove(self.machine.path(DISCARDED)))])
         raise SetupError("there is no unfinished init here", "From a pair back to one server: hamailctl dissolve")
 
     def plan_rest(self) -> Plan:

@@ -303,7 +303,6 @@ class Init(SetupProcedure[SetupResult]):
 
     def _closing_steps(self) -> list[Step]:
         return [
-            *([Step("Deleting the single server's files", self._finish_growth)] if self._growth else []),
             Step("Testing mail", self._test_mail),
             Step("Enabling system mail", lambda: self.enable_system_mail(self._spec)),
             Step("Inviting the other nodes", self._invite_other_nodes),
@@ -316,11 +315,6 @@ class Init(SetupProcedure[SetupResult]):
             raise SetupError("the configuration has changed since the plan was shown")
         self.record_work()
         self._growth.set_aside()
-
-    def _finish_growth(self) -> None:
-        assert self._growth is not None
-        for warning in self._growth.finish(self.migration.record.storage.mount):
-            self.console.warn(warning)
 
     def undo(self) -> bool:
         is_undone = super().undo()

@@ -29,6 +29,7 @@ from hamail.services.mail import losses
 from hamail.system.errors import SetupError
 
 FOLDER = str(local_node.GROWING)
+DISCARDED = f"{FOLDER}.discarded"  # The name of FOLDER while it is being deleted.
 CONFIGURATION = "configuration.toml"  # The single server's newest configuration, in FOLDER.
 GROUP = "mail"  # The name of the group that `init` makes.
 STORAGE = "storage"  # The name of that group's file system.
@@ -112,7 +113,8 @@ class Growth:
         except (ConfigError, TomlEditError) as error:
             hint = "Change that first: hamailctl config edit"
             raise SetupError(f"the single server's settings do not suit a pair: {error}", hint) from error
-        return replace(plan, configuration=text, spec=spec, remarks=(*plan.remarks, PAUSE))
+        kept = parts.describe_kept_mail(self._machine, self._disks)
+        return replace(plan, configuration=text, spec=spec, remarks=(*plan.remarks, *kept, PAUSE))
 
     def _settings_to_keep(self) -> Iterator[tuple[KeyPath, Any]]:
         disks = {resource.name for resource in self._spec.groups[GROUP].resources if is_plain_disk(resource)}
@@ -174,16 +176,17 @@ class Growth:
                 remove(storage / record.name)
                 self._machine.run_checked("cp", "-a", "-T", str(record), str(storage / record.name))
 
-    def finish(self, mount: str) -> list[str]:
-        """Delete what is left of the single server, once the pair has the mail. Return warnings."""
-        former = [disk for disk in self._disks if disk != self._machine.path(mount) and disk.is_dir()]
-        parts.delete_records(former)
+    def finish(self, mount: str) -> None:
+        """Delete what is left of the single server, once the pair has the mail."""
+        parts.delete_records(disk for disk in self._disks if disk != self._machine.path(mount))
         self._forget()
-        return parts.describe_kept_mail(self._machine, former)
 
     def _forget(self) -> None:
-        (self._folder / CONFIGURATION).unlink(missing_ok=True)
-        remove(self._folder)
+        """Make FOLDER vanish in one step, because half of it would be of no use, and then delete its files."""
+        if self._folder.exists():
+            remove(self._machine.path(DISCARDED))
+            self._folder.rename(self._machine.path(DISCARDED))
+        remove(self._machine.path(DISCARDED))
 
 
 def _leaves(table: Mapping[str, Any], above: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
