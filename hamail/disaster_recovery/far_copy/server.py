@@ -116,7 +116,12 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.TEST.answered_by(partial(examination.examine, state, main_site)),
         protocol.LEAVE.answered_by(lambda: leave.leave(state)),
         *HandoverSession(state).handlers(),
-        # Merging after a takeover
+        *_merge_handlers(state, merge),
+    ]
+
+
+def _merge_handlers(state: FarState, merge: MergeSession) -> list[Handler]:
+    return [
         protocol.IS_SERVING.answered_by(merge.is_serving),
         protocol.SURVEY.answered_by(merge.survey),
         protocol.ABANDON_MERGE.answered_by(merge.abandon),

@@ -38,7 +38,7 @@ def assert_taken_over(sites: Sites, *, closes_ports: bool = True) -> None:
     send_to_all(sites, sites.far_address)
     assert_all_mail(sites, sites.far_address)
     until(lambda: "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
-    until(lambda: sites.main_site_answers() != closes_ports, "the ports of the main site are as expected")
+    until(lambda: sites.main_site_answers() != closes_ports, "its ports are as expected")
     send_to_all(sites, sites.active if closes_ports else sites.main_address)
 
 

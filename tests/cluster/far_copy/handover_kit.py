@@ -104,7 +104,7 @@ class Commuter:
             new_mails = list(self.accepted_by.values())[mails:]
             return new_mails.count(host) >= 3 and host in (site for _, site in self.logins[logins:])
 
-        until(is_served, f"{host} accepts mail and logins")
+        until(is_served, f"{host} is in use")
 
     def journey(self) -> list[str]:
         """Return the sites in the order in which they have served logins, and print the pauses between them."""

@@ -152,7 +152,7 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     assert sites.names.addresses() == {far}
     lab.cut("n4")
     lab.on("n4")
-    until(lambda: sites.is_open(25) and sites.is_open(143), "the far server serves after a reboot")
+    until(lambda: sites.is_open(25) and sites.is_open(143), "n4 serves after a reboot")
     with ThreadPoolExecutor(8) as pool:
         new = list(pool.map(lambda user: sites.send(far, user), USERS))
     until(lambda: sites.read_all(far).keys() == sites.acknowledged.keys() - {*stranded}, "the new mail is there")

@@ -180,7 +180,7 @@ def test_ending_the_far_copy_or_removing_hamail_opens_the_ports(servers: Servers
     command(servers.main, "far remove --yes")
     assert answers(servers.lab, servers.home, 25)
     servers.lab.on("n2")
-    until(lambda: answers(servers.lab, servers.away, 22), "the far server is back")
+    until(lambda: answers(servers.lab, servers.away, 22), "n2 is back")
     command(servers.main, f"far add {servers.away} --yes")
     servers.wait_for_ports(are_open=False)
     servers.main.run("dpkg --remove hamail", timeout_s=kit.COMMAND_S)
