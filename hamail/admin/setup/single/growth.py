@@ -23,10 +23,13 @@ from hamail.config.cluster import load_cluster, parse_cluster
 from hamail.config.problem import ConfigError, KeyPath
 from hamail.config.toml_editor import TomlEditError, TomlEditor
 from hamail.core.model.group_parts import is_plain_disk
+from hamail.services.base import places
 from hamail.services.base.file_transaction import remove
+from hamail.services.base.places import Places
 from hamail.services.base.setup_host import Machine
 from hamail.services.mail import losses
 from hamail.system.errors import SetupError
+from hamail.system.text.lists import some_of
 
 FOLDER = str(local_node.GROWING)
 DISCARDED = f"{FOLDER}.discarded"  # The name of FOLDER while it is being deleted.
@@ -34,6 +37,7 @@ CONFIGURATION = "configuration.toml"  # The single server's newest configuration
 GROUP = "mail"  # The name of the group that `init` makes.
 STORAGE = "storage"  # The name of that group's file system.
 NODE_FILES = ("node.toml", "pki/node.pem", "pki/ca.pem", "cluster.toml")
+PLACES_SHOWN = 10
 PAUSE = (
     "From now until the pair has started, hamail makes no backups, sends no alerts and copies nothing to a far server. "
     "Mail keeps running."
@@ -113,8 +117,17 @@ class Growth:
         except (ConfigError, TomlEditError) as error:
             hint = "Change that first: hamailctl config edit"
             raise SetupError(f"the single server's settings do not suit a pair: {error}", hint) from error
-        kept = parts.describe_kept_mail(self._machine, self._disks)
+        kept = [*parts.describe_kept_mail(self._machine, self._disks), *self._describe_mail_that_stays(plan)]
         return replace(plan, configuration=text, spec=spec, remarks=(*plan.remarks, *kept, PAUSE))
+
+    def _describe_mail_that_stays(self, plan: InitPlan) -> list[str]:
+        """Name the folders that are protected now, but that no setting names any more, such as a deleted user's."""
+        moving = Places(self._machine.path(folder.path).resolve() for folder in plan.mail.folders)
+        recorded = (place for disk in self._disks for place in places.recorded(disk) or ())
+        staying = [self._machine.name(place) for place in recorded if place.exists() and not moving.holds(place)]
+        if not staying:
+            return []
+        return [f"{some_of(staying, PLACES_SHOWN)} will stay on this server, and be left out of the new backups"]
 
     def _settings_to_keep(self) -> Iterator[tuple[KeyPath, Any]]:
         disks = {resource.name for resource in self._spec.groups[GROUP].resources if is_plain_disk(resource)}
