@@ -11,6 +11,7 @@ from hamail.config.cluster import load_cluster
 from hamail.config.problem import ConfigError
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.group_parts import GroupParts
+from hamail.entry_points import EntryPoint
 from hamail.ocf import unit_inhibit
 from hamail.services.base.file_transaction import remove
 from hamail.services.job import cron
@@ -70,6 +71,8 @@ class DissolveSingle(Procedure[DissolveDocument]):
         ]
         steps = [
             Step("Stopping hamail", lambda: parts.stop_hamail(self.machine, self._disks), no_return=True),
+            # A takeover of the far server may have closed them, and nothing would open them before the next boot.
+            Step("Opening the mail ports", lambda: self.machine.run_checked(*EntryPoint.FAR_PORTS.child("open"))),
             Step("Deleting the records on the disks", lambda: parts.delete_records(self._disks)),
             Step("Deleting the configuration and the keys", self._delete_files),
         ]
