@@ -28,6 +28,7 @@ def _addresses(folder: Path) -> list[str]:
     """Return the addresses that other machines could reach, with IPv4 and then public addresses first."""
     ipv4 = re.findall(r"([\d.]+)\n(?:\s+/.*\n)*?\s+/32 host LOCAL", read_head(folder / "fib_trie"))
     ipv6 = re.findall(r"(?m)^[0-9a-f]{32}", read_head(folder / "if_inet6"))
-    found = [*map(IPv4Address, dict.fromkeys(ipv4)), *(IPv6Address(int(digits, 16)) for digits in ipv6)]
+    found: list[IPv4Address | IPv6Address] = [*map(IPv4Address, dict.fromkeys(ipv4))]
+    found += [IPv6Address(int(digits, 16)) for digits in ipv6]
     usable = (ip for ip in found if not (ip.is_loopback or ip.is_link_local))
     return [str(ip) for ip in sorted(usable, key=lambda ip: (ip.version, not ip.is_global))]
