@@ -101,8 +101,11 @@ class Dissolve(Procedure[DissolveDocument]):
         if record.mail_test:
             steps.append(Step("Sending a test mail", partial(self._send_test_mail, record.mail_test), changes=False))
         self._actions = _describe(record)
+        warnings = self._jobs_that_will_stop()
+        if is_node and any(GroupParts(group).far_copy for group in self.cluster.state().spec.groups.values()):
+            warnings.append("The far server will report this site as silent, until you run hamailctl far remove there.")
         question = f"Remove {record.node} from the cluster {record.cluster} permanently?"
-        return Plan(steps=steps, actions=self._actions, warnings=self._jobs_that_will_stop(), question=question)
+        return Plan(steps=steps, actions=self._actions, warnings=warnings, question=question)
 
     def _jobs_that_will_stop(self) -> list[str]:
         """Name the administrator's jobs, such as a backup, that ask hamail whether this server has the mail."""

@@ -24,7 +24,7 @@ from hamail.disaster_recovery.far_copy import (
     system_users,
 )
 from hamail.disaster_recovery.far_copy.alarm import watch
-from hamail.disaster_recovery.far_copy.alarm.channels import CHANNELS, FarChannels
+from hamail.disaster_recovery.far_copy.alarm.channels import CHANNELS, DAEMON_IS_DOWN, FarChannels
 from hamail.disaster_recovery.far_copy.enrolment import Enrolment
 from hamail.disaster_recovery.far_copy.handover_request import HandoverSession
 from hamail.disaster_recovery.far_copy.merging.merge_session import MergeSession
@@ -112,6 +112,7 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.SYSTEM_USERS.answered_by(partial(system_users.receive, state)),
         protocol.SYNC.answered_by(receiver.sync),
         CHANNELS.answered_by(FarChannels(state).receive),
+        DAEMON_IS_DOWN.answered_by(FarChannels(state).note_daemon_down),
         protocol.STAND_BY.answered_by(receiver.stand_by),
         protocol.TEST.answered_by(partial(examination.examine, state, main_site)),
         protocol.LEAVE.answered_by(lambda: leave.leave(state)),

@@ -167,7 +167,7 @@ def test_a_damaged_journal_costs_neither_mail_nor_the_configuration(server: Node
 def test_an_ordered_stop_lasts_over_a_reboot(server: Node, client: Client) -> None:
     server.run("hamailctl stop mail --yes")
     reboot(server)
-    until(lambda: kit.status(server), "hamaild answers")
+    until(lambda: any(node["joined"] for node in kit.status(server).get("nodes", ())), "hamail is up")
     assert server.run("pgrep -x 'dovecot|master'", check=False).stdout == ""
     server.run("hamailctl start mail --yes", timeout_s=kit.COMMAND_S)
     kit.deliver(client, "started-again")

@@ -40,6 +40,9 @@ class Supply(Struct, frozen=True, kw_only=True):
 
 # The answer has each channel's error, or "" if it works from the far server.
 CHANNELS = SessionRequest[[Supply], dict[str, str]]("channels", answer_bytes_max=SHORT_BYTES)
+# The main site's hamaild does not work, so nobody there can alert. That holds until the next request CHANNELS.
+DAEMON_IS_DOWN = SessionRequest[[], None]("daemon_is_down", answer_bytes_max=SHORT_BYTES)
+DAEMON_DOWN_MARK = "daemon-is-down"
 
 
 class Record(Struct, frozen=True, kw_only=True):
@@ -69,9 +72,13 @@ class FarChannels:
             return msgspec.json.decode(self._file.read_bytes(), type=Record)
         return Record()
 
+    def note_daemon_down(self) -> None:
+        (self._state.folder / DAEMON_DOWN_MARK).touch()
+
     def receive(self, supply: Supply) -> dict[str, str]:
         """Store the channels, and test them. A new or changed one sends a real message, since only that is proof."""
         with self._state.locked():
+            (self._state.folder / DAEMON_DOWN_MARK).unlink(missing_ok=True)
             record = self._store(supply)
         errors = {}
         proven = {}

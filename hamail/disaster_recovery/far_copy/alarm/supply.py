@@ -5,6 +5,7 @@ hamaild names the files, and is not trusted. So only what hamail-notify itself w
 
 import re
 from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from hamail.api.client import ControlClient
 from hamail.core.model import cluster_spec as c
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import changes, link
-from hamail.disaster_recovery.far_copy.alarm.channels import CHANNELS, Supply, named_files
+from hamail.disaster_recovery.far_copy.alarm.channels import CHANNELS, DAEMON_IS_DOWN, Supply, named_files
 from hamail.services.base.records import one_line
 from hamail.services.base.setup_host import Machine
 from hamail.services.far.agent import ALERT_AFTER_S
@@ -131,16 +132,33 @@ class ChannelSupply:
         if self.running is not None or boottime_s() < self._next_look_s:
             return
         self._next_look_s = boottime_s() + LOOK_S
+        spec = self._spec_in_force()
+        if spec is None:
+            self._sent = ()
+            self._pool.submit(self._report_daemon_down)  # Mail is copied even while hamaild is down.
+            return
         try:
-            spec = self._cluster.state().spec
             channels = spec.notify.channels.values() if spec.notify else ()
             paths = [self._machine.path(path).resolve() for channel in channels for path in named_files(channel)]
             present = (spec.notify, _alert_after_s(spec, self._store.group.name), changes.digest(map(str, paths)))
         except (HamailError, OSError):
-            return  # Mail is copied even while hamaild restarts.
+            return
         if present != self._sent or boottime_s() >= self._next_run_s:
             self._sent = present
             self.running = self._pool.submit(supply_far_server, self._machine, spec, self._store, self._server)
+
+    def _spec_in_force(self) -> c.ClusterSpec | None:
+        """Return None if hamaild does not answer, or has no configuration because its log is damaged."""
+        try:
+            spec = self._cluster.state().spec
+        except (HamailError, OSError):
+            return None
+        return spec if spec.nodes else None
+
+    def _report_daemon_down(self) -> None:
+        """A failure does not matter, because this is repeated, and a far server that hears nothing alerts anyway."""
+        with suppress(HamailError, OSError), link.connect(self._store, self._server) as session:
+            session.ask(DAEMON_IS_DOWN)
 
     def _note_result(self, run: Future[dict[str, str]]) -> None:
         try:

@@ -1,7 +1,8 @@
 """Runs in the far server's keeper, and raises the alert `main-site-silent`.
 
 Each request with the cluster's key touches a file. The silence is the time for which the keeper has seen that file
-unchanged, so neither a jump of the clock nor the far server's own downtime counts.
+unchanged, so neither a jump of the clock nor the far server's own downtime counts. A single server's copier
+outlives its hamaild. It says so, and its requests then no longer count, because that server can send no alert.
 """
 
 import sys
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 from hamail.core.model.alerts import Alert
 from hamail.core.model.cluster_spec import Channel, MailChannel, NotifySpec
 from hamail.core.model.notifications import Notification, NotificationLedger, OutboxEntry, SendFailureKind
-from hamail.disaster_recovery.far_copy.alarm.channels import FarChannels
+from hamail.disaster_recovery.far_copy.alarm.channels import DAEMON_DOWN_MARK, FarChannels
 from hamail.disaster_recovery.far_copy.state import FarState, Mode, write_file
 from hamail.monitoring.alerts.kinds import make_alert
 from hamail.monitoring.notify import compose, ledger
@@ -45,7 +46,8 @@ class Silence(Struct, frozen=True, kw_only=True):
 
 def note_request(state: FarState) -> None:
     with suppress(OSError):  # The far copy may just have ended.
-        (state.folder / HEARD).touch()
+        if not (state.folder / DAEMON_DOWN_MARK).exists():
+            (state.folder / HEARD).touch()
 
 
 class SilenceWatch:

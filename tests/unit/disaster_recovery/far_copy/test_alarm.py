@@ -2,13 +2,15 @@
 
 import os
 from concurrent.futures import wait
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from hamail.admin.protect import independence
 from hamail.admin.ssh.session import Refusal
-from hamail.core.model.cluster_spec import CommandChannel, NotifySpec, WebhookChannel
+from hamail.api.client import DaemonDown
+from hamail.core.model.cluster_spec import ClusterSpec, CommandChannel, NotifySpec, WebhookChannel
 from hamail.core.model.notifications import SendFailureKind, SendResult
 from hamail.disaster_recovery.far_copy import protocol, server
 from hamail.disaster_recovery.far_copy.alarm import channels, supply, watch
@@ -100,6 +102,28 @@ def test_a_silence_is_reported_once_repeated_and_ended(alarm):
     alarm.hear()
     assert alarm.after(1) == ["resolved"]
     assert alarm.after(1) == []
+
+
+@pytest.mark.parametrize("fault", ["down", "damaged log"])
+def test_a_copier_without_a_working_hamaild_is_no_sign_of_life(alarm, monkeypatch, fault):
+    def state():
+        if fault == "down":
+            raise DaemonDown("no socket")
+        return SimpleNamespace(spec=ClusterSpec(name="lab", nodes={}, groups={}))
+
+    heard = alarm.sites.state.folder / watch.HEARD
+    with monkeypatch.context() as patch:
+        patch.setattr(alarm.sites.cluster, "state", state)
+        alarm.configure(CHAT)
+        alarm.supply._pool.submit(lambda: None).result()
+    before_ns = heard.stat().st_mtime_ns
+    watch.note_request(alarm.sites.state)
+    assert heard.stat().st_mtime_ns == before_ns
+    assert alarm.after(ALERT_AFTER_S) == ["alert"]
+
+    alarm.configure(CHAT)
+    watch.note_request(alarm.sites.state)
+    assert alarm.after(1) == ["resolved"]
 
 
 def test_a_new_limit_reaches_the_far_server(alarm):
