@@ -359,7 +359,8 @@ def mailbox_owners(host: Host, config: ConfigBlock, marks: Sequence[str]) -> Ite
             path = expand_variables(home + template.path.removeprefix("~"), "<n>@<d>", "", {}).replace("<n>@<d>", "<n>")
             if not path.startswith("/") or "%" in path or path.count("<n>") != 1 or path.count("<d>") > 1:
                 continue
-            pattern = re.sub("<([nd])>", r"(?P<\1>[^/]+)", re.escape(path.rstrip("/")))
+            # No user or domain begins with a dot, but hamail's own folders in a mount point do.
+            pattern = re.sub("<([nd])>", r"(?P<\1>[^./][^/]*)", re.escape(path.rstrip("/")))
             for folder in Path("/").glob(re.sub("<[nd]>", "*", path).strip("/")):
                 if (match := re.fullmatch(pattern, str(folder))) and any((folder / mark).exists() for mark in marks):
                     yield "@".join(filter(None, (match["n"], match.groupdict().get("d"))))

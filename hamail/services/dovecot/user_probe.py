@@ -33,9 +33,12 @@ from hamail.system.programs import Result, read_head
 ANSWER_S = 4.0  # The time limit for one lookup, or for opening one inbox.
 HASH_TEST_S = 0.4  # Dovecot logs the result at once, but delays its reply to a wrong password.
 LOG_WINDOW_S = 45  # How far back the log is searched for the reason of a failed lookup.
-MAILBOX_MARKS = ("cur", "mailboxes", ".imap", ".subscriptions")  # One of these shows that a folder is a mailbox.
+# With an empty mail_inbox_path, Dovecot 2.4 keeps the inbox of a Maildir in a subfolder.
+MAILDIR_INBOX = tuple(f"{inbox}{part}" for inbox in ("", ".INBOX/", "INBOX/") for part in ("cur", "new"))
+MAILDIR_MARKS = tuple(part for part in MAILDIR_INBOX if part.endswith("cur"))
+MAILBOX_MARKS = (*MAILDIR_MARKS, "mailboxes", ".imap", ".subscriptions")  # One of these shows a mailbox.
 # These folders and files grow with the number of mails. SMALL_BYTES stands for a few thousand mails.
-GROWING = ("cur", "new", "mailboxes/INBOX/dbox-Mails", "storage/dovecot.map.index")
+GROWING = (*MAILDIR_INBOX, "mailboxes/INBOX/dbox-Mails", "storage/dovecot.map.index")
 SMALL_BYTES = 256 * 1024
 BAD_HASH = re.compile(r"Unknown scheme|not valid for scheme")
 # Matches a logged error of the user or password database.
@@ -244,7 +247,8 @@ class UserProbe:
     def _mail_elsewhere(self, user: str, folder: str, remembered: Working | None) -> str:
         """Return the folder that has the user's mail if `folder` does not, or else ""."""
         if remembered and remembered.folder != folder and _is_mailbox(remembered.folder):
-            created = Path(folder, "cur").exists() and 2 * _count_mails(folder) < _count_mails(remembered.folder)
+            is_maildir = any(Path(folder, mark).exists() for mark in MAILDIR_MARKS)
+            created = is_maildir and 2 * _count_mails(folder) < _count_mails(remembered.folder)
             return remembered.folder if created or not _is_mailbox(folder) else ""
         return self._mailbox_with_similar_path(user, Path(folder))
 
@@ -304,7 +308,7 @@ def _is_mailbox(folder: str) -> bool:
 
 
 def _count_mails(maildir: str) -> int:
-    return sum(1 for part in ("cur", "new") for _ in Path(maildir, part).glob("*"))
+    return sum(1 for part in MAILDIR_INBOX for _ in Path(maildir, part).glob("*"))
 
 
 def _login_fault(user: str, error: str, cause: str = "") -> Trouble:
