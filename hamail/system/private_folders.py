@@ -92,13 +92,33 @@ def former_ownership(folder: Path) -> Ownership:
     with open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY) as descriptor:
         status = os.fstat(descriptor)
         acl = acls.read(descriptor, status.st_mode)
-    writers = [uid for (tag, uid), rights in acl.items() if tag == acls.USER_TAG and rights & acls.WRITE]
+    writers = _writers_in(acl)
     if not writers or not _is_root(status.st_uid) or not status.st_mode & stat.S_ISVTX:
         return Ownership(status.st_uid, status.st_mode)
     # The former owner is the user who may write through the ACL. The ACL also has the group's former rights.
     other_bits = status.st_mode & ~(stat.S_ISVTX | stat.S_IRWXG)
     group_bits = acl[acls.OWN_GROUP] << 3
     return Ownership(writers[0], other_bits | group_bits)
+
+
+def give_back(folder: Path) -> None:
+    """Return a folder that `protect_entries` has taken from a user. If several users may write to it, it stays."""
+    former = former_ownership(folder)
+    with open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY) as descriptor:
+        status = os.fstat(descriptor)
+        acl = acls.read(descriptor, status.st_mode)
+        if former.uid == status.st_uid or len(_writers_in(acl)) > 1:
+            return
+        os.fchown(descriptor, former.uid, -1)  # This comes first, so that the user can write at any time.
+        del acl[acls.USER_TAG, former.uid]
+        if acl.keys() == {acls.OWNER, acls.OWN_GROUP, acls.MASK, acls.OTHERS}:
+            del acl[acls.MASK]  # The kernel stores the other three as the mode, and drops the ACL.
+        acls.write(descriptor, acl)
+        os.fchmod(descriptor, stat.S_IMODE(os.fstat(descriptor).st_mode) & ~stat.S_ISVTX)
+
+
+def _writers_in(acl: acls.Acl) -> list[int]:
+    return [uid for (tag, uid), rights in acl.items() if tag == acls.USER_TAG and rights & acls.WRITE]
 
 
 def _is_root(uid: int) -> bool:

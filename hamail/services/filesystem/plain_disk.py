@@ -44,6 +44,7 @@ def monitor(call: Call) -> Code | None:
     measurements.write_readings(call, "space", measurements.space_readings("storage", space, directory))
     loss_report.report(call, directory)
     tidying.launch_if_due(call, directory, space)
+    tidying.remove_spool_locks_if_due(call, directory)
     storage_check.raise_if_full(mount, space, "enlarge the disk")
     return None
 

@@ -11,7 +11,9 @@ import pwd
 import stat
 import time
 from contextlib import suppress
+from pathlib import Path
 
+from hamail.services.base import places
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
 
@@ -20,8 +22,13 @@ STALE_S = 500.0  # This is Postfix's default for stale_lock_time. Dovecot breaks
 LOCK_BYTES_MAX = 80  # A lock is empty, or names a process and a host.
 
 
-def remove_stale(mount: str) -> str:
-    """Remove other users' stale dotlocks directly in a sticky mount point, and return their names as text."""
+def remove_stale(mount: str, *, is_plain: bool = False) -> str:
+    """Remove other users' stale dotlocks directly in a sticky mount point, and return their names as text.
+
+    The mount point of a plain disk is searched only if it is a mail folder itself.
+    """
+    if is_plain and not (places.recorded(Path(mount)) or places.Places()).holds(mount):
+        return ""
     removed = []
     with open_descriptor(mount, os.O_RDONLY | os.O_DIRECTORY) as top:
         if not os.fstat(top).st_mode & stat.S_ISVTX:

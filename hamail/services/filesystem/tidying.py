@@ -62,7 +62,7 @@ def remove_spool_locks_if_due(call: Call, directory: str) -> None:
     with suppress(OSError, ProbeFailed, ProbeHung):
         if not _is_due(f"spool-locks:{directory}", SPOOL_LOCKS_S):
             return
-        if removed := run_with_deadline(lambda: spool_locks.remove_stale(directory), LIMIT_S):
+        if removed := run_with_deadline(lambda: spool_locks.remove_stale(directory, is_plain=call.is_single), LIMIT_S):
             call.warn(f"removed stale locks in {directory}, which kept mail from being delivered: {printable(removed)}")
 
 

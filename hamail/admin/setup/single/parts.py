@@ -16,6 +16,7 @@ from hamail.services.base.setup_host import Machine
 from hamail.services.filesystem.tidying import SET_ASIDE
 from hamail.services.job import units as job_units
 from hamail.services.storage_safety.claim_file import CLAIM_FILE
+from hamail.system import private_folders
 from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
 
@@ -79,10 +80,13 @@ def records_in(disk: Path) -> list[Path]:
 
 
 def delete_records(disks: Iterable[Path]) -> None:
-    for record in [record for disk in disks for record in records_in(disk)]:
-        remove(record)
-        if os.path.lexists(record):  # `remove` ignores the errors within a folder.
-            raise SetupError(f"{record} could not be deleted")
+    """Delete hamail's records, and give each mount point back to the user from whom it was taken for their sake."""
+    for disk in filter(Path.is_dir, disks):
+        for record in records_in(disk):
+            remove(record)
+            if os.path.lexists(record):  # `remove` ignores the errors within a folder.
+                raise SetupError(f"{record} could not be deleted")
+        private_folders.give_back(disk)
 
 
 def _holds_no_file(path: Path) -> bool:
