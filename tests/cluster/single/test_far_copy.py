@@ -60,7 +60,7 @@ def test_the_far_server_gets_only_the_mail_and_passes_a_drill(lab: Lab, server: 
     command(server, f"far add {lab.addresses.v4('n3')} --yes")
     wait_until_copied(server)
     far.run(f"test -d /home/{USER}/Maildir/cur; test ! -e /home/{USER}/thesis.txt")
-    until(lambda: far_facts(server)["tested_ms"], "the far server is tested", kit.COMMAND_S)
+    until(lambda: far_facts(server)["tested_ms"], "it is tested", kit.COMMAND_S)
     assert not far_facts(server)["unfit"]
     command(server, "drill far-takeover --yes")
 

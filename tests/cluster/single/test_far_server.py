@@ -142,7 +142,7 @@ def test_one_command_builds_it_although_it_is_interrupted(lab: Lab, server: Node
     ids = f"getent passwd {' '.join(USERS)}; getent shadow {' '.join(USERS)} | cut -d: -f1,2"
     assert far.run(ids).stdout == server.run(ids).stdout
     assert not far.run("dpkg --audit").stdout
-    until(lambda: far_facts(server).get("tested_ms"), "the far server is tested", COMMAND_S)
+    until(lambda: far_facts(server).get("tested_ms"), "the regular test has run", COMMAND_S)
     assert not far_facts(server)["unfit"]
 
 
