@@ -8,6 +8,7 @@ may have a shell.
 """
 
 import os
+import shutil
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -19,7 +20,7 @@ from hamail.services.companions import bind_mounts
 from hamail.services.dovecot import record_files
 from hamail.services.dovecot.mailbox_paths import PLACES
 from hamail.services.dovecot.mailboxes import user_files
-from hamail.services.dovecot.mailboxes.mail_files import is_folder, is_mail_root
+from hamail.services.dovecot.mailboxes.mail_files import is_folder, is_mail_root, is_mbox
 from hamail.services.dovecot.mailboxes.users import ATTACHMENTS
 from hamail.system import safe_walk
 from hamail.system.open_files import open_descriptor
@@ -226,7 +227,17 @@ def _write_like(former: int, live: int, name: str, content: bytes) -> None:
 
 
 def link_file(source: int, target: int, name: str) -> None:
-    """Give a file its name in the folder `target` too, in the place of any file there."""
+    """Give a file its name in the folder `target` too, in the place of any file there.
+
+    An mbox is copied, because Postfix bounces the mail for one that has a second hard link.
+    """
+    if stat.S_ISREG(os.lstat(name, dir_fd=source).st_mode):
+        with os.fdopen(os.open(name, safe_walk.FILE, dir_fd=source), "rb") as file:
+            if is_mbox(file.fileno()) or not file.peek():  # An empty file may be an mbox too.
+                copy_attributes = partial(safe_walk.copy_attributes, file.fileno())
+                with safe_walk.atomic_writer(target, name, DRAFT, copy_attributes) as draft:
+                    shutil.copyfileobj(file, draft)
+                return
     with suppress(FileNotFoundError):
         os.unlink(DRAFT, dir_fd=target)
     os.link(name, DRAFT, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
