@@ -4,9 +4,10 @@ This server has no login there. So the request is a locked file, which the copie
 reports, and which ends with the command's process. `handover` has the main site's steps.
 """
 
+import math
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -107,6 +108,44 @@ def wait_for_queue(state: FarState) -> HandoverProgress | None:
     return progress
 
 
+class AbandonedQueue:
+    """Delivers the part of the queue that has arrived, if the main site falls silent before it has sent the rest.
+
+    That site has deleted these mails, and may never return. The keeper calls `turn`, which raises HamailError or
+    OSError. A mail that the main site could not delete in time arrives twice.
+    """
+
+    def __init__(self, state: FarState, clock: Callable[[], float] = time.monotonic) -> None:
+        self._state = state
+        self._clock = clock
+        self._seen = HandoverProgress(id="")
+        self._due_s = math.inf
+
+    def turn(self) -> None:
+        state = self._state
+        progress = _progress(state)
+        if progress != self._seen:
+            self._seen = progress
+            self._due_s = self._clock() + SILENCE_S if progress.stage is HandoverStage.READY else math.inf
+        if self._clock() >= self._due_s and _takes_queue(state):
+            with _arriving(state) as arriving:
+                arriving.enqueue()
+                arriving.flush()
+            self._due_s = math.inf
+
+
+def _takes_queue(state: FarState) -> bool:
+    return state.mode is Mode.SERVING and not locks.is_locked(state.merge_file)
+
+
+@contextmanager
+def _arriving(state: FarState) -> Iterator[ArrivingMail]:
+    with state.locked():
+        if not _takes_queue(state):
+            raise SetupError("it takes a queue only while it serves, and no merge runs")
+        yield ArrivingMail(state.store, state.machine, "the main site")
+
+
 class HandoverSession:
     """Answers the copier's requests during a planned takeover. The methods raise HamailError or OSError."""
 
@@ -130,21 +169,13 @@ class HandoverSession:
             self._note(progress)
         return record
 
-    @contextmanager
-    def _arriving(self) -> Iterator[ArrivingMail]:
-        state = self._state
-        with state.locked():
-            if state.mode is not Mode.SERVING or locks.is_locked(state.merge_file):
-                raise SetupError("it takes a queue only while it serves, and no merge runs")
-            yield ArrivingMail(state.store, state.machine, "the main site")
-
     def take_queue(self, mails: dict[str, bytes]) -> None:
-        with self._arriving() as arriving:
+        with _arriving(self._state) as arriving:
             arriving.keep(mails)
             self._note(_progress(self._state))
 
     def end_queue(self) -> None:
-        with self._arriving() as arriving:
+        with _arriving(self._state) as arriving:
             arriving.enqueue()
             arriving.flush()
             moved = replace(_progress(self._state), stage=HandoverStage.MOVED)

@@ -17,6 +17,7 @@ from hamail.admin.mail_store.room import NoRoom
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.disaster_recovery.far_copy import ballast, growth, own_tree
 from hamail.disaster_recovery.far_copy.alarm.watch import SilenceWatch
+from hamail.disaster_recovery.far_copy.handover_request import AbandonedQueue
 from hamail.disaster_recovery.far_copy.history import checks
 from hamail.disaster_recovery.far_copy.history.replay import Replay
 from hamail.disaster_recovery.far_copy.history.store import History
@@ -101,6 +102,7 @@ class Keeper:
     def __init__(self, state: FarState) -> None:
         self._state = state
         self._watch = SilenceWatch(state)
+        self._queue = AbandonedQueue(state)
         self._recording = ExitStack()
         self._recorder: own_tree.Recorder | None = None
         self._next_tick_s = 0.0
@@ -113,6 +115,7 @@ class Keeper:
         if self._state.growth_file.exists():
             self._finish_growth()
         self._try("watch", self._watch.turn)  # This needs no history, so it works even without the mail disk.
+        self._try("queue", self._queue.turn)
         for job in (self._record, self._tick, self._check):
             self._try(job.__name__, partial(self._with_history, job))
 

@@ -147,7 +147,7 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
     def _wait_for_queue(self) -> None:
         progress = handover_request.wait_for_queue(self._state)
         if progress is None:
-            self._warn("The main site has fallen silent, and its queued mail waits there until it is back.")
+            self._warn("The main site has fallen silent, and the rest of its queue waits there until it is back.")
             return
         self._queued_mails = progress.mails
         if progress.problem:

@@ -7,7 +7,16 @@ from types import SimpleNamespace
 import pytest
 
 from hamail.admin.procedure.exit_codes import ExitCode
-from hamail.disaster_recovery.far_copy import handover, link, main_site, modes, protocol
+from hamail.disaster_recovery.far_copy import (
+    handover,
+    handover_request,
+    keeper,
+    link,
+    mail_services,
+    main_site,
+    modes,
+    protocol,
+)
 from hamail.disaster_recovery.far_copy.takeover import FarTakeover
 from hamail.services.far import ports
 from hamail.system.errors import HamailError
@@ -18,6 +27,7 @@ from tests.unit.disaster_recovery.far_copy.sites import exit_code, queue_file, w
 @pytest.fixture
 def live(sites, monkeypatch):
     monkeypatch.setattr(main_site, "CONNECT_S", 0)
+    monkeypatch.setattr(mail_services, "DRAIN_S", 0)  # The fake Postfix delivers nothing.
     return LiveMainSite(sites, monkeypatch)
 
 
@@ -151,6 +161,18 @@ def test_a_merge_brings_back_a_queue_whose_move_has_broken_off(sites, live, requ
     sites.take_over()
     sites.merge()
     assert sites.main.queued("hold") == [ON_HOLD] and sorted(sites.main.queued()) == sorted([WAITING, ON_HOLD])
+
+
+def test_the_queue_that_has_arrived_is_delivered_if_the_main_site_is_lost_before_its_end(sites, live, monkeypatch):
+    sites.broken_at.add("end_queue")
+    sites.take_over()
+    assert not sites.main.queued() and not sites.far.queued()
+    monkeypatch.setattr(keeper.Keeper, "_with_history", lambda *_: None)
+    keeper.Keeper(sites.state).turn()
+    assert not sites.far.queued(), "the main site may still be deleting them"
+    monkeypatch.setattr(handover_request, "SILENCE_S", 0)
+    keeper.Keeper(sites.state).turn()
+    live.assert_handed_over()
 
 
 def test_the_key_can_neither_begin_a_handover_nor_fill_the_queue_of_a_copy(sites, live):
