@@ -118,6 +118,9 @@ class Copier:
     def users(self) -> dict[str, User]:
         return self.follower.to_copy.users
 
+    def look_for_new_users(self) -> None:
+        self.follower.to_copy.make_due()
+
     def connect(self, session: Session) -> None:
         self._drop_sender()
         try:
@@ -248,7 +251,7 @@ class Copier:
 
     def settle(self, session: Session) -> FarFacts:
         """Make every check due, and take turns without pauses until nothing is left to do."""
-        self.follower.to_copy.make_due()
+        self.look_for_new_users()
         self.newer_mail.make_due()
         self.accidents.make_due()
         self._next_heads_s = 0.0

@@ -50,6 +50,11 @@ class Follower:
         """True if each turn has to look at everything, because the kernel does not report changes."""
         return not self._above.isdisjoint(self._changed_paths.unwatched)
 
+    @property
+    def _is_blind(self) -> bool:
+        """True if only Dovecot's list of users shows new mail outside the known places of a plain disk."""
+        return self.is_polling and self.to_copy.store.is_plain
+
     def lacking(self) -> Iterator[str]:
         """Describe the mail that is not copied."""
         yield from self.to_copy.lacking()
@@ -59,7 +64,7 @@ class Follower:
     def turn(self, sender: Sender, settled_s: float, left_alone: Collection[str] = ()) -> None:
         """Give the sender a turn. `settled_s` is a boot time before this call, and `left_alone` has names of units."""
         self.notice_changes(sender)
-        sender.turn(settled_s, left_alone)
+        sender.turn(min(settled_s, self.to_copy.searched_s) if self._is_blind else settled_s, left_alone)
 
     def notice_changes(self, sender: Sender) -> None:
         """Bring the sender's units up to date, and make those due that have changed."""
@@ -112,7 +117,7 @@ class Follower:
         if boottime_s() < self._next_listing_s:
             return
         try:
-            self.to_copy.refresh()
+            self.to_copy.refresh(is_blind=self._is_blind)
             self.listing_error = ""
         except HamailError as error:
             if not self.to_copy.users:

@@ -43,6 +43,8 @@ class Copy(Protocol):
     facts: FarFacts
     accounts: AccountRefresh
 
+    def look_for_new_users(self) -> None: ...
+
 
 class Handover:
     """Keeps the main site's ports in step with the far server. The methods raise HamailError or OSError."""
@@ -98,6 +100,7 @@ class Handover:
             self._since_s = boottime_s()
             self._held_s = 0.0
             self._copy.accounts.make_due()
+            self._copy.look_for_new_users()
         try:
             if self._progress.stage is HandoverStage.PREPARING:
                 self._prepare()
@@ -137,3 +140,4 @@ class Handover:
         elif boottime_s() - self._since_s > DELIVERY_S or changes.is_settled(store, self._machine.ask):
             self._site.queue.hold(store)
             self._held_s = boottime_s()
+            self._copy.look_for_new_users()

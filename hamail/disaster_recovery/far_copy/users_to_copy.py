@@ -19,6 +19,7 @@ from hamail.system.text import lists
 
 LIST_USERS_S = 300  # How often Dovecot is asked for its users, unless a new mailbox is a reason to ask at once.
 LIST_EACH_USER_S = 0.18  # With many users, the interval is this long for each of them.
+BLIND_SPEED_UP = 10  # It is asked this many times as often if nothing else would show a new user's mail.
 NAMES_SHOWN = 5
 SIGN_NAMES = (*mail_walk.MAILDIR, mail_walk.SDBOX)
 NEW_MAILBOX = ("/cur", f"/{mail_walk.SDBOX}")  # Each new mailbox gets a folder whose path ends like this.
@@ -48,6 +49,7 @@ class UsersToCopy:
         self._queues = queues
         self._listed: dict[str, User] = {}  # The users whom Dovecot lists, and whose mail is on the storage.
         self._listed_s = 0.0  # The boot time at which Dovecot was last asked for its users.
+        self.searched_s = 0.0  # The storage has all places that had mail before this boot time.
         self._ownerless_digest = ""  # A hash of the ownerless mail at that time. "" makes the next listing due.
         self._signs: list[str] = []  # The paths that showed ownerless mail at that time.
         self._claimed: set[str] = set()  # The folders in which no mail is ownerless.
@@ -74,13 +76,17 @@ class UsersToCopy:
         if path.endswith(NEW_MAILBOX) and f"/{OWN_PREFIX}" not in path and self.store.is_plain:
             self.make_due()
 
-    def refresh(self) -> None:
-        """Ask Dovecot for its users regularly, and when the mail that belongs to no known user has changed."""
+    def refresh(self, *, is_blind: bool = False) -> None:
+        """Ask Dovecot for its users regularly, and when the mail that belongs to no known user has changed.
+
+        `is_blind` says that `note_changed_elsewhere` is not told of new mailboxes.
+        """
         paths = self._changed_paths
         self._changed_paths = set()
         digest = self._ownerless_digest
         self.make_due()  # If anything fails here, the next turn lists the users.
-        is_recent = boottime_s() - self._listed_s < max(LIST_USERS_S, LIST_EACH_USER_S * len(self._listed))
+        interval_s = max(LIST_USERS_S, LIST_EACH_USER_S * len(self._listed)) / (BLIND_SPEED_UP if is_blind else 1)
+        is_recent = boottime_s() - self._listed_s < interval_s
         if digest and is_recent and not self._has_ownerless_changed(digest, paths):
             self._ownerless_digest = digest
         else:
@@ -112,11 +118,13 @@ class UsersToCopy:
         if self.store.is_plain:
             homes = [Path(user.home) for user in self._listed.values() if not self.store.holds(Path(user.home))]
             self._signs_of_accounts = list({*ACCOUNTS, *(str(home.parent) for home in homes)})
-            self.store = self.store.refreshed()
         self._accounts_digest = changes.digest(self._signs_of_accounts)
+        if self.store.is_plain:
+            self.store = self.store.refreshed()
         self.store.record_places()
 
     def _list_users(self) -> None:
+        began_s = boottime_s()
         self._find_places()
         signs_before = self._find_signs()
         digest = changes.digest(signs_before)
@@ -135,6 +143,7 @@ class UsersToCopy:
         if set(self._signs) <= set(signs_before):  # Otherwise mail has appeared meanwhile, and may be a new user's.
             self._ownerless_digest = digest if self._signs == signs_before else changes.digest(self._signs)
         self._doubts = self.store.found.doubts
+        self.searched_s = began_s
         self._listed_s = boottime_s()
 
     def _find_signs(self) -> list[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hamail.admin.ssh.session import Refusal
-from hamail.disaster_recovery.far_copy import link
+from hamail.disaster_recovery.far_copy import link, users_to_copy
 from hamail.disaster_recovery.far_copy.follower import Follower
 from hamail.disaster_recovery.far_copy.history.format import FOLDER, Change, Entry, Label
 from hamail.disaster_recovery.far_copy.history.messages import Proposal
@@ -18,7 +18,9 @@ from hamail.disaster_recovery.far_copy.history.store import History
 from hamail.disaster_recovery.far_copy.remote_history import RemoteHistory
 from hamail.disaster_recovery.far_copy.sending.sender import Sender
 from hamail.services.mail import losses
+from hamail.system import changed_paths
 from hamail.system.processes import boottime_s
+from hamail.system.waiting import wait_until
 from tests.unit.disaster_recovery.backup.plain_room import TOP, PlainRoom
 from tests.unit.disaster_recovery.backup.room import UID, WORK, inside, mail, write_maildir
 from tests.unit.disaster_recovery.far_copy.accident_kit import MANY_USERS
@@ -179,6 +181,36 @@ def other_writes() -> None:
 
 def test_writes_beside_the_mail_make_no_work():
     inside(other_writes)
+
+
+def new_user_without_reports() -> None:
+    changed_paths.REPORTING_FILE_SYSTEMS = ()
+    room = PlainRoom(system=True)
+    room.fill(1)
+    room.homes = Path("/srv/customers")
+    room.is_system = False  # Neither /etc/passwd nor /home shows the next user.
+    room.homes.mkdir(parents=True)
+    sender = Sender([TOP], WORK / "files.sqlite", HistoryService(History([TOP]), is_far=True), is_far=True)
+    sender.read_heads()
+    follower = Follower(room.store, [])
+    for _ in range(4):  # A folder that has just changed is looked at again.
+        follower.turn(sender, boottime_s())
+        time.sleep(1)
+    room.add_user("cid")
+    room.fill(1, users=["cid"])
+    delivered_s = boottime_s()
+
+    def claims_it() -> bool:
+        follower.turn(sender, boottime_s())
+        return sender.good_s > delivered_s
+
+    assert not claims_it() or "user/cid" in sender.heads
+    users_to_copy.BLIND_SPEED_UP = 300
+    assert wait_until(claims_it, 30) and "user/cid" in sender.heads
+
+
+def test_the_lag_counts_a_new_user_whose_mailbox_the_kernel_does_not_report():
+    inside(new_user_without_reports)
 
 
 def deleted_system_user() -> None:
