@@ -91,7 +91,7 @@ def _send_databases(store: Store, session: Session) -> None:
 
 def _send_system_users(store: Store, session: Session) -> None:
     mail_users = known_accounts.remembered(store) or changes.list_users(store)
-    session.ask(protocol.SYSTEM_USERS, system_users.describe(Machine(), mail_users))
+    session.ask(protocol.SYSTEM_USERS, system_users.describe(Machine(), mail_users, store.places))
 
 
 def refresh(cluster: ControlClient, store: Store, plan: FarPlan, *, only: list[str]) -> FarPair:

@@ -100,11 +100,17 @@ class SystemUser(NamedTuple):
     ageing: Ageing | None = None  # None if the password never expires.
 
 
+class DeliveryRules(NamedTuple):
+    uid: int
+    files: Entries  # The keys are names in the home, such as ".forward". A missing file has an empty entry.
+
+
 class SystemUsers(Struct, frozen=True, kw_only=True):
     """The main site's accounts of people."""
 
     served: dict[str, SystemUser]  # Those whom Dovecot serves.
     names: list[str]  # All of them. Only an account that is missing here has been removed.
+    rules: dict[str, DeliveryRules] = {}  # Those of each user whom Dovecot serves, including administrators.
 
 
 class FileDigests(NamedTuple):

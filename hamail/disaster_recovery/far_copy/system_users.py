@@ -2,24 +2,34 @@
 
 The far server changes only the accounts that follow the main site: those that it has created, and those that had the
 same password already. Its own accounts stay as they are. The comparison in `accounts` reports what still differs.
+
+Their rules for delivery, such as .forward, follow too, so that their mail goes to the same place after a takeover.
 """
 
+import os
 import re
+import stat
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from hamail.admin.sync import files
 from hamail.admin.twin import accounts, passwords
-from hamail.disaster_recovery.far_copy.protocol import SystemUser, SystemUsers
+from hamail.admin.twin.survey import RULES_OF_USERS
+from hamail.disaster_recovery.far_copy.protocol import DeliveryRules, SystemUser, SystemUsers
 from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.services.base.places import Places
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.system.errors import HamailError
 from hamail.system.host import HUMAN_UIDS
 
 RECORD = "system-users.json"
+RULE_BYTES_MAX = 1 << 20
 _NAME = re.compile(r"\w[\w.@-]*")
 _HASH = re.compile(r"[\w$./=,+!*-]+")  # Matches a password's hash, which may be locked.
 
@@ -31,14 +41,30 @@ class Followed(Struct, frozen=True, kw_only=True):
     last: SystemUser | None = None  # What the main site has last sent. A change made here since then stays.
 
 
-def describe(machine: Machine, mail_users: Mapping[str, User]) -> SystemUsers:
+def describe(machine: Machine, mail_users: Mapping[str, User], places: Places) -> SystemUsers:
     """Return the system users whom Dovecot serves, on the main site. Administrators keep their passwords to it."""
     people = {name: user for name, user in accounts.read_users(machine.root).items() if user.uid in HUMAN_UIDS}
     served = [name for name, user in people.items() if name in mail_users and mail_users[name].uid == user.uid]
     hashes = passwords.hashes_of(machine, served)
     ageing = accounts.read_ageing(machine.root)
     described = {name: SystemUser(people[name], hashes[name], ageing.get(name)) for name in hashes}
-    return SystemUsers(served=described, names=sorted(people))
+    rules = {name: _read_rules(machine, people[name], places) for name in served}
+    return SystemUsers(served=described, names=sorted(people), rules=rules)
+
+
+def _rule_files(machine: Machine, account: accounts.Account, places: Places) -> dict[str, Path]:
+    """Return the paths of a user's rules for delivery, by their names. A home on the storage is copied with it."""
+    home = Path(os.path.realpath(machine.path(account.home)))
+    return {name: home / name for name in RULES_OF_USERS} if home.is_dir() and not places.holds(home) else {}
+
+
+def _read_rules(machine: Machine, account: accounts.Account, places: Places) -> DeliveryRules:
+    rules = {}
+    for name, path in _rule_files(machine, account, places).items():
+        with suppress(OSError):  # No user can hold up the others.
+            if not os.path.lexists(path) or path.lstat().st_size <= RULE_BYTES_MAX:
+                rules[name] = files.read(str(path))
+    return DeliveryRules(account.uid, rules)
 
 
 def receive(state: FarState, sent: SystemUsers) -> None:
@@ -52,6 +78,21 @@ def receive(state: FarState, sent: SystemUsers) -> None:
             if _NAME.fullmatch(name) and user.account.uid in HUMAN_UIDS:
                 with suppress(HamailError):
                     far.update(name, user)
+        present = accounts.read_users(state.machine.root)
+        places = state.store.places
+        for name, rules in sent.rules.items():
+            if name in present and present[name].uid == rules.uid and rules.uid in HUMAN_UIDS:
+                _write_rules(_rule_files(state.machine, present[name], places), rules.files)
+
+
+def _write_rules(paths: Mapping[str, Path], rules: files.Entries) -> None:
+    for name in paths.keys() & rules.keys():
+        path = str(paths[name])
+        entry = rules[name]
+        is_fit = not entry.mode or stat.S_ISREG(entry.mode) or stat.S_ISLNK(entry.mode)
+        with suppress(HamailError, OSError):
+            if is_fit and replace(files.read(path), mtime_s=0) != replace(entry, mtime_s=0):
+                files.put_in_place(files.write_drafts({path: entry}))
 
 
 class FarAccounts:

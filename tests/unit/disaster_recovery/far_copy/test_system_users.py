@@ -11,9 +11,11 @@ import pytest
 from hamail.admin.twin import accounts, ssh_denial
 from hamail.disaster_recovery.far_copy import system_users
 from hamail.disaster_recovery.far_copy.protocol import SystemUsers
+from hamail.services.base.places import Places
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.mailboxes.users import User
 from tests.unit.disaster_recovery.backup.room import inside
+from tests.unit.disaster_recovery.far_copy.sites import write
 
 OLD, NEW, OWN = "$6$old$0123456789abc", "$6$new$0123456789abc", "$6$own$0123456789abc"
 UIDS = {"anna": 21001, "bert": 21002, "cleo": 21003, "dirk": 21004, "emil": 21005}
@@ -30,7 +32,7 @@ def sent_by_main_site(folder, hashes, served=tuple(UIDS), maximum_age="9"):
     for table, lines in tables.items():
         (folder / "etc" / table).write_text("\n".join(lines))
     users = {name: User(uid=UIDS[name], gid=UIDS[name], home="", paths=[], namespaces=[]) for name in served}
-    described = system_users.describe(Machine(folder), users)
+    described = system_users.describe(Machine(folder), users, Places())
     return msgspec.json.decode(msgspec.json.encode(described), type=SystemUsers)
 
 
@@ -39,11 +41,34 @@ def test_only_the_passwords_of_users_with_mail_leave_the_main_site(tmp_path):
     assert (list(sent.served), sent.names) == (["anna"], list(UIDS))
 
 
+def far_state(machine, folder, places):
+    plan = SimpleNamespace(links=SimpleNamespace(links={}))
+    store = SimpleNamespace(places=Places(places))
+    return SimpleNamespace(machine=machine, folder=folder, plan=plan, store=store, locked_as_copy=nullcontext)
+
+
+def test_the_rules_for_delivery_follow_except_for_an_account_of_the_far_server(tmp_path, monkeypatch):
+    main, far = tmp_path / "main", tmp_path / "far"
+    names = ("anna", "cleo", "dirk")
+    sent_by_main_site(far, dict.fromkeys(names, OWN))
+    passwd = far / "etc/passwd"
+    passwd.write_text(passwd.read_text().replace(f"cleo:x:{UIDS['cleo']}", "cleo:x:22000"))
+    for name in names:
+        write(main / f"home/{name}/.forward", "away@example.org\n")
+        write(far / f"home/{name}/.procmailrc", "old")
+    monkeypatch.setattr(system_users.FarAccounts, "update", lambda *_: None)
+    system_users.receive(far_state(Machine(far), far, ()), sent_by_main_site(main, dict.fromkeys(names, OLD)))
+    assert {str(file.relative_to(far / "home")): file.read_text() for file in far.glob("home/*/.*")} == {
+        "anna/.forward": "away@example.org\n",
+        "cleo/.procmailrc": "old",
+        "dirk/.forward": "away@example.org\n",
+    }
+
+
 def changes_of_accounts():
     folder = Path("/run/far-state")
     folder.mkdir()
-    plan = SimpleNamespace(mounts=["/home"], links=SimpleNamespace(links={}))
-    state = SimpleNamespace(machine=Machine(), folder=folder, plan=plan, locked_as_copy=nullcontext)
+    state = far_state(Machine(), folder, ["/home"])
     subprocess.run(["pwconv"], check=True)  # A room has an /etc of its own, without /etc/shadow.
     for name, hashed in (("bert", OLD), ("cleo", OWN)):
         subprocess.run(["useradd", "-M", "-u", str(UIDS[name]), "-p", hashed, name], check=True)
