@@ -47,6 +47,7 @@ from hamail.config.toml_reader import FILE_BYTES_MAX
 from hamail.core.explain.group_status import pending_changes
 from hamail.core.model.api_requests import ActivateRequest, ConfigRequest, StartRequest, StopRequest
 from hamail.core.model.base import RequestId
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ConfigRevision
 from hamail.core.orders.config_effects import resource_effects
@@ -244,6 +245,7 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
         if cluster_check.refusals:
             error = f"{name} cannot be applied now; nothing was changed"
             app.abort(ExitCode.REFUSED, error, cluster_check.refusals, causes=cluster_check.refusal_causes)
+        _refuse_ending_a_far_copy(app, source, name)
         _show_changes(app, cluster_check)
         expected = cluster_check.revision
         causes = cluster_check.effect_causes
@@ -264,6 +266,16 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
     app.print_json(
         ConfigApplyDocument(result="done", request=done.request, revision=done.revision, pending=tuple(pending))
     )
+
+
+def _refuse_ending_a_far_copy(app: App, source: str, name: str) -> None:
+    """Without its copier, a site would not report the ports that it closes after a takeover, and never open them."""
+    copied = [group.name for group in app.client.state().spec.groups.values() if GroupParts(group).far_copy]
+    new = parse_cluster(source, name).groups if copied else {}
+    for group in copied:
+        if group in new and not GroupParts(new[group]).far_copy:
+            hint = f"To end that, first run: hamailctl far remove --group {group}"
+            app.abort(ExitCode.REFUSED, f"{name} lacks the far copy of {group}; nothing was changed", hint=hint)
 
 
 def _ask_to_interrupt(app: App, name: str, causes: tuple[Reason, ...], yes: bool, interrupt: bool) -> list[str]:

@@ -7,10 +7,13 @@ import jsonschema
 import pytest
 from msgspec.structs import replace
 
+from hamail.config.cluster import parse_cluster
 from hamail.core.model import log_commands as c
 from hamail.core.model.state import ConfigRevision
 from tests.screens import mentions
 from tests.unit.api.fake import FakeBackend
+from tests.unit.disaster_recovery.backup.plain_room import SINGLE
+from tests.unit.disaster_recovery.far_copy.two_rooms import FAR_RESOURCE
 from tools.schemas import schema
 
 OLD = '[cluster]\nname = "mail-pair"\n'
@@ -90,6 +93,15 @@ def test_what_the_cluster_would_refuse_now_is_not_sent(run, backend):
     backend.config_refusals = ("mail is fencing: wait until that is over",)
     code, _, err = run("rollback", "--yes")
     assert code == 3 and "mail is fencing" in err and not applied(backend)
+
+
+@pytest.mark.parametrize("keeps_it", [False, True])
+def test_only_far_remove_ends_a_far_copy(run, backend, keeps_it):
+    with_far = SINGLE + FAR_RESOURCE
+    revisions = (revision(1, with_far if keeps_it else SINGLE),)
+    backend.st = replace(backend.st, spec=parse_cluster(with_far, "cluster.toml"), revisions=revisions)
+    code, _, err = run("rollback", "1", "--yes")
+    assert (code, bool(applied(backend)), "far remove" in err) == ((0, True, False) if keeps_it else (3, False, True))
 
 
 def test_edit(run, backend):
