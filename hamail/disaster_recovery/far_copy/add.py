@@ -63,7 +63,8 @@ class AddFarCopy(Procedure[FarDocument]):
             self._warnings.append("This server cannot close its ports after a takeover. Run: apt install nftables")
         self._far_plan = make_plan(self._store, server, self._addresses)
         self._login = self.resources.enter_context(own_login.shared_connection(server))
-        steps, actions = self._plan_build()
+        machine = bare_machine.describe(self._login)
+        steps, actions = self._plan_build(machine)
         has_taken_over = not steps and self._session.ask(protocol.CHECK, self._far_plan)
         steps.append(Step(f"Setting up {server}", self._enrol))
         if has_taken_over:
@@ -77,14 +78,14 @@ class AddFarCopy(Procedure[FarDocument]):
         actions.append("give it the notification channels and their secrets, so that it can report a silent main site")
         steps.append(Step("Starting the copier", self._add_resource))
         question = f"Make {server} ({self._addresses or 'no known address'}) the far copy of {group}?"
-        return Plan(steps=steps, actions=actions, question=question)
+        warnings = bare_machine.signs_of_use(server, machine)
+        return Plan(steps=steps, actions=actions, warnings=warnings, question=question)
 
-    def _plan_build(self) -> tuple[list[Step], list[str]]:
+    def _plan_build(self, machine: bare_machine.Description) -> tuple[list[Step], list[str]]:
         """Return the steps and the actions that a bare machine needs first. A prepared one needs none."""
         server = self._server
         steps = []
         actions = []
-        machine = bare_machine.describe(self._login)
         if not machine.has_hamail:
             bare_machine.require_installable(server, machine)
             steps.append(Step(f"Installing hamail on {server}", self._install_hamail))

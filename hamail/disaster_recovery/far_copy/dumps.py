@@ -48,9 +48,12 @@ class Dumps:
             file.flush()
             os.fsync(file.fileno())
         self.finish_load()  # The previous dump may be that of another database.
+        record = self._state.folder / f"{database.name}.database"
+        if not record.exists():  # The first load replaces what this machine had before it became a far server.
+            self._keep(database, "before-far")
         self._part_file.replace(self._whole_file)
         description = msgspec.json.encode(database)
-        write_file(self._state.folder / f"{database.name}.database", description)
+        write_file(record, description)
         write_file(self._loading_file, description)
         self._load()
 
@@ -67,9 +70,11 @@ class Dumps:
 
     def keep_databases(self) -> None:
         """Save the present content of the databases, which the next dumps will replace."""
+        for file in self._state.folder.glob("*.database"):
+            self._keep(msgspec.json.decode(file.read_bytes(), type=Database), "far")
+
+    def _keep(self, database: Database, prefix: str) -> None:
         folder = self._state.machine.path(BACKUPS)
         folder.mkdir(0o700, parents=True, exist_ok=True)
-        for file in self._state.folder.glob("*.database"):
-            database = msgspec.json.decode(file.read_bytes(), type=Database)
-            target = folder / f"far-{database.name}-{int(time.time())}.sql"
-            databases.dump(database.kind, database.parameters, target, lambda _: None)
+        target = folder / f"{prefix}-{database.name}-{int(time.time())}.sql"
+        databases.dump(database.kind, database.parameters, target, lambda _: None)

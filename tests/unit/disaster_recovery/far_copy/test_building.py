@@ -63,6 +63,14 @@ def test_a_dry_run_changes_nothing(sites, bare, has):
     assert bare.has == has and sites.snapshot() == before
 
 
+@pytest.mark.parametrize("is_far_server", [False, True])
+def test_the_plan_names_the_services_of_a_machine_that_is_in_use(sites, bare, is_far_server):
+    bare.description = bare.description._replace(services="mariadb.service", is_far_server=is_far_server)
+    context = Context(cluster=sites.cluster, machine=sites.main, console=Console())
+    warnings = add.AddFarCopy(context, "mail", SERVER, FAR_ADDRESS).check().warnings
+    assert any("mariadb.service" in warning for warning in warnings) != is_far_server
+
+
 def test_a_machine_with_other_mail_gets_nothing_but_hamail(sites, bare):
     write(sites.far.path("/home/eve/Maildir/cur/1"), "Subject: x\n")
     before = sites.snapshot()

@@ -232,7 +232,15 @@ def test_only_a_whole_dump_is_loaded_and_a_merge_keeps_what_it_replaces(sites, d
     sites.take_over()
     database.content = b"changed there"
     sites.merge()
-    assert list(files_in(sites.far.path(dumps.BACKUPS)).values()) == [b"changed there"]
+    assert sorted(files_in(sites.far.path(dumps.BACKUPS)).values()) == [b"", b"changed there"]
+
+
+def test_the_databases_that_the_machine_had_before_are_saved_once(sites, database):
+    database.content = b"of a web shop"
+    session = sites.as_copy().connect()
+    for content in (b"first", b"second"):
+        session.ask(protocol.WRITE_DUMP, 0, content, DATABASE)
+    assert list(files_in(sites.far.path(dumps.BACKUPS)).values()) == [b"of a web shop"]
 
 
 def test_the_name_of_a_database_is_no_path(sites, database):
