@@ -109,6 +109,9 @@ def check_own_ports(findings: Findings) -> CheckResults:
         view = group.clients
         if view is None or not _has_critical_mail_server(findings.spec.groups.get(group.name)):
             continue
+        jobs = findings.status.jobs if findings.status else ()
+        if any(job.group == group.name and job.far and job.far.ports_closed for job in jobs):
+            continue  # They answer only the server itself, which the check of the far copy reports.
         down = [name for name, trouble in group.troubles.items() if trouble.down and name not in group.optional]
         if view.outages:
             yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")

@@ -125,6 +125,7 @@ ROWS = [
     ("copies-far", far_copy(), WARN, ()),
     ("copies-far", far_copy(tested_ms=AT_MS - 1000, lacking="ann"), WARN, ("ann",)),
     ("copies-far", far_copy(tested_ms=AT_MS - 1000, taken_over=True), WARN, ()),
+    ("copies-far", far_copy(tested_ms=AT_MS - 1000, taken_over=True, ports_closed=True), FAIL, ("oslo",)),
     ("copies-state", on_drbd(), OK, ()),
     ("copies-state", on_drbd(on_drbd={STATE_FOLDER: ("/dev/drbd0",)}), FAIL, ()),
 ]
