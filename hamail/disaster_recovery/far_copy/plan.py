@@ -44,7 +44,7 @@ def make_plan(store: Store, server: str, addresses: str, users: dict[str, User] 
     places = []
     if store.is_plain:
         places = store_layout.outermost_paths(store, users.values(), store_layout.postfix_folders(store))
-    for folder in _folders_above(places) if store.is_plain else _folders_to_create(store, users, links):
+    for folder in _folders_on_plain_disk(store, places) if store.is_plain else _folders_to_create(store, users, links):
         entries[str(folder)] = files.read_folder_as_given(folder)
     packages = [name for name in installed_packages() if PACKAGES.fullmatch(name)]
     return FarPlan(
@@ -118,14 +118,15 @@ def _folders_to_create(store: Store, users: dict[str, User], links: MailFolders)
     return set(map(Path, _with_parents(store, needed_paths)))
 
 
-def _folders_above(places: list[str]) -> set[Path]:
-    """Return the folders above the places of a plain disk that root does not own, such as homes.
+def _folders_on_plain_disk(store: Store, places: list[str]) -> set[Path]:
+    """Return the folders above the places that root does not own, such as homes, and the places that are mount points.
 
-    All others, such as /home, belong to the far server's own system.
+    The history sets the owner of neither. All other folders, such as /home, belong to the far server's own system.
     """
     existing = filter(os.path.lexists, places)  # The far server gets only the accounts that have mail.
     parents = {parent for place in existing for parent in Path(place).parents if may_be_place(parent)}
-    return {parent for parent in parents if parent.is_dir() and parent.stat().st_uid}
+    of_users = {parent for parent in parents if parent.is_dir() and parent.stat().st_uid}
+    return of_users | {mount for mount in store.mounts if str(mount) in places}
 
 
 def _with_parents(store: Store, paths: set[str]) -> set[str]:
