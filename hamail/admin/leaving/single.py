@@ -14,6 +14,7 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.entry_points import EntryPoint
 from hamail.ocf import unit_inhibit
 from hamail.services.base.file_transaction import remove
+from hamail.services.far import ports as far_ports
 from hamail.services.job import cron
 from hamail.system import holds, work_records
 from hamail.system.dissolve_record import DISSOLVE, NODE_CONFIG, RECORD_FILE
@@ -61,6 +62,8 @@ class DissolveSingle(Procedure[DissolveDocument]):
         if mark := holds.read_mark(self._disks, next(iter(spec.groups), "")):
             problem = f"hamailctl {mark.work.procedure} is unfinished, so the mail must not be served"
             raise SetupError(problem, f"Finish it first: {mark.work.command}")
+        if any(far_ports.are_closed(self.machine, group) for group in spec.groups):
+            warnings.append("The far server has TAKEN OVER. The mail ports here open, and its mail never comes home.")
         for job in cron.jobs_that_ask_hamail(self.machine, []):
             warnings.append(f"{job.place} needs hamailctl, and will no longer run. Remove that guard afterwards.")
         warnings += parts.describe_kept_mail(self.machine, self._disks) + erase.describe_backup_secrets(self.machine)
