@@ -115,7 +115,9 @@ def test_a_planned_takeover_and_its_merge_never_show_a_user_less_mail(servers: S
     user = servers.user()
     with user.using(home, away):
         user.wait_until_served_by(home)
+        servers.main.run(f"runuser -u {PROFILE.users[-1]} -- sh -c 'echo {USER} >~/.forward'")
         command(servers.far, "far takeover --yes")
+        assert servers.far.run(f"cat ~{PROFILE.users[-1]}/.forward").stdout.strip() == USER
         until(lambda: ordinary.waiting(servers.far, PROFILE) == QUEUE, "the queue has moved")
         assert not ordinary.waiting(servers.main, PROFILE)
         with never_answering(servers.lab, home, PORTS):
