@@ -30,6 +30,7 @@ UNIT_TEXT = """# This is a far server of hamail.
 [Unit]
 Description=hamail completion of an interrupted takeover or merge
 ConditionPathExists=|{takeover}
+ConditionPathExists=|{handover}
 ConditionPathExists=|{merge}
 ConditionPathExists=|{additions}
 After=local-fs.target network-online.target postgresql.service mariadb.service
@@ -50,7 +51,11 @@ def start(state: FarState) -> None:
     machine = state.machine
     command = " ".join(EntryPoint.FAR_RECOVERY.installed())
     text = UNIT_TEXT.format(
-        takeover=state.takeover_file, merge=state.merge_file, additions=additions.file_of(state), command=command
+        takeover=state.takeover_file,
+        handover=state.handover_file,
+        merge=state.merge_file,
+        additions=additions.file_of(state),
+        command=command,
     )
     write_file(machine.path(UNITS) / UNIT, text.encode(), 0o644)
     machine.systemd.enable(UNIT)
@@ -71,7 +76,7 @@ def forget_takeover(state: FarState) -> None:
 
 
 def _is_anybody_at_work(state: FarState) -> bool:
-    return locks.is_locked(state.takeover_file) or locks.is_locked(state.merge_file)
+    return any(map(locks.is_locked, (state.handover_file, state.takeover_file, state.merge_file)))
 
 
 def recover(state: FarState) -> bool:

@@ -162,15 +162,20 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
             remove_file(state.names_allowed_file)
             if self._force:
                 takeover_test.allow_names(state)
+            if self._is_planned:  # Once the takeover is recorded, the main site stays closed until it is finished.
+                self._start_recovery()
             self.resources.enter_context(locks.published(state.takeover_file, msgspec.json.encode(record)))
             additions.retry_failures(state)
             merge = state.merge_record()
             if merge is not None:  # The session of that merge loses its record, and with it the right to close.
                 write_file(state.merge_file, msgspec.json.encode(replace(merge, was_serving=True)))
-            try:
-                recovery.start(state)
-            except (HamailError, OSError) as error:
-                self._warn(f"If this takeover is interrupted, it is not finished automatically: {error}")
+            self._start_recovery()
+
+    def _start_recovery(self) -> None:
+        try:
+            recovery.start(self._state)
+        except (HamailError, OSError) as error:
+            self._warn(f"If this takeover is interrupted, it is not finished automatically: {error}")
 
     def _serve(self) -> None:
         with self._state.locked():
