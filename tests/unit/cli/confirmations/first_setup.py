@@ -6,7 +6,7 @@ from hamail.admin.setup.migration.steps import Migration
 from hamail.cli.setup.init_questions import InitQuestions
 from hamail.config.cluster import parse_cluster
 from hamail.pki.ca_store import CaStore
-from hamail.pki.enrolment.messages import MailFolders
+from hamail.pki.enrolment.messages import JoinOffer, MailFolders
 from tests.unit.admin.setup.kit import DEVICE
 from tests.unit.admin.setup.migration_kit import write
 from tests.unit.api.nodes_kit import SOURCE
@@ -53,7 +53,8 @@ def invited(storage=STORAGE, databases=()):
                 pass
 
             def preview(self, **_):
-                return self.plan(), self.plan().spec
+                plan = self.plan()
+                return JoinOffer(node=plan.node, witness=plan.witness, configuration=SOURCE, rejoining=False), plan.spec
 
             def plan(self, **_):
                 return JoinPlan(
