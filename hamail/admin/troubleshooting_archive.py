@@ -207,6 +207,7 @@ UNITS = (
     "hamail-executor",
     "hamail-agents",
     "hamail-covers",
+    "hamail-far-question",
     "hamail-issuer",
     "hamail-renew",
     "hamail-metrics",

@@ -252,7 +252,8 @@ def _short_node_state(node: NodeView, now_ms: int) -> Text:
 
 
 def nodes_table(status: Status) -> Table:
-    if status.is_single:  # It has no watchdog, no fence device and no heartbeats.
+    # A single server has no watchdog, no fence device and no heartbeats. `status` may have only some of a pair's nodes.
+    if any(group.is_single for group in status.groups):
         return short_nodes_table(status)
     table = Table(*NODE_HEADINGS, wrapped=(2, 4))
     for node in status.nodes:

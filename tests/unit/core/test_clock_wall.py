@@ -44,6 +44,7 @@ ALLOWED = {
     "hamail/admin/troubleshooting_archive.py": "stamp of an archive",
     "hamail/admin/runbook.py": "stamp of a document",
     "hamail/disaster_recovery/backup/setting_up/saving_secrets.py": "stamps of saved copies",
+    "hamail/admin/tunnel/": "times of files and of WireGuard's handshakes; after a step, keys are asked for once more",
     "hamail/admin/twin/": "times and ages of files",
     "hamail/admin/sync/": "times of files; a number that surely has not been used yet, after a restore",
     "hamail/monitoring/notify/webhook.py": "a date in a receiver's Retry-After header",
