@@ -84,7 +84,7 @@ AGENT_FORMS: dict[str, dict[str, Form]] = {
     },
     "hamail:dovecot": {"lock_scan_timeout": SECONDS, "greeting_timeout": SECONDS, "login_timeout": SECONDS},
     "hamail:drain": {"wait_s": SECONDS},
-    "hamail:far": {"public_address": WORDS},
+    "hamail:far": {"public_address": WORDS, "alert_after": SECONDS},
     "hamail:filesystem": {"options": COMMAS, "probe_timeout": SECONDS, "stall_timeout": SECONDS},
     "hamail:job": {"every": DURATION, "timeout": DURATION},
     "hamail:postfix": {"banner_timeout": SECONDS},

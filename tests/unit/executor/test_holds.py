@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import msgspec
 import pytest
 
+from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.executor_messages import (
     GroupDown,
     GroupUp,
@@ -37,7 +38,8 @@ WORK = work_on_group(RESTORE, "mail")
 def storage(folder, monkeypatch):
     """An ordinary folder stands for the group's mounted disk."""
     (folder / "disk").mkdir()
-    monkeypatch.setattr(GroupParts, "file_systems", [FileSystem(None, "", str(folder / "disk"))])
+    disk = ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"device": "/dev/mail"})
+    monkeypatch.setattr(GroupParts, "file_systems", [FileSystem(disk, "/dev/mail", str(folder / "disk"))])
     return folder / "disk"
 
 

@@ -10,7 +10,9 @@ from hamail.executor.executor import Executor
 
 @pytest.mark.parametrize("groups", [(), ("mail",), ("nothing",), ("nothing-else", "mail")])
 def test_the_status_of_the_executor_is_understood(monkeypatch, groups):
-    held = {name: SimpleNamespace(state="up", epoch=3) for name in groups}
+    held = {
+        name: SimpleNamespace(state="up", epoch=3, spec=SimpleNamespace(name=name, is_single=False)) for name in groups
+    }
     executor = SimpleNamespace(
         _core=SimpleNamespace(held=held, memory=SimpleNamespace(maintenance=False)),
         watchdog=SimpleNamespace(status=lambda: SimpleNamespace(armed=True)),

@@ -64,7 +64,8 @@ def backups_of(pair, group="mail"):
 
 
 def mounted(pair, point="/mnt/share", fstype="nfs4"):
-    pair.patch.setattr(handover.mounts, "mount_of", lambda _: SimpleNamespace(point=point, fstype=fstype))
+    mount = SimpleNamespace(point=point, fstype=fstype, device=point)
+    pair.patch.setattr(handover.mounts, "mount_of", lambda _: mount)
 
 
 def test_both_servers_get_the_same_private_secret_and_a_repetition_changes_nothing(new_pair):

@@ -163,5 +163,5 @@ def test_on_nfs_the_search_ends_before_dovecot_starts(
     (tmp_path / "ann").mkdir()
     monkeypatch.setattr(stale_locks, "mount_of", lambda _path: Mock(fstype=fstype))
     monkeypatch.setattr(stale_locks, "boottime_s", Mock(side_effect=itertools.count(step=60)))
-    call = Mock(released=released, number=lambda _: 2, text=lambda _: str(tmp_path), meta=lambda _: "")
+    call = Mock(released=released, is_single=False, number=lambda _: 2, text=lambda _: str(tmp_path), meta=lambda _: "")
     assert (stale_locks.remove_stale_locks(call, "") is not None) is continues

@@ -380,7 +380,7 @@ def test_a_container_that_has_bound_a_mail_folder_is_ended(node: Node, tmp_path:
 
 
 def test_a_backup_of_a_folder_above_the_mail_does_not_take_the_mail_twice(node: Node) -> None:
-    manifest = SimpleNamespace(in_backup=lambda path: path)
+    manifest = SimpleNamespace(in_backup=lambda path: path, places=())
     node.call("start")
     assert node.vmail in contents.left_out(manifest, [node.top])
 
