@@ -121,6 +121,8 @@ class Handover:
         self._require_within(PREPARING_S)
         if not self._copy.accounts.is_current or not self._has_copied(self._since_s):
             return
+        if self._copy.accounts.error:  # The far server might refuse the mail of a new user.
+            raise HamailError(self._copy.accounts.error)
         closure = self._site.closure
         main_site.prepare_question(self._copy.store, self._machine)
         if not self._site.is_closed:

@@ -25,7 +25,7 @@ class LiveMainSite:
         self.sites = sites.as_copy()
         self.store = sites.store
         self.facts = FarFacts(server=SERVER)
-        self.accounts = SimpleNamespace(make_due=lambda: None, is_current=True)
+        self.accounts = SimpleNamespace(make_due=lambda: None, is_current=True, error="")
         self.look_for_new_users = lambda: None
         self.site = MainSite.of(self.store, sites.main)
         self.is_copying = True

@@ -101,6 +101,12 @@ def test_a_copy_that_fails_behind_closed_ports_gives_the_takeover_up(sites, live
     live.assert_handed_over()
 
 
+def test_a_main_site_whose_accounts_cannot_be_copied_does_not_hand_over(sites, live):
+    live.accounts.error = "the database does not answer"
+    assert exit_code(sites.take_over) is ExitCode.REFUSED
+    live.assert_serves_alone()
+
+
 def test_a_main_site_without_nftables_does_not_hand_over(sites, live):
     sites.main.failing.add("nft")
     assert exit_code(sites.take_over) is ExitCode.REFUSED
