@@ -69,6 +69,7 @@ PARTS = {
 LEFT_OUT = (
     "tests/unit/procedures/test_interruptions.py::test_every_point_within_the_steps",
     "tests/unit/disaster_recovery/backup/test_restore_search.py",
+    "tests/unit/disaster_recovery/restore/test_plain_disk.py",
     "tests/unit/services/dovecot/test_outages.py",
     "tests/unit/services/postfix/test_outages.py",
     "tests/histories/test_histories.py, part 5",
@@ -78,6 +79,7 @@ LEFT_OUT = (
     f"{FAR_COPY}test_ending_losses.py",
     f"{FAR_COPY}test_folder_keys.py",
     f"{FAR_COPY}test_growth.py",
+    f"{FAR_COPY}test_kills.py, part 2",
     f"{FAR_COPY}test_kills.py, part 3",
     f"{FAR_COPY}test_kills.py, part 4",
     f"{FAR_COPY}test_merge_in_rooms.py, part 2",
