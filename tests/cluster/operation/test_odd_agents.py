@@ -60,17 +60,12 @@ def odd(world: World) -> Iterator[World]:
     for name in MAIL_NODES:
         world.nodes[name].run(f"echo well >{MODE}")
     if "[groups.odd]" in world.source():
-        without_nodes(world, source)
+        remove_group(world, source)
 
 
-def without_nodes(world: World, source: str) -> None:
-    """A group goes only when nobody owns it: it is stopped by sending it away from both nodes."""
-    for name in MAIL_NODES:
-        world.nodes[name].run(f"echo 77 >{MODE}")
-    owner = world.group(name="odd").get("owner")
-    if owner:
-        world.nodes[owner].run("rm -f /run/odd.up")  # its monitor sees that, no node can start it: it stays idle
-        world.ctl(owner, f"switchover odd --to {'n2' if owner == 'n1' else 'n1'} --yes", code=None)
+def remove_group(world: World, source: str) -> None:
+    """Remove the group. It is stopped first, because it could otherwise start again at any time."""
+    world.ctl(world.active, "stop odd --yes")
     world.until(lambda: world.group(name="odd").get("phase") == "idle", 20, "the odd group is idle")
     world.apply(source)
 

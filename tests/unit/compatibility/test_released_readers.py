@@ -25,6 +25,8 @@ HELD_BACK = {
     # The first goes only to a node whose heartbeat names a newer version, and the second answers it.
     "message good_state_ask",
     "message good_state_told",
+    # Only the configuration of a single server may have this, and that has no other node to send it to.
+    "command apply_config.spec.groups.requires 'nothing'",
 }
 START = """cluster nodes=n1,n2 witness=n3 power=back
 start

@@ -253,7 +253,7 @@ async def test_what_has_opened_a_volume_is_stopped_after_its_file_system(folder)
 
 @pytest.mark.slow
 @pytest.mark.root
-@pytest.mark.parametrize("requires", RequiredProof)
+@pytest.mark.parametrize("requires", [proof for proof in RequiredProof if proof is not RequiredProof.NOTHING])
 async def test_a_node_that_stood_still_lives_on_where_others_wait_for_a_fence(folder, requires, virtual_clock):  # noqa: F811
     fake = FakeWatchdog(folder / "watchdog")
     async with world(folder, fake.watchdog) as w:
