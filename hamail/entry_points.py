@@ -33,6 +33,7 @@ class EntryPoint(Enum):
     FAR_SERVER = "hamail.disaster_recovery.far_copy.server"
     FAR_SUSPENDED_DOVEADM = "hamail.disaster_recovery.far_copy.suspended_doveadm"
     FENCE = "hamail.executor.fencing"
+    IN_CONTAINER = "hamail.services.docker.launcher"
     INSPECT = "hamail.admin.inspection"
     INTERFACES = "hamail.daemon.interfaces"
     ISSUER = "hamail.pki.enrolment"

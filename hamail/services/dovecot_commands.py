@@ -7,8 +7,10 @@ imports the package `postfix`. In all functions, `config` is the path of a confi
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
-from hamail.system import programs
+from hamail.services.docker import inside
+from hamail.system import processes, programs
 
+SERVER = "dovecot"
 DOVEADM = "doveadm"
 DOVECONF = "doveconf"  # Dovecot counts as installed if this program is.
 CONFIG_NAME = "dovecot.conf"
@@ -18,8 +20,24 @@ SHOW_STOCK_SETTINGS = (DOVECONF, "-n")
 LIST_USERS = ("user", "*")
 
 
+def installation() -> inside.Installation:
+    """Return where Dovecot is. For a stack, this and the functions that build commands raise ProgramError."""
+    return inside.installation_of(SERVER)
+
+
+def config_in_use() -> str:
+    """Return the configuration file of a stack's running Dovecot."""
+    server = installation().server
+    option = re.search(r" -c ?(/\S+)", " ".join(processes.command_line(server))) if server else None
+    return option[1] if option else STOCK_CONFIG
+
+
 def doveadm(config: str, *words: str) -> list[str]:
-    return [DOVEADM, "-c", config, *words]
+    return installation().command(DOVEADM, "-c", config, *words)
+
+
+def doveconf(*words: str) -> list[str]:
+    return installation().command(DOVECONF, *words)
 
 
 def quick_doveadm(config: str) -> list[str]:
@@ -27,7 +45,7 @@ def quick_doveadm(config: str) -> list[str]:
 
     doveadm then takes the settings from the running Dovecot, which is faster than parsing the file.
     """
-    return [DOVEADM] if config == STOCK_CONFIG else doveadm(config)
+    return installation().command(DOVEADM) if config == STOCK_CONFIG else doveadm(config)
 
 
 def is_quick_doveadm(words: Sequence[str]) -> bool:
@@ -50,10 +68,11 @@ def run(
     environment: Mapping[str, str] | None = None,
     holds_locks: bool = False,
     pass_fds: Sequence[int] = (),
+    stdin: bytes = b"",
 ) -> programs.Result:
     """Run a command in a clean environment plus `environment`, and in a folder that every user may enter."""
     variables = {**programs.CLEAN_ENVIRONMENT, **(environment or {})}
-    return programs.run(words, limit_s, env=variables, cwd="/", holds_locks=holds_locks, pass_fds=pass_fds)
+    return programs.run(words, limit_s, stdin=stdin, env=variables, cwd="/", holds_locks=holds_locks, pass_fds=pass_fds)
 
 
 def table_rows(table: str) -> list[str]:

@@ -16,19 +16,20 @@ SYS_PIDFD_OPEN = 434
 
 def memfd_create(name: str) -> int:
     """Return the descriptor of a new file in memory. A child inherits it only if it is passed on purpose."""
-    return _checked(libc.memfd_create(name.encode(), MFD_CLOEXEC))
+    return checked(libc.memfd_create(name.encode(), MFD_CLOEXEC))
 
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that refers to this process, even after its number has been given to another one."""
-    return _checked(libc.syscall(SYS_PIDFD_OPEN, pid, 0))
+    return checked(libc.syscall(SYS_PIDFD_OPEN, pid, 0))
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    _checked(libc.syscall(SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
+    checked(libc.syscall(SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
 
 
-def _checked(result: int) -> int:
+def checked(result: int) -> int:
+    """Return the result of a call, or raise OSError if it has failed."""
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result

@@ -26,6 +26,7 @@ TIMED_OUT = "did not end within"  # The words by which `timeouts_in` recognises 
 FILE_BYTES_MAX = 1 << 20  # How much of a file `read_head` reads.
 OUTPUT_BYTES_MAX = 128 << 20  # Output is kept in memory, so a program that prints without end must be stopped.
 SIZE_CHECK_S = 0.1
+BEFORE_PROGRAM = "--program"  # A launcher's own arguments end with this. Messages name the program that follows.
 
 
 class ProgramError(HamailError):
@@ -91,7 +92,7 @@ def run(
     leaves behind would hold them open and keep the caller waiting. Files on disk are avoided, because the program could
     not write its output if the disk were full.
     """
-    name = str(argv[0])
+    name = str(argv[argv.index(BEFORE_PROGRAM) + 1 if BEFORE_PROGRAM in argv[:-1] else 0])
     timeout_s = None if timeout_s is None else stretched_s(timeout_s)
     try:
         with _memory_file(stdin) as given, _memory_file() as stdout, _memory_file() as stderr:

@@ -51,7 +51,7 @@ def _is_used_for_mail(store: Store, kind: str) -> bool:
     places = [str(place) for place in store.places]
     setting = re.compile(rf"(?m)^[^#\n]*(\b{DRIVERS[kind]}:|driver\s*=\s*{DRIVERS[kind]})")
     for service, files_of in FILE_FINDERS.items():
-        for config in store.configs(service):
+        for config in store.machine_configs(service):
             if any(setting.search(read_head(file)) for file in files_of(config, places)):
                 return True
     return False

@@ -1,7 +1,8 @@
-"""Finds the paths on a plain disk that are a group's storage.
+"""Finds the paths on a plain disk, or on the disk of a stack, that are a group's storage.
 
 A pair's storage is all of its mount points. A single server shares its disks with everything else, so only the "places"
-on them are its storage: the folders and mbox files in which Dovecot and Postfix keep mail.
+on them are its storage: the folders and mbox files in which Dovecot and Postfix keep mail. A stack's places are its
+volumes and folders, without Docker's images and layers.
 
 A place that has once existed is recorded, and stays a place. So its mail is still protected when its account has been
 deleted, when the user database is down, or when the settings cannot be read.
@@ -18,6 +19,7 @@ from typing import NamedTuple
 from hamail.core.wording import render_reason
 from hamail.services import dovecot_commands
 from hamail.services.base.places import Places, recorded
+from hamail.services.docker import members
 from hamail.services.dovecot import folder_discovery, mailbox_paths
 from hamail.services.dovecot.folder_discovery import MailFolder, MailLocations
 from hamail.services.dovecot.mailboxes.users import LOOKUP_S, printable
@@ -47,9 +49,8 @@ def may_be_place(path: str | Path) -> bool:
     return is_canonical and text == printable(text) and not is_hamails_own and not is_of_system
 
 
-def find(mounts: Sequence[Path], dovecot_files: Sequence[str], postfix_folders: Sequence[str]) -> FoundPlaces:
-    """Return the places that the mail services use now, together with the recorded ones. This changes nothing."""
-    paths, doubts = configured(dovecot_files, postfix_folders)
+def find(mounts: Sequence[Path], paths: set[Path], doubts: list[str]) -> FoundPlaces:
+    """Return the places among the paths of `configured` or `of_stack`, together with the recorded ones."""
     for mount in mounts:
         try:
             paths.update(recorded(mount) or ())
@@ -63,6 +64,14 @@ def find(mounts: Sequence[Path], dovecot_files: Sequence[str], postfix_folders: 
     # A disk that is mounted inside a place holds nothing but mail.
     inner = {mount for mount in mounts if not outermost.isdisjoint(mount.parents)}
     return FoundPlaces(Places(own | inner), tuple(sorted(outermost - own)), tuple(doubts))
+
+
+def of_stack(more: Sequence[str]) -> tuple[set[Path], list[str]]:
+    """Like `configured`, for a mail server in containers. `more` names its further projects."""
+    try:
+        return set(map(Path, members.folders_of(Host(), members.of_mail_server(Host(), more)))), []
+    except OSError as error:
+        return set(), [f"Docker's data cannot be read: {error}"]
 
 
 def configured(dovecot_files: Sequence[str], postfix_folders: Sequence[str]) -> tuple[set[Path], list[str]]:

@@ -13,14 +13,17 @@ from hamail.admin.mail_store import places as mail_places
 from hamail.admin.mail_store.places import FoundPlaces
 from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.api.client import ControlClient
-from hamail.core.model import stack_backups
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState
+from hamail.services import dovecot_commands
 from hamail.services.backup import activity
 from hamail.services.base import places as place_records
 from hamail.services.base.places import Places
+from hamail.services.base.records import RECORDS
+from hamail.services.docker import inside
 from hamail.services.job.units import join_group
+from hamail.services.postfix import commands as postfix_commands
 from hamail.services.storage_safety import claim_file
 from hamail.system import locks, processes
 from hamail.system import mounts as mount_table
@@ -54,12 +57,27 @@ class Store:
         """True if the mail lies on disks that other things use too, as it does on a single server."""
         return any(file_system.is_plain for file_system in GroupParts(self.group).file_systems)
 
+    @property
+    def is_stack(self) -> bool:
+        return GroupParts(self.group).stack is not None
+
+    @property
+    def has_places(self) -> bool:
+        """True if only some paths in the mount points are the storage."""
+        return self.is_plain or self.is_stack
+
     @cached_property
     def found(self) -> FoundPlaces:
         """The places, and what their search has missed. On a plain disk, the first use asks Dovecot and Postfix."""
-        if not self.is_plain:
+        if not self.has_places:
             return FoundPlaces(Places(self.mounts))
-        return mail_places.find(self.mounts, self.configs("dovecot"), self.configs("postfix"))
+        return mail_places.find(self.mounts, *self.configured_paths())
+
+    def configured_paths(self) -> tuple[set[Path], list[str]]:
+        """Return the real paths that the mail services use now, on whichever disk, and why some may be missing."""
+        if self.is_stack:
+            return mail_places.of_stack(GroupParts(self.group).further_projects)
+        return mail_places.configured(self.configs("dovecot"), self.configs("postfix"))
 
     @property
     def places(self) -> Places:
@@ -80,7 +98,7 @@ class Store:
         Call this before copying mail, and before raising UIDs.
         """
         for mount in self.mounts:
-            if self.is_plain:
+            if self.has_places:
                 existing = filter(os.path.lexists, (*self.places, *self.found.elsewhere))
                 place_records.record(mount, (place for place in existing if place.is_relative_to(mount)))
             else:
@@ -94,8 +112,26 @@ class Store:
             if is_lost_with(folder, point, is_plain=self.is_plain and point in self.mounts):
                 raise SetupError(f"the repository {folder} is on the mail disk {point}, and would be lost with it")
 
+    def choose_programs(self) -> None:
+        """Make this process run the programs of this group's mail server, which may be in containers."""
+        inside.look_in_containers(self.mounts[0] / RECORDS if self.is_stack and self.mounts else None)
+
     def configs(self, service: str) -> list[str]:
-        """Return the configuration files of the group's Dovecot, or the configuration folders of its Postfix."""
+        """Return the configuration files of the group's Dovecot, or the configuration folders of its Postfix.
+
+        Only the service's own programs may understand these paths. To read the files, use `machine_configs`.
+        """
+        self.choose_programs()
+        if not self.is_stack:
+            return self.machine_configs(service)
+        home = dovecot_commands if service == "dovecot" else postfix_commands
+        try:
+            return [inside.remembered(f"{service}-config", home.config_in_use)]
+        except inside.NotRunning:
+            return []  # The stack has never run it.
+
+    def machine_configs(self, service: str) -> list[str]:
+        """Like `configs`, without those in containers, which are among the places."""
         paths = [server.config for server in GroupParts(self.group).mail_servers if server.program == service]
         for config in paths:  # Otherwise hamaild could make root read a configuration that it has written itself.
             trusted_path(Path(config, "main.cf") if service == "postfix" else Path(config))
@@ -185,16 +221,9 @@ def choose_group(state: ClusterState, group: str) -> str:
     return candidates[0]
 
 
-def refuse_stack(group: GroupSpec) -> None:
-    """Raise SetupError if the group's mail server runs in containers. A copy of its files would only look complete."""
-    if GroupParts(group).stack:
-        raise SetupError(stack_backups.why_not_copied(group.name), stack_backups.WAY_OUT)
-
-
 def open_store(state: ClusterState, group: str, node: str) -> Store:
     """Return the group's store. Raises SetupError unless `node` has it mounted: an empty folder is no backup."""
     store = describe_store(state, group)
-    refuse_stack(store.group)
     owner = state.group(group).owner
     if not store.mounts:
         raise SetupError(f"{group} has no storage")
@@ -211,7 +240,9 @@ def open_store(state: ClusterState, group: str, node: str) -> Store:
             raise SetupError(f"the storage of {group} is not mounted at {point}")
         if _is_other_device(mount, device) or _is_claimed_by_other(store, point):
             raise SetupError(f"{mount.source}, which is mounted at {point}, is not the storage of {group}")
-    return replace(store, mounts=tuple(sorted(devices)))
+    store = replace(store, mounts=tuple(sorted(devices)))
+    store.choose_programs()
+    return store
 
 
 def _is_other_device(mount: mount_table.Mount, device: str) -> bool:

@@ -309,7 +309,7 @@ def _possible_names(dovecot: Dovecot) -> list[str]:
     """Return the names in the password files, and those of the mailboxes on any disk."""
     names = []
     for file in filter(None, password_files(dovecot.config)):
-        for line in read_head(Path(file)).splitlines():
+        for line in read_head(dovecot.host.path(file)).splitlines():
             if ":" in line and not line.startswith("#"):
                 names.append(line.partition(":")[0])
     return [*names, *mailbox_owners(dovecot.host, dovecot.config, MAILBOX_MARKS)]

@@ -43,7 +43,6 @@ RULES_FOR_NEW = (
     groups.check_drbd_devices,
     groups.check_folders_of_units,
     groups.check_jobs,
-    groups.check_no_copies_of_stacks,
     groups.check_drains,
     stacks.check_one_stack_per_node,
     names.check_names,

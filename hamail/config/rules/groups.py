@@ -5,7 +5,6 @@ import re
 from hamail.config.problem import ProblemCollector, dotted
 from hamail.config.toml_reader import did_you_mean_hint, path_problem
 from hamail.core import resource_order
-from hamail.core.model import stack_backups
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
 from hamail.core.model.counterparts import counterpart_of
 from hamail.core.model.group_parts import (
@@ -157,17 +156,6 @@ def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:
             unit = job.parameters.get("unit", "").removesuffix(".service")
             if unit and units.count(unit) > 1:
                 problems.add((*path, "parameters", "unit"), f"another resource uses {unit} too")
-
-
-def check_no_copies_of_stacks(spec: ClusterSpec, problems: ProblemCollector) -> None:
-    """Refuse hamail's backups and far copy for a mail server in containers. They would only look complete."""
-    for name, group in sorted(spec.groups.items()):
-        parts = GroupParts(group)
-        if parts.stack is None:
-            continue
-        for resource in filter(None, [*parts.backups, parts.far_copy]):
-            problem = f"{stack_backups.why_not_copied(name)}. {stack_backups.WAY_OUT}"
-            problems.add(("groups", name, "resources", resource.name, "agent"), problem)
 
 
 def check_drains(spec: ClusterSpec, problems: ProblemCollector) -> None:

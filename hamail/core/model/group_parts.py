@@ -99,7 +99,7 @@ def has_own_mail_agent(resource: ResourceSpec) -> bool:
 
 
 def is_stack(resource: ResourceSpec) -> bool:
-    """True for a mail server in containers. hamail knows its ports, but none of its settings."""
+    """True for a mail server in containers."""
     return _is_run_by(resource, "containers")
 
 
@@ -314,6 +314,11 @@ class GroupParts:
     def stack(self) -> ResourceSpec | None:
         """The mail server in containers, if the group has one."""
         return next(iter(self._select(is_stack)), None)
+
+    @property
+    def further_projects(self) -> list[str]:
+        """The Compose projects and containers that belong to the stack, although they publish no mail port."""
+        return self.stack.parameters.get("further_projects", "").split() if self.stack else []
 
     @property
     def mirrors(self) -> list[ResourceSpec]:

@@ -39,7 +39,7 @@ def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> li
     storage = [str(place) for place in (*store.places, *store.other_mounts)]
     referenced_files: set[Path] = set()
     for service, files_of in FILE_FINDERS.items():
-        for config in store.configs(service):
+        for config in store.machine_configs(service):
             referenced_files.update(files_of(config, storage, for_backup=True))
     search = Search(storage, for_backup=True)
     with_links: set[Path] = set()

@@ -64,7 +64,7 @@ def _describe_local_services(store: Store, manifest: Manifest) -> None:
 @contextmanager
 def halted(units: Sequence[str]) -> Iterator[None]:
     """Halt the units' processes if possible. systemd lets them go on after HALT_S, even if this process dies."""
-    services = [f"{unit}.service" for unit in units]
+    services = [unit if unit.endswith(".scope") else f"{unit}.service" for unit in units]
     resume = systemctl.signal_command("CONT", *services)
     try:
         with suppress(HamailError):

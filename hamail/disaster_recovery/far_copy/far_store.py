@@ -24,7 +24,7 @@ class FarStore(Store):
             return FoundPlaces(Places(self.mounts))
         paths = set(limits.admitted(self.mounts))
         if self.has_taken_over:
-            configured, _ = mail_places.configured(self.configs("dovecot"), self.configs("postfix"))
+            configured, _ = self.configured_paths()
             paths.update(filter(self._may_hold, configured))
         real = {path for path in paths if os.path.realpath(path) == str(path)}
         return FoundPlaces(Places(path for path in real if real.isdisjoint(path.parents)))

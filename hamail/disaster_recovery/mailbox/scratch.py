@@ -14,6 +14,7 @@ from pathlib import Path
 from hamail.admin.mail_store.room import room_in
 from hamail.core.wording.render import format_bytes
 from hamail.services.backup import scratch_places as places
+from hamail.services.docker import inside
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot_commands import CONFIG_NAME
 from hamail.services.job import units
@@ -69,7 +70,7 @@ def private_folder(place: Path, prefix: str) -> Iterator[Path]:
     A lock on the folder shows that it is in use. The lock ends with the process, even if that is killed.
     """
     folder = Path(tempfile.mkdtemp(prefix=prefix, dir=place))
-    with locks.locked(folder, wait_s=0), _removed_after_kill(folder):
+    with locks.locked(folder, wait_s=0), _removed_after_kill(folder), inside.showing(folder):
         try:
             yield folder
         finally:

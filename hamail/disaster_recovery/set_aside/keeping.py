@@ -20,6 +20,7 @@ from hamail.disaster_recovery.mailbox.scratch import config_file, handed_over, s
 from hamail.disaster_recovery.set_aside import encryption, entries
 from hamail.disaster_recovery.set_aside.export import export_folder
 from hamail.disaster_recovery.set_aside.work_folder import work_folder
+from hamail.services.docker import inside
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.mails import Mail
 from hamail.services.dovecot.mailboxes.reader_config import ReaderConfig
@@ -73,7 +74,7 @@ def _mailbox_in(work: Path, store: Store, name: str, user: User, progress: Progr
     text = ReaderConfig(stored, work / "home", secrets, find).text()
     if key is not None:
         text += encryption.encrypting_settings(key, work / "public.key")
-    with config_file(work, text) as config:
+    with config_file(work, text) as config, inside.showing(tree):
         os.chown(work, -1, user.gid)
         work.chmod(0o710)
         yield Mailbox(name, stored, config, progress, {"USER": name, "HOME": str(work / "home")})

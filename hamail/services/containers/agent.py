@@ -76,6 +76,12 @@ PARAMETERS = (
         default="true",
     ),
     Parameter(
+        name="further_projects",
+        short="other Compose projects or containers that belong to the mail server",
+        long="Backups and the far copy have these, besides the projects that publish a mail port.",
+        default="",
+    ),
+    Parameter(
         name="probe_user",
         short="login name of the test account",
         long="If it is set, the monitor logs in by IMAP every minute.",

@@ -64,6 +64,9 @@ class Container(NamedTuple):
     ports: tuple[PublishedPort, ...]
     binds: tuple[Bind, ...]
     volumes: tuple[str, ...]  # The names of its volumes.
+    mounts: tuple[Bind, ...] = ()  # Its binds, and its volumes with their folders.
+    project: str = ""  # The name of its Compose project.
+    is_one_off: bool = False  # True for a short job, as from `docker compose run` or `docker run --rm`.
 
     @property
     def starts_with_docker(self) -> bool:
@@ -106,13 +109,13 @@ def read_containers(host: Host) -> list[Container]:
     containers = []
     for file in host.path(data_root(host)).glob("containers/*/config.v2.json"):
         try:
-            containers.append(_container_from(_read_json(file), _read_json(file.with_name("hostconfig.json"))))
+            containers.append(_container_from(host, _read_json(file), _read_json(file.with_name("hostconfig.json"))))
         except FileNotFoundError:
             continue  # Docker is just creating or removing it.
     return sorted(containers, key=lambda container: container.name)
 
 
-def _container_from(config: dict[str, Any], host_config: dict[str, Any]) -> Container:
+def _container_from(host: Host, config: dict[str, Any], host_config: dict[str, Any]) -> Container:
     state = config.get("State") or {}
     labels = (config.get("Config") or {}).get("Labels") or {}
     mounts = (config.get("MountPoints") or {}).values()
@@ -132,13 +135,17 @@ def _container_from(config: dict[str, Any], host_config: dict[str, Any]) -> Cont
         is_in_swarm="com.docker.swarm.task.id" in labels,
         project_folder=labels.get("com.docker.compose.project.working_dir", ""),
         ports=tuple(_published_ports(host_config.get("PortBindings") or {})),
-        binds=tuple(
-            Bind(mount["Source"], mount["Destination"], is_writable=bool(mount.get("RW")))
-            for mount in mounts
-            if mount.get("Type") == "bind"
-        ),
+        binds=tuple(_mount_from(host, mount) for mount in mounts if mount.get("Type") == "bind"),
         volumes=tuple(mount["Name"] for mount in mounts if mount.get("Type") == "volume"),
+        mounts=tuple(_mount_from(host, mount) for mount in mounts if mount.get("Type") in ("bind", "volume")),
+        project=labels.get("com.docker.compose.project", ""),
+        is_one_off=labels.get("com.docker.compose.oneoff") == "True" or bool(host_config.get("AutoRemove")),
     )
+
+
+def _mount_from(host: Host, mount: dict[str, Any]) -> Bind:
+    source = mount["Source"] if mount["Type"] == "bind" else volume_folder(host, mount["Name"])
+    return Bind(source, mount["Destination"], is_writable=bool(mount.get("RW")))
 
 
 def _published_ports(bindings: dict[str, Any]) -> Iterator[PublishedPort]:

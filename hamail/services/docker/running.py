@@ -3,10 +3,13 @@
 import os
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 from hamail.ocf.systemd_units import CGROUP_ROOTS, cgroup_processes
 from hamail.services.docker import engine, mail_ports
+from hamail.system import processes
+from hamail.system.host import Host
 from hamail.system.processes import PROC, Process, read_proc_lines
 
 _SCOPE = re.compile(r"docker-(?P<id>[0-9a-f]{64})\.scope")  # The control group of one container.
@@ -31,10 +34,23 @@ def process_of_each_container() -> dict[str, Process]:
         return {}
     oldest = {}
     for scope in filter(None, map(_SCOPE.fullmatch, os.listdir(folder))):  # noqa: PTH208
-        processes = cgroup_processes(folder / scope.string)
-        if processes:
-            oldest[scope["id"]] = min(processes, key=lambda process: process.start_ticks)
+        inside = cgroup_processes(folder / scope.string)
+        if inside:
+            oldest[scope["id"]] = min(inside, key=lambda process: process.start_ticks)
     return oldest
+
+
+def containers_with(program: str) -> list[tuple[engine.Container, Process]]:
+    """Return each container that runs a program of this name, with its oldest such process. Raises OSError."""
+    found = filter(None, (processes.find(pid) for pid in processes.all_pids() if processes.name_of(pid) == program))
+    groups = {}
+    for process in sorted(found, key=lambda process: process.start_ticks, reverse=True):
+        with suppress(OSError):
+            groups[processes.read_proc_text(PROC / str(process.pid) / "cgroup")] = process
+    containers = engine.read_containers(Host()) if groups else []
+    return [
+        (container, process) for container in containers for name, process in groups.items() if container.id in name
+    ]
 
 
 def has_client(process: Process, ports: Collection[int]) -> bool:

@@ -359,6 +359,7 @@ def mailbox_owners(host: Host, config: ConfigBlock, marks: Sequence[str]) -> Ite
             path = expand_variables(home + template.path.removeprefix("~"), "<n>@<d>", "", {}).replace("<n>@<d>", "<n>")
             if not path.startswith("/") or "%" in path or path.count("<n>") != 1 or path.count("<d>") > 1:
                 continue
+            path = dovecot_commands.installation().on_machine(path)
             # No user or domain begins with a dot, but hamail's own folders in a mount point do.
             pattern = re.sub("<([nd])>", r"(?P<\1>[^./][^/]*)", re.escape(path.rstrip("/")))
             for folder in Path("/").glob(re.sub("<[nd]>", "*", path).strip("/")):

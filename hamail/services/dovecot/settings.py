@@ -95,17 +95,17 @@ def read_settings(ask: RunProgram, file: str, *names: str) -> ConfigBlock:
     `names` may also hold doveconf options. "-n" selects all non-default settings, without passwords. "-x" makes
     doveconf read certificates and keys too.
     """
-    return parse(ask(dovecot_commands.DOVECONF, "-c", file, *names))
+    return parse(ask(*dovecot_commands.doveconf("-c", file, *names)))
 
 
 def dump_full_config(ask: RunProgram, file: str) -> str:
     """Return the whole configuration, with its passwords, in a form that Dovecot can be started with."""
-    return ask(dovecot_commands.DOVECONF, "-c", file, "-nP")
+    return ask(*dovecot_commands.doveconf("-c", file, "-nP"))
 
 
 def possible_mail_owners(ask: RunProgram, file: str) -> list[str]:
     """Return the accounts that the settings name as the owners of mail, the likeliest first."""
-    printed = ask(dovecot_commands.DOVECONF, "-c", file, "-n")
+    printed = ask(*dovecot_commands.doveconf("-c", file, "-n"))
     return re.findall(r"(?m)^\s*mail_uid\s*=\s*(\w+)", printed) + re.findall(r"\buid\s*=\s*(\w+)", printed)
 
 

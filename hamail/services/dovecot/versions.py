@@ -14,9 +14,9 @@ So with any other Dovecot, nothing is deleted or rewritten because of what hamai
 import os
 import re
 from functools import cache
-from pathlib import Path
 
 from hamail.services import dovecot_commands
+from hamail.services.docker import inside
 from hamail.system import programs
 from hamail.system.errors import SetupError
 
@@ -32,22 +32,29 @@ class UnknownVersion(SetupError):
 
 
 def installed() -> str:
-    """Return this machine's version of Dovecot, such as 2.3.19.1. Raises NotInstalled or ProgramError.
+    """Return the version of Dovecot, such as 2.3.19.1. Raises NotInstalled or ProgramError.
 
     A process may outlive an upgrade of Dovecot, so the answer is kept only while the program's file stays the same.
     """
+    return inside.remembered("dovecot-version", _present_version)
+
+
+def _present_version() -> str:
+    installation = dovecot_commands.installation()
     for folder in programs.SYSTEM_PATH.split(":"):
-        program = Path(folder, "dovecot")
-        if os.access(program, os.X_OK):
-            status = program.stat()
+        program = f"{folder}/{dovecot_commands.SERVER}"
+        file = installation.file(program)
+        if os.access(file, os.X_OK):
+            status = file.stat()
             return _printed_version(program, (status.st_ino, status.st_ctime_ns))
     raise programs.NotInstalled("dovecot is not installed")
 
 
 @cache
-def _printed_version(program: Path, _identity: tuple[int, int]) -> str:
+def _printed_version(program: str, _identity: tuple[int, int]) -> str:
     """Ask the program for its version. `_identity` only makes the cached answer expire when its file changes."""
-    printed = programs.run([program, "--version"], ANSWER_S, env=programs.CLEAN_ENVIRONMENT).check().stdout
+    command = dovecot_commands.installation().command(program, "--version")
+    printed = programs.run(command, ANSWER_S, env=programs.CLEAN_ENVIRONMENT).check().stdout
     version, _, _ = number_in(printed).partition("-")
     return version or "without a version number"
 
@@ -79,7 +86,7 @@ def _version_like(_unknown_version: str) -> str:
 
     2.4 has renamed the settings. A later version is expected to take them if a configuration names 2.4.
     """
-    asked = dovecot_commands.run([dovecot_commands.DOVECONF, "-d", "mail_location"], ANSWER_S)
+    asked = dovecot_commands.run(dovecot_commands.doveconf("-d", "mail_location"), ANSWER_S)
     return "2.3.0" if asked.stdout.startswith("mail_location") else "2.4.0"
 
 

@@ -12,7 +12,7 @@ from functools import cached_property
 from pathlib import Path
 
 from hamail.core.model.mailtest import TIMEOUT_S
-from hamail.services.postfix import settings
+from hamail.services.postfix import commands, settings
 from hamail.services.postfix.settings import Listener, PostfixInstance
 from hamail.system import mail_socket
 from hamail.system.errors import HamailError
@@ -45,10 +45,12 @@ class PostfixTools:
         self._run = run
 
     def run(self, program: str, *words: str, codes: tuple[int, ...] = (0,)) -> str:
-        return self._run(program, "-c", self.folder, *words, codes=codes).stdout
+        return self._run(*commands.command(program, "-c", self.folder, *words), codes=codes).stdout
 
     def sendmail(self, address: str, text: str) -> None:
-        self._run("sendmail", "-C", self.folder, "-i", "-f", "<>", "--", address, stdin=text.encode())
+        self._run(
+            *commands.command("sendmail", "-C", self.folder, "-i", "-f", "<>", "--", address), stdin=text.encode()
+        )
 
     @cached_property
     def instance(self) -> PostfixInstance:

@@ -13,9 +13,10 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from hamail.services.base.mail_agent_helpers import RunProgram
+from hamail.services.postfix import commands
 from hamail.system.mail_client import join_endpoint, split_endpoint
 
-CONFIG = "/etc/postfix"
+CONFIG = commands.STOCK_CONFIG
 STOCK_QUEUE = "/var/spool/postfix"
 LISTENER_KEYS = (
     *("inet_interfaces", "inet_protocols", "master_service_disable", "postscreen_greet_wait"),
@@ -31,6 +32,7 @@ LOOPBACK = {4: "127.0.0.1", 6: "::1"}
 # Arguments that make postconf treat mynetworks as empty. Otherwise postconf computes the default from inet_interfaces,
 # which fails if that setting names a floating address that this node does not have.
 _ANY_NETWORK = ("-o", "mynetworks=")
+_FOLDER_SETTINGS = {"queue_directory", "data_directory"}  # Callers get these as paths of the machine.
 _IN_BRACES = r"(?:[^{}]|\{[^{}]*\})*"
 # Matches one entry of a list. Spaces and commas inside braces do not end it.
 _ITEM = re.compile(rf"(?:[^\s,{{]|\{{{_IN_BRACES}\}})+")
@@ -149,7 +151,8 @@ def read_instance(ask: RunProgram, folder: str, *names: str) -> PostfixInstance:
 def read_main(ask: RunProgram, folder: str, *names: str, expand: bool = True) -> dict[str, str]:
     """Read the named settings, or all if none is named. With `expand`, each $name in a value is replaced."""
     options = ["-x"] if expand else []
-    return _parse_values(_postconf(ask, folder, *options, *names))
+    values = _parse_values(_postconf(ask, folder, *options, *names))
+    return values | {key: commands.installation().on_machine(values[key]) for key in values.keys() & _FOLDER_SETTINGS}
 
 
 def read_master_cf(
@@ -164,7 +167,7 @@ def read_settings_in_use(ask: RunProgram, folder: str) -> dict[str, str]:
     Two kinds are left out: user-defined macros, and settings that name lookup tables which Postfix never opens.
     """
     settings = _parse_values(_postconf(ask, folder, "-nx")) | _parse_values(_postconf(ask, folder, "-Px"))
-    known = set(ask("postconf", "-c", folder, "-dH").split())
+    known = set(_ask_postconf(ask, folder, "-dH").split())
     return {
         name: value
         for name, value in settings.items()
@@ -174,20 +177,24 @@ def read_settings_in_use(ask: RunProgram, folder: str) -> dict[str, str]:
 
 def read_trusted_networks(ask: RunProgram, folder: str) -> str:
     """Return `mynetworks`, which the other functions leave empty, or "" if Postfix cannot work it out on this node."""
-    return " ".join(split_list_value(ask("postconf", "-c", folder, "-hx", "mynetworks")))
+    return " ".join(split_list_value(_ask_postconf(ask, folder, "-hx", "mynetworks")))
 
 
 def read_table_types(ask: RunProgram, folder: str) -> list[str]:
-    return ask("postconf", "-c", folder, "-m").split()
+    return _ask_postconf(ask, folder, "-m").split()
 
 
 def write_main_cf(ask: RunProgram, folder: str, name: str, value: str) -> None:
     """Change one setting in main.cf. An empty value removes it."""
-    ask("postconf", "-c", folder, *(("-e", f"{name} = {value}") if value else ("-X", name)))
+    _ask_postconf(ask, folder, *(("-e", f"{name} = {value}") if value else ("-X", name)))
+
+
+def _ask_postconf(ask: RunProgram, folder: str, *arguments: str) -> str:
+    return ask(*commands.command(commands.POSTCONF, "-c", folder, *arguments))
 
 
 def _postconf(ask: RunProgram, folder: str, *arguments: str) -> str:
-    return ask("postconf", "-c", folder, *_ANY_NETWORK, *arguments)
+    return _ask_postconf(ask, folder, *_ANY_NETWORK, *arguments)
 
 
 def _parse_values(text: str) -> dict[str, str]:

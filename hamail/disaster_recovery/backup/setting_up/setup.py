@@ -166,7 +166,7 @@ class BackupSetup(Procedure[BackupSetupDocument]):
         wanted = all_groups
         if self._options.group:
             wanted = [self._spec.groups[choose_group(self.cluster.state(), self._options.group)]]
-        self._groups = [group for group in wanted if GroupParts(group).file_systems and not GroupParts(group).stack]
+        self._groups = [group for group in wanted if GroupParts(group).file_systems]
         if not self._groups:
             raise SetupError("there is no group with storage to back up")
         configured = [group for group in self._groups if self._is_configured(group)]

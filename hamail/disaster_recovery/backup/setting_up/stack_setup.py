@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from hamail.admin import local_node
 from hamail.admin.configuration import Configuration, Draft
-from hamail.admin.mail_store.store import refuse_stack
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.sync import admission
 from hamail.core.model import stack_backups
@@ -45,7 +44,10 @@ def chosen_stack(state: ClusterState, options: SetupOptions) -> GroupSpec | None
     if asks_for_stack and not stacks:
         hint = "Name a repository instead: hamailctl backup setup REPOSITORY"
         raise SetupError("--command and --folder are only for a mail server in containers", hint)
-    if not stacks or (stacks != groups and not asks_for_stack):
+    has_only_command = stacks == groups and all(
+        stack_backups.job_in(one) and not GroupParts(one).backups for one in stacks
+    )
+    if not stacks or not (asks_for_stack or (has_only_command and not options.repository and not options.secret)):
         return None
     return stacks[0] if len(stacks) == 1 else state.spec.groups[choose_group(state, "")]
 
@@ -81,7 +83,7 @@ class StackBackupSetup(Procedure[BackupSetupDocument]):
         self._job = stack_backups.job_in(self._group)
         self._job_name = self._job.name if self._job else options.name
         if replace(options, name=FIRST, group="", every="", command="", folder=None) != SetupOptions():
-            refuse_stack(self._group)  # The other options are about a repository.
+            raise SetupError("the options for a repository do not go with --command")
         self._require_active_here(state)
         self._draft()  # This refuses a name that is taken. The nodes can check the rest only once they have the unit.
         self._script, action = self._choose_script()

@@ -94,7 +94,7 @@ class Verifier:
         """Map the description of each part to its paths in the backup. One of them must have content."""
         manifest = self._manifest
         expected = {"the cluster's configuration": [Path(manifest.mounts[0], FOLDER, CONFIGURATION)]}
-        for config in (*self._store.configs("dovecot"), *self._store.configs("postfix")):
+        for config in (*self._store.machine_configs("dovecot"), *self._store.machine_configs("postfix")):
             real_path = Path(config).resolve()
             expected[str(real_path)] = [manifest.in_backup(real_path)]
         for name, user in self._mailboxes.items():

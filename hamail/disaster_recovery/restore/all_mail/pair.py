@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin import local_node
-from hamail.admin.mail_store.store import Store, describe_store, join_store, open_store, refuse_stack
+from hamail.admin.mail_store.store import Store, describe_store, join_store, open_store
 from hamail.admin.node_provisioning import ETC, load_mail_folders
 from hamail.admin.procedure.hold import GroupHold
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
@@ -153,7 +153,6 @@ class PairRestore(RestoreOnPair):
         return f"{request.resource} {request.name} {request.at_ms}"
 
     def check(self) -> Plan:
-        refuse_stack(self.cluster.state().spec.groups[self.group])
         if not describe_store(self.cluster.state(), self.group).mounts:
             raise SetupError(f"{self.group} has no storage")
         self._hold = GroupHold(self, self.group)

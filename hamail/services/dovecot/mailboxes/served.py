@@ -1,6 +1,5 @@
 """Asks the running Dovecot how many mails it serves to each user. One doveadm answers for all of them."""
 
-import tempfile
 from collections.abc import Iterator, Mapping
 from typing import TypeAlias
 
@@ -47,12 +46,10 @@ def lasting_mails(before: Folders, after: Folders) -> int:
 
 def ask_status(dovecot: Dovecot, names: list[str], patterns: list[str]) -> Iterator[tuple[str, Folder]]:
     """Yield the folders of these users that match the patterns, each with its user's name."""
-    with tempfile.NamedTemporaryFile("w", prefix="hamail-users-") as file:
-        file.write("".join(f"{name}\n" for name in names))
-        file.flush()
-        words = dovecot_commands.doveadm(dovecot.file, "-f", "tab", "mailbox", "status", "-F", file.name)
-        limit_s = LOOKUP_S + SECONDS_FOR_A_USER * len(names)
-        table = dovecot_commands.run([*words, "--", FIELDS, *patterns], limit_s, holds_locks=True).stdout
+    words = dovecot_commands.doveadm(dovecot.file, "-f", "tab", "mailbox", "status", "-F", "-", "--", FIELDS, *patterns)
+    limit_s = LOOKUP_S + SECONDS_FOR_A_USER * len(names)
+    listing = "".join(f"{name}\n" for name in names).encode()
+    table = dovecot_commands.run(words, limit_s, holds_locks=True, stdin=listing).stdout
     for row in dovecot_commands.table_rows(table):
         name, _, status = row.partition("\t")
         if folder := parse_folder(status, FIELDS):

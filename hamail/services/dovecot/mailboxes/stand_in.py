@@ -11,8 +11,10 @@ import subprocess
 import sys
 import tempfile
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 
+from hamail.services.docker import inside
 from hamail.services.dovecot.mailboxes import stand_in_server
 from hamail.services.dovecot.mailboxes.users import Dovecot, User
 from hamail.system import programs
@@ -33,6 +35,7 @@ class _Server:
     def __init__(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix=PREFIX))
         self.folder.chmod(0o711)
+        _shown.enter_context(inside.showing(self.folder))
         self.socket = self.folder / "auth-userdb"
         server_stdin, lifeline = os.pipe()
         os.set_inheritable(lifeline, True)
@@ -73,6 +76,7 @@ class _Server:
 
 
 _lock = threading.Lock()
+_shown = ExitStack()  # A container sees the servers' folders for as long as this process runs.
 _servers: list[_Server] = []  # Only the last one still answers.
 
 

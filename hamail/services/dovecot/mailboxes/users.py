@@ -1,13 +1,10 @@
 """Works out from Dovecot's settings and user database where each user's mail is, and how it is stored."""
 
 import glob
-import grp
 import os
-import pwd
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
@@ -190,25 +187,16 @@ def _real_path(path: str) -> str:
 
     Mail behind a link to such a name is in the snapshot, but has no user.
     """
-    return printable(real_path(path))
+    return printable(real_path(dovecot_commands.installation().on_machine(path)))
 
 
 @cache
-def _user_id(name: str) -> int:
-    if name.isdecimal():
-        return int(name)
-    with suppress(KeyError):
-        return pwd.getpwnam(name).pw_uid
-    return 0
-
-
-@cache
-def _group_id(name: str) -> int:
-    if name.isdecimal():
-        return int(name)
-    with suppress(KeyError):
-        return grp.getgrnam(name).gr_gid
-    return 0
+def _id_of(database: str, name: str, _root: Path) -> int:
+    """Return the ID of a name in "passwd" or "group", or 0. `_root` keeps the answers of installations apart."""
+    if name.isdecimal() or not name:
+        return int(name or 0)
+    entry = _ask(*dovecot_commands.installation().command("getent", database, name), codes=range(256))
+    return int(entry.split(":")[2]) if entry else 0
 
 
 class Namespaces(NamedTuple):
@@ -226,7 +214,7 @@ class Dovecot:
 
     def __init__(self, file: str) -> None:
         self.file = file
-        self.host = Host(ask=_ask)
+        self.host = Host(root=dovecot_commands.installation().root, ask=_ask)
         self.config = read_settings(_ask, file, "-nP")
         self._settings = paths.general_settings(self.config, PROTOCOL)
         if self.config.is_2_4_or_later and INBOX_PATH not in self._settings:
@@ -310,8 +298,8 @@ class Dovecot:
         if "mail_access_groups" in settings:
             shared["mail_access_groups"] = settings["mail_access_groups"]
         return User(
-            uid=_user_id(fields.get("uid") or settings.get("mail_uid", "")),
-            gid=_group_id(fields.get("gid") or settings.get("mail_gid", "")),
+            uid=_id_of("passwd", fields.get("uid") or settings.get("mail_uid", ""), self.host.root),
+            gid=_id_of("group", fields.get("gid") or settings.get("mail_gid", ""), self.host.root),
             home=_real_path(home),
             paths=_outermost(places),
             namespaces=namespaces.own,
@@ -358,7 +346,8 @@ class Dovecot:
             if has_files and not is_own and not _OWNER_VARIABLE.search(f"{space['mail_path']} {prefix}"):
                 namespaces.public.append(space)
             elif has_files and not is_own and space["mail_path"].startswith("/"):
-                namespaces.shared.append(_ANY_VARIABLE.sub("*", glob.escape(space["mail_path"])))
+                pattern = dovecot_commands.installation().on_machine(space["mail_path"])
+                namespaces.shared.append(_ANY_VARIABLE.sub("*", glob.escape(pattern)))
             is_alias = any(space["mail_path"] == other["mail_path"] for other in namespaces.own)
             holds_expunged = bool(expunged) and prefix == expunged
             if is_own and not is_alias and not holds_expunged:
@@ -459,7 +448,7 @@ def _storage(settings: Fields, namespace: ConfigBlock, home: str) -> dict[str, s
 def _detect_storage(space: dict[str, str], home: str) -> None:
     """Without a path for the mail, Dovecot looks for the usual folders in the home."""
     candidates = [folder for folder, driver in USUAL_FOLDERS.items() if space["mail_driver"] in ("", "auto", driver)]
-    existing = [folder for folder in candidates if Path(home, folder).is_dir()]
+    existing = [folder for folder in candidates if Path(_real_path(f"{home}/{folder}")).is_dir()]
     folder = existing[0] if existing else "Maildir"
     if candidates:
         space["mail_driver"] = USUAL_FOLDERS[folder]
