@@ -13,12 +13,11 @@ from contextlib import suppress
 from hamail.ocf import start_guard, stop_evidence, systemd_units
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
-from hamail.ocf.commands import require_program
 from hamail.ocf.parameters import Kind, Parameter
 from hamail.ocf.saved_state import kill_background, start_background, write_note
 from hamail.ocf.trouble import Trouble
-from hamail.services.containers import forwarding, greetings, monitor, network
-from hamail.services.docker import engine, mail_ports, rules, running
+from hamail.services.containers import greetings, monitor, network, set_up
+from hamail.services.docker import engine, mail_ports, running
 from hamail.services.dovecot import stale_locks
 from hamail.services.drain import firewall, tools
 from hamail.services.shared_settings import digests
@@ -26,7 +25,6 @@ from hamail.system.host import Host, is_below
 from hamail.system.mail_client import NoAnswer
 from hamail.system.patience import ExactLimit, stretched_s
 from hamail.system.processes import boottime_s, send_signal
-from hamail.system.text.shell import shell_words
 from hamail.system.waiting import wait_until
 
 NOTE = "containers"  # The name under which the start's epoch is recorded.
@@ -106,7 +104,7 @@ PARAMETERS = (
 
 def start(call: Call) -> None:
     """Start Docker, and wait for the ports. A Docker that runs already, but not for this group, is restarted."""
-    _require_set_up(call)
+    set_up.require(call)
     ports = mail_ports.parse(call.text("ports"))
     is_ours = start_guard.started_under_current_epoch(call, NOTE)
     if not is_ours or systemd_units.query_state(engine.SERVICE).down:
@@ -119,7 +117,7 @@ def start(call: Call) -> None:
         if systemd_units.query_state(engine.SERVICE).down:
             _start_docker(call)
         _wait_for_ports(call, ports, hold_s)
-        forwarding.require_rules()
+        network.keep_rules(call)
     finally:
         firewall.end_hold_until_served(call)
     _report_to_executor(call, systemd_units.query_state(engine.SERVICE))
@@ -252,46 +250,10 @@ def monitor_stack(call: Call) -> Code | None:
         raise Trouble("restarting", f"Docker is {state.active}")
     if call.probe:
         return None
-    if not network.has_rules(call):
-        network.add_rules(call)
-        call.warn("something has removed hamail's rules for the containers, so they were added again")
-    forwarding.require_rules()
+    network.keep_rules(call)
     digests.record_for_stack(call)
     monitor.check(call)
     return None
-
-
-def _require_set_up(call: Call) -> None:
-    """Raise Failure unless Docker could run the stack on this node, and hamail could prove its stop."""
-    for program in (engine.PROGRAM, *network.PROGRAMS):
-        require_program(program)
-    host = Host()
-    try:
-        settings = engine.read_settings(host)
-    except OSError as error:
-        raise Failure(Code.INSTALLED, f"{engine.SETTINGS} cannot be read: {error.strerror}") from None
-    if settings.get("cgroup-parent") != engine.SLICE:
-        raise Failure(Code.INSTALLED, f'{engine.SETTINGS} needs "cgroup-parent": "{engine.SLICE}"')
-    data_root = engine.data_root(host)
-    place = host.real_path(data_root)
-    mount_points = call.meta("hamail_mounts").splitlines()
-    if mount_points and not any(is_below(place, host.real_path(point)) for point in mount_points):
-        raise Failure(Code.INSTALLED, f"Docker's data folder {data_root} does not lead to the storage")
-
-
-def validate(call: Call) -> None:
-    digests.record_for_stack(call)
-    _require_set_up(call)
-    for problem in rules.problems_of_settings(engine.read_settings(Host())):
-        raise Failure(Code.INSTALLED, problem)
-    for unit in engine.UNITS:
-        state = systemd_units.query_state(unit)
-        if state.load != "loaded":
-            raise Failure(Code.INSTALLED, f"systemd has no unit {unit} on this node ({state.load})")
-        if state.enabled == "enabled":
-            call.warn(f"{unit} is enabled, so it would also start at boot. Run: systemctl disable {shell_words(unit)}")
-    if systemd_units.query_state("containerd.service").load == "masked":
-        raise Failure(Code.INSTALLED, "containerd.service is masked")
 
 
 AGENT = Agent(
@@ -305,6 +267,6 @@ AGENT = Agent(
     start=Action(run=start, timeout_s=180),
     stop=Action(run=stop, timeout_s=60),
     monitor=Action(run=monitor_stack, timeout_s=60, interval_s=15, depth=0),
-    validate=Action(run=validate, timeout_s=20),
+    validate=Action(run=set_up.validate, timeout_s=20),
     more=stop_evidence.actions(),
 )

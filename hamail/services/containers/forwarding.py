@@ -8,12 +8,12 @@ import shutil
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import run
 from hamail.ocf.saved_state import delete_note, read_note, write_note
-from hamail.services.containers.network import PROGRAM_S
 from hamail.services.docker import engine, mail_ports, running
 from hamail.system.host import Host
 from hamail.system.programs import SYSTEM_PATH
 from hamail.system.waiting import wait_until
 
+PROGRAM_S = 5.0
 RETURN_S = 2.0  # After a reload of firewalld, Docker adds its rules again without a restart.
 POLL_S = 0.5
 _FORWARDED = "containers-forwarded"  # This note has the processes to which port 25 was last seen to be forwarded.

@@ -14,10 +14,10 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Outage
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
-from hamail.services.containers import forwarding, greetings, round_trip
-from hamail.services.docker import engine, mail_ports, places, rules, running, stray_mail
+from hamail.services.containers import greetings, network, round_trip, set_up
+from hamail.services.docker import engine, mail_ports, running, stray_mail
 from hamail.services.docker.engine import Container
-from hamail.system import disturbances, mounts
+from hamail.system import disturbances
 from hamail.system.host import Host
 from hamail.system.mail_client import NoAnswer
 from hamail.system.patience import stretched_s
@@ -37,7 +37,7 @@ _SEARCHED = "containers-searched"  # When the layers were last found to have no 
 def forget() -> None:
     for note in (SERVED, _FAILING, _RUNNING, _SEARCHED):
         delete_note(note)
-    forwarding.forget()
+    network.forget()
     round_trip.forget()
 
 
@@ -54,7 +54,7 @@ def check(call: Call) -> None:
             troubles.append(failed)
     _leave_time_to_suite(call, processes, has_outage=any(found.outage for found in troubles))
     troubles += _of_stray_mail(call, containers, processes)
-    troubles += _of_set_up(call, containers)
+    troubles += set_up.troubles(call, containers)
     troubles += _of_health(containers)
     if troubles:
         raise trouble.combine(troubles, SHOWN_MAX)
@@ -97,12 +97,8 @@ def _leave_time_to_suite(call: Call, processes: dict[str, Process], *, has_outag
         disturbances.record_restart(unit_inhibit.FOLDER, call.meta("hamail_group"))
 
 
-def _storage_mounts(call: Call) -> list[mounts.Mount]:
-    return list(filter(None, map(mounts.mounted_at, call.meta("hamail_mounts").splitlines())))
-
-
 def _of_stray_mail(call: Call, containers: list[Container], processes: dict[str, Process]) -> list[Trouble]:
-    storage = {mount.device for mount in _storage_mounts(call)}
+    storage = {mount.device for mount in set_up.storage_mounts(call)}
     with_process = [(container, processes[container.id]) for container in containers if container.id in processes]
     problems: list[str] = []
     for container, process in with_process:
@@ -115,27 +111,6 @@ def _of_stray_mail(call: Call, containers: list[Container], processes: dict[str,
         if not in_layers:
             write_note(_SEARCHED)
     return [Trouble("mail-outside", problem) for problem in problems]
-
-
-def _of_set_up(call: Call, containers: list[Container]) -> Iterator[Trouble]:
-    """Yield what has been changed since `init` in a way that would spoil the next move."""
-    floating = call.meta("hamail_addresses").split()
-    problems = list(rules.problems_of_settings(engine.read_settings(Host())))
-    for container in (container for container in containers if container.is_in_use):
-        problems += rules.problems_of_container(container, floating)
-        problems.append(rules.problem_of_ipv6(container, floating))
-        if container.ports:  # One without ports may be a short job, such as the suite's backup.
-            problems.append(rules.problem_of_restart_policy(container))
-    lasting = [container for container in containers if container.starts_with_docker]
-    for project in places.projects_left_behind(Host(), lasting, call.meta("hamail_mounts").splitlines()):
-        problems.append(f"the project in {project} would not move. Move it to the storage, and start it from there")
-    data = mounts.mount_of(engine.data_root(Host()))
-    if data is None or data.device not in {mount.device for mount in _storage_mounts(call)}:
-        yield Trouble("mail-outside", f"Docker's data in {engine.data_root(Host())} is not on the storage")
-    elif engine.MOUNT_OPTION not in data.super_options:
-        problems.append(f"a power cut could damage a new image. Add {engine.MOUNT_OPTION} to the storage's options")
-    for problem in filter(None, problems):
-        yield Trouble("stack-set-up", problem)
 
 
 def _of_health(containers: list[Container]) -> Iterator[Trouble]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import require_program, run
+from hamail.services.containers import forwarding
 from hamail.services.docker import mail_ports
 from hamail.system.programs import SYSTEM_PATH
 
@@ -99,7 +100,19 @@ def add_rules(call: Call) -> None:
     _run("nft", "-f", "-", text=_removal(call) + "\n".join(lines))
 
 
-def has_rules(call: Call) -> bool:
+def keep_rules(call: Call) -> None:
+    """Restore hamail's rules if they are gone, and raise Failure if Docker's are. Docker is known to run."""
+    if not _has_rules(call):
+        add_rules(call)
+        call.warn("something has removed hamail's rules for the containers, so they were added again")
+    forwarding.require_rules()
+
+
+def forget() -> None:
+    forwarding.forget()
+
+
+def _has_rules(call: Call) -> bool:
     """False if the rules are gone, as after the reload of a firewall."""
     return not run([require_program("nft"), "list", "table", "inet", _table(call)], PROGRAM_S).code
 

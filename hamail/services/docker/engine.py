@@ -19,6 +19,7 @@ API_SOCKET = "/run/docker.sock"
 SETTINGS_FOLDER = "/etc/docker"
 SETTINGS = f"{SETTINGS_FOLDER}/daemon.json"
 USUAL_DATA_ROOT = "/var/lib/docker"
+USUAL_STOP_S = 10
 SLICE = "mailstack.slice"  # The control group of all containers, which proves that none of them runs.
 STORAGE_DRIVER = "overlay2"  # Other drivers keep the images outside Docker's data folder.
 # hamail writes these into SETTINGS on each mail server.
@@ -65,6 +66,8 @@ class Container(NamedTuple):
     binds: tuple[Bind, ...]
     volumes: tuple[str, ...]  # The names of its volumes.
     mounts: tuple[Bind, ...] = ()  # Its binds, and its volumes with their folders.
+    error: str = ""  # Why Docker could not start it.
+    stop_s: int = USUAL_STOP_S  # How long Docker waits for it to stop.
     project: str = ""  # The name of its Compose project.
     is_one_off: bool = False  # True for a short job, as from `docker compose run` or `docker run --rm`.
 
@@ -118,6 +121,7 @@ def read_containers(host: Host) -> list[Container]:
 def _container_from(host: Host, config: dict[str, Any], host_config: dict[str, Any]) -> Container:
     state = config.get("State") or {}
     labels = (config.get("Config") or {}).get("Labels") or {}
+    stop_s = (config.get("Config") or {}).get("StopTimeout")
     mounts = (config.get("MountPoints") or {}).values()
     networks = ((config.get("NetworkSettings") or {}).get("Networks") or {}).values()
     return Container(
@@ -138,6 +142,8 @@ def _container_from(host: Host, config: dict[str, Any], host_config: dict[str, A
         binds=tuple(_mount_from(host, mount) for mount in mounts if mount.get("Type") == "bind"),
         volumes=tuple(mount["Name"] for mount in mounts if mount.get("Type") == "volume"),
         mounts=tuple(_mount_from(host, mount) for mount in mounts if mount.get("Type") in ("bind", "volume")),
+        error=state.get("Error") or "",
+        stop_s=USUAL_STOP_S if stop_s is None else stop_s,
         project=labels.get("com.docker.compose.project", ""),
         is_one_off=labels.get("com.docker.compose.oneoff") == "True" or bool(host_config.get("AutoRemove")),
     )

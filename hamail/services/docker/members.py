@@ -45,7 +45,7 @@ def folders_of(host: Host, containers: Collection[Container]) -> list[str]:
 
 
 def data_folders(host: Host, containers: Iterable[Container], mail: Collection[str]) -> list[DataFolders]:
-    """Group the writable folders by their writers. Those that hold, or lie in, one of the paths in `mail` are left out."""
+    """Group the writable folders by their writers. Those that overlap a path in `mail` are left out."""
     writers = defaultdict(list)
     for container in containers:
         for folder in {host.real_path(mount.source) for mount in container.mounts if mount.is_writable}:

@@ -47,7 +47,8 @@ def chosen_stack(state: ClusterState, options: SetupOptions) -> GroupSpec | None
     has_only_command = stacks == groups and all(
         stack_backups.job_in(one) and not GroupParts(one).backups for one in stacks
     )
-    if not stacks or not (asks_for_stack or (has_only_command and not options.repository and not options.secret)):
+    names_repository = options.repository or options.secret
+    if not stacks or not (asks_for_stack or (has_only_command and not names_repository)):
         return None
     return stacks[0] if len(stacks) == 1 else state.spec.groups[choose_group(state, "")]
 
