@@ -72,7 +72,6 @@ def up(lab: Lab, layout: Layout, storage: str = "lun", disk_bytes: int = DISK_BY
     if layout is SEVERAL:
         for user in PROFILE.users:
             entries = [f"passdb/{user}", json.dumps({"password": PASSWORD})]
-            entries += [f"userdb/{user}", json.dumps({"home": f"/var/mail/{user}"})]
             first.run(["docker", "exec", "mail-accounts-1", "redis-cli", "mset", *entries])
     owner = client(lab, lab.addresses.v4("n1"))
     ordinary.fill(owner, OWNER)
@@ -115,8 +114,8 @@ def _write_project(lab: Lab, project: Path, layout: Layout) -> None:
     for file in (*(STACKS / "common").iterdir(), *(STACKS / layout.name).iterdir()):
         text = file.read_text().replace("@CLIENT@", lab.addresses.v4("client")).replace("@IMAP@", layout.imap_host)
         cluster.write(project / ("" if file.name == "compose.yaml" else "conf") / file.name, text)
-    if layout is SINGLE:
-        cluster.write(project / "conf/users", "".join(f"{user}:{{PLAIN}}{PASSWORD}::::::\n" for user in PROFILE.users))
+    password = f"{{PLAIN}}{PASSWORD}" if layout is SINGLE else ""
+    cluster.write(project / "conf/users", "".join(f"{user}:{password}::::::\n" for user in PROFILE.users))
 
 
 def image_archive(say: Callable[[str], None]) -> Path:

@@ -1,9 +1,9 @@
 # Packs the two layers of the stacks' image into /layers. The second one deletes a file and empties a folder.
 mkdir -p /layers /first /second/etc/replaced /second/usr/local/bin
 programs="/usr/bin/busybox /usr/bin/install /usr/bin/socat /usr/bin/redis-server /usr/bin/redis-cli /usr/bin/doveadm /usr/bin/doveconf
-    /usr/sbin/dovecot /usr/sbin/sendmail $(ls /usr/sbin/post*) $(find /usr/lib/postfix /usr/lib/dovecot ! -type d)"
+    /usr/bin/getent /usr/sbin/dovecot /usr/sbin/sendmail $(ls /usr/sbin/post*) $(find /usr/lib/postfix /usr/lib/dovecot ! -type d)"
 libraries=$(ldd $programs 2>/dev/null | grep -o '/[^ ]* (0x' | cut -d' ' -f1 | sed -E 's,^/lib,/usr/lib,' | sort -u)
-settings="/etc/passwd /etc/group /etc/services /etc/nsswitch.conf /etc/host.conf /etc/postfix/master.cf
+settings="/etc/passwd /etc/group /etc/services /etc/nsswitch.conf /etc/host.conf /etc/postfix/master.cf /etc/postfix/postfix-files
     /etc/ssl/certs/ssl-cert-snakeoil.pem /etc/ssl/private/ssl-cert-snakeoil.key"
 cp --parents --preserve=mode,ownership --dereference $(printf '%s\n' $programs $libraries $settings | sort -u) /first
 

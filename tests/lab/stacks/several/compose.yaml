@@ -1,4 +1,4 @@
-# Several containers, whose data is in named volumes. The accounts are in a database.
+# Several containers, whose data is in named volumes. The passwords are in a database.
 services:
   accounts:
     image: lab-mail:1
