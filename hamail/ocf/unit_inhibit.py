@@ -16,6 +16,7 @@ from hamail.system.packages.package_manager import WHILE_DPKG_RUNS
 FOLDER = Path("/run/hamail-executor")
 MARK = "only-hamail-starts-{service}"  # The name of a marker file.
 STOPPED = Path("/var/lib/hamail-stopped")  # It has an empty file for each mail server that must not start at boot.
+STACK = "containers"  # The name of that file for a mail server in containers, whose agent then keeps them stopped.
 
 
 def service_of(unit: str) -> str:
@@ -57,6 +58,10 @@ def keep_stopped(program: str) -> None:
     """Keep systemd from starting Postfix or Dovecot, also after a power cut. Raises OSError."""
     (STOPPED / program).touch()
     RealDisk().sync_directory(STOPPED)
+
+
+def is_kept_stopped(program: str) -> bool:
+    return (STOPPED / program).exists()
 
 
 def end_keeping_stopped(program: str) -> None:

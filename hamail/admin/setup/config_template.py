@@ -5,7 +5,7 @@ The constants are the sections of that file. `cluster_toml` fills them in and jo
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from ipaddress import ip_interface
 from itertools import chain, count
 from pathlib import PurePath
@@ -13,6 +13,7 @@ from pathlib import PurePath
 from msgspec.structs import replace
 
 from hamail.admin.setup.answers import Answers, FenceAnswers
+from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.timing import STRETCH_ABOVE_MS, guest_detection_ms, guest_watchdog_s
@@ -98,7 +99,7 @@ parameters = {{ device = {device}, directory = {mount}, fstype = {fstype}{more} 
 {on_disk}{companions}"""
 STACK = """
 [groups.mail.resources.containers]
-agent = "hamail:containers" # Docker, with all its containers
+agent = "hamail:containers" # the mail server in Docker
 parameters = {{ ports = [{ports}]{probe} }}
 after = [{needs}]
 """
@@ -208,10 +209,14 @@ def _mail_servers_section(answers: Answers, instance_folders: dict[str, str]) ->
 def _stack_section(answers: Answers) -> str:
     """Return the resource for Docker. It starts after the address, from which its containers send at once."""
     needs = _needs(answers, lambda companion: bool(companion.starts_before))
+    return stack_resource(answers.stack_ports, answers.probe, f'{needs}, "vip"' if answers.vips else needs)
+
+
+def stack_resource(ports: Sequence[int], probe: ProbeAccount | None, needs: str) -> str:
     return STACK.format(
-        ports=", ".join(toml_string(str(port)) for port in answers.stack_ports),
-        probe=f", {_format_pairs(answers.probe.parameters)}" if answers.probe else "",
-        needs=f'{needs}, "vip"' if answers.vips else needs,
+        ports=", ".join(toml_string(str(port)) for port in ports),
+        probe=f", {_format_pairs(probe.parameters)}" if probe else "",
+        needs=needs,
     )
 
 

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Collection
+from functools import cached_property
 from typing import TypeVar
 
 import click
@@ -377,6 +378,11 @@ class InitQuestions:
         chosen = provider_questions.ask_for_provider(self._app, provider, answers, self._machine.addresses())
         self._accepted[topic] = provider if chosen else "none"
         return chosen
+
+    @cached_property
+    def only_probe_account(self) -> ProbeAccount | None:
+        """The test account of a set-up that has no other question."""
+        return self._choose_probe_account()
 
     def _choose_probe_account(self) -> ProbeAccount | None:
         """Return the test account from the answer file, the earlier answers or the dialogue."""

@@ -11,6 +11,7 @@ from hamail.admin.setup.answers import Answers
 from hamail.admin.setup.init import InitPlan
 from hamail.admin.setup.migration.plan import MigrationPlan
 from hamail.admin.setup.new_node.dialogue import Answer
+from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.cli.app import App
 from hamail.cli.commands.mailtest import run_test_after_setup
 from hamail.cli.setup import output_and_prompts, sites
@@ -31,6 +32,9 @@ class SetupTerminal(QuietTerminal):
 
     def ask_answers(self, given: dict[str, object], check: Callable[[Answers], object]) -> Answers:
         return self._questions.ask(given, check)
+
+    def ask_test_account(self) -> ProbeAccount | None:
+        return self._questions.only_probe_account
 
     def choose_answer_to_change(self) -> bool:
         return self._questions.choose_answer_to_change()

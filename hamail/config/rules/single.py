@@ -33,7 +33,7 @@ def _runs_without_hamail(resource: ResourceSpec) -> bool:
     if disk is not None:
         return disk.is_plain
     is_plain_unit = group_parts.is_unit(resource) and not group_parts.folders_of(resource)
-    return is_plain_unit or group_parts.has_own_mail_agent(resource)
+    return is_plain_unit or group_parts.has_own_mail_agent(resource) or group_parts.is_stack(resource)
 
 
 def _serves_no_client(resource: ResourceSpec) -> bool:

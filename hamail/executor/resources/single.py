@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from hamail.core.executor import effects
 from hamail.core.executor.events import ResourceState
-from hamail.core.model.group_parts import mail_program_of
+from hamail.core.model.group_parts import is_stack, mail_program_of
 from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.executor.resources.resource import Resource, shows_running
 from hamail.executor.runner.agents import SUCCESS, ActionResult, Severity
@@ -63,10 +63,14 @@ class AdoptedService(Resource):
         log.warning("%s runs, and is adopted despite this: %s", self.spec.name, result.detail)
         return replace(probe, action="start", exit_code=SUCCESS)
 
+    async def _verify_start(self, start: ActionResult) -> str:
+        """Accept a stack without containers, which a restore has yet to create. Its monitor reports the outage."""
+        return "" if is_stack(self.spec) else await super()._verify_start(start)
+
     async def _tell_systemd(self, change: Callable[[str], None]) -> list[str]:
-        """Create or remove the service's file, and return the error. Only Postfix and Dovecot have such a file."""
+        """Create or remove the service's file, and return the error. Only mail servers have such a file."""
         try:
-            if program := mail_program_of(self.spec):
+            if program := unit_inhibit.STACK if is_stack(self.spec) else mail_program_of(self.spec):
                 await asyncio.to_thread(change, program)
         except OSError as error:
             problem = f"{unit_inhibit.STOPPED} cannot be written: {error.strerror}"

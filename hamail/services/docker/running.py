@@ -12,7 +12,9 @@ from hamail.system import processes
 from hamail.system.host import Host
 from hamail.system.processes import PROC, Process, read_proc_lines
 
-_SCOPE = re.compile(r"docker-(?P<id>[0-9a-f]{64})\.scope")  # The control group of one container.
+# The control group of one container, as Docker's drivers systemd and cgroupfs name it.
+_SCOPE = re.compile(r"(docker-)?(?P<id>[0-9a-f]{64})(\.scope)?")
+_OF_OTHER_UNITS = (".service", ".scope", ".mount", ".socket")  # No container of this Docker is below these.
 _ESTABLISHED = "01"  # The state of an open connection in /proc/net/tcp.
 
 
@@ -22,22 +24,34 @@ def _slice_folder() -> Path | None:
 
 
 def all_processes() -> list[Process]:
-    """Return the processes of all containers."""
+    """Return the processes of all containers in hamail's slice, which only a pair has."""
     folder = _slice_folder()
     return cgroup_processes(folder) if folder else []
 
 
+def cgroup_of_each_container() -> dict[str, Path]:
+    """Return the folder of each container's control group, in whichever slice it is, by the container's ID."""
+    found = {}
+    for root in CGROUP_ROOTS:
+        for folder, names, _ in os.walk(root):
+            found |= {scope["id"]: Path(folder, scope.string) for scope in filter(None, map(_SCOPE.fullmatch, names))}
+            names[:] = (name for name in names if not _SCOPE.fullmatch(name) and not name.endswith(_OF_OTHER_UNITS))
+        if found:
+            break
+    return found
+
+
 def process_of_each_container() -> dict[str, Process]:
     """Return the oldest process of each running container, by the container's ID."""
-    folder = _slice_folder()
-    if folder is None:
-        return {}
     oldest = {}
-    for scope in filter(None, map(_SCOPE.fullmatch, os.listdir(folder))):  # noqa: PTH208
-        inside = cgroup_processes(folder / scope.string)
-        if inside:
-            oldest[scope["id"]] = min(inside, key=lambda process: process.start_ticks)
+    for identity, folder in cgroup_of_each_container().items():
+        if inside := cgroup_processes(folder):
+            oldest[identity] = min(inside, key=lambda process: (process.start_ticks, process.pid))
     return oldest
+
+
+def age_s(process: Process) -> float:
+    return processes.boottime_s() - process.start_ticks / os.sysconf("SC_CLK_TCK")
 
 
 def containers_with(program: str) -> list[tuple[engine.Container, Process]]:

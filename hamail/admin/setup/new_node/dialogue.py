@@ -7,6 +7,7 @@ from hamail.admin.setup.answers import Answers
 from hamail.admin.setup.init import InitPlan
 from hamail.admin.setup.migration.copying import CopyDisplay
 from hamail.admin.setup.migration.plan import MigrationPlan
+from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.mailtest import MailTest
 from hamail.services.filesystem.setup import CandidateDisk
@@ -20,6 +21,9 @@ class Dialogue(Protocol):
 
     def ask_answers(self, given: dict[str, object], check: Callable[[Answers], object]) -> Answers:
         """Ask for the answers that the `given` options of `init` lack, until `check` accepts them."""
+
+    def ask_test_account(self) -> ProbeAccount | None:
+        """Ask for a test account and try it, unless nobody can be asked. A repeated call gives the same answer."""
 
     def choose_answer_to_change(self) -> bool:
         """Choose the question that the next `ask_answers` repeats. Return False if the administrator gives up."""

@@ -1,14 +1,18 @@
 """Looks at a running mail server, and writes the configuration that protects it as a cluster of one node."""
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.admin.mail_store import places
 from hamail.admin.setup import stack_planner
-from hamail.admin.setup.config_template import INSTANCE, name_instances, toml_string
+from hamail.admin.setup.config_template import INSTANCE, name_instances, stack_resource, toml_string
+from hamail.admin.setup.probe_account import ProbeAccount
+from hamail.admin.setup.single import stack
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
 from hamail.core.model.cluster_spec import ClusterSpec
@@ -40,7 +44,7 @@ name = {cluster}
 [nodes.{node}]
 address = "127.0.0.1"       # no other node talks to it
 
-# systemd starts Postfix and Dovecot at boot. hamail checks them, and restarts one that fails.
+# systemd starts the mail server at boot. hamail checks it, and restarts what fails.
 
 [groups.mail]
 nodes = ["{node}"]
@@ -74,20 +78,38 @@ class SinglePlan(Struct, frozen=True, kw_only=True):
     spec: ClusterSpec
     configuration: str  # The text of cluster.toml.
     places: tuple[Path, ...]  # The folders and files with mail that exist now.
+    watching: str = "Check Postfix and Dovecot, and restart one that fails. systemd still starts them at boot."
+    probe: ProbeAccount | None = None
+    warnings: tuple[str, ...] = ()
 
 
-def plan_single(answers: SingleAnswers, machine: Machine) -> SinglePlan:
-    """Inspect this server without changing anything. Raises SetupError."""
+def plan_single(answers: SingleAnswers, machine: Machine, ask_account: Callable[[], ProbeAccount | None]) -> SinglePlan:
+    """Inspect this server without changing anything. Raises SetupError.
+
+    Only a stack needs a test account from the start, because no other test mail can be read there.
+    """
+    if not machine.has_systemd():
+        raise SetupError("a single server needs systemd")
+    if ports := stack_planner.mail_ports_here(machine):
+        containers = stack.require_protectable(machine, ports)
+        probe = ask_account()
+        plan = _plan(answers, *places.of_stack(()), lambda disks: stack_resource(ports, probe, disks))
+        watching = stack.describe_watching(containers)
+        return replace(plan, watching=watching, probe=probe, warnings=tuple(stack.left_out(machine, containers)))
     _require_native_mail_server(machine)
     instances = _postfix_folders(machine)
     _require_trusted([DOVECOT_FILE, *(f"{folder}/main.cf" for folder in instances)])
-    found, doubts = places.configured([DOVECOT_FILE], instances)
+    return _plan(answers, *places.configured([DOVECOT_FILE], instances), partial(_native_resources, instances[1:]))
+
+
+def _plan(answers: SingleAnswers, found: set[Path], doubts: list[str], services: Callable[[str], str]) -> SinglePlan:
+    """`services` returns the mail server's part of cluster.toml, given the list of the disks' names."""
     if doubts:
         raise SetupError("hamail cannot tell where the mail is; nothing was changed", "", tuple(doubts))
     found = {path for path in found if places.may_be_place(path) and _is_on_a_disk(path)}
     disks = mounts.Disks()
     node = answers.node or _host_name()
-    configuration = _cluster_toml(answers, node, sorted({disks.top_of(path) for path in found}), instances[1:])
+    configuration = _cluster_toml(answers, node, sorted({disks.top_of(path) for path in found}), services)
     try:
         spec = parse_cluster(configuration, "the configuration")
     except ConfigError as error:
@@ -99,10 +121,8 @@ def plan_single(answers: SingleAnswers, machine: Machine) -> SinglePlan:
 
 def _require_native_mail_server(machine: Machine) -> None:
     """Refuse unless Postfix and Dovecot run now, and would run after a reboot without hamail."""
-    if not machine.has_systemd():
-        raise SetupError("a single server needs systemd")
-    if stack_planner.mail_ports_here(machine):
-        raise SetupError("the mail server runs in containers, which only a pair can protect; nothing was changed")
+    if not machine.has_program(postfix_commands.POSTCONF):
+        stack_planner.require_no_unrecognised_stack(machine)
     for title, program, unit in (
         ("Postfix", postfix_commands.POSTCONF, postfix_commands.UNIT),
         ("Dovecot", dovecot_commands.DOVECONF, dovecot_units.SERVICE),
@@ -143,15 +163,18 @@ def _host_name() -> str:
     return "n1" if name_problem(name) else name
 
 
-def _cluster_toml(answers: SingleAnswers, node: str, disks: Sequence[Path], instances: Sequence[str]) -> str:
+def _cluster_toml(answers: SingleAnswers, node: str, disks: Sequence[Path], services: Callable[[str], str]) -> str:
     cluster = answers.cluster or "mail"
     duration = format_exact_duration(answers.detection_ms or DETECTION_MS).replace(" ", "")
     text = HEAD.format(title=cluster, cluster=toml_string(cluster), node=node, detection=f'detection = "{duration}"')
     names = ["storage", *(f"storage-{number}" for number in range(2, len(disks) + 1))]
     for name, disk in zip(names, disks, strict=True):
         text += DISK.format(name=name, directory=toml_string(str(disk)))
-    needs = ", ".join(map(toml_string, names))
-    text += MAIL_SERVERS.format(disks=needs)
+    return text + services(", ".join(map(toml_string, names)))
+
+
+def _native_resources(instances: Sequence[str], needs: str) -> str:
+    text = MAIL_SERVERS.format(disks=needs)
     for name, folder in name_instances(tuple(instances)).items():
         text += INSTANCE.format(name=name, folder=toml_string(folder), needs=needs)
     return text

@@ -7,6 +7,7 @@ from hamail.admin.setup.new_node.base import CANCEL_COMMAND, SetupProcedure
 from hamail.admin.setup.new_node.choices import SetupChoices
 from hamail.admin.setup.new_node.dialogue import Dialogue
 from hamail.admin.setup.new_node.results import InitDocument, SetupResult
+from hamail.admin.setup.probe_account import PASSWORD_FILE
 from hamail.admin.setup.single import parts
 from hamail.admin.setup.single.growth import Growth
 from hamail.admin.setup.single.plan import SingleAnswers, SinglePlan, plan_single
@@ -59,7 +60,7 @@ class InitSingle(SetupProcedure[SetupResult]):
         node_provisioning.require_not_set_up(self.layout, self.machine)
         init.require_no_ca(self.ca.folder)
         _ = self.layout.group_id  # This raises now if the Unix group of hamail is missing.
-        plan = plan_single(self._answers, self.machine)
+        plan = plan_single(self._answers, self.machine, self.dialogue.ask_test_account)
         self.node = plan.node
         self._configuration = plan.configuration
         return Plan(
@@ -70,10 +71,11 @@ class InitSingle(SetupProcedure[SetupResult]):
             ],
             heading=f"hamail will protect {plan.node} as it is. No mail is moved, and nothing is restarted.",
             actions=[
-                "Check Postfix and Dovecot, and restart one that fails. systemd still starts them at boot.",
+                plan.watching,
                 f"Treat as its mail storage: {some_of(list(map(str, plan.places)), PLACES_SHOWN)}",
                 "Start hamail, and send a test mail.",
             ],
+            warnings=list(plan.warnings),
             question=f"Set up {plan.node} as a single server?",
         )
 
@@ -82,8 +84,14 @@ class InitSingle(SetupProcedure[SetupResult]):
 
     def _write_node_files(self, plan: SinglePlan) -> None:
         self.record_work()
+        secrets = {PASSWORD_FILE: f"{plan.probe.password}\n"} if plan.probe else {}
         files = init.InitPlan(
-            node=plan.node, spec=plan.spec, configuration=plan.configuration, secrets={}, mail=MailPlan(), remarks=()
+            node=plan.node,
+            spec=plan.spec,
+            configuration=plan.configuration,
+            secrets=secrets,
+            mail=MailPlan(),
+            remarks=(),
         )
         init.apply_plan(files, self.layout, keep=self.ca.folder)
 
