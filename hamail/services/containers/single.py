@@ -128,7 +128,7 @@ def _why_docker_cannot_start() -> str:
     try:
         api.ask("GET", "/_ping", limit_s=API_S)
         forwarding.require_rules()
-    except (HamailError, Failure) as error:
+    except HamailError as error:
         return error.reason
     return ""
 

@@ -107,6 +107,9 @@ class Dialogue:
     def ask_until_valid(self, question, proposal, read, *, empty=False):
         return read(self.typed.pop(0))
 
+    def ask_test_account(self):
+        return None
+
     def alert(self, text):
         self.alerts.append(text)
 
