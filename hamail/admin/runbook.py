@@ -255,7 +255,9 @@ def _single_server_procedures(spec: ClusterSpec) -> Iterator[Block]:
     yield from _procedure(
         "Scenario: hamail does not work",
         Paragraph("Mail keeps running, and starts at boot. It is not checked meanwhile, and no backups are made."),
-        ProcedureStep("Check the mail services", "systemctl status postfix dovecot", "active"),
+        ProcedureStep("Check the containers", "docker ps", "those of the mail server are up")
+        if any(GroupParts(one).stack for one in spec.groups.values())
+        else ProcedureStep("Check the mail services", "systemctl status postfix dovecot", "active"),
         ProcedureStep("Find the cause", "journalctl -u hamaild -u hamail-executor -p warning"),
         ProcedureStep("Fix it, then", START_ALL, f"hamailctl status: {group} is active"),
     )

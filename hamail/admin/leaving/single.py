@@ -14,12 +14,14 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.entry_points import EntryPoint
 from hamail.ocf import unit_inhibit
 from hamail.services.base.file_transaction import remove
+from hamail.services.docker import standstill
 from hamail.services.far import ports as far_ports
 from hamail.services.job import cron
 from hamail.system import holds, work_records
 from hamail.system.dissolve_record import DISSOLVE, NODE_CONFIG, RECORD_FILE
 from hamail.system.errors import SetupError
 from hamail.system.host import Host
+from hamail.system.text.shell import shell_words
 
 CLUSTER_FILE = "/etc/hamail/cluster.toml"
 LEFTOVERS = ("var/cache/hamail-backup", "var/lib/hamail-notify/*", "etc/hamail/.migration.lock")
@@ -68,7 +70,7 @@ class DissolveSingle(Procedure[DissolveDocument]):
             warnings.append(f"{job.place} needs hamailctl, and will no longer run. Remove that guard afterwards.")
         warnings += parts.describe_kept_mail(self.machine, self._disks) + erase.describe_backup_secrets(self.machine)
         self._actions = [
-            "Stop hamail. Postfix and Dovecot are not touched, and still start at boot.",
+            "Stop hamail. The mail server is not touched, and still starts at boot.",
             "End hamail's checks, alerts, jobs and backups. The backups that exist are kept.",
             "Delete hamail's configuration, history, keys and records.",
         ]
@@ -92,10 +94,13 @@ class DissolveSingle(Procedure[DissolveDocument]):
         if any(GroupParts(group).far_copy for group in groups):
             raise SetupError("the far server would report this server as lost", "First: hamailctl far remove")
         is_stopped = any(state.group(group.name).stopped for group in groups)
-        warnings = ["Mail is stopped. Start it afterwards: systemctl start dovecot postfix"] if is_stopped else []
+        containers = [name for name, former in standstill.recorded().items() if former.was_running]
+        command = shell_words("docker", "start", *containers) if containers else "systemctl start dovecot postfix"
+        warnings = [f"Mail is stopped. Start it afterwards: {command}"] if is_stopped else []
         return (state.spec if state.spec.is_single else spec), warnings
 
     def _delete_files(self) -> None:
+        standstill.end(start=False)
         leftovers = (path for pattern in LEFTOVERS for path in self.machine.root.glob(pattern))
         for path in (self.machine.path(str(unit_inhibit.STOPPED)), *leftovers, self.machine.path(NODE_CONFIG)):
             remove(path)

@@ -58,7 +58,7 @@ def start_again_step(group: GroupView, resource: str) -> str:
     if resource != group.stack:
         return f"to start {resource} again, {restart}"
     start = f"on {group.owner}, run docker compose up -d in the stack's folder"
-    return f"{start}; if Docker itself is stopped, first {restart}"
+    return f"{start}; if Docker itself is stopped, first {'run systemctl start docker' if group.is_single else restart}"
 
 
 def client_alerts(group: GroupView, owner: str, status: Status) -> Iterator[Alert]:

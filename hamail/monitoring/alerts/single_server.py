@@ -21,7 +21,7 @@ class Wording(NamedTuple):
 # These alerts would only report that the server is alone.
 ONLY_FOR_PAIRS = ("no-standby", "failovers-used-up")
 NOT_WATCHED = "mail on {node} is neither checked nor repaired"
-LEFT_TO_SYSTEMD = "hamail leaves Postfix and Dovecot to systemd until that is fixed"
+LEFT_TO_SYSTEMD = "hamail leaves the mail server to systemd until that is fixed"
 MAKE_ROOM = "on {node}, delete something or enlarge the disk; to see the space, run df -h"
 MAY_BE_INTENDED = Wording(plan="hamail only reports this, because the change may be intended")
 OWN_CERTIFICATE = Wording("a second server could not connect to {node}", "hamail keeps trying to renew the certificate")
@@ -48,9 +48,7 @@ WORDINGS = {
         plan="hamail leaves the queue alone",
         step="when the mail may go, undo the setting and reload Postfix; then, on {node}, run postqueue -f",
     ),
-    "mail-certificate-expires": Wording(
-        step="on {node}, install a renewed certificate, and run systemctl reload postfix dovecot"
-    ),
+    "mail-certificate-expires": Wording(step="on {node}, install a renewed certificate, and reload the mail server"),
     "node-overloaded": Wording(plan="hamail only reports this"),
     "gateway-lost": Wording(plan="hamail keeps pinging the gateway"),
     "gateway-unchecked": Wording(plan="hamail keeps trying to ping the gateway"),
