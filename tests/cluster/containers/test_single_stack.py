@@ -1,4 +1,4 @@
-"""A mail server in containers as a single server, beside a container of another project. The tests build on each other."""
+"""A single server with its mail in containers, beside another container. The tests build on each other."""
 
 import json
 from collections.abc import Iterator
@@ -130,7 +130,17 @@ def test_mail_needs_no_hamail(stack: Stack, server: Node) -> None:
     assert processes(server) == running
 
 
+def test_dissolve_lets_stopped_containers_start_at_boot_again(server: Node) -> None:
+    before = policies(server)
+    server.run("hamailctl stop mail --yes && hamailctl dissolve --yes", timeout_s=kit.COMMAND_S)
+    assert processes(server).keys() == {OTHER}
+    assert policies(server) == before
+
+
 def test_the_growth_into_a_pair(stack: Stack, server: Node) -> None:
+    server.run(f"cd {containers.PROJECT} && docker compose start")
+    wait_for_mail(stack)
+    server.run(kit.INIT, timeout_s=kit.COMMAND_S)
     server.run(f"docker rm -f {OTHER} {IDLE}")
     old_mail = stack.client(stack.lab.addresses.v4("n1")).folders(OWNER)
     server.run("hamailctl config show | sed '/^parameters = { ports/s/ }$/, watchdog_s = 77 }/' >/root/new.toml")
