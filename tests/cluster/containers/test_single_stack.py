@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.lab.containers import IMAGE, OWNER, TEST_ACCOUNT
 from tests.lab.node import Node
 from tests.lab.profile import PASSWORD
 from tests.lab.waiting import until
+from tests.manual.terminal import Terminal
 from tests.profiles import administrator
 
 pytestmark = [pytest.mark.debian(13), pytest.mark.xdist_group("containers, a single server")]
@@ -74,9 +76,9 @@ def test_init_leaves_docker_as_it_is(server: Node) -> None:
     server.run(f"docker run -d --name {OTHER} --health-cmd 'exit 1' --health-interval 3s --health-retries 1 {sleeper}")
     server.run(f"docker run -d --name {IDLE} -l com.docker.compose.project=mail {sleeper}; docker stop {IDLE}")
     before = server.run(DOCKERS_SET_UP).stdout, processes(server), policies(server)
-    wrong_and_right = f"y\n{TEST_ACCOUNT}\n\nwrong\ny\n\n\n{PASSWORD}\ny\n"
-    at_terminal = ["script", "-qec", "hamailctl init --single --cluster lab --detection 10s", "/dev/null"]
-    server.run(at_terminal, input=wrong_and_right, timeout_s=kit.COMMAND_S)
+    answers = iter(("y", TEST_ACCOUNT, "", "a wrong password", "y", "", "", PASSWORD, "y"))
+    with closing(Terminal(server, kit.INIT.removesuffix("--yes"), {})) as terminal:
+        assert terminal.follow(lambda _question: next(answers), kit.COMMAND_S) == 0, terminal.lines
     assert json.loads(server.run("hamailctl test mail --json").stdout)["result"] == "passed"
     assert not alerts(server)
     assert (server.run(DOCKERS_SET_UP).stdout, processes(server), policies(server)) == before
