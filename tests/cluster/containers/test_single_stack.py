@@ -104,7 +104,8 @@ def test_a_stopped_docker_is_reported_and_stays_stopped(server: Node) -> None:
 
 def test_a_hold_lasts_over_a_reboot_without_hamail(stack: Stack, server: Node) -> None:
     running, before = processes(server), policies(server)
-    server.run("echo damaged >/.hamail-hold")  # A mark that cannot be read counts as that of a restore.
+    # A mark that cannot be read counts as that of an unfinished restore.
+    server.run(f"echo damaged >/.hamail-hold; systemctl restart {HAMAIL}")
     until(lambda: processes(server) == {OTHER: running[OTHER]}, "only the other container runs")
     server.run(f"systemctl disable {HAMAIL}; systemctl kill --signal=KILL {HAMAIL}")
     reboot(server)
