@@ -28,11 +28,10 @@ from hamail.core.model.executor_messages import (
 from hamail.core.model.good_state import Signature
 from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.model.machine_facts import MachineFacts, StorageFacts, underlying_drbd_devices
-from hamail.core.model.node_report import LinkFacts, NodeReport, RelayTest
+from hamail.core.model.node_report import LinkFacts, NodeReport
 from hamail.core.model.peer_messages import Ping, Pong, ReportAnswer, ReportRequest
 from hamail.core.model.silences import Observation
 from hamail.daemon.executor_link import GATHER_ID, ExecutorFailed, ExecutorRpc
-from hamail.daemon.open_relay import RelayTester
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.daemon.transport import dialer
 from hamail.daemon.transport.transport import LinkStatus
@@ -107,7 +106,6 @@ class ReportCollector:
         self._report: asyncio.Task[NodeReport] | None = None
         self._report_is_for: GroupName = ""  # The group that this report is limited to, if any.
         self._refreshed_s: dict[NodeName, float] = {}  # When `refresh_troubles` last asked each node.
-        self._relay_tester = RelayTester()
         self._tasks = Supervisor()
         rpc.serve(ReportRequest, self._handle_peer_request, PEER_REQUESTS_MAX, per_peer=True)
         # Answer pings directly instead of in a task, because any delay would distort the measured round-trip time.
@@ -225,12 +223,11 @@ class ReportCollector:
         end_s = clock() + patience.CHECK_S
         peers = tuple(self._engine.members.peers)
         measuring = asyncio.gather(*(self._measure_link(peer) for peer in peers))
-        (gathered, is_tested), links, trouble_report, _, relay_tests = await asyncio.gather(
+        (gathered, is_tested), links, trouble_report, _ = await asyncio.gather(
             self._inspect_and_test(incoming),
             measuring,
             self._check_storage_and_addresses(),
             self._check_fences(),
-            self._test_relaying(incoming),
         )
         links = await asyncio.gather(*map(self._confirm_slow_link, peers, links))
         if gathered.facts and self._unchecked:  # Without facts, the executor hangs, and no result would come.
@@ -260,16 +257,10 @@ class ReportCollector:
             silences=self.silences(),
             domains=self.domains(),
             signatures=self.signatures(),
-            relay_tests=relay_tests or UNSET,
         )
 
     def _read_own_files(self) -> tuple[str, str, str]:
         return self.exposed_key(), dpkg.release(), interpreter.outdated()
-
-    async def _test_relaying(self, incoming: GroupName) -> tuple[RelayTest, ...]:
-        """Test the stacks on other nodes, unless a move is waiting for this report."""
-        state = self._engine.state
-        return () if incoming or not state.config.revision else await self._relay_tester.run(state, self._engine.me)
 
     async def _inspect_and_test(self, incoming: GroupName) -> tuple[FactsGathered, bool]:
         """Return the facts about this machine, and whether the spare's test has a fresh result.

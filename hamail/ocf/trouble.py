@@ -47,6 +47,7 @@ CAUSES = {
     "paused": Cause("an administrator keeps its mail in the queue", shared=True),
     "starting": Cause("its start is slow, but is making progress", shared=True),
     "mail-outside": Cause("some mail is on this node's own disk, and would be missing after a move", shared=True),
+    "open-relay": Cause("anybody can send mail through it without a login", shared=True),
     "stack-set-up": Cause("a setting of Docker or of a container could spoil a move", shared=True),
     "container": Cause("one of its containers, or Docker itself, does not work properly", shared=True),
     "configuration": Cause("its configuration is wrong", shared=False),

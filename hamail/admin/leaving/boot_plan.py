@@ -12,10 +12,12 @@ from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.group_parts import FileSystem, GroupParts
 from hamail.core.resource_order import all_dependencies
 from hamail.ocf.codes import Failure
+from hamail.ocf.parameters import TRUE_WORDS
 from hamail.services.base.file_transaction import write_config
 from hamail.services.base.setup_host import Machine
 from hamail.services.companions import stored
 from hamail.services.companions.model import all_folders, companions_in
+from hamail.services.containers import network
 from hamail.services.docker import engine
 from hamail.services.filesystem.mount_validation import mount_options
 from hamail.services.filesystem.settings import fstab_text
@@ -28,6 +30,7 @@ UNITS = "/etc/systemd/system"
 # The unit that adds the floating address at boot. Its name must not begin with "hamail", because purging the hamail
 # package disables all units with that prefix.
 ADDRESS_UNIT = "floating-address.service"
+ADDRESS_RULES = "/etc/floating-address.nft"  # With these, containers send from the floating address.
 HEADER = "# Written by hamailctl dissolve. It does not need hamail; change it as you like.\n"
 UNIT_SUFFIXES = (".service", ".socket", ".timer", ".target", ".path", ".mount")
 
@@ -58,6 +61,7 @@ def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedD
         _plan_group(boot, group, machine, copies)
         for address in GroupParts(group).address_resources:
             address_commands += boot_commands(address.resource, machine)
+        address_commands += _plan_docker(boot, group, machine)
     # Where Postfix runs as postfix@-.service, its wrapper postfix.service must be enabled too.
     if units_and_chroot.INSTANCE_UNIT in boot.units:
         boot.units.append(units_and_chroot.UNIT)
@@ -65,6 +69,25 @@ def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedD
         boot.files[f"{UNITS}/{ADDRESS_UNIT}"] = _address_unit_text(address_commands, boot.units)
         boot.units.insert(0, ADDRESS_UNIT)
     return boot
+
+
+def _plan_docker(boot: BootPlan, group: GroupSpec, machine: Machine) -> list[str]:
+    """Add what a stack needs besides Docker's unit, and return the commands that belong to its floating address."""
+    parts = GroupParts(group)
+    if parts.stack is None:
+        return []
+    if engine.driver_of_pair(machine) == engine.CONTAINERD_DRIVER:
+        needs_storage = f"{HEADER}[Unit]\nRequiresMountsFor={machine.real_path(engine.containerd_root(machine))}\n"
+        boot.files[f"{UNITS}/{engine.CONTAINERD}.d/one-server.conf"] = needs_storage
+    if not parts.floating_addresses:
+        return []
+    is_source = (parts.stack.parameters.get("send_from_floating") or "true").lower() in TRUE_WORDS
+    try:
+        rules = network.rules_script(group.name, parts.floating_addresses, send_from_floating=is_source)
+    except Failure as failure:
+        raise SetupError(failure.reason) from None
+    boot.files[ADDRESS_RULES] = HEADER + rules
+    return [f"/usr/sbin/nft -f {ADDRESS_RULES}"]
 
 
 def check_spare(groups: Iterable[GroupSpec], machine: Machine) -> None:

@@ -13,7 +13,7 @@ from hamail.services.base.config_proposal import read_latin1
 from hamail.services.base.file_transaction import write_config
 from hamail.services.base.setup_host import Machine
 from hamail.services.containers import greetings, network
-from hamail.services.docker import engine, mail_ports, places, rules, stray_mail
+from hamail.services.docker import engine, mail_ports, places, rules, settings, stray_mail
 from hamail.services.docker.engine import Container
 from hamail.services.mail.setup import FileChange, FolderMove, MailPlan
 from hamail.services.postfix import commands as postfix_commands
@@ -37,6 +37,15 @@ IgnoreOnIsolate=yes
 [Service]
 # hamail restarts Docker. systemd must not do so after hamail has killed it.
 Restart=no
+"""
+CONTAINERD_DROP_IN = """\
+# Written by hamailctl. containerd has Docker's images on the mail storage, so it runs only while Docker does.
+[Unit]
+ConditionPathIsDirectory={root}
+StopWhenUnneeded=yes
+Before=hamail-leave.service
+After=remote-fs.target
+IgnoreOnIsolate=yes
 """
 SCOPE_DROP_IN = """\
 # Written by hamailctl. At a shutdown, hamail moves the mail before systemd stops the containers.
@@ -99,10 +108,18 @@ def require_greetings(machine: Machine, ports: list[int]) -> None:
         raise SetupError("not all published mail ports greet; nothing was changed", hint, tuple(errors))
 
 
+def storage_driver(machine: Machine) -> str:
+    """Return the driver of the stack's images. Docker 29 chooses one by what it finds, so its containers tell best."""
+    drivers = [container.storage_driver for container in _read_containers(machine) if container.is_in_use]
+    drivers.append(engine.read_settings(machine).get("storage-driver"))
+    return next((driver for driver in drivers if driver in engine.STORAGE_DRIVERS), engine.driver_of_pair(machine))
+
+
 def restore_docker_unit(machine: Machine, *, needs_storage: bool) -> None:
     """Finish a rollback, which has removed hamail's drop-in. Docker's data may have stayed on the storage."""
     if needs_storage:
-        write_config(machine.path(f"{UNITS_FOLDER}/{engine.SERVICE}.d/after-storage.conf"), AFTER_STORAGE_DROP_IN)
+        for unit in engine.units_with(storage_driver(machine))[1:]:  # The socket needs no storage.
+            write_config(machine.path(f"{UNITS_FOLDER}/{unit}.d/after-storage.conf"), AFTER_STORAGE_DROP_IN)
     machine.systemd.reload_unit_files(check=False)
 
 
@@ -119,20 +136,23 @@ def _with_forwarded_ipv6(machine: Machine, containers: list[Container]) -> list[
 class StackPlanner:
     """Plans the changes for a stack. `vips` are the floating addresses with their prefix lengths.
 
-    A joining server has no containers. It gets its links from the first server's list.
+    A joining server has no containers. It gets its `links` from the first server's list, and they show the image store.
     """
 
-    def __init__(self, machine: Machine, mount: str, vips: tuple[str, ...], *, is_first: bool) -> None:
+    def __init__(
+        self, machine: Machine, mount: str, vips: tuple[str, ...], *, is_first: bool, links: Collection[str] = ()
+    ) -> None:
         self._machine = machine
         self._mount = mount.rstrip("/")
         self._floating = [str(ip_interface(vip).ip) for vip in vips]
         self._is_first = is_first
+        self._driver = engine.CONTAINERD_DRIVER if engine.containerd_root(machine) in links else storage_driver(machine)
 
     def plan(self) -> MailPlan:
         machine = self._machine
         containers = _with_forwarded_ipv6(machine, _read_containers(machine))
         changes = tuple(self._file_changes())
-        enabled_units = tuple(filter(machine.is_unit_enabled, engine.UNITS))
+        enabled_units = tuple(filter(machine.is_unit_enabled, engine.units_with(self._driver)))
         reasons = [f"{machine.name(change.path)}: {self._purpose_of(change.path)}" for change in changes]
         if enabled_units:
             reasons.append(f"{' and '.join(enabled_units)}: started by hamail, no longer at boot")
@@ -151,30 +171,41 @@ class StackPlanner:
     def verify(self, decided: Collection[str] = (), running: Collection[str] | None = None) -> list[str]:
         """Return a message for each change that is not in effect. The arguments are those of `MailPlanner.verify`."""
         problems = [f"not in effect: {self._machine.name(change.path)}" for change in self._file_changes()]
-        data_root = engine.data_root(self._machine)
-        if not self._is_on_storage(self._machine.real_path(data_root)):
-            problems.append(f"{data_root} is not on the storage")
-        return problems
+        outside = (folder for folder in self._data_folders() if not self._is_on_storage(folder))
+        return [*problems, *(f"{folder} is not on the storage" for folder in outside)]
+
+    def _data_folders(self) -> list[str]:
+        return [self._machine.real_path(folder) for folder in engine.data_folders(self._machine, self._driver)]
+
+    def _options(self) -> str:
+        return settings.options_of(self._machine, self._machine.systemd.values(engine.SERVICE, "ExecStart"))
 
     def _is_on_storage(self, real_path: str) -> bool:
         return is_below(real_path, self._mount)
 
     def _purpose_of(self, file: Path) -> str:
         if file == self._machine.path(engine.SETTINGS):
-            return "all containers run in one control group, which proves their stop"
+            return "one control group proves the containers' stop, no proxy can hide a sender, and new logs are limited"
         return "hamail starts Docker, and moves it before a shutdown"
 
     def _file_changes(self) -> Iterator[FileChange]:
         machine = self._machine
-        settings = engine.read_settings(machine)
+        present = engine.read_settings(machine)
         texts = {
             f"{UNITS_FOLDER}/{engine.SERVICE}.d/hamail.conf": DOCKER_DROP_IN.format(
                 data_root=engine.data_root(machine)
             ),
             f"{UNITS_FOLDER}/docker-.scope.d/hamail.conf": SCOPE_DROP_IN,
         }
-        if not engine.NEEDED_SETTINGS.items() <= settings.items():
-            texts[engine.SETTINGS] = json.dumps(settings | engine.NEEDED_SETTINGS, indent=2) + "\n"
+        if self._driver == engine.CONTAINERD_DRIVER:
+            texts[engine.CONTAINERD_DROP_IN] = CONTAINERD_DROP_IN.format(root=engine.containerd_root(machine))
+        wanted = settings.with_needed(present, self._driver)
+        # A joining server may have got the file from an older pair, and must not differ from that.
+        is_of_pair = not self._is_first and present | {settings.PROXY: False} == wanted
+        if "cgroup-parent" not in present:
+            wanted = settings.with_log_limit(wanted, self._options())
+        if wanted != present and not is_of_pair:
+            texts[engine.SETTINGS] = json.dumps(wanted, indent=2) + "\n"
         for name, text in texts.items():
             path = machine.path(name)
             old_text = read_latin1(path) if path.exists() else ""
@@ -182,12 +213,11 @@ class StackPlanner:
                 yield FileChange(path=path, old=old_text, new=text)
 
     def _folders(self, containers: list[Container]) -> list[str]:
-        data_root = self._machine.real_path(engine.data_root(self._machine))
-        return places.topmost([data_root, *places.folders_to_move(self._machine, containers)])
+        return places.topmost([*self._data_folders(), *places.folders_to_move(self._machine, containers)])
 
     def _move_of(self, folder: str) -> FolderMove:
         is_stored = self._is_on_storage(folder)
-        is_data_root = is_below(self._machine.real_path(engine.data_root(self._machine)), folder)
+        is_data_root = any(is_below(data, folder) for data in self._data_folders())
         return FolderMove(
             path=folder,
             target=folder if is_stored else self._mount + folder,
@@ -199,7 +229,8 @@ class StackPlanner:
     def _existing_links(self, containers: list[Container]) -> dict[str, str]:
         """Return the links that already lead from a path of the stack to the storage, as after `dissolve`."""
         machine = self._machine
-        named = {engine.data_root(machine), *(bind.source for container in containers for bind in container.binds)}
+        named = {bind.source for container in containers for bind in container.binds}
+        named.update(engine.data_folders(machine, self._driver))
         named.update(container.project_folder for container in containers if container.project_folder)
         on_the_way = {str(step) for path in named for step in (Path(path), *Path(path).parents)}
         links = (path for path in on_the_way if machine.path(path).is_symlink() and not self._is_on_storage(path))
@@ -209,12 +240,14 @@ class StackPlanner:
 
     def _blockers(self, containers: list[Container], folders: list[str]) -> Iterator[str]:
         machine = self._machine
-        yield from rules.problems_of_settings(engine.read_settings(machine))
+        yield from rules.problems_of_settings(engine.read_settings(machine), self._driver)
         for program in (engine.PROGRAM, *network.PROGRAMS):
             if not machine.has_program(program):
                 yield f"{program} is missing: apt install {PACKAGES_OF_PROGRAMS.get(program, 'docker.io')}"
-        if "--data-root" in machine.systemd.values(engine.SERVICE, "ExecStart"):
+        if "--data-root" in self._options():
             yield f'Docker\'s unit names its data folder. Move that to "data-root" in {engine.SETTINGS}'
+        if settings.PROXY_OPTION.search(self._options()):
+            yield f"Docker has the option --{settings.PROXY}. Remove it, because hamail sets it in {engine.SETTINGS}"
         if not self._is_first:
             if containers:
                 yield f"this server has containers of its own, such as {containers[0].name}. Remove them first"
@@ -247,8 +280,8 @@ class StackPlanner:
         smtp_containers = [container for container in containers if container.publishes(mail_ports.SMTP)]
         if any(container.is_running and not container.has_ipv6 for container in smtp_containers):
             yield (
-                "the stack has no IPv6, so hamail refuses senders who use it, because they could relay through "
-                "Docker's proxy. Remove any AAAA record of the mail server, or enable IPv6 in the stack"
+                "the stack has no IPv6, so no client will reach it that way. Docker's proxy is switched off, because "
+                "it lets anybody relay. Remove any AAAA record of the mail server, or enable IPv6 in the stack"
             )
 
 

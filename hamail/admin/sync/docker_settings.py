@@ -14,9 +14,11 @@ def data_root_on_storage(host: Host, mounts: Sequence[str]) -> str:
         folder = engine.data_root(host)
     except OSError:
         return ""
-    real_path = host.real_path(folder)
-    is_stored = any(is_below(real_path, host.real_path(mount)) for mount in mounts)
-    return folder if is_stored or not mounts else ""
+    return folder if _leads_to_storage(host, folder, mounts) else ""
+
+
+def _leads_to_storage(host: Host, folder: str, mounts: Sequence[str]) -> bool:
+    return not mounts or any(is_below(host.real_path(folder), host.real_path(mount)) for mount in mounts)
 
 
 def require_usable(host: Host, mounts: Sequence[str], former_root: str, run: Callable[..., programs.Result]) -> None:
@@ -24,22 +26,22 @@ def require_usable(host: Host, mounts: Sequence[str], former_root: str, run: Cal
 
     `former_root` is the result of `data_root_on_storage` before the change. If it is "", the change may be a repair.
     """
+    driver = engine.driver_of_pair(host)
     try:
         settings = engine.read_settings(host)
+        folders = engine.data_folders(host, driver)
     except OSError as error:
-        raise SetupError(f"{engine.SETTINGS} cannot be read: {error.strerror}") from None
-    for name, needed in engine.NEEDED_SETTINGS.items():
-        if settings.get(name) != needed:
-            raise SetupError(f'{engine.SETTINGS} needs "{name}": "{needed}"')
+        raise SetupError(f"{error.filename} cannot be read: {error.strerror}") from None
     if programs.is_installed(engine.PROGRAM):
         done = run(engine.PROGRAM, "--validate", f"--config-file={host.path(engine.SETTINGS)}")
         lacks_option = "unknown flag: --validate" in done.output  # Docker has it since version 23.
         if done.code and not lacks_option:
             raise SetupError(f"{engine.PROGRAM} would not start: {done.last_line}")
-    for problem in rules.problems_of_settings(settings):
+    for problem in rules.problems_of_node(settings, driver):
         raise SetupError(problem)
     data_root = engine.data_root(host)
     if former_root not in ("", data_root):
         raise SetupError(f'"data-root" in {engine.SETTINGS} must stay {former_root}, where the stack has its data')
-    if not data_root_on_storage(host, mounts):
-        raise SetupError(f"Docker's data folder {data_root} does not lead to the storage")
+    for folder in folders:
+        if not _leads_to_storage(host, folder, mounts):
+            raise SetupError(f"Docker's data folder {folder} does not lead to the storage")

@@ -19,6 +19,7 @@ from hamail.admin.twin import software
 from hamail.admin.twin.messages import Network
 from hamail.core.model.client_access import DATABASE_PORTS, MACHINE_PORTS
 from hamail.services.base.setup_host import Machine
+from hamail.services.docker import engine
 from hamail.system.errors import SetupError
 from hamail.system.systemd import transient
 from hamail.system.text.shell import shell_words
@@ -36,13 +37,12 @@ TRIAL_S = 60  # The time after which that timer fires.
 KNOCK_S = 3.0  # The time limit for one test connection.
 PORTS_MAX = 32
 _COMMENT = re.compile(r"(?m)#.*")
-_BRIDGE_OF_DOCKER = r"docker0|br-[0-9a-f]{12}"
-_INTERFACE_OF_DOCKER = re.compile(rf"{_BRIDGE_OF_DOCKER}|veth[0-9a-f]{{7}}")
+_END_OF_CONTAINER = re.compile(r"veth[0-9a-f]{7}")
 # Matches what Docker writes again at each start, in the output of nft: its chains, its rules for its bridges, and the
 # policy for forwarding. The chain DOCKER-USER is the administrator's.
 _RULES_OF_DOCKER = re.compile(
     r"(?m)^\tchain DOCKER(?!-USER)\S* \{\n(\t\t.*\n)*"
-    rf"|^.*(\"({_BRIDGE_OF_DOCKER})\"|hook forward .*policy drop).*\n"
+    rf"|^.*(\"({engine.BRIDGE})\"|hook forward .*policy drop).*\n"
 )
 
 Knock = Callable[[list[int]], list[int]]  # It returns those of the ports to which the original can connect.
@@ -51,7 +51,7 @@ Knock = Callable[[list[int]], list[int]]  # It returns those of the ports to whi
 def describe_network(machine: Machine) -> Network:
     """Describe the machine's network without that of Docker, which comes and goes with the containers."""
     interfaces = machine.interfaces
-    of_docker = set(filter(_INTERFACE_OF_DOCKER.fullmatch, interfaces))
+    of_docker = engine.bridges_among(machine, interfaces).union(filter(_END_OF_CONTAINER.fullmatch, interfaces))
     addresses_of_docker = {str(entry.ip) for name in of_docker for entry in interfaces[name]}
     names = set(interfaces) - {"lo", *of_docker}
     settings = machine.run(["sshd", "-T"]).stdout

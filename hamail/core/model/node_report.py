@@ -31,21 +31,6 @@ class LinkFacts(Struct, frozen=True, kw_only=True):
     mtu: int | UnsetType = UNSET  # The largest packet that arrived; set only if full-size packets are dropped.
 
 
-class RelayTest(Struct, frozen=True, kw_only=True):
-    """A stack's answer when the reporting node asked it to pass a mail on to a foreign domain."""
-
-    group: GroupName
-    address: str
-    code: int = 0  # The code of the reply to RCPT TO, or 0 if the conversation did not get that far.
-    text: str  # That reply, or else what has gone wrong.
-    age_s: int = 0  # Not 0 if an earlier refusal is reported again.
-
-    @property
-    def refuses_relaying(self) -> bool:
-        """False also for a refusal with another reason, such as the sender's domain, which could hide an open relay."""
-        return self.code >= 400 and "relay" in self.text.lower()
-
-
 class NodeReport(Struct, frozen=True, kw_only=True):
     """One node's answer to a request for its report. A spare is a node that could take over a group."""
 
@@ -74,7 +59,6 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     # Why the facts about the machine could not be collected; `machine` is then None.
     machine_problem: str = ""
     silences: Observation | None = None  # The node's record of the last weeks.
-    relay_tests: tuple[RelayTest, ...] | UnsetType = UNSET  # Set only while a stack runs on another node.
     domains: tuple[str, ...] = ()  # The mail domains of the groups that are active on the node.
     signatures: tuple[Signature, ...] = ()  # The DKIM signatures that their newest test mails have got.
 

@@ -111,6 +111,7 @@ class LeaseTerms(Struct, frozen=True, kw_only=True):
 
 # The following constants are the values of `Trouble.cause` that affect hamail's own behaviour.
 
+CAUSE_OPEN_RELAY = "open-relay"  # Anybody can send mail to other domains without a login.
 CAUSE_MAIL_OUTSIDE = "mail-outside"  # A mail folder is outside the group's storage.
 # The storage holds a record of which node owns it, and that record would block the group's next start.
 CAUSE_STORAGE_CLAIM = "storage-claim"

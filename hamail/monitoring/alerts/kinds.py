@@ -172,6 +172,14 @@ KINDS: dict[str, AlertKind] = {
         plan="hamail restarts the service once, and may then move {subject}",
         step="on {node}, run journalctl --facility=mail -p warning -e",
     ),
+    "open-relay": AlertKind(
+        severity=Severity.CRITICAL,
+        about="group",
+        meaning="its mail server in containers accepts a stranger's mail for other domains without a login",
+        impact="anybody can send spam through {subject}",
+        plan="hamail does not change the suite's settings, and ends this alert when its test is refused",
+        step="on {node}, correct that or the networks that the suite trusts; then run hamailctl doctor",
+    ),
     "main-site-silent": AlertKind(
         severity=Severity.CRITICAL,
         about="group",

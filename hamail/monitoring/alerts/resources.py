@@ -30,6 +30,7 @@ CAUSES_WITH_OWN_ALERT = (
     reports.CAUSE_STORAGE_CLAIM,
     reports.CAUSE_STORAGE_RESTORED,
     reports.CAUSE_ADDRESS_CONFLICT,
+    reports.CAUSE_OPEN_RELAY,
 )
 PASSING_CAUSES = ("restarting", "starting")  # Problems with these causes normally end without help.
 NAME_STEP = "fix that; if the name has another holder, run hamailctl claim-name --help"

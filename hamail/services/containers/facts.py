@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.machine_facts import TEXT_CHARS_MAX, ProgramFacts
-from hamail.services.containers import network
+from hamail.services.containers import network, open_relay
 from hamail.services.docker import engine, rules
 from hamail.system.host import Host
 from hamail.system.programs import is_installed
@@ -14,6 +14,9 @@ FACTS = "containers"  # The key in `MachineFacts.programs`.
 # The keys in `ProgramFacts.settings`. Each value has one entry in a line.
 MISSING_PROGRAMS = "missing programs"
 WRONG_SETTINGS = "wrong settings"
+PROXY = "proxy"
+RELAY = "relay"  # One of the verdicts below, and the reply to the last test. Only the active node has it.
+OPEN, REFUSED, UNDECIDED = "open", "refused", "undecided"
 
 
 def has_only_stacks(groups: Iterable[GroupSpec]) -> bool:
@@ -28,8 +31,12 @@ def collect_facts(host: Host) -> ProgramFacts:
         settings = engine.read_settings(host)
     except OSError as error:
         return ProgramFacts(problem=f"{engine.SETTINGS} cannot be read: {error.strerror}"[:TEXT_CHARS_MAX])
-    problems = list(rules.problems_of_settings(settings))
-    for name, needed in engine.NEEDED_SETTINGS.items():
-        if name not in settings:
-            problems.append(f'"{name}" is not set. Add "{name}": "{needed}" to {engine.SETTINGS}')
-    return ProgramFacts(settings={MISSING_PROGRAMS: "\n".join(missing), WRONG_SETTINGS: "\n".join(problems)})
+    found = {
+        MISSING_PROGRAMS: "\n".join(missing),
+        WRONG_SETTINGS: "\n".join(rules.problems_of_node(settings, engine.driver_of_pair(host))),
+        PROXY: "runs" if network.has_proxy() else "",
+    }
+    if answer := open_relay.last_answer():
+        verdict = OPEN if answer.is_open else REFUSED if answer.refuses else UNDECIDED
+        found[RELAY] = f"{verdict} {answer.text}"
+    return ProgramFacts(settings=found)

@@ -1,6 +1,6 @@
 """Notices that a firewall has removed Docker's rules for a running container. Only a restart of Docker restores them.
 
-The ports still greet on the node itself, through Docker's proxy, but no outside sender reaches them.
+The silent ports would lead to that restart too, but only after the minutes that the suite's own watchdog gets.
 """
 
 import shutil

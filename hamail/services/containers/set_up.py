@@ -23,29 +23,30 @@ def require(call: Call) -> None:
     host = Host()
     try:
         settings = engine.read_settings(host)
+        folders = engine.data_folders(host, engine.driver_of_pair(host))
     except OSError as error:
-        raise Failure(Code.INSTALLED, f"{engine.SETTINGS} cannot be read: {error.strerror}") from None
+        raise Failure(Code.INSTALLED, f"{error.filename} cannot be read: {error.strerror}") from None
     if settings.get("cgroup-parent") != engine.SLICE:
         raise Failure(Code.INSTALLED, f'{engine.SETTINGS} needs "cgroup-parent": "{engine.SLICE}"')
-    data_root = engine.data_root(host)
-    place = host.real_path(data_root)
     mount_points = call.meta("hamail_mounts").splitlines()
-    if mount_points and not any(is_below(place, host.real_path(point)) for point in mount_points):
-        raise Failure(Code.INSTALLED, f"Docker's data folder {data_root} does not lead to the storage")
+    for folder in folders:
+        if mount_points and not any(is_below(host.real_path(folder), host.real_path(top)) for top in mount_points):
+            raise Failure(Code.INSTALLED, f"Docker's data folder {folder} does not lead to the storage")
 
 
 def validate(call: Call) -> None:
     digests.record_for_stack(call)
     require(call)
-    for problem in rules.problems_of_settings(engine.read_settings(Host())):
+    driver = engine.driver_of_pair(Host())
+    for problem in rules.problems_of_node(engine.read_settings(Host()), driver):
         raise Failure(Code.INSTALLED, problem)
-    for unit in engine.UNITS:
+    for unit in engine.units_with(driver):
         state = systemd_units.query_state(unit)
         if state.load != "loaded":
             raise Failure(Code.INSTALLED, f"systemd has no unit {unit} on this node ({state.load})")
         if state.enabled == "enabled":
             call.warn(f"{unit} is enabled, so it would also start at boot. Run: systemctl disable {shell_words(unit)}")
-    if systemd_units.query_state("containerd.service").load == "masked":
+    if systemd_units.query_state(engine.CONTAINERD).load == "masked":
         raise Failure(Code.INSTALLED, "containerd.service is masked")
 
 
@@ -56,15 +57,19 @@ def storage_mounts(call: Call) -> list[mounts.Mount]:
 def troubles(call: Call, containers: list[Container]) -> Iterator[Trouble]:
     """Yield what has been changed since `init` in a way that would spoil the next move."""
     floating = call.meta("hamail_addresses").split()
-    problems = list(rules.problems_of_settings(engine.read_settings(Host())))
+    problems = list(rules.problems_of_node(engine.read_settings(Host()), engine.driver_of_pair(Host())))
     for container in (container for container in containers if container.is_in_use):
         problems += rules.problems_of_container(container, floating)
         problems.append(rules.problem_of_ipv6(container, floating))
-        if container.ports:  # One without ports may be a short job, such as the suite's backup.
+        if container.ports or (container.project and not container.is_one_off):  # Others are short jobs.
             problems.append(rules.problem_of_restart_policy(container))
     lasting = [container for container in containers if container.starts_with_docker]
-    for project in places.projects_left_behind(Host(), lasting, call.meta("hamail_mounts").splitlines()):
-        problems.append(f"the project in {project} would not move. Move it to the storage, and start it from there")
+    mount_points = call.meta("hamail_mounts").splitlines()
+    for project in places.projects_left_behind(Host(), lasting, mount_points):
+        remedy = places.remedy_for_replaced_link(Host(), project, mount_points)
+        problems.append(
+            remedy or f"the project in {project} would not move. Move it to the storage, and start it there"
+        )
     data = mounts.mount_of(engine.data_root(Host()))
     if data is None or data.device not in {mount.device for mount in storage_mounts(call)}:
         yield Trouble("mail-outside", f"Docker's data in {engine.data_root(Host())} is not on the storage")

@@ -3,7 +3,9 @@
 import errno
 import json
 import re
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,14 +23,21 @@ SETTINGS = f"{SETTINGS_FOLDER}/daemon.json"
 USUAL_DATA_ROOT = "/var/lib/docker"
 USUAL_STOP_S = 10
 SLICE = "mailstack.slice"  # The control group of all containers, which proves that none of them runs.
-STORAGE_DRIVER = "overlay2"  # Other drivers keep the images outside Docker's data folder.
-# hamail writes these into SETTINGS on each mail server.
-NEEDED_SETTINGS = {"cgroup-parent": SLICE, "storage-driver": STORAGE_DRIVER}
+DOCKER_DRIVER = "overlay2"  # The storage driver of Docker's own image store.
+CONTAINERD_DRIVER = "overlayfs"  # That of containerd's image store, which new installations of Docker 29 use.
+STORAGE_DRIVERS = (DOCKER_DRIVER, CONTAINERD_DRIVER)  # Other drivers keep the images outside the folders that move.
+CONTAINERD = "containerd.service"
+CONTAINERD_SETTINGS = "/etc/containerd/config.toml"
+USUAL_CONTAINERD_ROOT = "/var/lib/containerd"
+CONTAINERD_DROP_IN = f"/etc/systemd/system/{CONTAINERD}.d/hamail.conf"  # It exists if containerd moves with Docker.
 # With this option, ext4 writes a file's data before any later change of names. Docker unpacks images without a sync, so
 # a power cut would otherwise leave an image whose files are empty.
 MOUNT_OPTION = "nodelalloc"
 ANY_ADDRESS = ("", "0.0.0.0", "::")  # noqa: S104 - These are read from a container's settings.
-_OWN_MOUNT = re.compile(rf".*/({STORAGE_DRIVER}/\w+/merged|containers/\w+/mounts/\w+)")
+_OWN_MOUNT = re.compile(rf".*/({DOCKER_DRIVER}/\w+/merged|rootfs/{CONTAINERD_DRIVER}/\w+|containers/\w+/mounts/\w+)")
+BRIDGE = r"docker0|br-[0-9a-f]{12}"  # Matches the name of a bridge, unless its network has chosen another.
+# Matches a bridge that Docker itself has created, in its database of networks.
+_CREATED_BRIDGE = re.compile(rb'"BridgeIfaceCreator":1,"BridgeName":"([\w.-]+)"')
 
 
 class PublishedPort(NamedTuple):
@@ -105,6 +114,40 @@ def read_settings(host: Host) -> dict[str, Any]:
 def data_root(host: Host) -> str:
     """Return the folder with Docker's images, containers and volumes. On a node, it is a link to the storage."""
     return str(read_settings(host).get("data-root") or USUAL_DATA_ROOT).rstrip("/")
+
+
+def containerd_root(host: Host) -> str:
+    """Return the folder in which containerd's image store has the images and the containers' own layers."""
+    try:
+        root = tomllib.loads(host.path(CONTAINERD_SETTINGS).read_text()).get("root")
+    except FileNotFoundError:
+        root = ""
+    except ValueError as error:
+        raise OSError(errno.EBADMSG, f"it is not valid TOML: {error}", CONTAINERD_SETTINGS) from None
+    return str(root or USUAL_CONTAINERD_ROOT).rstrip("/")
+
+
+def driver_of_pair(host: Host) -> str:
+    """Return the storage driver for which this node was set up. A later change of the settings does not alter it."""
+    return CONTAINERD_DRIVER if host.path(CONTAINERD_DROP_IN).exists() else DOCKER_DRIVER
+
+
+def units_with(driver: str) -> tuple[str, ...]:
+    """Return the units that run only where the stack does, in the order in which they stop."""
+    return (*UNITS, CONTAINERD) if driver == CONTAINERD_DRIVER else UNITS
+
+
+def data_folders(host: Host, driver: str) -> list[str]:
+    return [data_root(host), *([containerd_root(host)] if driver == CONTAINERD_DRIVER else [])]
+
+
+def bridges_among(host: Host, interfaces: Iterable[str]) -> set[str]:
+    """Return the bridges that Docker has created. One with a chosen name is known only where Docker's data is."""
+    named = set[str]()
+    with suppress(OSError):
+        networks = host.path(f"{data_root(host)}/network/files/local-kv.db").read_bytes()
+        named.update(name.decode() for name in _CREATED_BRIDGE.findall(networks))
+    return {name for name in interfaces if name in named or re.fullmatch(BRIDGE, name)}
 
 
 def read_containers(host: Host) -> list[Container]:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from hamail.services.docker.engine import Container
 from hamail.system.host import Host, is_below
+from hamail.system.text.shell import shell_words
 
 # What containers bind from below these folders is no data: devices, sockets, logs, and the kernel's modules.
 _WITHOUT_DATA = re.compile(r"/(dev|proc|sys|run|tmp|var/(run|log|tmp)|(usr/)?lib/modules)(/.*)?")
@@ -52,6 +53,18 @@ def projects_left_behind(host: Host, containers: Iterable[Container], mount_poin
     projects = {host.real_path(container.project_folder) for container in containers if container.project_folder}
     outside = (project for project in projects if not any(is_below(project, top) for top in storage))
     return sorted(project for project in outside if can_move(project) and host.path(project).is_dir())
+
+
+def remedy_for_replaced_link(host: Host, project: str, mount_points: Iterable[str]) -> str:
+    """Return what to do if a folder has taken the place of a project's link to the storage, or else ""."""
+    for stored in (top.rstrip("/") + project for top in mount_points):
+        if host.path(stored).is_dir():
+            repair = f"mv {shell_words(project, f'{project}.new')} && ln -s {shell_words(stored, project)}"
+            return (
+                f"{project} is no longer a link to {stored}, which still has the project's data. Stop the stack, run "
+                f"`{repair}`, copy over any newer mail, and start it again"
+            )
+    return ""
 
 
 def topmost(folders: Iterable[str]) -> list[str]:

@@ -18,9 +18,11 @@ from typing import NamedTuple
 from hamail.services.base.companion_table import RSPAMD, WEB_SERVER_SETTINGS
 from hamail.services.base.companion_table import SETTINGS as SETTINGS_OF_COMPANIONS
 from hamail.services.docker import engine
+from hamail.services.docker import settings as docker_settings
 from hamail.services.shared_settings import by_products, web_sites
 from hamail.system import mounts as mount_table
 from hamail.system import real_paths, service_files
+from hamail.system.host import Host
 from hamail.system.programs import read_head
 from hamail.system.service_files import ONLY_ROOT, Text, Users
 
@@ -423,6 +425,8 @@ def docker_files(mounts: Sequence[str] | None = None, visited: set[str] | None =
     """
     search = Search(mounts, visited)
     search.add(engine.SETTINGS_FOLDER, DEPTH_MAX)
+    if engine.driver_of_pair(Host()) == engine.CONTAINERD_DRIVER:
+        search.add(engine.CONTAINERD_SETTINGS)
     return search.result()
 
 
@@ -454,6 +458,7 @@ def comparable(path: Path, content: bytes) -> bytes:
         return content
     if content.startswith(b"-----BEGIN DH PARAMETERS-----") and content.count(b"-----BEGIN") == 1:
         return b"DH PARAMETERS"  # Each machine may have generated its own.
+    content = content.replace(docker_settings.ADDED_LINE, b"")
     content = b"".join(line.rstrip() + b"\n" for line in _COMMENT.sub(b"", content + b"\n").splitlines())
     if not _has_settings(path, content):
         return content

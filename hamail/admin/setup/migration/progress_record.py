@@ -1,7 +1,7 @@
 """Record the progress of an unfinished `init` or `join`. Each step is saved to disk before it is taken."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from pathlib import Path
 
@@ -101,10 +101,11 @@ class MigrationRecord(Struct, frozen=True, kw_only=True):
         """What a message calls the programs that stop for the move."""
         return "Docker and all containers" if self.is_stack else "Postfix and Dovecot"
 
-    def planner(self, machine: Machine) -> MailPlanner | StackPlanner:
-        """Return what plans the changes to this server's mail programs."""
+    def planner(self, machine: Machine, links: Iterable[str] = ()) -> MailPlanner | StackPlanner:
+        """Return what plans the changes to this server's mail programs. `links` are those of the first server."""
         if self.is_stack:
-            return StackPlanner(machine, self.storage.mount, self.vips, is_first=self.first)
+            links = [*links, *(folder.path for folder in self.mail.folders)]
+            return StackPlanner(machine, self.storage.mount, self.vips, is_first=self.first, links=links)
         return MailPlanner(machine, self.storage.mount, self.vips, self.awaits_user_database, self.other_instances)
 
     @property

@@ -25,7 +25,8 @@ MAIL_UNITS = (postfix_commands.UNIT, postfix_commands.INSTANCE_UNITS, dovecot_un
 
 def running_mail_units(machine: Machine, *, is_stack: bool = False) -> tuple[str, ...]:
     states = ("active", "activating", "deactivating", "reloading")
-    return tuple(machine.systemd.loaded_units(*(engine.UNITS if is_stack else MAIL_UNITS), states=states))
+    units = (*engine.UNITS, engine.CONTAINERD) if is_stack else MAIL_UNITS
+    return tuple(machine.systemd.loaded_units(*units, states=states))
 
 
 def stop_mail(machine: Machine, *, is_stack: bool = False) -> None:

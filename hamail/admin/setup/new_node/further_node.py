@@ -359,7 +359,7 @@ class Join(SetupProcedure[SetupResult]):
         return Plan(steps=steps, question=f"Join as {self.node}?")
 
     def _plan_migration(self, record: MigrationRecord) -> None:
-        planner = record.planner(self.machine)
+        planner = record.planner(self.machine, self._mail_folders.links)
         mail = joining_server.with_first_server_links(self.machine, planner.plan(), self._mail_folders)
         self._require_same_links(mail)
         plan = plan_migration(self.machine, replace(record, aside=True), self.permitted_mail_plan(mail))

@@ -4,7 +4,6 @@ import socket
 import threading
 
 import pytest
-
 from hamail.daemon.open_relay import ask_to_relay
 
 
