@@ -111,7 +111,7 @@ def require_greetings(machine: Machine, ports: list[int]) -> None:
 def storage_driver(machine: Machine) -> str:
     """Return the driver of the stack's images. Docker 29 chooses one by what it finds, so its containers tell best."""
     drivers = [container.storage_driver for container in _read_containers(machine) if container.is_in_use]
-    drivers.append(engine.read_settings(machine).get("storage-driver"))
+    drivers.append(engine.read_settings(machine).get("storage-driver", ""))
     return next((driver for driver in drivers if driver in engine.STORAGE_DRIVERS), engine.driver_of_pair(machine))
 
 

@@ -95,7 +95,7 @@ def rules_script(group: str, floating: Sequence[str], *, send_from_floating: boo
     outward = _outward_interfaces(floating)
     smtp = f"tcp dport {{ {', '.join(map(str, mail_ports.SENDING))} }}"
     sender_rules, source_rules = [], []
-    # Only the first rule for NAT that matches counts. So no masquerading can give a sender the bridge's trusted address.
+    # Only the first matching rule for NAT counts, so no masquerading can give a sender the bridge's trusted address.
     for version, family in FAMILIES.items():
         to_container = f'meta nfproto ipv{version} ct status dnat meta oifkind "bridge" {smtp}'
         sender_rules += [f"iifname {outward} {to_container} snat {family} to {family} saddr"] if outward else []

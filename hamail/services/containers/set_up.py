@@ -67,9 +67,7 @@ def troubles(call: Call, containers: list[Container]) -> Iterator[Trouble]:
     mount_points = call.meta("hamail_mounts").splitlines()
     for project in places.projects_left_behind(Host(), lasting, mount_points):
         remedy = places.remedy_for_replaced_link(Host(), project, mount_points)
-        problems.append(
-            remedy or f"the project in {project} would not move. Move it to the storage, and start it there"
-        )
+        problems.append(remedy or f"the project in {project} would not move. Start it from the storage")
     data = mounts.mount_of(engine.data_root(Host()))
     if data is None or data.device not in {mount.device for mount in storage_mounts(call)}:
         yield Trouble("mail-outside", f"Docker's data in {engine.data_root(Host())} is not on the storage")

@@ -36,7 +36,7 @@ def with_log_limit(settings: Mapping[str, Any], options: str) -> dict[str, Any]:
 
 
 def options_of(host: Host, command: str) -> str:
-    """Return the `command` of Docker's unit with the options that Debian adds. Docker refuses to get a setting twice."""
+    """Return the `command` of Docker's unit with the options that Debian adds. Docker refuses a setting given twice."""
     lines = read_head(host.path(OPTIONS_FILE)).splitlines()
     return " ".join([command, *(line for line in lines if not line.lstrip().startswith("#"))])
 

@@ -32,7 +32,7 @@ from hamail.pki.ca_store import CaState
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
 from hamail.services.companions import stored
-from hamail.services.docker import engine
+from hamail.services.docker import engine, rules
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot.stray_mail import recorded_links
 from hamail.services.job import cron
@@ -208,7 +208,8 @@ def test_a_far_server_is_still_the_copy_of_its_group(recorded, data):
 @pytest.mark.parametrize("recorded", STACKS, ids=str)
 def test_the_containers_of_a_stack_are_found_through_the_link(recorded, data):
     for node in MAIL_SERVERS:
-        assert engine.NEEDED_SETTINGS.items() <= engine.read_settings(Machine(data / node)).items()
+        server = Machine(data / node)
+        assert not list(rules.problems_of_node(engine.read_settings(server), engine.driver_of_pair(server)))
     machine = Machine(data / "n1")
     link = machine.path(engine.data_root(machine))
     target = machine.path(str(link.readlink()))

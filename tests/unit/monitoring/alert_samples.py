@@ -211,6 +211,8 @@ SAMPLES = [
      "spare-differs", "mail", ("n1", "n2", "/etc/aliases")),
     ({"group": {"troubles": {"vip": Trouble(text="MAC 02:00:00:00:00:09", cause="address-conflict")}}},
      "address-conflict", "mail", ("02:00:00:00:00:09",)),
+    ({"group": {"troubles": {"postfix": Trouble(text="port 25 accepts a stranger's mail", cause="open-relay")}}},
+     "open-relay", "mail", ("n1", "stranger")),
     ({"group": {"clients": ClientView(state="not served", outages=(NO_LOGIN,), stays=SHARED)}},
      "clients-not-served", "mail", ("n1", "ldap")),
     ({"group": {"clients": ClientView(state="served", access=ClientAccess(closed={"n2": (25, 993)}))}},

@@ -1,5 +1,8 @@
 """doctor and `config check` for a mail server in containers."""
 
+import json
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -8,12 +11,12 @@ from hamail.admin.doctor.checklist import run_checks
 from hamail.config.lint import warnings
 from hamail.config.problem import KeyLineIndex, ProblemCollector
 from hamail.config.rules.stacks import check_one_stack_per_node
-from hamail.core.model.node_report import RelayTest
 from hamail.core.model.resource_reports import Trouble
 from hamail.daemon.mail_checks import probe_targets
 from hamail.services.base.checks import Verdict
-from hamail.services.containers import facts
+from hamail.services.containers import facts, open_relay
 from hamail.system.host import Host
+from hamail.system.processes import boottime_s
 from tests.unit.admin.doctor.support import SPEC, VIP, findings, machine, opinions, report, resource
 
 ACCOUNT = {"probe_user": "probe", "probe_password_file": "/etc/probe", "probe_address": "probe@example.org"}
@@ -30,14 +33,10 @@ def cluster(account=ACCOUNT, stack_after=("vip",), drain_after=("containers",)):
     return replace(SPEC, groups={"mail": replace(SPEC.groups["mail"], resources=resources)})
 
 
-def with_stack(spec=None, docker=None, **relay_tests):
+def with_stack(spec=None, docker=None):
     programs = {facts.FACTS: docker} if docker else {}
     bare = {"postfix": None, "dovecot": None, "certificates": {}, "files": {}, "units": {}, "programs": programs}
     reports = {node: report(node, machine(node, **bare)) for node in ("n1", "n2", "n3")}
-    for node, (code, text) in relay_tests.items():
-        reports[node] = replace(
-            reports[node], relay_tests=(RelayTest(group="mail", address=VIP, code=code, text=text),)
-        )
     return findings(spec=spec or cluster(), reports=reports)
 
 
@@ -64,6 +63,7 @@ def test_doctor_says_nothing_about_postfix_or_dovecot():
     ],
 )
 def test_docker_must_be_fit_on_each_server(tmp_path, monkeypatch, settings, missing, verdict):
+    monkeypatch.setattr(facts.network, "has_proxy", lambda: False)
     monkeypatch.setattr(facts, "is_installed", lambda program: program != missing)
     (tmp_path / "etc/docker").mkdir(parents=True)
     (tmp_path / "etc/docker/daemon.json").write_text(settings)
@@ -75,17 +75,21 @@ def test_a_server_that_reports_nothing_about_docker_is_unknown():
 
 
 @pytest.mark.parametrize(
-    ("answers", "verdict"),
+    ("code", "text", "age_s", "verdict"),
     [
-        ({}, Verdict.UNKNOWN),
-        ({"n2": (0, "cannot connect to the relay")}, Verdict.UNKNOWN),
-        ({"n2": (550, "550 Sender address rejected")}, Verdict.UNKNOWN),
-        ({"n2": (454, "454 Relay access denied")}, Verdict.OK),
-        ({"n2": (554, "554 Relay access denied"), "n3": (250, "250 Ok")}, Verdict.FAIL),
+        (0, "cannot connect to the relay", 0, Verdict.UNKNOWN),
+        (550, "550 Sender address rejected", 0, Verdict.UNKNOWN),
+        (454, "454 Relay access denied", 0, Verdict.OK),
+        (454, "454 Relay access denied", 3600, Verdict.UNKNOWN),
+        (250, "250 Ok", 0, Verdict.FAIL),
     ],
 )
-def test_only_a_refusal_to_relay_passes(answers, verdict):
-    assert verdicts("containers-relay", with_stack(**answers)) == {verdict}
+def test_only_a_fresh_refusal_to_relay_passes(tmp_path, monkeypatch, code, text, age_s, verdict):
+    answer = json.dumps(open_relay.Answer(code, text, VIP, boottime_s() - age_s))
+    monkeypatch.setattr(open_relay.saved_state, "read_note", lambda _: answer)
+    found = with_stack(docker=facts.collect_facts(Host(tmp_path)))
+    found = replace(found, status=SimpleNamespace(groups=[SimpleNamespace(name="mail", owner="n1")]))
+    assert verdicts("containers-relay", found) == {verdict}
 
 
 def test_a_missing_test_account_is_a_warning():

@@ -15,6 +15,7 @@ from hamail.services.shared_settings import digests, shared_files
 from hamail.system.errors import SetupError
 
 GROUP = Mock(resources=[ResourceSpec(name="stack", agent="hamail:containers", parameters={"ports": "25"})])
+OF_RELEASE = {"cgroup-parent": engine.SLICE, "storage-driver": "overlay2"}  # What hamail 0.5.0 has written.
 
 
 class Docker:
@@ -31,7 +32,7 @@ class Docker:
         self.answer("")
 
     def text(self, changes=()):
-        return json.dumps(engine.NEEDED_SETTINGS | {"data-root": f"{self.folder}/data"} | dict(changes))
+        return json.dumps(OF_RELEASE | {"data-root": f"{self.folder}/data"} | dict(changes))
 
     def answer(self, script):
         (self.folder / "dockerd").write_text(f"#!/bin/sh\n{script}\n")
@@ -78,7 +79,10 @@ def test_a_harmless_change_passes_also_with_a_docker_that_cannot_validate(docker
     assert docker.try_text(docker.text({"log-driver": "local"})).flaws == []
 
 
-@pytest.mark.parametrize("changes", [{"cgroup-parent": None}, {"storage-driver": "vfs"}, {"live-restore": True}])
+@pytest.mark.parametrize(
+    "changes",
+    [{"cgroup-parent": None}, {"storage-driver": "vfs"}, {"storage-driver": "overlayfs"}, {"live-restore": True}],
+)
 def test_settings_with_which_the_stack_could_not_move_are_refused(docker, changes):
     with pytest.raises(SetupError, match=next(iter(changes))):
         docker.try_text(docker.text(changes))

@@ -79,16 +79,20 @@ def test_which_containers_start_with_docker(
         {"exec-opts": ["native.cgroupdriver=cgroupfs"]},
         {"cgroup-parent": "own.slice"},
         {"storage-driver": "zfs"},
+        {"storage-driver": "overlayfs"},
+        {"features": {"containerd-snapshotter": True}},
+        {"features": {"containerd-migration": True}},
+        {"firewall-backend": "nftables"},
     ],
     ids=str,
 )
 def test_a_setting_that_rules_out_a_move_is_a_problem(settings: dict[str, Any]):
-    assert len(list(rules.problems_of_settings(settings))) == 1
+    assert len(list(rules.problems_of_settings(settings, "overlay2"))) == 1
 
 
 def test_ordinary_settings_are_no_problem():
     settings = {"live-restore": False, "ipv6": True, "ip6tables": True, "exec-opts": ["native.cgroupdriver=systemd"]}
-    assert not list(rules.problems_of_settings(settings | engine.NEEDED_SETTINGS))
+    assert not list(rules.problems_of_settings(settings, "overlay2"))
 
 
 @pytest.mark.parametrize("path", ["/post", "/opt/post", "/root/post", "/home/ann/post", "/var/vmail"])

@@ -4,7 +4,18 @@ import socket
 import threading
 
 import pytest
-from hamail.daemon.open_relay import ask_to_relay
+
+from hamail.ocf import saved_state
+from hamail.services.containers import network, open_relay
+
+
+@pytest.fixture(autouse=True)
+def scripts(monkeypatch, tmp_path):
+    """Return what would have been given to nft."""
+    loaded = []
+    monkeypatch.setattr(network, "load", loaded.append)
+    monkeypatch.setattr(saved_state, "RUN", tmp_path)
+    return loaded
 
 
 def serve(listener, replies, heard):
@@ -25,7 +36,31 @@ def test_the_answer_is_reported_and_no_mail_is_sent(replies, code, refuses):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = threading.Thread(target=serve, args=(listener, replies, heard), daemon=True)
         server.start()
-        test = ask_to_relay("mail", *listener.getsockname())
+        test = open_relay.ask(*listener.getsockname())
         server.join()
-    assert (test.code, test.refuses_relaying) == (code, refuses)
+    assert (test.code, test.refuses) == (code, refuses)
     assert "DATA" not in heard
+
+
+def test_tests_come_from_different_addresses_and_leave_no_rule(scripts):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        answers = [open_relay.ask(*closed.getsockname()) for _ in range(6)]
+    assert not any(answer.is_open or answer.refuses for answer in answers)
+    assert len({script.partition("snat ip to")[2] for script in scripts[::2]}) > 3
+    assert not any("snat" in script for script in scripts[1::2])
+
+
+@pytest.mark.parametrize(("codes", "causes", "asked"), [((554, 250), ["open-relay"], 3), ((554, 0), [], 1)])
+def test_an_open_address_is_reported_and_only_a_refusal_pauses_the_tests(monkeypatch, codes, causes, asked):
+    code_at = dict(zip(("192.0.2.100", "2001:db8::100"), codes, strict=True))
+    clock = [1000]
+    runs = []
+    monkeypatch.setattr(open_relay, "boottime_s", lambda: clock[0])
+    monkeypatch.setattr(open_relay, "_addresses", lambda _: list(code_at))
+    monkeypatch.setattr(open_relay, "ask", lambda at: open_relay.Answer(code_at[at], "Relay", at, clock[0]))
+    monkeypatch.setattr(saved_state, "start_background", lambda _, work: runs.append(work()))
+    for _ in range(3):
+        found = open_relay.troubles(None)
+        clock[0] += 15
+    assert ([trouble.cause for trouble in found], len(runs)) == (causes, asked)

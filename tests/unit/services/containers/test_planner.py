@@ -60,7 +60,11 @@ def test_a_data_folder_from_the_settings_moves_and_the_other_settings_stay(machi
     plan = planner(machine).plan()
     assert set(moves(plan)) == {"/data/engine", PROJECT}
     (change,) = (change for change in plan.changes if change.path == machine.path(engine.SETTINGS))
-    assert json.loads(change.new) == settings | engine.NEEDED_SETTINGS
+    assert json.loads(change.new) == settings | {
+        "cgroup-parent": engine.SLICE,
+        "storage-driver": "overlay2",
+        "userland-proxy": False,
+    }
 
 
 def test_a_project_in_a_folder_of_the_system_stays_with_a_remark(machine: DockerMachine):
