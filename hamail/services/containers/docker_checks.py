@@ -55,6 +55,7 @@ def _check_docker_on(findings: Findings, node: NodeName) -> CheckResults:
     "containers-relay",
     "whether port 25 of a stack has accepted a stranger's mail for another domain in the last test; no mail is sent",
     "anybody can send spam through the server, which is then put on block lists",
+    scope=Scope.PAIR,
 )
 def check_open_relay(findings: Findings) -> CheckResults:
     owners = {view.name: view.owner or "" for view in findings.status.groups} if findings.status else {}

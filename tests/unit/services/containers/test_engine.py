@@ -1,11 +1,14 @@
 """How Docker's settings and its files about containers are read, and which settings and places are allowed."""
 
 import codecs
+import json
 from typing import Any
 
 import pytest
 
 from hamail.services.docker import engine, places, rules
+from hamail.services.docker.settings import switch_proxy_off
+from hamail.services.shared_settings.shared_files import comparable
 from tests.unit.services.containers.kit import DATA_ROOT, PROJECT, DockerMachine
 
 
@@ -124,3 +127,33 @@ def test_each_server_needs_the_bound_files_that_do_not_move(machine: DockerMachi
     containers = engine.read_containers(machine)
     moving = places.folders_to_move(machine, containers)
     assert places.bound_from_machine(machine, containers, moving) == ["/data/key.pem", "/etc/ssl"]
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_a_node_of_an_older_pair_switches_the_proxy_off_without_differing(machine: DockerMachine, indent: int | None):
+    settings = {"log-opts": {"max-size": "1g"}, "cgroup-parent": engine.SLICE}
+    old = json.dumps(settings, indent=indent).encode()
+    machine.add_file(engine.SETTINGS, old)
+    switch_proxy_off(machine)
+    file = machine.path(engine.SETTINGS)
+    assert engine.read_settings(machine) == settings | {"userland-proxy": False}
+    assert comparable(file, file.read_bytes()) == comparable(file, old)
+
+
+def test_a_proxy_that_was_switched_on_is_switched_off(machine: DockerMachine):
+    machine.write_json(engine.SETTINGS, {"userland-proxy": True, "userland-proxy-path": "/bin/proxy"})
+    switch_proxy_off(machine)
+    assert engine.read_settings(machine) == {"userland-proxy": False, "userland-proxy-path": "/bin/proxy"}
+
+
+def test_only_bridges_that_docker_has_created_are_its_own(machine: DockerMachine):
+    networks = b'\0{"BridgeIfaceCreator":1,"BridgeName":"br-post"}\0{"BridgeIfaceCreator":2,"BridgeName":"br0"}'
+    machine.add_file(f"{DATA_ROOT}/network/files/local-kv.db", networks)
+    interfaces = ["eth0", "br0", "br-post", "docker0", "br-0123456789ab"]
+    assert engine.bridges_among(machine, interfaces) == set(interfaces[2:])
+
+
+def test_a_replaced_link_is_told_from_a_new_project(machine: DockerMachine):
+    assert not places.remedy_for_replaced_link(machine, PROJECT, ["/srv/mail"])
+    machine.add_folder(f"/srv/mail{PROJECT}")
+    assert f"ln -s /srv/mail{PROJECT} {PROJECT}" in places.remedy_for_replaced_link(machine, PROJECT, ["/srv/mail"])

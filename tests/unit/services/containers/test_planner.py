@@ -7,10 +7,13 @@ from typing import Any
 import pytest
 
 from hamail.admin.setup.stack_planner import StackPlanner, mail_ports_here
-from hamail.services.docker import engine, places
+from hamail.services.docker import engine, places, rules
 from hamail.services.mail.setup import MailPlan
 from hamail.system.errors import SetupError
 from tests.unit.services.containers.kit import DATA_ROOT, FLOATING, FLOATING_V6, MOUNT, PROJECT, DockerMachine
+
+OF_RELEASE = {"cgroup-parent": engine.SLICE, "storage-driver": "overlay2"}  # What hamail 0.5.0 has written.
+IMAGES = engine.USUAL_CONTAINERD_ROOT
 
 
 def planner(machine: DockerMachine, *, is_first: bool = True, vip: str = f"{FLOATING}/24") -> StackPlanner:
@@ -60,11 +63,7 @@ def test_a_data_folder_from_the_settings_moves_and_the_other_settings_stay(machi
     plan = planner(machine).plan()
     assert set(moves(plan)) == {"/data/engine", PROJECT}
     (change,) = (change for change in plan.changes if change.path == machine.path(engine.SETTINGS))
-    assert json.loads(change.new) == settings | {
-        "cgroup-parent": engine.SLICE,
-        "storage-driver": "overlay2",
-        "userland-proxy": False,
-    }
+    assert json.loads(change.new) == settings | OF_RELEASE | {"userland-proxy": False}
 
 
 def test_a_project_in_a_folder_of_the_system_stays_with_a_remark(machine: DockerMachine):
@@ -80,7 +79,7 @@ def test_a_project_in_a_folder_of_the_system_stays_with_a_remark(machine: Docker
     [
         {"restart": "no"},
         {"restart": "on-failure"},
-        {"driver": "overlayfs"},
+        {"driver": "zfs"},
         {"cgroup_parent": "own.slice"},
         {"labels": {"com.docker.swarm.task.id": "1"}},
         {"ports": ["192.0.2.11:993:993"]},
@@ -228,3 +227,60 @@ def test_a_project_that_is_added_later_is_left_behind(machine: DockerMachine):
     machine.add_container("web", project="/opt/web", mounts=["/opt/web/conf:/conf:ro"])
     machine.add_container("wiki", project=f"{MOUNT}/wiki")
     assert places.projects_left_behind(machine, engine.read_containers(machine), [MOUNT]) == ["/opt/web"]
+
+
+def planned_settings(machine: DockerMachine, plan: MailPlan) -> dict[str, Any]:
+    return next(json.loads(change.new) for change in plan.changes if change.path == machine.path(engine.SETTINGS))
+
+
+@pytest.mark.parametrize("root", [IMAGES, "/data/images"])
+def test_containerds_store_moves_although_no_setting_names_it(machine: DockerMachine, root: str):
+    machine.add_folder(root)
+    machine.add_folder("/etc/systemd/system")
+    if root != IMAGES:
+        machine.add_file(engine.CONTAINERD_SETTINGS, f'version = 2\nroot = "{root}"\n'.encode())
+    machine.enabled_units.add(engine.CONTAINERD)
+    machine.add_container("smtp", ports=["25:25"], driver="overlayfs")
+    plan = planner(machine).plan()
+    assert set(moves(plan)) == {DATA_ROOT, root, PROJECT}
+    assert engine.CONTAINERD in plan.disable and not plan.blockers
+    carry_out(machine, plan)
+    settings = engine.read_settings(machine)
+    assert (settings["storage-driver"], settings["features"]) == ("overlayfs", {"containerd-snapshotter": True})
+    assert not list(rules.problems_of_node(settings, engine.driver_of_pair(machine)))
+    for change in ({"storage-driver": "overlay2"}, {"features": {"containerd-snapshotter": False}}, {"features": {}}):
+        assert list(rules.problems_of_node(settings | change, engine.driver_of_pair(machine)))
+
+
+@pytest.mark.parametrize(("links", "driver"), [([DATA_ROOT], "overlay2"), ([DATA_ROOT, IMAGES], "overlayfs")])
+def test_a_joining_server_gets_the_store_of_the_first(machine: DockerMachine, links: list[str], driver: str):
+    plan = StackPlanner(machine, MOUNT, (), is_first=False, links=links).plan()
+    assert planned_settings(machine, plan)["storage-driver"] == driver
+
+
+def test_a_joining_server_keeps_the_settings_of_an_older_pair(machine: DockerMachine):
+    machine.write_json(engine.SETTINGS, OF_RELEASE)
+    changes = planner(machine, is_first=False).plan().changes
+    assert machine.path(engine.SETTINGS) not in [change.path for change in changes]
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "size"),
+    [({}, "", "20m"), ({"log-opts": {"max-size": "1g"}}, "", "1g"), ({}, 'DOCKER_OPTS="--log-driver=syslog"', None)],
+)
+def test_logs_get_a_limit_unless_the_administrator_has_chosen(machine: DockerMachine, settings, options, size):
+    machine.write_json(engine.SETTINGS, settings)
+    machine.add_file("/etc/default/docker", options.encode())
+    assert planned_settings(machine, planner(machine).plan()).get("log-opts", {}).get("max-size") == size
+
+
+def test_an_option_for_the_proxy_is_a_blocker_because_docker_would_not_start(machine: DockerMachine):
+    machine.docker_command += " --userland-proxy-path=/bin/proxy"
+    assert not planner(machine).plan().blockers
+    machine.docker_command += " --userland-proxy=true"
+    assert planner(machine).plan().blockers
+
+
+def test_a_container_that_has_had_a_signal_is_a_blocker(machine: DockerMachine):
+    machine.add_container("smtp", ports=["25:25"], restart="unless-stopped", is_stopped_by_hand=True)
+    assert len(planner(machine).plan().blockers) == 1
