@@ -7,7 +7,6 @@ suite trusts the nodes. Each test has another address, so the suite's fail2ban n
 import json
 import secrets
 import socket
-from collections.abc import Sequence
 from contextlib import ExitStack
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
@@ -25,16 +24,14 @@ from hamail.system.mail_client import MailSession, NoAnswer
 from hamail.system.processes import boottime_s
 
 EVERY_S = 120
-AGAIN_S = 10  # The pause instead while the relay is open, or the port has not answered. Neither counts for a ban.
 FRESH_S = 3 * EVERY_S  # An older answer says nothing.
-SESSION_S = 15.0  # postscreen lets a new client wait for 6 s.
+SESSION_S = 10.0  # postscreen lets a new client wait for 6 s.
 STRANGERS = {4: ip_network("198.18.0.0/15"), 6: ip_network("2001:2::/48")}  # They are reserved for tests.
 # An empty sender and addresses in place of names need no DNS, so no other refusal can hide an open relay.
 RECIPIENT = "hamail-test@[192.0.2.1]"
 TEXT_CHARS_MAX = 200
 _TABLE = "hamail_relay_test"
-_TEST = "containers-relay-test"  # The name of the background process.
-_ANSWER = "containers-relay"  # The note with its last answer.
+_ANSWER = "containers-relay"  # The note with the last answer.
 
 
 class Answer(NamedTuple):
@@ -115,11 +112,6 @@ def _addresses(call: Call) -> list[str]:
     return list({ip_address(address).version: address for address in reversed(addresses)}.values())
 
 
-def _test(addresses: Sequence[str]) -> None:
-    worst = max(map(ask, addresses), key=lambda answer: (answer.is_open, bool(answer.code), not answer.refuses))
-    saved_state.write_note(_ANSWER, json.dumps(worst))
-
-
 def last_answer() -> Answer | None:
     try:
         answer = Answer(*json.loads(saved_state.read_note(_ANSWER)))
@@ -128,21 +120,24 @@ def last_answer() -> Answer | None:
     return answer if boottime_s() - answer.at_s < FRESH_S else None
 
 
-def troubles(call: Call) -> list[Trouble]:
-    """Report the last answer if it was open, and begin the next test in the background if that is due."""
+def _current_answer(call: Call) -> Answer:
     answer = last_answer()
-    pause_s = EVERY_S if answer and answer.code >= 400 else AGAIN_S
-    is_due = answer is None or boottime_s() - answer.at_s >= pause_s
-    if is_due and not saved_state.find_background(_TEST) and (addresses := _addresses(call)):
-        saved_state.start_background(_TEST, lambda: _test(addresses))
-    if answer is None or not answer.is_open:
+    if answer is None:  # An administrator may be waiting for the first monitor after a start.
+        answer = Answer(0, "the stack has only just started", "", boottime_s() - EVERY_S)
+    elif answer.is_open or boottime_s() - answer.at_s >= EVERY_S:
+        answers = map(ask, _addresses(call))
+        answer = max(answers, key=lambda one: (one.is_open, bool(one.code), not one.refuses), default=answer)
+    saved_state.write_note(_ANSWER, json.dumps(answer))
+    return answer
+
+
+def troubles(call: Call) -> list[Trouble]:
+    """Report an open relay. It is then asked at each monitor, because an accepted recipient counts for no ban."""
+    answer = _current_answer(call)
+    if not answer.is_open:
         return []
-    reason = f"port 25 at {answer.address} accepts a stranger's mail for other domains without a login"
-    if ":" in answer.address and network.has_proxy():
-        reason += f'. Add "userland-proxy": false to {engine.SETTINGS}, and restart Docker'
-    return [Trouble(CAUSE_OPEN_RELAY, reason)]
+    return [Trouble(CAUSE_OPEN_RELAY, f"port 25 at {answer.address} accepts a stranger's mail for other domains")]
 
 
 def forget() -> None:
-    saved_state.kill_background(_TEST)
     saved_state.delete_note(_ANSWER)

@@ -55,12 +55,16 @@ def test_tests_come_from_different_addresses_and_leave_no_rule(scripts):
 def test_an_open_address_is_reported_and_only_a_refusal_pauses_the_tests(monkeypatch, codes, causes, asked):
     code_at = dict(zip(("192.0.2.100", "2001:db8::100"), codes, strict=True))
     clock = [1000]
-    runs = []
+    heard = []
+
+    def ask(address):
+        heard.append(address)
+        return open_relay.Answer(code_at[address], "Relay", address, clock[0])
+
     monkeypatch.setattr(open_relay, "boottime_s", lambda: clock[0])
     monkeypatch.setattr(open_relay, "_addresses", lambda _: list(code_at))
-    monkeypatch.setattr(open_relay, "ask", lambda at: open_relay.Answer(code_at[at], "Relay", at, clock[0]))
-    monkeypatch.setattr(saved_state, "start_background", lambda _, work: runs.append(work()))
-    for _ in range(3):
+    monkeypatch.setattr(open_relay, "ask", ask)
+    for _ in range(4):
         found = open_relay.troubles(None)
         clock[0] += 15
-    assert ([trouble.cause for trouble in found], len(runs)) == (causes, asked)
+    assert ([trouble.cause for trouble in found], len(heard) // 2) == (causes, asked)
