@@ -8,13 +8,13 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from hamail.core.model.resource_reports import CAUSE_STOPPED
+from hamail.core.model.resource_reports import CAUSE_OPEN_RELAY, CAUSE_STOPPED
 from hamail.ocf import systemd_units, trouble, unit_inhibit
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure, Outage
 from hamail.ocf.commands import require_program
 from hamail.ocf.trouble import Trouble
-from hamail.services.containers import forwarding, greetings, monitor
+from hamail.services.containers import forwarding, greetings, monitor, proxy_relay
 from hamail.services.docker import api, engine, mail_ports, members, running, standstill
 from hamail.services.docker.engine import Container
 from hamail.system.errors import HamailError
@@ -57,6 +57,7 @@ def start(call: Call) -> None:
     if not wait_until(lambda: not systemd_units.has_queued_job(engine.SERVICE), call.remaining_s(KILL_S), POLL_S):
         raise Failure(Code.UNKNOWN, "systemd has not finished starting Docker")
     monitor.forget()
+    proxy_relay.forget()
     with _errors_as_failure():
         standstill.end(start=True)
     if systemd_units.query_state(engine.SERVICE).down:
@@ -144,7 +145,8 @@ def monitor_stack(call: Call) -> Code | None:
     if docker.down:  # A request to Docker's socket would start it.
         reason = f"Docker is {docker.active}. Start it with: systemctl start docker"
         raise Trouble("container", reason) if _running(containers) else Trouble(CAUSE_STOPPED, reason, Outage.MAIL)
-    troubles = [*monitor.troubles(call, containers), *_of_set_up(docker, containers)]
+    troubles = [*monitor.troubles(call, containers), *proxy_relay.troubles(call), *_of_set_up(docker, containers)]
+    troubles.sort(key=lambda found: (not found.outage, found.cause != CAUSE_OPEN_RELAY))  # The first gives the alert.
     if troubles:
         raise trouble.combine(troubles, monitor.SHOWN_MAX)
     return None

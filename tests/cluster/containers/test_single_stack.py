@@ -80,8 +80,16 @@ def test_init_leaves_docker_as_it_is(server: Node) -> None:
     with closing(Terminal(server, kit.INIT.removesuffix("--yes"), {})) as terminal:
         assert terminal.follow(lambda _question: next(answers), kit.COMMAND_S) == 0, terminal.lines
     assert json.loads(server.run("hamailctl test mail --json").stdout)["result"] == "passed"
-    assert not alerts(server)
     assert (server.run(DOCKERS_SET_UP).stdout, processes(server), policies(server)) == before
+
+
+def test_a_relay_through_dockers_proxy_is_reported_until_it_is_closed(stack: Stack, server: Node) -> None:
+    assert stack.relays_for_stranger(stack.lab.addresses.v6("n1"))
+    until(lambda: [alert["name"] for alert in alerts(server)] == ["open-relay"], lambda: f"only that: {alerts(server)}")
+    only_ipv4 = r"""sed -i -E 's/"(25|587):/"0.0.0.0:\1:/g' compose.yaml && docker compose up -d"""
+    server.run(f"cd {containers.PROJECT} && {only_ipv4}", timeout_s=kit.COMMAND_S)
+    until(lambda: not alerts(server), lambda: f"these alerts end: {alerts(server)}")
+    assert not stack.relays_for_stranger(stack.lab.addresses.v6("n1"))
 
 
 def test_a_restart_concerns_only_the_containers_that_serve_mail(stack: Stack, server: Node) -> None:
