@@ -17,6 +17,7 @@ from hamail.services.docker import engine, mail_ports, places, rules, settings, 
 from hamail.services.docker.engine import Container
 from hamail.services.mail.setup import FileChange, FolderMove, MailPlan
 from hamail.services.postfix import commands as postfix_commands
+from hamail.services.shared_settings import shared_files
 from hamail.system.errors import SetupError
 from hamail.system.host import is_below
 from hamail.system.mail_client import NoAnswer
@@ -57,6 +58,7 @@ AFTER_STORAGE_DROP_IN = """\
 [Unit]
 After=remote-fs.target
 """
+CERTBOT_FOLDER = "/etc/letsencrypt"
 PACKAGES_OF_PROGRAMS = {"ip": "iproute2", "nft": "nftables"}
 
 
@@ -186,6 +188,8 @@ class StackPlanner:
     def _purpose_of(self, file: Path) -> str:
         if file == self._machine.path(engine.SETTINGS):
             return "one control group proves the containers' stop, no proxy can hide a sender, and new logs are limited"
+        if file == self._machine.path(str(shared_files.RULES)):
+            return "a certificate that certbot renews on either server reaches the other"
         return "hamail starts Docker, and moves it before a shutdown"
 
     def _file_changes(self) -> Iterator[FileChange]:
@@ -206,11 +210,21 @@ class StackPlanner:
             wanted = settings.with_log_limit(wanted, self._options())
         if wanted != present and not is_of_pair:
             texts[engine.SETTINGS] = json.dumps(wanted, indent=2) + "\n"
+        texts |= self._rule_for_certificates()
         for name, text in texts.items():
             path = machine.path(name)
             old_text = read_latin1(path) if path.exists() else ""
             if old_text != text:
                 yield FileChange(path=path, old=old_text, new=text)
+
+    def _rule_for_certificates(self) -> dict[str, str]:
+        """Return sync's rules with one for certbot's folder, if the containers read it."""
+        sources = (bind.source for container in _read_containers(self._machine) for bind in container.binds)
+        file = self._machine.path(str(shared_files.RULES))
+        text = read_latin1(file) if file.exists() else ""
+        if CERTBOT_FOLDER in text or not any(is_below(source, CERTBOT_FOLDER) for source in sources):
+            return {}
+        return {str(shared_files.RULES): f"add {CERTBOT_FOLDER}\n{text}"}
 
     def _folders(self, containers: list[Container]) -> list[str]:
         return places.topmost([*self._data_folders(), *places.folders_to_move(self._machine, containers)])

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
 from tests.cluster.containers import stack_kit
 from tests.cluster.containers.stack_kit import Stack
-from tests.lab import containers
+from tests.lab import containers, senders
 from tests.lab.clients import Folder
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.containers import DEFERRED, OWNER
@@ -87,7 +88,7 @@ class Journey:
         server.wait_booted()
         self.stack.wait_for_mail()
         assert server.run("pgrep hamaild", check=False).returncode
-        self.assert_nothing_is_lost(keep)
+        self.assert_serves(keep)
         self.assert_runs_no_container(other(keep))
 
 
@@ -102,6 +103,50 @@ def test_from_one_server_to_a_pair_and_back(layout: str, storage: str) -> None:
         journey.set_up()
         journey.switch_over("n2")
         journey.switch_over("n1")
+        journey.cut_power("n1")
+        journey.dissolve(keep="n2")
+
+
+def use_containerds_store(stack: Stack) -> None:
+    """Create the stack again in the image store of a new Docker 29, with no setting but the one that Debian needs."""
+    feature = '{"features": {"containerd-snapshotter": true}, '
+    script = f"""set -e; cd {containers.PROJECT}
+        docker compose down --timeout 3 --rmi all
+        systemctl stop docker.socket docker containerd
+        mkdir /mnt/disk/containerd
+        echo /mnt/disk/containerd /var/lib/containerd none bind 0 0 >>/etc/fstab
+        mount /var/lib/containerd
+        sed -i '1s/^{{/{feature}/' /etc/docker/daemon.json
+        systemctl start docker
+        docker load -i /root/image.tar
+        docker compose up -d"""
+    stack.lab.run("n1", script, timeout_s=180)
+    until(lambda: not senders.send(stack.lab, (stack.lab.addresses.v4("n1"), 25), 0).error, "a mail is accepted")
+
+
+@pytest.mark.debian(13)
+@pytest.mark.xdist_group("containers, containerd's store")
+def test_the_images_of_containerd_move_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    # That store keeps each image both packed and unpacked.
+    monkeypatch.setattr(containers, "up", partial(containers.up, disk_bytes=2 * containers.DISK_BYTES))
+    with stack_kit.single_server(containers.SINGLE) as stack:
+        lab = stack.lab
+        journey = Journey(stack)
+        use_containerds_store(stack)
+        journey.set_up()
+        journey.switch_over("n2")
+        assert lab.run("n1", "systemctl start containerd; pgrep containerd", check=False).returncode
+
+        lab.run("n2", ["docker", "exec", stack.layout.smtp, "sh", "-c", "mkdir /box && touch /box/dovecot-uidlist"])
+        until(lambda: "/box" in str(administrator.witness(lab).status().alerts), "the mail in a layer is reported")
+        lab.run("n2", ["docker", "exec", stack.layout.smtp, "rm", "-r", "/box"])
+        administrator.wait_for_status(lab, "n2")
+
+        # The next stop ends in a kill, which leaves mounts and containerd's helpers behind.
+        lab.run("n2", "systemctl kill --kill-whom=main --signal=STOP docker")
+        run(lab, "n2", "hamailctl switchover mail --yes")
+        administrator.wait_for_status(lab, "n1")
+        assert lab.run("n2", "pgrep containerd || findmnt /srv/mail", check=False).returncode
         journey.cut_power("n1")
         journey.dissolve(keep="n2")
 

@@ -284,3 +284,14 @@ def test_an_option_for_the_proxy_is_a_blocker_because_docker_would_not_start(mac
 def test_a_container_that_has_had_a_signal_is_a_blocker(machine: DockerMachine):
     machine.add_container("smtp", ports=["25:25"], restart="unless-stopped", is_stopped_by_hand=True)
     assert len(planner(machine).plan().blockers) == 1
+
+
+def test_certbots_folder_is_given_to_sync_if_a_container_reads_it(machine: DockerMachine):
+    machine.add_file("/etc/hamail/sync.conf", b"add /etc/own\n")
+    machine.add_container("smtp", ports=["25:25"], mounts=["/etc/letsencrypt/live:/tls:ro"])
+    carry_out(machine, planner(machine).plan())
+    assert set(machine.path("/etc/hamail/sync.conf").read_text().splitlines()) == {
+        "add /etc/own",
+        "add /etc/letsencrypt",
+    }
+    assert not planner(machine).verify()
