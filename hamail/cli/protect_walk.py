@@ -18,14 +18,11 @@ from hamail.admin.protect.add_test_account import AddTestAccount
 from hamail.admin.twin import procedure as twin
 from hamail.admin.twin.messages import Difference, Remedy
 from hamail.cli.app import App, ExitCode
-from hamail.cli.commands.backup_setup import ask_for_command, set_up_backups
+from hamail.cli.commands.backup_setup import set_up_backups
 from hamail.cli.commands.sync import sync_machine
 from hamail.cli.procedures import Terminal, run_procedure
 from hamail.cli.setup.account_questions import ask_for_account
-from hamail.core.model import stack_backups
 from hamail.core.model.api_requests import ProtectionRequest
-from hamail.core.model.cluster_spec import GroupSpec
-from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.protection import SAVING_STEPS, StepName
 from hamail.disaster_recovery.backup.setting_up import saving_secrets
 from hamail.disaster_recovery.backup.setting_up.secret_choice import SetupOptions
@@ -248,11 +245,7 @@ class ProtectDialogue:
         existing = open_steps.repositories(state)
         for name in sorted({name for group, name in existing if any(open_steps.backup_obstacles(state, group, name))}):
             set_up_backups(self._app, SetupOptions(name=name), yes=False)
-        for group in state.spec.groups.values():
-            if GroupParts(group).stack:
-                self._back_up_stack(group)
-        lacking = open_steps.groups_without_backups(self._cluster.state())
-        if any(not GroupParts(state.spec.groups[name]).stack for name in lacking):
+        if open_steps.groups_without_backups(self._cluster.state()):
             self._app.print("The repository can be sftp:USER@HOST:/FOLDER, rest:https://USER@HOST/NAME,")
             self._app.print("s3:https://HOST/BUCKET, or a folder on a network share.")
             set_up_backups(self._app, SetupOptions(repository=_ask("Repository")), yes=False)
@@ -267,18 +260,6 @@ class ProtectDialogue:
             else:
                 self._app.print("A first backup can take hours. It goes on if you leave with Ctrl-C.")
             first_backup.wait_for_backup(self._cluster, self._terminal, group, name)
-
-    def _back_up_stack(self, group: GroupSpec) -> None:
-        """Ask for the suite's backup command if there is none or it has failed, and wait until it has succeeded."""
-        job = stack_backups.job_in(group)
-        old_failure = first_backup.job_of(self._cluster, group, job.name).failure if job else None
-        if old_failure is None or old_failure.error:
-            owner = self._cluster.state().group(group.name).owner
-            if owner and owner != self._me:
-                raise SetupError(f"{group.name} is active on {owner}", "Run there: hamailctl protect")
-            set_up_backups(self._app, SetupOptions(group=group.name, command=ask_for_command(group.name)), yes=False)
-        self._app.print("A first backup can take hours. It goes on if you leave with Ctrl-C.")
-        first_backup.wait_for_stack_backup(self._cluster, self._terminal, group.name, old_failure)
 
     def _save_secret(self) -> None:
         """Save the backups' secret outside the cluster, together with the CA if that is here and still unsaved.

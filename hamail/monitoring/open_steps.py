@@ -175,31 +175,13 @@ def repositories(state: ClusterState) -> list[tuple[GroupSpec, ResourceName]]:
     return [(group, backup.name) for group in _stored_groups(state) for backup in GroupParts(group).backups]
 
 
-def stack_jobs(state: ClusterState) -> list[tuple[GroupSpec, ResourceName]]:
-    """Return the jobs that run a suite's own backup command."""
-    return [(group, job.name) for group in _stored_groups(state) if (job := stack_backups.job_in(group))]
-
-
 def is_backup_reported(state: ClusterState) -> bool:
     return bool(state.backup_ms) and not backup_reports.is_doubtful(state.backup_ms)
 
 
 def groups_without_backups(state: ClusterState) -> list[GroupName]:
-    # The reports of a stack's job say nothing about the other groups.
-    if is_backup_reported(state) and not stack_jobs(state):
-        return []
-    groups = _stored_groups(state)
-    return [group.name for group in groups if not GroupParts(group).backups and not stack_backups.job_in(group)]
-
-
-def stack_job_gaps(state: ClusterState, status: Status) -> Iterator[str]:
-    """Yield a phrase for each job of `stack_jobs` that is failing, or has not succeeded yet."""
-    failing = {(job.group, job.resource) for job in status.jobs if job.failure.error}
-    for group, name in stack_jobs(state):
-        if (group.name, name) in failing:
-            yield f"the backup command of {group.name} has failed"
-        elif not is_backup_reported(state):
-            yield f"the backup command of {group.name} has not succeeded yet"
+    lacking = stack_backups.groups_without_backups(_stored_groups(state), is_reported=is_backup_reported(state))
+    return [group.name for group in lacking]
 
 
 def backup_obstacles(state: ClusterState, group: GroupSpec, resource: ResourceName) -> Iterator[str]:
@@ -233,15 +215,12 @@ def _check_backups(state: ClusterState, status: Status) -> Finding | None:
     if not _stored_groups(state):
         return None
     gaps = [f"{name} is not backed up" for name in groups_without_backups(state)]
-    gaps += stack_job_gaps(state, status)
     for group, resource in repositories(state):
         gaps += backup_obstacles(state, group, resource)
         if not has_good_backup(state, status, group, resource):
             gaps.append(f"{group.name}/{resource} has no good backup yet")
     if not gaps and any(reading.measure == "backup_age" and reading.level for reading in status.readings):
         gaps.append("the last backup is overdue")
-    if stack_jobs(state):
-        return Finding(gaps, "the suite's command has succeeded; hamail cannot check its backup")
     return Finding(gaps, "there is a good backup" if repositories(state) else "your own tools report backups")
 
 
@@ -265,9 +244,7 @@ def _saved_copies(state: ClusterState, present: list[tuple[str, str]], what: str
 
 def _check_saved_secret(state: ClusterState, _status: Status) -> Finding | None:
     if not repositories(state):
-        # A stack never gets a repository, and so no secret.
-        waiting = [name for name in groups_without_backups(state) if not GroupParts(state.spec.groups[name]).stack]
-        is_expected = waiting and StepName.BACKUPS not in state.protection.declined
+        is_expected = groups_without_backups(state) and StepName.BACKUPS not in state.protection.declined
         return Finding(["the backups have no secret yet"]) if is_expected else None
     present = []
     for group, resource in repositories(state):
@@ -292,8 +269,10 @@ def _check_saved_ca(state: ClusterState, _status: Status) -> Finding | None:
 
 
 def dovecots_of(group: GroupSpec) -> list[ResourceSpec]:
-    """Return the group's resources that can have a test account. A stack gets its account from `init`."""
-    return [server.resource for server in GroupParts(group).dovecot if has_own_agent(server.resource)]
+    """Return the group's resources that can have a test account. A pair's stack gets its account from `init`."""
+    parts = GroupParts(group)
+    stacks = [parts.stack] if parts.stack and group.is_single else []
+    return [*(server.resource for server in parts.dovecot if has_own_agent(server.resource)), *stacks]
 
 
 def _groups_for_test_account(state: ClusterState) -> list[GroupSpec]:

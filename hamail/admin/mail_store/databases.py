@@ -34,15 +34,10 @@ class NeededDatabase(NamedTuple):
 def live_folders(store: Store) -> list[Path]:
     """Return the data folders of the database servers that run on the storage.
 
-    A server's data folder is found as its working directory.
+    A server's data folder is found as its working directory. Those in containers are saved as files instead.
     """
-    folders = set()
-    for pid in processes.all_pids():
-        if processes.name_of(pid) not in SERVER_PROGRAMS:
-            continue
-        process = processes.find(pid)
-        if process:
-            folders.add(Path(processes.working_directory(process)))
+    servers = (process for program in SERVER_PROGRAMS for process in processes.named(program))
+    folders = {Path(processes.working_directory(process)) for process in servers}
     return sorted(folder for folder in folders if store.holds(folder))
 
 

@@ -6,6 +6,7 @@ They come on top of the files that the configurations of Postfix and Dovecot nam
 import re
 
 from hamail.services.base import companion_table
+from hamail.services.docker import engine
 from hamail.system.packages.dpkg import installed_packages
 
 # Matches the names of the Debian packages that matter for mail, such as "dovecot-imapd" or "postgresql-15".
@@ -19,6 +20,7 @@ MORE_SETTINGS = ("/etc/mailname", "/etc/pam.d/dovecot")
 COMPILED_TABLES = (".db", ".lmdb", ".cdb")  # The file endings of Postfix's compiled lookup tables.
 
 
-def server_packages() -> list[str]:
+def server_packages(*, with_docker: bool = False) -> list[str]:
     """Return the packages that a node needs in order to take this one's place."""
-    return sorted(name for name in installed_packages() if PACKAGES.fullmatch(name) or _FOR_NODES.fullmatch(name))
+    patterns = (PACKAGES, _FOR_NODES, engine.PACKAGES) if with_docker else (PACKAGES, _FOR_NODES)
+    return sorted(name for name in installed_packages() if any(pattern.fullmatch(name) for pattern in patterns))

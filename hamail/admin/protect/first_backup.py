@@ -1,13 +1,11 @@
-"""Waits for the first backup of a repository or a stack, which a switchover or a fence would interrupt."""
+"""Waits for the first backup of a repository, which a switchover or a fence would interrupt."""
 
 from hamail.admin.procedure.model import Console
 from hamail.admin.protect import listing
 from hamail.api.client import ControlClient
-from hamail.core.model import stack_backups
 from hamail.core.model.cluster_spec import GroupSpec
-from hamail.core.model.jobs import JobFailure, JobView
-from hamail.monitoring.open_steps import has_good_backup, stack_job_gaps
-from hamail.services.job import units
+from hamail.core.model.jobs import JobView
+from hamail.monitoring.open_steps import has_good_backup
 from hamail.system.errors import SetupError
 from hamail.system.waiting import wait_until
 
@@ -40,31 +38,3 @@ def wait_for_backup(cluster: ControlClient, console: Console, group: GroupSpec, 
     if not has_good_backup(state, cluster.status(), group, resource):
         cause = job_of(cluster, group, resource).failure.error or "none has begun"
         raise SetupError(f"{group.name} has no good backup: {cause}", "On the active node, run: hamailctl backup run")
-
-
-def wait_for_stack_backup(cluster: ControlClient, console: Console, name: str, old_failure: JobFailure | None) -> None:
-    """Wait until the suite's backup command has succeeded. Raises SetupError if it fails, or does not begin.
-
-    `old_failure` is the job's result before its command was replaced. Only the active node can see the job run.
-    """
-    group = cluster.state().spec.groups[name]
-    job = stack_backups.job_in(group)
-    assert job is not None
-
-    def has_succeeded() -> bool:
-        return not any(stack_job_gaps(cluster.state(), cluster.status()))
-
-    def has_ended() -> bool:
-        console.progress("Waiting for the backup")
-        failure = job_of(cluster, group, job.name).failure
-        return has_succeeded() or (bool(failure.error) and failure != old_failure)
-
-    while not wait_until(has_ended, START_S, listing.POLL_S):
-        if not units.processes(name, job.name):
-            wait_until(has_ended, listing.REPORT_S, listing.POLL_S)  # It may have ended only just now.
-            break
-    console.progress("")
-    if not has_succeeded():
-        cause = job_of(cluster, group, job.name).failure.error or "the command has not ended yet"
-        hint = f"On the active node, see: journalctl -u {stack_backups.UNIT}"
-        raise SetupError(f"{name} has no good backup: {cause}", hint)

@@ -12,7 +12,6 @@ from hamail.admin.procedure.model import Context, Procedure
 from hamail.admin.protect import listing
 from hamail.cli.app import App, ExitCode
 from hamail.cli.procedures import run_procedure, show_plan
-from hamail.core.model import stack_backups
 from hamail.core.model.base import NAME_PATTERN
 from hamail.disaster_recovery.backup.setting_up.secret_choice import SetupOptions
 from hamail.disaster_recovery.backup.setting_up.setup import BackupSetup, BackupSetupDocument
@@ -36,7 +35,7 @@ def setup(app: App, /, dry_run: bool, yes: bool, **given: Any) -> None:
 
 def _procedure(options: SetupOptions, context: Context) -> Procedure[BackupSetupDocument]:
     if stack := chosen_stack(context.cluster.state(), options):
-        return StackBackupSetup(context, options, stack.name, partial(_ask_command, stack.name))
+        return StackBackupSetup(context, options, stack.name)
     return BackupSetup(context, options, _ask_secret, is_interactive=sys.stdin.isatty())
 
 
@@ -45,21 +44,6 @@ def set_up_backups(app: App, options: SetupOptions, *, yes: bool) -> BackupSetup
         return run_procedure(app, partial(_procedure, options), yes=yes)
     finally:
         listing.refresh(app.client)  # A new secret reopens the step that saves it.
-
-
-def ask_for_command(group: str) -> str:
-    """Explain how a stack is backed up, and return the command that the administrator types."""
-    click.echo(f"{stack_backups.why_not_copied(group)}.", err=True)
-    click.echo("It runs the suite's own backup command instead, as root, in the folder of the Compose file.", err=True)
-    click.echo("The command must ask no questions, and store the backup away from these servers.", err=True)
-    return str(click.prompt("Backup command", err=True)).strip()
-
-
-def _ask_command(group: str) -> str:
-    try:
-        return ask_for_command(group) if sys.stdin.isatty() else ""
-    except click.Abort:
-        return ""
 
 
 def _ask_secret(variable: str, description: str) -> str:

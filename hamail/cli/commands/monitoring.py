@@ -117,6 +117,9 @@ def _replace_file(app: App, file: Path, text: str) -> None:
 
 
 def done(app: App, options: OrderOptions, from_spare: bool) -> None:
+    from hamail.disaster_recovery.backup.setting_up import stack_script
+
+    stack_script.judge_own_run()
     node = app.client.status().node
     is_trusted = from_spare or has_mail(app.client.state(), node)
     print_order_json(app, send_order(app, options, BackupRequest(from_spare=from_spare)))

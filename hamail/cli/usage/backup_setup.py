@@ -40,6 +40,7 @@ FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 @click.option("--replace", is_flag=True, help="Give up the present repository, password or host key of this name.")
 @click.option("--command", metavar="COMMAND", default="", help="For containers, the suite's own backup command.")
 @click.option("--folder", type=FOLDER, help="Run COMMAND in this folder.  [default: that of the Compose project]")
+@click.option("--destination", type=FOLDER, help="COMMAND writes to this folder.  [default: the one that it names]")
 @dry_run_option
 @yes_option
 @json_command
@@ -52,8 +53,8 @@ def setup(app: App, /, **given: Any) -> None:
     Passwords and keys are asked for, or taken from RESTIC_PASSWORD (for an existing repository), RESTIC_REST_PASSWORD,
     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 
-    A mail server in containers gets no repository. On the active node, give its suite's own backup command with
-    --command, and hamail runs that as a job. It cannot tell whether that backup is complete.
+    A mail server in containers can also have its suite's own backup command run as a job. Give that with --command, on
+    the active node. A run counts only if it has written to its destination, and not much less than before.
     """
     from hamail.cli.commands import backup_setup as work
 

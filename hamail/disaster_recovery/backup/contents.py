@@ -9,9 +9,12 @@ from pathlib import Path
 
 from hamail.admin.mail_store.store import Store
 from hamail.admin.tunnel import wireguard
+from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.private_files import private_files
-from hamail.services.shared_settings.shared_files import FILE_FINDERS, Search
+from hamail.services.docker import engine, members, places
+from hamail.services.shared_settings.shared_files import DEPTH_MAX, FILE_FINDERS, Search
+from hamail.system.host import Host
 from hamail.system.real_paths import mail_folders, real_path
 
 ETC = Path("/etc")
@@ -42,10 +45,21 @@ def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> li
         for config in store.machine_configs(service):
             referenced_files.update(files_of(config, storage, for_backup=True))
     search = Search(storage, for_backup=True)
+    for path in _settings_of_stack(store):
+        referenced_files.update(map(Path, search.add(path, DEPTH_MAX)))
     with_links: set[Path] = set()
     for file in referenced_files:
         with_links.update(map(Path, search.trace(str(file))))
     return sorted(path for path in with_links if not _is_below_any(path, left_out))
+
+
+def _settings_of_stack(store: Store) -> list[str]:
+    """Return Docker's settings, and what the containers read from the machine, such as certificates."""
+    if not store.is_stack:
+        return []
+    containers = members.of_mail_server(Host(), GroupParts(store.group).further_projects)
+    bound = places.bound_from_machine(Host(), containers, map(str, store.places))
+    return [engine.SETTINGS_FOLDER, *(path for path in bound if places.can_move(path) or ETC in Path(path).parents)]
 
 
 def add_paths(store: Store, paths: Iterable[str], named_by: str, manifest: Manifest) -> None:

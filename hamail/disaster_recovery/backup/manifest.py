@@ -14,6 +14,7 @@ from msgspec import Struct, field
 from hamail.admin.mail_store.store import Store
 from hamail.services.backup import snapshot_folder
 from hamail.services.base.places import Places
+from hamail.services.docker.blueprint import Blueprint
 from hamail.services.dovecot.mailboxes.users import PublicFolders, User, printable
 from hamail.services.mail.drops import NOBODY, Amount, Tally
 from hamail.services.mail.user_listing import describe_problem
@@ -58,6 +59,15 @@ class SavedService(Struct, kw_only=True):
     is_consistent: bool = True  # True if all of its files are from the same instant.
 
 
+class SavedStack(Struct, kw_only=True):
+    """A mail server in containers, whose volumes and projects are the places of the backup."""
+
+    is_single: bool = False
+    blueprint: Blueprint = Blueprint()
+    mail_folders: list[str] = []  # The real paths of the volumes and bound folders that hold users' mail.
+    data: dict[str, SavedService] = {}  # The other writable folders, by the names of their containers.
+
+
 class Manifest(Struct, kw_only=True, dict=True):
     """Describes what one backup holds and what it lacks. It is saved in the backup as MANIFEST."""
 
@@ -65,7 +75,7 @@ class Manifest(Struct, kw_only=True, dict=True):
     cluster: str
     group: str
     mounts: list[str]
-    places: list[str] | None = None  # What the trees hold of a plain disk. None stands for all of each mount point.
+    places: list[str] | None = None  # What the trees hold, unless that is all of each mount point.
     # The former path of each place that has moved since the backup. Only `relocation` fills this, after reading.
     moved_from: dict[str, str] = {}
     users: dict[str, User] = {}
@@ -80,6 +90,7 @@ class Manifest(Struct, kw_only=True, dict=True):
     dumps: list[Dump] = []
     services: dict[str, SavedService] = {}  # By their titles.
     local_services: dict[str, SavedService] = {}  # Those of a single server. Their folders are among `files`.
+    stack: SavedStack | None = None
     queues: list[str] = []  # The real paths of Postfix's queues. Only their deferred and held mail is in the tree.
     files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
     settings: list[str] = []  # The mail services' own files among those, which a bare machine gets.
@@ -94,14 +105,15 @@ class Manifest(Struct, kw_only=True, dict=True):
     @classmethod
     def of(cls, store: Store) -> "Manifest":
         """Return a manifest that lists nothing yet."""
-        places = [str(place) for place in store.places] if store.is_plain else None
+        places = [str(place) for place in store.places] if store.has_places else None
         mounts = [str(mount) for mount in store.mounts]
-        return cls(cluster=store.cluster, group=store.group.name, mounts=mounts, places=places)
+        stack = SavedStack(is_single=store.is_plain) if store.is_stack else None
+        return cls(cluster=store.cluster, group=store.group.name, mounts=mounts, places=places, stack=stack)
 
     @property
     def is_plain(self) -> bool:
         """True for the backup of a single server."""
-        return self.places is not None
+        return self.stack.is_single if self.stack else self.places is not None
 
     @cached_property
     def storage(self) -> Places:
@@ -125,6 +137,10 @@ class Manifest(Struct, kw_only=True, dict=True):
     def mailboxes(self) -> dict[str, User]:
         """Return the users, and the public namespaces as if they were users."""
         return self.users | {name: folders.owner for name, folders in self.public.items()}
+
+    def all_services(self) -> dict[str, SavedService]:
+        """Return the data in the trees that is no mail, and must be from one instant."""
+        return self.services | (self.stack.data if self.stack else {})
 
     def amounts_for_drops(self) -> dict[str, Amount]:
         """Return `amounts` with the public folders as mail of NOBODY, so that they do not count as users."""

@@ -14,7 +14,7 @@ import msgspec
 from hamail.admin.mail_store.packages import server_packages
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.core.model.unfinished_work import RESTORE
-from hamail.disaster_recovery.backup import contents, databases, mailboxes, service_data
+from hamail.disaster_recovery.backup import contents, databases, mailboxes, saved_stack, service_data
 from hamail.disaster_recovery.backup.coverage import Coverage
 from hamail.disaster_recovery.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.disaster_recovery.backup.repositories.cache import CACHE
@@ -66,7 +66,7 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     with _noting_failure(manifest, "the files of the mail services cannot be listed"):
         manifest.files += map(str, contents.named_files(store))
         manifest.settings = [str(path) for path in contents.named_files(store, left_out=contents.LEFT_OUT)]
-        manifest.packages = server_packages()
+        manifest.packages = server_packages(with_docker=store.is_stack)
     contents.add_paths(store, also, "`also`", manifest)
     with _noting_failure(manifest, "Postfix's queue cannot be found"):
         for config in store.configs("postfix"):
@@ -79,6 +79,8 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     contents.add_paths(store, sorted(keys), "Dovecot", manifest)
     database_folders = databases.dump_all(store, manifest, progress)
     service_data.describe(store, manifest, progress)
+    with _noting_failure(manifest, "the containers cannot be described"):
+        saved_stack.describe(store, manifest)
     _note_counted_links(store, manifest, folder)
     coverage = Coverage(store, manifest, progress)
     snapshot.update(manifest, database_folders, progress, folder)

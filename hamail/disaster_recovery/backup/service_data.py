@@ -36,7 +36,7 @@ def describe(store: Store, manifest: Manifest, progress: Progress) -> None:
                 service.places[folder] = str(stored_folder.place)
             else:
                 manifest.note_lacking(NOBODY, f"The data of {title} in {folder} is missing from the storage.")
-    if store.is_plain:
+    if store.is_plain and not store.is_stack:
         _describe_local_services(store, manifest)
     if companion_table.OPENLDAP.title in (*manifest.services, *manifest.local_services):
         try:

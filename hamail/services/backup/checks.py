@@ -136,7 +136,6 @@ def _backups(findings: Findings) -> Iterator[tuple[str, ResourceSpec]]:
 )
 def check_ready(findings: Findings) -> CheckResults:
     yield from _groups_without_backups(findings)
-    yield from _backups_of_stacks(findings)
     yield from _snapshots_without_backups(findings)
     for group, resource in _backups(findings):
         results = list(_servers_not_ready(findings, group, resource.name))
@@ -144,40 +143,13 @@ def check_ready(findings: Findings) -> CheckResults:
 
 
 def _groups_without_backups(findings: Findings) -> CheckResults:
-    # The reports of a stack's job say nothing about the other groups.
-    is_reported = findings.backup_reported and not any(map(stack_backups.job_in, findings.spec.groups.values()))
-    if is_reported or findings.before_start:
+    if findings.before_start:
         return
-    for name, group in sorted(findings.spec.groups.items()):
-        parts = GroupParts(group)
-        if parts.file_systems and not parts.backups and not stack_backups.job_in(group):
-            command = stack_backups.SETUP_COMMAND if parts.stack else "hamailctl backup setup REPOSITORY"
-            remedy = f"{command}, or report your own backups: hamailctl backup done"
-            risk = "lost mail cannot be restored" if findings.spec.is_single else "a failover does not undo a deletion"
-            yield unknown(name, f"no backup is set up or reported, and {risk}", remedy)
-
-
-def _backups_of_stacks(findings: Findings) -> CheckResults:
-    """Report on each job that runs a suite's own backup command. The check backup-jobs looks for its unit."""
-    status = findings.status
-    if status is None or findings.before_start:
-        return
-    failing = {(job.group, job.resource) for job in status.jobs if job.failure.error}
-    is_overdue = any(age.measure == "backup_age" and age.level and not age.group for age in status.readings)
-    remedy = f"on the active node: journalctl -u {stack_backups.UNIT}"
-    for name, group in sorted(findings.spec.groups.items()):
-        job = stack_backups.job_in(group)
-        if job is None:
-            continue
-        subject = f"{name}/{job.name}"
-        if (name, job.name) in failing:
-            yield warn(subject, "the suite's backup command has failed", remedy)
-        elif not findings.backup_reported:
-            yield unknown(subject, "the suite's backup command has not succeeded yet", remedy)
-        elif is_overdue:
-            yield warn(subject, "the suite's backup is overdue", remedy)
-        else:
-            yield ok(subject, f"the backup command has succeeded, but {stack_backups.LIMIT}")
+    groups = [group for _, group in sorted(findings.spec.groups.items())]
+    for group in stack_backups.groups_without_backups(groups, is_reported=findings.backup_reported):
+        remedy = "hamailctl backup setup REPOSITORY, or report your own backups: hamailctl backup done"
+        risk = "lost mail cannot be restored" if findings.spec.is_single else "a failover does not undo a deletion"
+        yield unknown(group.name, f"no backup is set up or reported, and {risk}", remedy)
 
 
 def _snapshots_without_backups(findings: Findings) -> CheckResults:

@@ -1,18 +1,24 @@
 """Describes containers so that another Docker can create them again, with their images, networks and volumes.
 
 The description comes from Docker, and not from the Compose files, which may have been edited since. It keeps Compose's
-labels, so Compose takes the new containers for its own. The functions raise HamailError, and can be repeated.
+labels, so Compose takes the new containers for its own. The functions raise HamailError or OSError,
+and can be repeated.
 """
 
+import os
+import stat
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from hamail.services.docker import api
+from hamail.services.docker import api, engine
 from hamail.system import programs
 from hamail.system.errors import SetupError
+from hamail.system.host import Host
 
 CLIENT = "docker"  # Only this program knows the administrator's logins at registries.
 PULL_S = 3600.0
@@ -33,6 +39,7 @@ class SavedContainer(Struct, frozen=True, kw_only=True):
     request: dict[str, Any]  # The body of Docker's request to create it. Its variables may hold secrets.
     endpoints: dict[str, Any] = {}  # Its settings in each network.
     runs: bool = True
+    compose_files: list[str] = []  # The real paths of those that exist.
 
 
 class Blueprint(Struct, frozen=True, kw_only=True):
@@ -73,6 +80,7 @@ def _describe_container(details: dict[str, Any], names: Mapping[str, str], *, ru
         host_config["NetworkMode"] = f"{kind}:{names[other]}"
     _name_all_volumes(host_config, details["Mounts"])
     networks = details["NetworkSettings"]["Networks"] or {}
+    compose_files = (config["Labels"] or {}).get("com.docker.compose.project.config_files", "").split(",")
     image = api.find(f"/images/{details['Image']}/json") or {}
     return SavedContainer(
         name=names[details["Id"]],
@@ -80,6 +88,7 @@ def _describe_container(details: dict[str, Any], names: Mapping[str, str], *, ru
         request=config | {"HostConfig": host_config},
         endpoints={name: {key: settings.get(key) for key in _ENDPOINT_KEYS} for name, settings in networks.items()},
         runs=runs,
+        compose_files=[os.path.realpath(file) for file in compose_files if Path(file).is_file()],
     )
 
 
@@ -96,6 +105,12 @@ def _name_all_volumes(host_config: dict[str, Any], mounts: Iterable[Mapping[str,
             bind = f"{source}:{target}:{'rw' if mount['RW'] else 'ro'}"
             host_config["Binds"] = [*(host_config.get("Binds") or ()), bind]
     host_config["VolumesFrom"] = None
+
+
+def lacking(blueprint: Blueprint) -> Blueprint:
+    """Return the blueprint with only those containers that Docker does not have."""
+    missing = [container for container in blueprint.containers if not api.find(f"/containers/{container.name}/json")]
+    return replace(blueprint, containers=missing)
 
 
 def local_id(image: Image) -> str:
@@ -142,12 +157,22 @@ def create_missing(blueprint: Blueprint) -> None:
     """Create the volumes, networks and containers that Docker lacks. The images must be there."""
     for volume in blueprint.volumes:
         if not api.find(f"/volumes/{volume['Name']}"):
-            api.ask("POST", "/volumes/create", volume)
+            _create_volume(volume)
     for network in blueprint.networks:
         if not api.find(f"/networks/{network['Name']}"):
             api.ask("POST", "/networks/create", network)
     for container in blueprint.containers:
         _create(container)
+
+
+def _create_volume(volume: dict[str, Any]) -> None:
+    """Docker keeps the files that are in the volume's folder already, but gives the folder itself to root."""
+    folder = Path(engine.volume_folder(Host(), volume["Name"]))
+    status = folder.stat() if folder.exists() else None
+    api.ask("POST", "/volumes/create", volume)
+    if status:
+        os.chown(folder, status.st_uid, status.st_gid)
+        folder.chmod(stat.S_IMODE(status.st_mode))
 
 
 def _create(container: SavedContainer) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 from hamail.entry_points import EntryPoint
-from hamail.services.docker import engine, places, running
+from hamail.services.docker import engine, members, places, running
 from hamail.services.docker.engine import Container
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
@@ -141,14 +141,19 @@ def remembered(name: str, ask: Callable[[], str]) -> str:
 def installation_of(server: str) -> Installation:
     """Return the installation whose server process has this name. Raises NotRunning, or ProgramError.
 
-    If several containers run it, as with a proxy in front, that with the most volumes has the mail.
+    If several containers of the mail server run it, as with a proxy in front, that with the most volumes has the mail.
     """
     if _state.records is None:
         return _MACHINE
     known = _state.found.get(server)
     if known is None or known.server is None or not known.server.alive():
         try:
-            candidates = running.containers_with(server)
+            own = members.of_mail_server(Host())
+            candidates = [
+                (container, process)
+                for container, process in running.containers_with(server)
+                if container.id in {one.id for one in own}
+            ]
         except OSError as error:
             raise programs.ProgramError(f"Docker's data cannot be read: {error}") from None
         if not candidates:

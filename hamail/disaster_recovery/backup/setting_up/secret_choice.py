@@ -27,9 +27,10 @@ class SetupOptions(Struct, frozen=True, kw_only=True):
     cacert: Path | None = None
     adopt: bool = False
     replace: bool = False
-    # These two are only for a mail server in containers.
+    # These three are only for a mail server in containers.
     command: str = ""
     folder: Path | None = None
+    destination: Path | None = None
 
 
 class SecretChoice(NamedTuple):

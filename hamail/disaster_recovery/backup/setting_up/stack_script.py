@@ -3,6 +3,9 @@
 The script goes from root to root over SSH. The configuration only names the unit, so hamaild cannot choose what runs.
 """
 
+import os
+import time
+
 from msgspec import Struct
 
 from hamail.admin.ssh import peers
@@ -10,15 +13,19 @@ from hamail.admin.ssh.single import Outcome, SingleRequest
 from hamail.admin.storage import other_servers
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.stack_backups import UNIT
+from hamail.disaster_recovery.backup.setting_up import stack_output
 from hamail.services.base.setup_host import Machine
+from hamail.system import processes
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.text.shell import shell_words
 
+CLOCK_STEP_S = 2.0  # The times of files may be rounded, or come from the clock of a file server.
 SCRIPT = f"/usr/local/sbin/{UNIT}"
 SCRIPT_TEXT = """\
 #!/bin/bash
 # Written by hamailctl. To replace it on all mail servers: hamailctl backup setup --command COMMAND
+{destination}
 # A failure of any part fails the backup, even before a pipe.
 set -e -o pipefail
 cd {folder}
@@ -49,14 +56,30 @@ class ScriptHandover(Struct, frozen=True, kw_only=True):
 SCRIPT_HANDOVER = SingleRequest[ScriptHandover, Outcome](b"stack-backup ")
 
 
-def script_for(command: str, folder: str) -> str:
-    return SCRIPT_TEXT.format(folder=shell_words(folder), command=command)
+def script_for(command: str, folder: str, destination: str) -> str:
+    return SCRIPT_TEXT.format(
+        folder=shell_words(folder), command=command, destination=stack_output.DESTINATION + destination
+    )
 
 
 def installed_script(machine: Machine) -> str:
     """Return this server's script, or "" if it has none."""
     file = machine.path(SCRIPT)
     return file.read_text() if file.exists() else ""
+
+
+def judge_own_run() -> None:
+    """If this process reports for the suite's job, raise SetupError unless that has written a backup."""
+    service = f"{UNIT}.service"
+    if not processes.in_unit(os.getpid(), service):
+        return
+    machine = Machine()
+    began_us = int(machine.systemd.values(service, "ExecMainStartTimestampMonotonic"))
+    began_s = time.time() - (time.monotonic() - began_us / 1_000_000) - CLOCK_STEP_S
+    try:
+        stack_output.require_backup(installed_script(machine), began_s)
+    except OSError as error:
+        raise SetupError(f"the backup has failed, because {error.filename} cannot be used: {error.strerror}") from None
 
 
 def install(machine: Machine, script: str) -> None:

@@ -3,7 +3,6 @@
 The job starts after the containers, so a move kills it first. What it has started in Docker ends with the containers.
 """
 
-from collections.abc import Callable
 from functools import partial
 
 from msgspec.structs import replace
@@ -19,7 +18,7 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.disaster_recovery.backup.choices import choose_group, command_line
-from hamail.disaster_recovery.backup.setting_up import handover, stack_script
+from hamail.disaster_recovery.backup.setting_up import handover, stack_output, stack_script
 from hamail.disaster_recovery.backup.setting_up.secret_choice import SetupOptions
 from hamail.disaster_recovery.backup.setting_up.setup import BackupSetupDocument
 from hamail.disaster_recovery.backup.setting_up.stack_script import SCRIPT, SCRIPT_HANDOVER, ScriptHandover
@@ -30,8 +29,9 @@ from hamail.system.errors import SetupError
 from hamail.system.text.durations import parse_interval
 
 AGENT = "hamail:job"
+USUAL_NAME = "suite-backup"  # The name of the job if a repository has the first name.
 USUAL_INTERVAL = "1d"
-CAUTION = f"{stack_backups.LIMIT}. Let the command store it away from these servers, and try a restore yourself"
+CAUTION = "hamail cannot read such a backup. Let the command store it away from these servers, and try a restore"
 
 
 def chosen_stack(state: ClusterState, options: SetupOptions) -> GroupSpec | None:
@@ -40,10 +40,10 @@ def chosen_stack(state: ClusterState, options: SetupOptions) -> GroupSpec | None
     if options.group:
         groups = [state.spec.groups[choose_group(state, options.group)]]
     stacks = [group for group in groups if GroupParts(group).stack]
-    asks_for_stack = options.command or options.folder
+    asks_for_stack = options.command or options.folder or options.destination
     if asks_for_stack and not stacks:
         hint = "Name a repository instead: hamailctl backup setup REPOSITORY"
-        raise SetupError("--command and --folder are only for a mail server in containers", hint)
+        raise SetupError("--command, --folder and --destination are only for a mail server in containers", hint)
     has_only_command = stacks == groups and all(
         stack_backups.job_in(one) and not GroupParts(one).backups for one in stacks
     )
@@ -54,18 +54,17 @@ def chosen_stack(state: ClusterState, options: SetupOptions) -> GroupSpec | None
 
 
 class StackBackupSetup(Procedure[BackupSetupDocument]):
-    """Installs the command on each mail server, and then schedules it. `ask_command` returns "" if nobody answers.
+    """Installs the command on each mail server, and then schedules it.
 
     Without a command in the options, it passes on the script that this server has.
     """
 
     name = "backup setup"
 
-    def __init__(self, context: Context, options: SetupOptions, group: str, ask_command: Callable[[], str]) -> None:
+    def __init__(self, context: Context, options: SetupOptions, group: str) -> None:
         super().__init__(context)
         self._options = options
         self._group_name = group
-        self._ask_command = ask_command
         self._configuration = Configuration(self.cluster, self.console)
 
     @property
@@ -82,8 +81,12 @@ class StackBackupSetup(Procedure[BackupSetupDocument]):
         self._spec = state.spec
         self._group = state.spec.groups[self._group_name]
         self._job = stack_backups.job_in(self._group)
-        self._job_name = self._job.name if self._job else options.name
-        if replace(options, name=FIRST, group="", every="", command="", folder=None) != SetupOptions():
+        is_taken = options.name == FIRST and GroupParts(self._group).backups
+        self._job_name = self._job.name if self._job else USUAL_NAME if is_taken else options.name
+        if (
+            replace(options, name=FIRST, group="", every="", command="", folder=None, destination=None)
+            != SetupOptions()
+        ):
             raise SetupError("the options for a repository do not go with --command")
         self._require_active_here(state)
         self._draft()  # This refuses a name that is taken. The nodes can check the rest only once they have the unit.
@@ -130,15 +133,19 @@ class StackBackupSetup(Procedure[BackupSetupDocument]):
         command = self._options.command.strip()
         installed = stack_script.installed_script(self.machine)
         if installed and not command:
-            if self._options.folder:
-                raise SetupError("--folder needs --command")
+            if self._options.folder or self._options.destination:
+                raise SetupError("--folder and --destination need --command")
             return installed, f"keep this server's backup command {place}"
-        command = command or self._ask_command().strip()
         if not command:
-            raise SetupError(stack_backups.why_not_copied(self._group_name), stack_backups.WAY_OUT)
+            raise SetupError("this server has no backup command", f"Run: {stack_backups.SETUP_COMMAND}")
+        given = self._options.destination
+        destination = str(given.absolute()) if given else stack_output.folder_named_in(command)
+        if not destination:
+            raise SetupError("it is not clear where the command writes its backup", "Add --destination FOLDER")
         folder = str(self._options.folder.absolute()) if self._options.folder else self._project_folder()
         verb = "replace" if installed else "store"
-        return stack_script.script_for(command, folder), f"{verb} the backup command {place}; it starts in {folder}"
+        action = f"{verb} the backup command {place}; it starts in {folder}, and must write to {destination}"
+        return stack_script.script_for(command, folder, destination), action
 
     def _project_folder(self) -> str:
         """Return the folder of the Compose project that receives the mail, or "/" if there is none."""
@@ -184,6 +191,7 @@ class StackBackupSetup(Procedure[BackupSetupDocument]):
                 raise SetupError(f"{node} cannot receive the backup command", hint, (error,))
 
     def _schedule(self) -> None:
+        stack_output.forget_size(stack_output.destination_of(self._script))
         self._configuration.apply(self._draft(), reason=self.name)
         jobs = [job for job in self.cluster.status().jobs if job.group == self._group_name]
         has_failed = any(job.resource == self._job_name and job.failure.error for job in jobs)

@@ -76,7 +76,7 @@ def _update(manifest: Manifest, skip: Sequence[Path], progress: Progress, target
 def _mirror(trees: Sequence[LinkTree], manifest: Manifest) -> None:
     listed = _listed_mailboxes(manifest)
     listed_paths = {path for mailbox in listed for path in mailbox.paths}
-    listed_paths.update(place for service in manifest.services.values() for place in service.places.values())
+    listed_paths.update(place for service in manifest.all_services().values() for place in service.places.values())
     # First mirror all that is no mailbox. That finds the mailboxes which the manifest does not list.
     other_roots = []
     for tree in trees:
@@ -95,7 +95,7 @@ def _mirror_services(trees: Sequence[LinkTree], manifest: Manifest) -> None:
 
     Such files are what a service finds after a crash, so it can open them without knowing of backups.
     """
-    for title, service in manifest.services.items():
+    for title, service in manifest.all_services().items():
         places = list(service.places.values())
         if _sweep_until_unchanged(trees, places):
             continue

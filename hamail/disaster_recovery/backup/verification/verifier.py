@@ -97,6 +97,9 @@ class Verifier:
         for config in (*self._store.machine_configs("dovecot"), *self._store.machine_configs("postfix")):
             real_path = Path(config).resolve()
             expected[str(real_path)] = [manifest.in_backup(real_path)]
+        for container in manifest.stack.blueprint.containers if manifest.stack else ():
+            for file in filter(manifest.storage.holds, container.compose_files):
+                expected[file] = [manifest.in_backup(file)]
         for name, user in self._mailboxes.items():
             amount = manifest.amounts.get(name)
             if amount and amount.mails:

@@ -33,6 +33,7 @@ from hamail.disaster_recovery.restore.all_mail import (
     new_cluster,
     node_files,
     restored_databases,
+    restored_stack,
     service_data,
     storage,
 )
@@ -44,6 +45,7 @@ from hamail.disaster_recovery.restore.all_mail.storage import StorageSwap
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.backup.settings import secret_file
 from hamail.services.base.setup_host import Machine
+from hamail.services.docker import blueprint, engine
 from hamail.services.dovecot import uid_raise
 from hamail.services.filesystem.setup import describe_claim, non_system_file_names
 from hamail.services.postfix import commands as postfix_commands
@@ -107,6 +109,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
         self._repository = Repository(read_secret(self._secret), self._guard)
         backup, manifest, self._warnings, self._problems = _choose(self._repository, self._request)
         _require_packages(manifest)
+        restored_stack.require_no_containers(self.machine, manifest)
         with_mail = not self._request.without_mail
         # Without the mail, only the databases that each node has for itself are loaded.
         self._dumps = [dump for dump in manifest.dumps if with_mail or dump.place == "node"]
@@ -124,20 +127,26 @@ class BareRestore(Procedure[RestoreAllDocument]):
             Step("Unpacking accounts and settings", self._unpack_machine),
             Step("Restoring accounts and settings", self._restore_machine, no_return=True),
         ]
+        stopping = f"stop Postfix and Dovecot, which {'you start' if manifest.is_plain else 'hamail starts'} later"
         actions = [
-            f"stop Postfix and Dovecot, which {'you start' if manifest.is_plain else 'hamail starts'} later",
+            "restart Docker" if manifest.stack else stopping,
             "create the accounts that own mail, and replace the settings and keys of the mail services",
             *(f"load the databases of {dump.resource}, in place of any with the same names" for dump in self._dumps),
         ]
         if with_mail:
             self._check_storage(backup, manifest)
             self._warnings += warnings_about(backup, manifest)
+            if manifest.stack:
+                steps.append(Step("Pulling the images", self._pull_images))
             steps.append(Step("Restoring the mail", self._restore_mail))
             where = lists.some_of([str(place) for place in manifest.storage], PLACES_SHOWN)
             mounting = "" if manifest.is_plain else ", and mount the mail folders from there"
             actions.append(f"unpack the mail to {where}{mounting}")
             if manifest.local_services:
                 actions.append(f"replace the data of {', '.join(manifest.local_services)}")
+            if manifest.stack:
+                actions.append("pull the images that the containers had, and create and start the containers")
+                steps.append(Step("Starting the containers", self._start_containers))
         steps.append(Step("Removing the unpacked secrets", self._keep_public_files))
         if with_mail:
             steps.append(Step("Preparing the configuration", self._prepare_next_commands))
@@ -185,8 +194,9 @@ class BareRestore(Procedure[RestoreAllDocument]):
 
     def _restore_machine(self) -> None:
         service_control.stop_mail(self.machine)
-        if self._journal.is_plain:  # A reboot must not start mail on a half-restored machine.
-            self.machine.systemd.disable(*bare_single.MAIL_UNITS)
+        units = bare_single.boot_units(self._journal.manifest)
+        if self._journal.is_plain and units:  # A reboot must not start mail on a half-restored machine.
+            self.machine.systemd.disable(*units)
         self._old_machine.create_accounts(self.machine)
         for path in self._old_machine.install_settings(self.machine, self._public_files_folder / node_files.REPLACED):
             self._warn(f"The backup lacks {path}.")
@@ -215,6 +225,22 @@ class BareRestore(Procedure[RestoreAllDocument]):
     def _warn(self, warning: str) -> None:
         self._warnings.append(warning)
         self.console.warn(warning)
+
+    def _pull_images(self) -> None:
+        """Start Docker with the old machine's settings. A missing image then shows before the long unpacking."""
+        manifest = self._journal.manifest
+        assert manifest.stack is not None
+        StorageSwap(self._journal).make_folders()
+        service_control.stop_mail(self.machine, is_stack=True)
+        if not manifest.is_plain:
+            self._old_machine.mount_mail_folders(self.machine)
+            links = self._old_machine.folders.links.values()
+            restored_stack.make_linked_folders(manifest, (link.target for link in links))
+        self.machine.systemd.start(engine.SERVICE)
+        self._warnings += blueprint.fetch_images(manifest.stack.blueprint.images, self.console.progress)
+
+    def _start_containers(self) -> None:
+        restored_stack.start_containers(self._journal.manifest, self.console.progress)
 
     def _restore_mail(self) -> None:
         swap = StorageSwap(self._journal)
@@ -265,7 +291,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
         file = self._public_files_folder / CONFIGURATION
         apply_command = shell_words("hamailctl", "config", "apply", str(file))
         if manifest.is_plain:
-            self._commands = [*new_cluster.single_commands(spec, bare_single.MAIL_UNITS), apply_command]
+            self._commands = [*new_cluster.single_commands(spec, bare_single.boot_units(manifest)), apply_command]
             if self._journal.mounts != manifest.mounts:
                 disks = ", ".join(self._journal.mounts)
                 self._warn(f"The mail's disks are now {disks}. Correct the hamail:filesystem resources in {file}.")
@@ -308,7 +334,7 @@ def _choose(repository: Repository, request: RestoreRequest) -> Choice:
         )
         raise SetupError("the repository has backups of several groups", "Choose with --group or --backup", listed)
     choice = choose_backup(repository, "", request)
-    if any(package.startswith("dovecot") for package in choice.manifest.packages):
+    if choice.manifest.users or any(package.startswith("dovecot") for package in choice.manifest.packages):
         require_mailboxes(choice, request)
     return choice
 

@@ -23,6 +23,11 @@ from hamail.system.mounts import Disks
 MAIL_UNITS = (dovecot_units.SERVICE, postfix_commands.UNIT)
 
 
+def boot_units(manifest: Manifest) -> tuple[str, ...]:
+    """Return the units that would start the mail. A stack has none, because its containers are created last."""
+    return () if manifest.stack else MAIL_UNITS
+
+
 def choose_disks(journal: Journal) -> None:
     """Enter the backup's places and their disks on this machine into the journal. Raises SetupError."""
     places = list(journal.manifest.storage)
@@ -41,7 +46,9 @@ def choose_disks(journal: Journal) -> None:
 
 def require_no_mail(machine: Machine, journal: Journal) -> None:
     """Raise SetupError if this machine has somebody's mail, unless an earlier run has put it there and it is unused."""
-    may_serve = any(machine.systemd.is_enabled(unit) or machine.systemd.is_active(unit) for unit in MAIL_UNITS)
+    may_serve = any(
+        machine.systemd.is_enabled(unit) or machine.systemd.is_active(unit) for unit in boot_units(journal.manifest)
+    )
     if Path(journal.mounts[0], WORK).exists() and not may_serve:
         return
     for place in set(journal.places or ()) - set(journal.manifest.queues):

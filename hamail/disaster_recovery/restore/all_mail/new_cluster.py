@@ -58,10 +58,8 @@ def init_command(spec: ClusterSpec, group_name: str, disk: Storage, tunnel: Tunn
 
 def single_commands(spec: ClusterSpec, units: Sequence[str]) -> list[str]:
     """Return the commands that start a restored single server's mail, and set hamail up on it."""
-    return [
-        shell_words(*systemctl.command("enable", "--now", *units)),
-        shell_words("hamailctl", "init", "--single", "--cluster", spec.name, "--node", next(iter(spec.nodes))),
-    ]
+    init = shell_words("hamailctl", "init", "--single", "--cluster", spec.name, "--node", next(iter(spec.nodes)))
+    return [shell_words(*systemctl.command("enable", "--now", *units)), init] if units else [init]
 
 
 def _node_options(spec: ClusterSpec, group: GroupSpec) -> list[str]:

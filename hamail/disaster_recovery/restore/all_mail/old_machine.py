@@ -144,8 +144,7 @@ class OldMachine:
         node_provisioning.save_mail_folders(ETC, replace(self.owners, links=self.folders.links))
         for path, link in self.folders.links.items():
             mount = next((mount for mount in self._manifest.mounts if link.target == mount + path), "")
-            folder_switch.replace(
-                machine, FolderMove(path=path, target=link.target, what="mail"), mount, REPLACED_SUFFIX
-            )
-        for mount in self._manifest.mounts:
+            folder = FolderMove(path=path, target=link.target, what="mail")
+            folder_switch.replace(machine, folder, "" if self._manifest.stack else mount, REPLACED_SUFFIX)
+        for mount in () if self._manifest.stack else self._manifest.mounts:
             mail_folders.mount_all(mount, machine.root)

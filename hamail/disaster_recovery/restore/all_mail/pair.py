@@ -42,6 +42,7 @@ from hamail.disaster_recovery.restore.all_mail import (
     node_files,
     restored_databases,
     restored_logs,
+    restored_stack,
     service_data,
     storage,
 )
@@ -345,13 +346,15 @@ class PairRestore(RestoreOnPair):
             self._unpack_in_place_of_present_mail()
         if swap.journal.is_before_swap:
             duplicates.link_again(swap)
-        whole_disks = [] if self._store.is_plain else swap.mounts
+        whole_disks = [] if self._store.has_places else swap.mounts
         for mount in whole_disks:  # A bind mount would follow its folder into the set-aside mail.
             mail_folders.cover_all(str(mount))
         swap.swap()
         service_data.restore(swap)
         swap.keep_newer_files()
-        swap.recreate(link.target for link in load_mail_folders(ETC).links.values())
+        link_targets = [link.target for link in load_mail_folders(ETC).links.values()]
+        swap.recreate(link_targets)
+        restored_stack.make_linked_folders(swap.journal.manifest, link_targets)
         for mount in whole_disks:
             mail_folders.mount_all(str(mount))
         mending.mend(swap, self.console.progress)
@@ -361,7 +364,7 @@ class PairRestore(RestoreOnPair):
         restored_logs.mark(swap.mounts)
         self._complete_queues()
         if swap.journal.queue:
-            swap.hold_queued_mail(self.machine, self._store.configs("postfix"))
+            swap.hold_queued_mail(self.machine, self._store.machine_configs("postfix"))
 
     def _complete_queues(self) -> None:
         """Have Postfix create any missing folders of its queues.
@@ -371,7 +374,7 @@ class PairRestore(RestoreOnPair):
         queues = map(Path, self._prepared.swap.journal.manifest.queues)
         if all((queue / name).is_dir() for queue in queues for name in ("private", "hold")):
             return
-        for folder in self._store.configs("postfix"):
+        for folder in self._store.machine_configs("postfix"):
             try:
                 self.machine.run_checked(*postfix_commands.check(folder))
             except HamailError as error:
@@ -424,6 +427,9 @@ class PairRestore(RestoreOnPair):
 
     def _start_services(self) -> None:
         super()._start_services()
+        manifest = self._prepared.swap.journal.manifest
+        self._prepared.warnings += restored_stack.start_containers(manifest, self.console.progress)
+        restored_stack.wait_for_accounts(self._store, manifest, self.console.progress)
         stopped_s = self._stopped_s or time.monotonic()
         self._outage_ms = round((time.monotonic() - stopped_s) * 1000)
 

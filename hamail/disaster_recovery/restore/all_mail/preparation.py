@@ -4,6 +4,7 @@ This is the planning part of `hamailctl restore --all`. The journal is the file 
 choices and its progress, so that an interrupted restore can be continued.
 """
 
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
@@ -19,7 +20,8 @@ from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.repository import FileState
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, describe_backup
 from hamail.disaster_recovery.far_copy import restores as far_copy
-from hamail.disaster_recovery.restore.all_mail import making_room, service_data, storage
+from hamail.disaster_recovery.restore.all_mail import making_room, restored_stack, service_data, storage
+from hamail.disaster_recovery.restore.all_mail.carry_over import present_users
 from hamail.disaster_recovery.restore.all_mail.choice import choose_backup, require_mailboxes, warnings_about
 from hamail.disaster_recovery.restore.all_mail.duplicates import Duplicates
 from hamail.disaster_recovery.restore.all_mail.journal import Journal, read_journal
@@ -34,6 +36,7 @@ from hamail.disaster_recovery.restore.all_mail.storage import StorageSwap
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.base.places import Places
 from hamail.services.base.setup_host import Machine
+from hamail.services.docker.inside import NotRunning
 from hamail.services.dovecot.mailboxes.users import printable
 from hamail.services.postfix.settings import read_main
 from hamail.system.errors import SetupError
@@ -84,6 +87,8 @@ class Preparation:
         self.files = whole_backup.FILES / journal.stamp
         self.warnings += warnings_about(journal.backup, journal.manifest)
         self.warnings += far_copy.warn_of_replaced_settings(self._store.group)
+        if store.is_stack and not journal.unpacked:
+            self.warnings += restored_stack.warnings(journal.manifest, present_users(store, {}))
         self._planned = Verdict()  # How the plan makes room.
         self.has_room = self._check_room()  # True if the backup fits beside the present mail.
         self.newer_mails = None if journal.unpacked else self.saved.count_newer(self.swap.present_files())
@@ -153,6 +158,9 @@ class Preparation:
 
     def _new_journal(self, resource: str, backup: Backup, manifest: Manifest) -> Journal:
         mounts = [str(mount) for mount in self._store.mounts]
+        if self._store.is_stack != (manifest.stack is not None):
+            hint = "Restore the mailboxes instead: hamailctl restore @DOMAIN --in-place"
+            raise SetupError("only one of the backup and this server has its mail server in containers", hint)
         if manifest.mounts != mounts and not manifest.is_plain:
             saved = ", ".join(manifest.mounts)
             raise SetupError(f"the backup is of {saved}, but the group's storage is now {', '.join(mounts)}")
@@ -178,7 +186,7 @@ class Preparation:
             untouched=[str(folder) for folder in self._untouched_folders(manifest)],
             uses_mark=True,
         )
-        if manifest.is_plain or self._store.is_plain:
+        if manifest.places is not None or self._store.has_places:
             self._limit_to_places(journal)
         return journal
 
@@ -186,7 +194,7 @@ class Preparation:
         """Restore only what is mail by this server's own settings and records, whatever the repository names."""
         store = self._store
         saved = journal.manifest.storage
-        common = saved.common_with(store.places)
+        common = saved.common_with(store.places if store.is_plain else Places(store.mounts))
         newer = [place for place in store.places if not saved.holds(place) and not saved.are_below(place)]
         journal.mounts = [str(mount) for mount in store.mounts]
         journal.places = [str(place) for place in (*common, *newer)]
@@ -201,8 +209,10 @@ class Preparation:
 
     def _queues(self) -> list[Path]:
         configs = self._store.configs("postfix")
-        settings = (read_main(self._machine.ask, config, "queue_directory") for config in configs)
-        return [Path(main["queue_directory"]).resolve() for main in settings]
+        with suppress(NotRunning):  # Then only the backup says where the queue is.
+            settings = (read_main(self._machine.ask, config, "queue_directory") for config in configs)
+            return [Path(main["queue_directory"]).resolve() for main in settings]
+        return []
 
     def _untouched_folders(self, manifest: Manifest) -> list[Path]:
         """Return the folders of the queues, which hold acknowledged mail, and those of the databases."""
@@ -325,9 +335,11 @@ class Preparation:
         for dump in self.dumps:
             actions.append(f"replace the database {dump.resource}{rows}, and set a dump of it aside{anyway}")
         actions += service_data.actions(journal.manifest, exact=journal.exact)
+        actions += restored_stack.actions(journal.manifest)
         if journal.queue:
             actions.append("put the backup's queued mail on hold")
-        staying = "the queue and all files outside the mail folders" if journal.is_plain else "the queue and /etc"
+        has_others = journal.is_plain and not journal.manifest.stack
+        staying = "the queue and all files outside the mail folders" if has_others else "the queue and /etc"
         actions.append(f"start the services again; {staying} stay")
         return [*actions, self._newer_mail_action(), *far_actions]
 

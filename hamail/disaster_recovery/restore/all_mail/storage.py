@@ -264,7 +264,7 @@ class StorageSwap:
             self.save(surplus=[str(path) for mount in self.mounts for path in self._surplus_on(mount)])
         self._make_queues()
         for mount in self.mounts:
-            if self.journal.is_plain:  # The UIDs are raised only in the recorded places.
+            if self.journal.is_plain or self.journal.manifest.stack:  # The UIDs are raised only in the recorded places.
                 place_records.record(mount, (place for place in self._places_on(mount) if self._is_saved(place)))
             restore_detection.record_lost_writes(str(mount))  # Dovecot's agent then raises the UIDs before it starts.
             restore_detection.flag_restored_on_storage(str(mount))
@@ -376,8 +376,11 @@ class StorageSwap:
             for part in parts:
                 part.link_attachments()
             self.flush()
+        stack = self.journal.manifest.stack
         for part in parts:
-            part.bring_back(self._places_on(part.mount))
+            places = Places(self._places_on(part.mount))
+            # A newer file of a container's database would not fit the restored ones.
+            part.bring_back(places.common_with(Places(stack.mail_folders)) if stack else places)
         problems = [problem for part in parts for problem in part.problems]
         left_files = [printable(path) for part in parts for path in part.left]
         self.save(kept_newer=True, left_files=left_files, problems=[*self.journal.problems, *map(printable, problems)])
@@ -397,6 +400,7 @@ class StorageSwap:
         for queue in map(Path, self.journal.manifest.queues):
             if self._mount_of(queue):
                 self._make_like_saved(queue, self.unpacked_path(queue))
+                self._make_like_saved(queue / "hold", self.unpacked_path(queue / "hold"))
 
     def _mount_of(self, path: Path) -> Path | None:
         """Return the mount point of a path in one of the places, and None for any other."""
