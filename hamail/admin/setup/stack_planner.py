@@ -157,7 +157,7 @@ class StackPlanner:
         enabled_units = tuple(filter(machine.is_unit_enabled, engine.units_with(self._driver)))
         reasons = [f"{machine.name(change.path)}: {self._purpose_of(change.path)}" for change in changes]
         if enabled_units:
-            reasons.append(f"{' and '.join(enabled_units)}: started by hamail, no longer at boot")
+            reasons.append(f"{', '.join(enabled_units)}: started by hamail, no longer at boot")
         folders = self._folders(containers) if self._is_first else []
         return MailPlan(
             changes=changes,

@@ -30,12 +30,10 @@ def running_mail_units(machine: Machine, *, is_stack: bool = False) -> tuple[str
 
 
 def stop_mail(machine: Machine, *, is_stack: bool = False) -> None:
-    """Stop Postfix and then Dovecot. In the other order, Postfix would defer mail because Dovecot is down."""
-    if is_stack:
-        machine.systemd.stop(*running_mail_units(machine, is_stack=True))
-        return
-    for program in ("postfix", "dovecot"):
-        machine.systemd.stop(*(unit for unit in running_mail_units(machine) if unit.startswith(program)))
+    """Stop each program before the one that it needs. Postfix would defer mail, and Docker could stop no container."""
+    running = running_mail_units(machine, is_stack=is_stack)
+    for program in ("postfix", "dovecot", "docker", "containerd"):
+        machine.systemd.stop(*(unit for unit in running if unit.startswith(program)))
 
 
 def require_no_writer(machine: Machine, folders: list[str]) -> None:
