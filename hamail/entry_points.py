@@ -49,6 +49,7 @@ class EntryPoint(Enum):
     PING = "hamail.monitoring.probe.ping"
     PLACES = "hamail.services.filesystem"
     REHEARSAL = "hamail.admin.rehearsal.spare"
+    SECOND_DOCKER = "hamail.admin.rehearsal.second_docker"
     SECRETS = "hamail.admin.protect"
     SETUP_GUARD = "hamail.cli.setup.guard"
     SHUTDOWN_HOOK = "hamail.daemon.shutdown_hook"

@@ -48,7 +48,7 @@ SERVICES = (
     Service("drbd", "DRBD", Role.MIRROR, 120, 60, ("drbd.service",), single_copy_only=True),
     Service("postgresql", "PostgreSQL", Role.DATABASE, 120, 30, accounts=("postgres",)),
     Service("mariadb", "MariaDB", Role.DATABASE, 600, 60, accounts=("mysql",), single_copy_only=True, needs_seed=True),
-    Service("containers", "Containers", Role.OTHER, 180, 60, ("docker.service", "docker.socket")),
+    Service("containers", "Containers", Role.OTHER, 180, 120, ("docker.service", "docker.socket")),
     Service("filesystem", "File system", Role.OTHER, 120, 60),
     Service("vip", "Floating address", Role.OTHER, 20, 20),
     Service("systemd", "systemd unit", Role.OTHER, 100, 100),

@@ -337,8 +337,6 @@ def _unproven_spare_lines(status: Status) -> Iterator[SummaryLine]:
             if spare.untested and spare.can_take_over and not spare.flaws:
                 text = f"{spare.node} is untested as a spare of {group.name}"
                 step = f"to rehearse now, run hamailctl test spare {spare.node} --group {group.name}"
-                if spare.proof and spare.proof.cannot_rehearse:
-                    step = "only a switchover shows that the stack runs there"
                 yield SummaryLine(level=Level.NOTE, text=text, why=spare.untested, step=step)
             if spare.releases:
                 text = f"{spare.node} runs {spare.releases.spare}, and {group.owner} runs {spare.releases.active}"

@@ -36,6 +36,7 @@ from hamail.services.base import conflicting_software
 from hamail.services.base import network_settings as vip_settings
 from hamail.services.companions import checks as companion_checks
 from hamail.services.containers import facts as container_facts
+from hamail.services.containers import inner_settings
 from hamail.services.dns import checks as dns_checks
 from hamail.services.drbd import checks
 from hamail.services.filesystem import settings as filesystem_settings
@@ -237,6 +238,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
     program_facts[dns_checks.FACTS] = collect_or("names", lambda: dns_checks.collect_facts(groups), ProgramFacts())
     if any(GroupParts(group).stack for group in groups):
         program_facts[container_facts.FACTS] = container_facts.collect_facts(Host())
+        program_facts[inner_settings.FACTS] = collect_or("containers", inner_settings.noted, ProgramFacts())
     no_digests: tuple[dict[str, str], int] = ({}, 0)
     digests, left_out = collect_or("configuration files", lambda: mail_facts.config_digests(groups), no_digests)
     return MachineFacts(

@@ -17,11 +17,12 @@ from msgspec.structs import replace
 
 from hamail.admin import local_node
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
-from hamail.admin.rehearsal import spare
+from hamail.admin.rehearsal import second_docker, spare
 from hamail.admin.troubleshooting_archive import Redactor
 from hamail.admin.twin import regular
 from hamail.api.client import ControlClient
 from hamail.core.model.good_state import GoodState
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.rehearsals import ExaminationRequest, Finding, Verdict
 from hamail.system.errors import HamailError, SetupError
 
@@ -44,6 +45,8 @@ def _examine(request: ExaminationRequest) -> Finding:
     if request.what == "compare":
         return regular.compare_with_active_node(machine_with_long_timeouts(), cluster, me, group.name)
     records = (record for record in cluster.status().good_states if record.group == group.name)
+    if stack := GroupParts(group).stack:
+        return second_docker.rehearse(stack)
     return spare.rehearse(machine_with_long_timeouts(), state, next(records, GoodState(group=group.name)))
 
 

@@ -27,6 +27,7 @@ from hamail.core.model.client_access import (
     describe_ports,
     outages_of,
 )
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.reason import Reason, reason, reason_code
 from hamail.core.model.rehearsals import SpareProof
 from hamail.core.model.state import ClusterState, Move, Phase, Trigger
@@ -39,6 +40,8 @@ CONFIRMED_FOR_MS = 60_000  # Their result counts for this long after they began.
 DISTURBED_MS = 10_000  # A restart or a change of packages that is more recent than this may still be going on.
 AFTER_SWITCHOVER_MS = 60_000  # An outage that begins this soon after a switchover is blamed on that switchover.
 SHARED_AFTER_SWITCHOVER_MS = 20_000  # The same, for a fault that the test of a spare would not show.
+# After these moves, the former node was well when the group left it.
+PLANNED_TRIGGERS = (Trigger.SWITCHOVER, Trigger.FAILBACK, Trigger.LEFT, Trigger.STANDBY, Trigger.BAN)
 FOLLOWED_MS = 600_000  # An outage that begins this soon after a move for an outage has followed the group.
 # With one of these problems, the stop could end in a fence, or the group could not start or would lose mail elsewhere.
 RISKY_CAUSES = frozenset(
@@ -138,9 +141,10 @@ def outage_verdict(
     if why := _why_left_alone(state, facts, group, outages):
         return OutageVerdict(why)
     outage = _Outage(state, facts, group, outages)
-    if back := outage.node_before_switchover():
-        return outage.go_back(back)
-    return outage.remedy()
+    back = outage.node_before_planned_move()
+    way_back = outage.go_back(back) if back else None
+    # While the former node is not well, as during its reboot, the usual remedies apply.
+    return way_back if way_back and way_back.target else outage.remedy()
 
 
 class _Outage:
@@ -207,10 +211,10 @@ class _Outage:
         since_ms = max(self._earliest.since_ms, self._access.disturbed_ms, *times_ms)
         return since_ms + stretched_ms(wait_ms, self._state.spec.detection_ms)
 
-    def node_before_switchover(self) -> NodeName | None:
-        """Return the node that served the clients until a switchover caused this outage, or None.
+    def node_before_planned_move(self) -> NodeName | None:
+        """Return the node that served the clients until a planned move caused this outage, or None.
 
-        Overload is not blamed on the switchover, because all clients reconnect after one.
+        Overload is not blamed on the move, because all clients reconnect after one.
         """
         move = self._last_move
         window_ms = AFTER_SWITCHOVER_MS if self._proven else SHARED_AFTER_SWITCHOVER_MS
@@ -219,7 +223,7 @@ class _Outage:
             return None
         if all(self._is_busy(outage) or self._why_only_reported(outage) for outage in self._outages):
             return None
-        return move.source if _is_caused_by_switchover(self._state, move, self._began_ms) else None
+        return move.source if _is_caused_by_planned_move(self._state, move, self._began_ms) else None
 
     def go_back(self, node: NodeName) -> OutageVerdict:
         """Return the move back to `node`. It has just served the clients, so no other evidence is needed."""
@@ -262,7 +266,9 @@ class _Outage:
 
         Such a move must neither undo what an administrator did nor risk a greater outage.
         """
-        if any(outage.missing and not outage.partial for outage in self._outages):
+        # The agent of a stack knows whether an administrator has stopped the container of a port.
+        is_told_by_agent = GroupParts(self._state.spec.groups[self._group]).stack is not None
+        if not is_told_by_agent and any(outage.missing and not outage.partial for outage in self._outages):
             return reason("clients.removed")
         why = connectivity.why_every_fence_ends_majority(self._state.spec, self._facts, self._owner)
         return why and reason("clients.unfenceable", why=why)
@@ -339,10 +345,10 @@ def is_confirmed(access: ClientAccess, due_ms: int, at_ms: int, detection_ms: in
     return access.confirmed_ms >= max(earliest_ms, oldest_valid_ms)
 
 
-def _is_caused_by_switchover(state: ClusterState, move: Move, began_ms: int) -> bool:
+def _is_caused_by_planned_move(state: ClusterState, move: Move, began_ms: int) -> bool:
     """True if this is a planned move before which clients were served."""
     group_state = state.group(move.group)
-    planned = move.trigger in (Trigger.SWITCHOVER, Trigger.FAILBACK) and move.source not in (None, group_state.owner)
+    planned = move.trigger in PLANNED_TRIGGERS and move.source not in (None, group_state.owner)
     recorded = recorded_outages(state.events, move.group)
     down_before = any(begin < move.started_at_ms < (end or began_ms) for begin, end in recorded)
     return planned and not down_before and move.started_at_ms <= began_ms

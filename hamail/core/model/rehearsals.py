@@ -57,7 +57,7 @@ class SpareProof(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_due: bool = False  # True if that is only because the next rehearsal has not taken place yet.
     compared: bool = False  # True if the comparison with the active node has a result.
     unsettled: str = ""  # What differs from the active node, and has been neither copied nor dismissed.
-    cannot_rehearse: bool = False  # True for a stack, whose images are on the storage. It always stays untested.
+    cannot_rehearse: bool = False  # Only hamail 0.5.0 sets this, for a stack.
     releases: Releases | None = None  # Set while they differ. Settings are then not copied.
 
     @property

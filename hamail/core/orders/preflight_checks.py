@@ -195,7 +195,7 @@ def _check_release(
         return []
     name = "release"
     cause = reason("check.other_release", target=target, release=proof.releases.spare, active=proof.releases.active)
-    if planned and proof.untested and not proof.cannot_rehearse:
+    if planned and proof.untested:
         cause = reason("check.release_untested", difference=cause, why=proof.untested)
         return [make_check(name, PreflightVerdict.WARNING, cause, reason("advice.rehearse", target=target))]
     return [make_check(name, PreflightVerdict.NOTE, cause)]

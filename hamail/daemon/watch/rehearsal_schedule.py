@@ -5,7 +5,6 @@ is a checksum of all that a result depends on, so a new subject means that the r
 """
 
 from msgspec import Struct, field
-from msgspec.structs import replace
 
 from hamail.core.model.base import GroupName
 from hamail.core.model.rehearsals import REHEARSAL_FAILED, Examination, Finding, SpareProof, Verdict
@@ -22,9 +21,6 @@ DAILY_BUDGET_MS = 240_000
 FIRST = "it has not rehearsed a takeover yet"
 CHANGED = "it has changed since its last rehearsal"
 OLD = "its last rehearsal is more than two days old"
-STACK = "the stack itself cannot be started on a spare, because its images are on the storage"
-# What a spare of a stack is compared in, instead of a rehearsal.
-COMPARED_FOR_STACK = "Docker's version, the processor's architecture and the files that containers bind"
 
 
 class Record(Struct, frozen=True, kw_only=True):
@@ -119,32 +115,6 @@ class Schedule(Struct, kw_only=True):
             compared=is_compared,
             unsettled=comparison.finding.why if comparison else "",
         )
-
-    def proof_for_stack(self, group: GroupName, now_ms: int) -> SpareProof:
-        """Like `proof`, for a group with a stack. Only its comparison counts."""
-        comparison = self.last("compare", group)
-        untested = why_stack_is_untested(comparison.finding if comparison else None)
-        proof = self.proof(group, "", now_ms)
-        return replace(proof, rehearsed_ms=0, untested=untested, is_due=False, cannot_rehearse=True)
-
-
-def why_stack_is_untested(comparison: Finding | None) -> str:
-    """Say that the stack is untested, and whether the machines were compared instead."""
-    if comparison is None or comparison.verdict is Verdict.UNTESTED:
-        return f"{STACK}. {COMPARED_FOR_STACK} have not been compared with the active node either"
-    return f"{STACK}. Instead, {COMPARED_FOR_STACK} were compared with the active node"
-
-
-def finding_for_stack(comparison: Finding) -> Finding:
-    """Return the answer to a request for a rehearsal of a stack, given a fresh comparison. It is never a pass."""
-    endings = {
-        Verdict.PASSED: ", and nothing is left to settle",
-        Verdict.FAILED: f". The spare differs in {comparison.why}: run hamailctl sync machine",
-        Verdict.UNTESTED: f": {comparison.why}",
-    }
-    return replace(
-        comparison, verdict=Verdict.UNTESTED, why=why_stack_is_untested(comparison) + endings[comparison.verdict]
-    )
 
 
 def _why_untested(record: Record | None, subject: str, now_ms: int) -> str:

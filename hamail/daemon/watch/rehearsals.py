@@ -3,8 +3,6 @@
 Both kinds of check are called "examinations". hamail-examine@.service does the work as root. A rehearsal must never
 delay a real start of a group. So when a group is about to start or stop here, the rehearsal "gives way": this module
 closes the connection to the service, which stops the work.
-
-A stack is never rehearsed, because its images are on the storage. Its spare is only compared.
 """
 
 import asyncio
@@ -32,7 +30,7 @@ from hamail.core.state.decision_record import ellipsize
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
-from hamail.daemon.watch.rehearsal_schedule import Schedule, finding_for_stack
+from hamail.daemon.watch.rehearsal_schedule import Schedule
 from hamail.monitoring import open_steps
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.patience import stretched_s
@@ -114,9 +112,6 @@ class RehearsalWatch(BackgroundLoop):
         shared = (group for group in groups if self._engine.me in group.nodes and len(group.nodes) > 1)
         return [group.name for group in shared if GroupParts(group).mail_servers or GroupParts(group).stack]
 
-    def _has_stack(self, group: GroupName) -> bool:
-        return GroupParts(self._engine.state.spec.groups[group]).stack is not None
-
     def _spare_groups(self) -> list[GroupName]:
         """Return those mail groups for which this node is a spare now."""
         return [name for name in self._mail_groups() if self._engine.state.group(name).owner != self._engine.me]
@@ -152,8 +147,6 @@ class RehearsalWatch(BackgroundLoop):
             return False
         if what == "compare":
             return self._has_sync(group) and bool(self._checksum_of(group_state.owner))
-        if self._has_stack(group):
-            return False
         # `results` holds the error of the last quick test, so "" is a pass. The other two dicts list lesser faults.
         has_passed = self._tester.results.get(group) == "" and group not in self._tester.flaws | self._tester.unlinked
         return has_passed and not placement.why_ineligible(state, self._engine.facts(), group, self._engine.me)
@@ -193,16 +186,13 @@ class RehearsalWatch(BackgroundLoop):
         return next((f"after move {move.id}" for move in failures), "")
 
     def _proof(self, group: GroupName, now_ms: int) -> SpareProof:
-        if self._has_stack(group):
-            return self._schedule.proof_for_stack(group, now_ms)
         return self._schedule.proof(group, self._subject("rehearse", group), now_ms)
 
     def _publish(self) -> None:
         now_ms = self._shell.time_ms()
         groups = self._spare_groups()
         proofs = {name: self._proof(name, now_ms) for name in groups}
-        rehearsed = [name for name in groups if not self._has_stack(name)]
-        flaws = {name: flaw for name in rehearsed if (flaw := self._schedule.flaw(name))}
+        flaws = {name: flaw for name in groups if (flaw := self._schedule.flaw(name))}
         if (proofs, flaws) != (self._tester.proofs, self._tester.failed_rehearsals):
             self._tester.proofs = proofs
             self._tester.failed_rehearsals = flaws
@@ -288,8 +278,6 @@ class RehearsalWatch(BackgroundLoop):
             return _untested(f"it is no spare of {request.group}, or that group has no mail server")
         if self._must_give_way():
             return _untested(GAVE_WAY)
-        if request.what == "rehearse" and self._has_stack(request.group):
-            return finding_for_stack(await self._examine("compare", request.group, is_wanted=True))
         if request.what == "rehearse" and self._lacks_comparison(request.group):
             await self._examine("compare", request.group, is_wanted=True)  # A pass alone would look like a whole twin.
         return await self._examine(request.what, request.group, is_wanted=True)

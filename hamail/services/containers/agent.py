@@ -1,29 +1,27 @@
 """The resource agent hamail:containers, which runs Docker with all its containers where the storage is.
 
-The start removes what an earlier dockerd has left, starts Docker, and holds new clients until their port greets. The
-stop gives Docker some time, and then kills what remains. Only the kernel is asked whether anything still runs.
+The start removes what an earlier dockerd has left, starts Docker, and holds new clients until they can be served. The
+stop gives the containers their time, and then kills what remains. Only the kernel is asked whether anything still runs.
 """
 
 import re
 import signal
-import time
-from collections.abc import Iterator
 from contextlib import suppress
 
 from hamail.ocf import start_guard, stop_evidence, systemd_units
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.parameters import Kind, Parameter
-from hamail.ocf.saved_state import kill_background, start_background, write_note
+from hamail.ocf.saved_state import kill_background, start_background
 from hamail.ocf.trouble import Trouble
-from hamail.services.containers import greetings, monitor, network, set_up
-from hamail.services.docker import engine, mail_ports, running
-from hamail.services.dovecot import stale_locks
+from hamail.services.containers import containerd, memory, monitor, network, ports_in_use, readiness, set_up, single
+from hamail.services.docker import engine, inside, mail_ports, running
+from hamail.services.dovecot import stale_locks, uid_raise
 from hamail.services.drain import firewall, tools
 from hamail.services.shared_settings import digests
+from hamail.services.storage_safety import restore_detection
 from hamail.system.host import Host, is_below
-from hamail.system.mail_client import NoAnswer
-from hamail.system.patience import ExactLimit, stretched_s
+from hamail.system.patience import ExactLimit
 from hamail.system.processes import boottime_s, send_signal
 from hamail.system.waiting import wait_until
 
@@ -31,21 +29,22 @@ NOTE = "containers"  # The name under which the start's epoch is recorded.
 LOCK_SEARCH = "containers-lock-search"  # The name of the background search for stale locks.
 LOCK_SEARCH_S = 1.0  # How long a start after a failure waits for that search.
 POLL_S = 0.05
-PROGRESS_EVERY_S = 5.0
-ABSENT_S = 15.0  # The start stops waiting for a port if no container has run for it this long.
-HOLD_MARGIN_S = 60  # The kernel ends the hold of new clients this long after `start_s`, even if the agent is killed.
+KILL_S = 20.0  # This much of a stop's time limit is kept for killing what has not ended.
+DOCKER_STOP_S = 10  # Docker gets this much longer to stop than its slowest container.
 
 PARAMETERS = (
     Parameter(
         name="ports",
         short="the mail ports that the containers publish",
-        long="The start waits until each greets, and holds its clients meanwhile.",
+        long="The start holds their clients until each greets and the filters of Postfix listen.",
         required=True,
         check=mail_ports.parameter_problem,
     ),
     Parameter(
         name="start_s",
         short="longest wait for the ports after Docker has started, in seconds",
+        long="Containers that are silent after half of it are recreated. If this is not set, that happens when a start "
+        "takes four times as long as the last one, and at least 40 seconds.",
         kind=Kind.INTEGER,
         default="360",
         minimum=1,
@@ -53,7 +52,8 @@ PARAMETERS = (
     Parameter(
         name="stop_s",
         short="time that the containers get to stop, in seconds",
-        long="They are then killed. That happens sooner if half of the stop's time limit is used up.",
+        long="They are then killed. If this is not set, they get as long as they ask for, as with stop_grace_period. "
+        "The stop's time limit always applies.",
         kind=Kind.INTEGER,
         default="20",
         minimum=0,
@@ -61,7 +61,8 @@ PARAMETERS = (
     Parameter(
         name="watchdog_s",
         short="time that the suite's own watchdog gets in an outage, in seconds",
-        long="The alert is raised meanwhile. hamail restarts Docker two minutes after that time.",
+        long="The alert is raised meanwhile. hamail then recreates the failing containers, and later restarts Docker. "
+        "Containers that start or end meanwhile can double this time.",
         kind=Kind.INTEGER,
         default="120",
         minimum=0,
@@ -104,19 +105,22 @@ PARAMETERS = (
 
 def start(call: Call) -> None:
     """Start Docker, and wait for the ports. A Docker that runs already, but not for this group, is restarted."""
+    inside.look_in_containers(memory.folder(call))
+    if call.is_single:
+        single.start(call)
+        return
     set_up.require(call)
-    ports = mail_ports.parse(call.text("ports"))
     is_ours = start_guard.started_under_current_epoch(call, NOTE)
     if not is_ours or systemd_units.query_state(engine.SERVICE).down:
         _stop_everything(call)
-    hold_s = call.number("start_s") + HOLD_MARGIN_S
-    firewall.hold_until_greeting(call, ports, hold_s)
+    readiness.hold(call, mail_ports.parse(call.text("ports")))
     firewall.release(call)  # The rules of an earlier stop here may not have expired yet.
     try:
         network.add_rules(call)
         if systemd_units.query_state(engine.SERVICE).down:
             _start_docker(call)
-        _wait_for_ports(call, ports, hold_s)
+        monitor.note_stop_time(engine.read_containers(Host()))
+        readiness.wait(call)
         network.keep_rules(call)
     finally:
         firewall.end_hold_until_served(call)
@@ -128,11 +132,19 @@ def _start_docker(call: Call) -> None:
     if not host.path(engine.data_root(host)).is_dir():
         raise Failure(Code.GENERIC, f"Docker's data is missing: {engine.data_root(host)} leads to no folder")
     network.remove_old_bridges()
+    _raise_uids_after_restore(call)
     _remove_stale_locks(call)
     monitor.forget()
     start_guard.before_start(call, NOTE)
     call.cgroup(f"/{engine.SLICE}")
     systemd_units.start(engine.SERVICE, call.remaining_s())
+
+
+def _raise_uids_after_restore(call: Call) -> None:
+    """Raise the IMAP UIDs if the storage was restored from a backup, so that no UID is used twice."""
+    for point in call.meta("hamail_mounts").splitlines():
+        restore_detection.check_and_repair_claim(point)
+        uid_raise.raise_uids_if_needed(call, point)
 
 
 def _remove_stale_locks(call: Call) -> None:
@@ -152,50 +164,18 @@ def _remove_stale_locks(call: Call) -> None:
         start_background(LOCK_SEARCH, lambda: stale_locks.finish_search(search))
 
 
-def _wait_for_ports(call: Call, ports: list[int], hold_s: int) -> None:
-    """Wait until each port greets, and then let its clients in.
-
-    A port that stays silent does not fail the start, which would stop the working ports too. The monitor reports it.
-    """
-    floating = call.meta("hamail_addresses").split()
-    began_s = boottime_s()
-    last_run_s = dict.fromkeys(ports, began_s)  # When a container last ran for each port that has not greeted.
-    given_up: list[int] = []
-    while last_run_s and boottime_s() - began_s < call.limit_s("start_s"):
-        for port in _ports_with_container(list(last_run_s)):
-            if call.remaining_s(0) < call.timeout_ms / 1000 - PROGRESS_EVERY_S:
-                call.progress(f"waiting for the containers to greet on port {port}")
-            last_run_s[port] = boottime_s()
-            with suppress(NoAnswer):
-                greetings.check(port, floating, greetings.WAIT_S)
-                del last_run_s[port]
-                firewall.hold_until_greeting(call, [*last_run_s, *given_up], hold_s)
-        for port in [port for port, at_s in last_run_s.items() if boottime_s() - at_s > stretched_s(ABSENT_S)]:
-            given_up.append(port)
-            del last_run_s[port]
-        if last_run_s:
-            time.sleep(POLL_S)
-    if silent_ports := [*last_run_s, *given_up]:
-        call.warn(f"port {', '.join(map(str, silent_ports))} does not greet. See: docker ps --all")
-    else:
-        write_note(monitor.SERVED)
-
-
-def _ports_with_container(ports: list[int]) -> Iterator[int]:
-    """Yield those of the ports that a running container publishes."""
-    running_ids = running.process_of_each_container().keys()
-    containers = [container for container in engine.read_containers(Host()) if container.id in running_ids]
-    return (port for port in ports if any(container.publishes(port) for container in containers))
-
-
 def _report_to_executor(call: Call, state: systemd_units.UnitState) -> None:
     if main_process := state.main_process():
         call.watch(main_process)
     call.cgroup(engine.SERVICE)
+    containerd.report(call)
     call.cgroup(f"/{engine.SLICE}")
 
 
 def stop(call: Call) -> None:
+    if call.is_single:
+        single.stop(call)
+        return
     if not systemd_units.systemd_runs():
         return
     _stop_everything(call)
@@ -213,12 +193,19 @@ def _stop_everything(call: Call) -> None:
         for unit in engine.UNITS:  # The socket would start Docker again.
             with suppress(Failure):  # The unit may be masked or missing. What matters is verified below.
                 systemd_units.begin_stop(unit, alone=True)
-    if state.down and not state.processes() and not running.all_processes():
-        return
-    patience_s = min(call.number("stop_s"), call.remaining_s() / 2)
-    if not wait_until(lambda: not state.processes(), ExactLimit(patience_s), POLL_S) or running.all_processes():
-        _kill_the_rest(call, state)
-    systemd_units.ensure_inactive(engine.SERVICE, call.remaining_s(), call.remaining_s(), alone=True)
+    if not state.down or state.processes() or running.all_processes():
+        if not wait_until(lambda: not state.processes(), stop_patience(call), POLL_S) or running.all_processes():
+            _kill_the_rest(call, state)
+        systemd_units.ensure_inactive(engine.SERVICE, call.remaining_s(), call.remaining_s(), alone=True)
+    containerd.stop(call)
+
+
+def stop_patience(call: Call) -> ExactLimit:
+    """Return how long Docker may take to stop. The containers' own times come from a note, as the storage may hang."""
+    wanted_s = call.number("stop_s")
+    if not call.given("stop_s"):
+        wanted_s = max(wanted_s, monitor.noted_stop_s() + DOCKER_STOP_S)
+    return ExactLimit(min(wanted_s, max(call.remaining_s(KILL_S), call.remaining_s() / 2)))
 
 
 def _kill_the_rest(call: Call, docker: systemd_units.UnitState) -> None:
@@ -237,6 +224,9 @@ def _kill_the_rest(call: Call, docker: systemd_units.UnitState) -> None:
 
 
 def monitor_stack(call: Call) -> Code | None:
+    inside.look_in_containers(memory.folder(call))
+    if call.is_single:
+        return single.monitor_stack(call)
     if not systemd_units.systemd_runs():
         return Code.NOT_RUNNING
     state = systemd_units.query_state(engine.SERVICE)
@@ -256,6 +246,15 @@ def monitor_stack(call: Call) -> Code | None:
     return None
 
 
+def validate(call: Call) -> None:
+    if call.is_single:
+        single.validate(call)
+        return
+    set_up.validate(call)
+    if call.spare and systemd_units.query_state(engine.SERVICE).down:
+        ports_in_use.require_free(mail_ports.parse(call.text("ports")))
+
+
 AGENT = Agent(
     name="containers",
     version="1.0",
@@ -265,8 +264,8 @@ AGENT = Agent(
     "and works only under hamail.",
     parameters=PARAMETERS,
     start=Action(run=start, timeout_s=180),
-    stop=Action(run=stop, timeout_s=60),
+    stop=Action(run=stop, timeout_s=120),
     monitor=Action(run=monitor_stack, timeout_s=60, interval_s=15, depth=0),
-    validate=Action(run=set_up.validate, timeout_s=20),
+    validate=Action(run=validate, timeout_s=20),
     more=stop_evidence.actions(),
 )

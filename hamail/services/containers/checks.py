@@ -1,10 +1,22 @@
 """doctor's checks of a mail server in containers. That Docker does not start at boot is part of `boot-services`."""
 
 from hamail.core.model.resource_reports import CAUSE_MAIL_OUTSIDE
-from hamail.services.base.checks import CheckResults, Findings, advise, check, fail, ok, warn
-from hamail.services.containers import docker_checks
+from hamail.services.base.checks import (
+    CheckResults,
+    Findings,
+    advise,
+    check,
+    fail,
+    ok,
+    results_for_faults,
+    unknown,
+    warn,
+)
+from hamail.services.containers import docker_checks, inner_settings
 from hamail.services.containers.docker_checks import stacks_in
 from hamail.services.docker import mail_ports
+from hamail.services.dovecot import checks as dovecot_checks
+from hamail.services.postfix import checks as postfix_checks
 
 PROBE_PARAMETERS = ("probe_user", "probe_password_file", "probe_address")
 
@@ -45,6 +57,38 @@ def check_test_account(findings: Findings) -> CheckResults:
 
 
 @check(
+    "containers-settings",
+    "Dovecot's mail_fsync and version, Postfix's soft_bounce, and the append-only file of a Redis in the containers",
+    "a power cut damages mailbox indexes, or loses the newest keys and filter data",
+)
+def check_settings(findings: Findings) -> CheckResults:
+    for group, _ in stacks_in(findings):
+        noted = {node: findings.program_facts(node, inner_settings.FACTS) for node in group.nodes}
+        known = {node: facts.settings for node, facts in noted.items() if facts and facts.settings}
+        for node, values in known.items():
+            yield from _judge_settings(node, values)
+        if not known:
+            yield advise(group.name, "its settings are read once it has run without a fault", "repeat this in a minute")
+
+
+def _judge_settings(node: str, values: dict[str, str]) -> CheckResults:
+    where = f"in the suite's own settings, and apply them on {node}"
+    if problem := values.get(inner_settings.PROBLEM):
+        yield unknown(node, problem)
+    if fsync := values.get("mail_fsync"):
+        remedy = f"give Dovecot mail_fsync = always {where}"
+        faults = (fault._replace(remedy=remedy) for fault in dovecot_checks.fsync_faults(fsync, node))
+        yield from results_for_faults(node, faults, "mail_fsync = always")
+    if version := values.get("dovecot_version"):
+        yield dovecot_checks.judge_version(node, version)
+    if bounce := values.get("soft_bounce"):
+        yield postfix_checks.judge_soft_bounce(node, bounce, f"give Postfix soft_bounce = no {where}")
+    for name in values.get(inner_settings.FORGETFUL, "").split():
+        text = f"the Redis in {name} keeps its newest data only in memory, so a failover loses it"
+        yield warn(node, text, f"run `config set appendonly yes` in it, and then give it appendonly yes {where}")
+
+
+@check(
     "containers-limits",
     "nothing; it names what hamail cannot see inside the containers",
     "a fault there goes unnoticed unless the suite or your own monitoring reports it",
@@ -52,10 +96,10 @@ def check_test_account(findings: Findings) -> CheckResults:
 def name_limits(findings: Findings) -> CheckResults:
     for group, _ in stacks_in(findings):
         text = (
-            "inside the containers, hamail does not check the settings, the queue, mail to other servers, filters, "
-            "databases, DKIM keys, the webmail, or whether mail is on the disk before it is acknowledged"
+            "inside the containers, hamail does not check mail to other servers, what the filters decide, databases, "
+            "DKIM keys or the webmail"
         )
         yield advise(group.name, text, "watch these with the suite's own tools")
 
 
-CHECKS = (*docker_checks.CHECKS, check_troubles, check_test_account, name_limits)
+CHECKS = (*docker_checks.CHECKS, check_troubles, check_test_account, check_settings, name_limits)

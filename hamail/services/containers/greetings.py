@@ -2,8 +2,9 @@
 
 from collections.abc import Sequence
 
-from hamail.services.docker import mail_ports
+from hamail.services.docker import engine, mail_ports
 from hamail.system import mail_client
+from hamail.system.host import Host
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind
 
 LOOPBACK = "127.0.0.1"
@@ -11,8 +12,10 @@ WAIT_S = 10.0  # postscreen lets a new client wait for 6 s.
 
 
 def connect(port: int, floating: Sequence[str], seconds: float) -> MailSession:
-    """Connect to a port at the loopback address, or else at a floating one, to which it may be bound."""
-    *earlier, last = (mail_client.join_endpoint(host, port) for host in (LOOPBACK, *floating))
+    """Connect to a port at the loopback address, or else at another one to which it may be bound."""
+    published = (one for container in engine.read_containers(Host()) for one in container.ports)
+    bound = (one.address for one in published if one.number == port and one.address not in engine.ANY_ADDRESS)
+    *earlier, last = (mail_client.join_endpoint(host, port) for host in dict.fromkeys((LOOPBACK, *floating, *bound)))
     with_tls = port in mail_ports.WITH_TLS
     for endpoint in earlier:
         try:

@@ -76,7 +76,7 @@ class StackTestRun:
         program.send(token)
         self._steps.append(f"accepted on port {program.sending_port}")
         if not wait_until(lambda: program.collect(token), ARRIVAL_S, PAUSE_S):
-            raise HamailError(f"the mail has not reached the inbox of {user}. See the containers' logs: docker logs")
+            raise HamailError(f"the mail has not reached the inbox of {user}. See: docker logs --tail 100 NAME")
         self._steps += [f"delivered to INBOX of {user}", f"found through port {program.imap_port}", "removed again"]
 
 

@@ -20,6 +20,7 @@ from hamail.system.text.files import TextError, read_secret
 CHECK_EVERY_S = 55  # While all is well. After a failure, each monitor checks.
 SEND_EVERY_S = 600  # Suites limit how many mails an account may send, to as few as 200 a day.
 REFUSED_PAUSE_S = 900  # The pause after a wrong password, because a suite may ban a client that keeps trying.
+LATE_S = 10  # The queue is flushed for a mail that takes longer.
 ARRIVAL_S = 35  # A mail that has not arrived after this time counts as stuck.
 RESEND_S = 120  # A stuck mail may wait for a later attempt, so a new one is sent after this time.
 # The names of the notes that one monitor leaves for the next.
@@ -27,6 +28,7 @@ _CHECKED = "containers-checked"  # When the last check was made.
 _REFUSED = "containers-refused"  # The trouble of a wrong password.
 _TOKEN = "containers-token"  # noqa: S105 - The mark in the subject of the mail that is on its way.
 _SENT = "containers-sent"  # When the last mail was sent.
+_STUCK = "containers-stuck"  # The epoch in which a mail has got stuck. Only an arrival ends that, and no restart.
 _AWAITED = "containers-awaited"  # When the first mail was sent that has not arrived.
 
 
@@ -39,6 +41,15 @@ def _age_s(note: str) -> float:
     """Return the seconds since the time in the note, or infinity if there is none."""
     noted_s = read_note_time_s(note)
     return float("inf") if noted_s is None else boottime_s() - noted_s
+
+
+def is_awaited() -> bool:
+    """True while a test mail is on its way."""
+    return bool(read_note(_TOKEN))
+
+
+def is_late() -> bool:
+    return is_awaited() and _age_s(_AWAITED) > LATE_S
 
 
 def check(call: Call) -> None:
@@ -59,7 +70,9 @@ def check(call: Call) -> None:
     is_due = _age_s(_SENT) >= (RESEND_S if read_note(_TOKEN) else SEND_EVERY_S)
     if account.address and program.sending_port and is_due:
         _send(program)
-    if read_note(_AWAITED) and _age_s(_AWAITED) > stretched_s(ARRIVAL_S):
+    epoch = f"epoch {call.epoch}"
+    if read_note(_AWAITED) and (_age_s(_AWAITED) > stretched_s(ARRIVAL_S) or read_note(_STUCK) == epoch):
+        write_note(_STUCK, epoch)
         detail = f"the test mail to {account.address} was accepted, but has not reached its inbox"
         raise Trouble("temporary-failure", detail, Outage.DELIVERY)
     write_note(_CHECKED)
@@ -84,7 +97,7 @@ def _collect(program: MailProgram, account: Account) -> None:
     except NoAnswer as error:
         raise Trouble("temporary-failure", f"{account.user} cannot open the inbox: {error}", Outage.LOGIN) from None
     if has_arrived:
-        for note in (_TOKEN, _AWAITED):
+        for note in (_TOKEN, _AWAITED, _STUCK):
             delete_note(note)
 
 

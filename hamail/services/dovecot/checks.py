@@ -105,19 +105,19 @@ def check_version(findings: Findings) -> CheckResults:
         if node in surveys and surveys[node].unknown_format:
             yield warn(node, surveys[node].unknown_format, "upgrade hamail, unless that file is only damaged")
         elif version := values.get("dovecot_version"):
-            yield _judge_version(node, version)
+            yield judge_version(node, version)
         else:
             yield unknown(node, "Dovecot has not printed its version", f"on {node}: dovecot --version")
     jobs = findings.status.jobs if findings.status else ()
     for job in jobs:
         if job.far and job.far.dovecot:
-            yield _judge_version(job.far.server, job.far.dovecot)
+            yield judge_version(job.far.server, job.far.dovecot)
         elif job.far:
             remedy = "check that it answers, and upgrade hamail there and on the nodes"
             yield unknown(job.far.server, "it has not reported its version of Dovecot", remedy)
 
 
-def _judge_version(server: str, version: str) -> CheckResult:
+def judge_version(server: str, version: str) -> CheckResult:
     if versions.is_known(version):
         return ok(server, f"hamail knows the files of Dovecot {version}")
     return warn(server, versions.describe_unknown(version), f"on {server}: upgrade hamail")

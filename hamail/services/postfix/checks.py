@@ -468,11 +468,13 @@ def _without_own_names(findings: Findings, destinations: str) -> str:
 @check("postfix-bounces", "soft_bounce is off", "mail that should be refused stays in the senders' queues for days")
 def check_soft_bounce(findings: Findings) -> CheckResults:
     for node, values in findings.settings_by_node("postfix").items():
-        if values.get("soft_bounce") == "yes":
-            text = "soft_bounce = yes: mail that should be refused is retried again and again"
-            yield warn(node, text, _postconf_remedy(node, "soft_bounce = no"))
-        else:
-            yield ok(node, "soft_bounce = no")
+        yield judge_soft_bounce(node, values.get("soft_bounce", ""), _postconf_remedy(node, "soft_bounce = no"))
+
+
+def judge_soft_bounce(node: str, value: str, remedy: str) -> CheckResult:
+    if value == "yes":
+        return warn(node, "soft_bounce = yes: mail that should be refused is retried again and again", remedy)
+    return ok(node, "soft_bounce = no")
 
 
 CHECKS = (

@@ -6,7 +6,7 @@
 WORDING = {
     "clients.outage": "{group} runs on {node}, but {what} ({detail:quoted}).",
     "clients.served": "{group} serves its clients again, on {node}.",
-    "clients.move": "on {node}{back:, after the switchover|}, {what}<<, because {unit} has failed>> ({detail:quoted})",
+    "clients.move": "on {node}{back:, after the move there|}, {what}<<, because {unit} has failed>> ({detail:quoted})",
     "clients.not_served": "{group} is sent back to {source}, because on {node} {what} ({detail:quoted}).",
     "clients.moves": "{what}, so {group} is about to move to {target}",
     "clients.stays": "{what}, but {group} is not moved: {why}",
