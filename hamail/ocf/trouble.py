@@ -100,6 +100,7 @@ def combine(troubles: Sequence[Trouble], shown_max: int | None = None) -> Troubl
     combined = Trouble(troubles[0].cause, "; ".join(reasons[:shown_max]), troubles[0].outage)
     # A finding is a checksum that identifies one fault by its message.
     combined.findings = tuple(f"{zlib.crc32(ascii(reason).encode()):08x}" for reason in reasons)
+    combined.paused = next((trouble.paused for trouble in troubles if trouble.paused), "")
     return combined
 
 

@@ -21,7 +21,6 @@ from hamail.services.base.checks import (
     CheckResults,
     Findings,
     Scope,
-    advise,
     check,
     fail,
     for_each_machine,
@@ -325,17 +324,13 @@ def check_self_test(findings: Findings) -> CheckResults:
                 node, f"would not serve all users of {group}: {describe_flaws(flaws)}", f"correct that on {node}"
             )
         for group, proof in sorted(report.proofs.items()):
-            if proof.cannot_rehearse:
-                yield advise(node, f"is untested as a spare of {group}: {proof.untested}", "try a switchover")
-            elif proof.untested and not proof.is_due and group not in faults | report.flaws:
+            if proof.untested and not proof.is_due and group not in faults | report.flaws:
                 yield warn(node, f"is untested as a spare of {group}: {proof.untested}", "run hamailctl test spare")
         if untested := untested_groups(findings, node):
             yield unknown(node, f"has not yet tested whether it could start {', '.join(untested)}")
         elif not faults and not report.unlinked and not report.flaws:
             startable_groups = ", ".join(sorted(report.spare))
             due = ", and its rehearsal is due" if any(proof.is_due for proof in report.proofs.values()) else ""
-            if any(proof.cannot_rehearse for proof in report.proofs.values()):
-                due += ", as far as that can be seen without the containers"
             yield ok(
                 node,
                 f"was tested: it could start {startable_groups}{due}"

@@ -76,6 +76,8 @@ def _plan_docker(boot: BootPlan, group: GroupSpec, machine: Machine) -> list[str
     parts = GroupParts(group)
     if parts.stack is None:
         return []
+    # The drop-in of `init` has left restarts to hamail.
+    boot.files[f"{UNITS}/{engine.SERVICE}.d/one-server.conf"] += "[Service]\nRestart=always\n"
     if engine.driver_of_pair(machine) == engine.CONTAINERD_DRIVER:
         needs_storage = f"{HEADER}[Unit]\nRequiresMountsFor={machine.real_path(engine.containerd_root(machine))}\n"
         boot.files[f"{UNITS}/{engine.CONTAINERD}.d/one-server.conf"] = needs_storage
@@ -234,8 +236,6 @@ def _drop_in_text(
     # would be a dependency cycle.
     if unit.endswith((".socket", ".path")):
         lines += ["DefaultDependencies=no", "After=basic.target", "Conflicts=shutdown.target", "Before=shutdown.target"]
-    if group_parts.is_stack(resource):
-        lines += ["[Service]", "Restart=always"]  # The drop-in of `init` has left that to hamail.
     return HEADER + "".join(f"{line}\n" for line in lines)
 
 

@@ -7,7 +7,7 @@ administrator has accepted it.
 
 import re
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import filterfalse
 from pathlib import PurePosixPath
 
@@ -113,12 +113,12 @@ def _open_differences(
 ) -> list[Difference]:
     """Add a stack's differences in front, and drop the dismissed ones. An essential one is never dropped."""
     dismissed = [*original.dismissed, *dismissals.read(machine)]
-    if original.stack:
-        found = [*stack.engine_differences(original.stack, stack.describe(machine), is_new=is_new), *found]
-    kept = [each for each in found if each.is_essential or not dismissals.covers(dismissed, each.name)]
-    if original.stack:
-        return [*stack.missing_bound_paths(machine, original.stack, [each.name for each in kept]), *kept]
-    return kept
+
+    def still_open(differences: Iterable[Difference]) -> list[Difference]:
+        return [each for each in differences if each.is_essential or not dismissals.covers(dismissed, each.name)]
+
+    kept = still_open(found)
+    return [*still_open(stack.differences(machine, original.stack, kept, is_new=is_new)), *kept]
 
 
 def _without_inner_folders(differences: list[Difference]) -> list[Difference]:

@@ -47,6 +47,15 @@ def describe(machine: Machine, bound: Iterable[str] = ()) -> StackHost:
     return StackHost(docker_version=version, architecture=platform.machine(), bound=list(bound))
 
 
+def differences(
+    machine: Machine, theirs: StackHost | None, listed: Iterable[Difference], *, is_new: bool
+) -> Iterator[Difference]:
+    """Yield what this machine lacks for the original's stack, if that has one, besides the `listed` differences."""
+    if theirs:
+        yield from missing_bound_paths(machine, theirs, [each.name for each in listed])
+        yield from engine_differences(theirs, describe(machine), is_new=is_new)
+
+
 def engine_differences(theirs: StackHost, ours: StackHost, *, is_new: bool) -> Iterator[Difference]:
     """Compare the original's Docker and processor with ours. A machine that `is_new` may still get its Docker."""
     if theirs.architecture != ours.architecture:

@@ -48,6 +48,10 @@ def mail_without_volume(container: Container, process: Process) -> Iterator[str]
             yield f"{container.name} keeps mail in {place}, which {fate} would lose. Give it a volume there"
 
 
+def is_sign_of_mail(path: str) -> bool:
+    return bool(_SIGN_OF_MAIL.fullmatch(path))
+
+
 def _inside(process: Process, path: str) -> Path:
     return PROC / str(process.pid) / "root" / path.lstrip("/")
 
