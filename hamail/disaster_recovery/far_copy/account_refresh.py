@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import changes
+from hamail.disaster_recovery.far_copy.containers import folders as stack_folders
 from hamail.entry_points import EntryPoint
 from hamail.services.shared_settings.shared_files import FILE_FINDERS
 from hamail.system import programs
@@ -85,9 +86,9 @@ class AccountRefresh:
         mounts = [str(mount) for mount in self._store.other_mounts]
         paths = []
         for service, find_files in FILE_FINDERS.items():
-            for config in self._store.configs(service):
+            for config in self._store.machine_configs(service):
                 paths += [str(file.resolve()) for file in find_files(config, mounts)]
-        return changes.digest(paths)
+        return changes.digest(paths) + "".join(one.id for one in stack_folders.containers_of(self._store.group))
 
     def _run(self, users: set[str]) -> Run:
         began_s = boottime_s()

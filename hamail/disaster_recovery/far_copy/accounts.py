@@ -19,6 +19,7 @@ from hamail.admin.sync.transfer import Change, Pair, Transfer
 from hamail.api.client import ControlClient
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import changes, known_accounts, link, protocol, system_users, unsent_files
+from hamail.disaster_recovery.far_copy.containers import supply
 from hamail.disaster_recovery.far_copy.plan import make_plan
 from hamail.disaster_recovery.far_copy.protocol import FarPlan
 from hamail.services.base.setup_host import Machine
@@ -36,6 +37,7 @@ class FarPair(Pair):
     def __init__(self, here: Server, group: str, session: Session) -> None:
         super().__init__(here, Transfer(source=here.name, target=session.server, groups=[group]))
         self.session = session
+        self._is_stack = GroupParts(here.state.spec.groups[group]).stack is not None
         self.copied_paths: set[str] = set()
 
     def _address(self, node: str) -> str:
@@ -50,6 +52,8 @@ class FarPair(Pair):
 
         That user may have another UID there, because the queue is not copied.
         """
+        if self._is_stack:  # Its settings are on the storage, and the plan has the files of the machine.
+            return
         super().compare(only, trust_times=trust_times)
         self.transfer.accounts = [command for command in self.transfer.accounts if " postfix" not in command]
 
@@ -101,6 +105,11 @@ def refresh(cluster: ControlClient, store: Store, plan: FarPlan, *, only: list[s
     transfer's error names them. Raises HamailError or OSError.
     """
     with far_pair(Server(local_node.own_name(), cluster), store.group.name, plan.server) as pair:
+        if store.is_stack:
+            pair.session.ask(protocol.PREPARE, plan)
+            pair.session.ask(protocol.STAND_BY)
+            supply.send(store, pair.session)
+            return pair
         _send_system_users(store, pair.session)  # They may own folders of the plan.
         pair.session.ask(protocol.PREPARE, plan)
         _send_databases(store, pair.session)

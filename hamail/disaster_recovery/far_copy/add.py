@@ -70,8 +70,7 @@ class AddFarCopy(Procedure[FarDocument]):
         if has_taken_over:
             self._warnings.append(f"{server} has taken over. Bring its mail home: hamailctl far merge")
         else:
-            actions.append(f"stop Postfix and all logins on {server}, until a takeover")
-            actions.append("replace its mail settings, and its databases of the same names, with those from here")
+            actions += self._describe_changes()
             steps.append(Step("Copying accounts and settings", self._copy_accounts))
         where = " and ".join(self._far_plan.mail_disks) or "the same folders as here"
         actions.append(f"keep a copy of the mailboxes of {group} there, in {where}")
@@ -80,6 +79,17 @@ class AddFarCopy(Procedure[FarDocument]):
         question = f"Make {server} ({self._addresses or 'no known address'}) the far copy of {group}?"
         warnings = bare_machine.signs_of_use(server, machine)
         return Plan(steps=steps, actions=actions, warnings=warnings, question=question)
+
+    def _describe_changes(self) -> list[str]:
+        if self._far_plan.is_stack:
+            return [
+                f"set up Docker on {self._server} for the mail server's containers, which start only in a takeover",
+                "copy their images, volumes and projects, and the files that they mount from this machine",
+            ]
+        return [
+            f"stop Postfix and all logins on {self._server}, until a takeover",
+            "replace its mail settings, and its databases of the same names, with those from here",
+        ]
 
     def _plan_build(self, machine: bare_machine.Description) -> tuple[list[Step], list[str]]:
         """Return the steps and the actions that a bare machine needs first. A prepared one needs none."""
@@ -99,9 +109,9 @@ class AddFarCopy(Procedure[FarDocument]):
             self._session.ask(building.CHECK_BUILD, self._far_plan, self._blueprint)
         steps.append(Step(f"Building {server}, which can take some minutes", self._build))
         actions.append(f"install these packages there: {listed(sorted(self._blueprint.packages))}")
-        users = listed(sorted(self._blueprint.accounts.uids))
-        actions.append(f"create these system users there, with the same IDs: {users}")
-        actions.append("give any account there that has one of those IDs another one, with its files")
+        if users := sorted(self._blueprint.accounts.uids):
+            actions.append(f"create these system users there, with the same IDs: {listed(users)}")
+            actions.append("give any account there that has one of those IDs another one, with its files")
         return steps, actions
 
     def _connect(self) -> None:

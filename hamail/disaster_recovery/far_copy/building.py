@@ -55,6 +55,10 @@ BUILD = SessionRequest[[FarPlan, Blueprint, Settings], list[str]]("build", limit
 
 def describe_main_site(machine: Machine, cluster: ControlClient, plan: FarPlan) -> tuple[Blueprint, Settings]:
     """Return what a bare machine gets. It has no file that `hamailctl sync` withholds from a far server."""
+    if plan.is_stack:  # It needs only Docker. The plan has its files.
+        packages = dpkg.versions(machine.run_checked, plan.packages)
+        blueprint = Blueprint(node=local_node.own_name(), release=dpkg.release(), packages=packages)
+        return blueprint, Settings(entries={}, addresses=[])
     server = Server(local_node.own_name(), cluster).for_far_server()
     source = SourceServer(machine, server, [plan.group], unwanted=UNWANTED)
     blueprint = source.blueprint()

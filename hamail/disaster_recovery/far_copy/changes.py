@@ -16,6 +16,7 @@ from hamail.admin.mail_store import mail_walk
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import known_accounts
 from hamail.disaster_recovery.far_copy.protocol import FileDigests
+from hamail.services.docker import inside
 from hamail.services.dovecot import folder_log
 from hamail.services.dovecot.mailboxes.users import User, mail_places
 from hamail.services.dovecot.uid_reuse_guard import LOG, UIDLIST
@@ -146,11 +147,11 @@ def ownerless(store: Store, users: Iterable[User], queues: Iterable[str]) -> lis
 
 
 def queue_folders(store: Store, ask: Callable[..., str] = programs.output) -> list[str]:
-    queues = []
-    for folder in store.configs("postfix"):
-        settings = postfix.read_main(ask, folder, "queue_directory")
-        queues.append(os.path.realpath(settings["queue_directory"]))
-    return queues
+    def find() -> str:
+        all_settings = (postfix.read_main(ask, folder, "queue_directory") for folder in store.configs("postfix"))
+        return "\n".join(os.path.realpath(settings["queue_directory"]) for settings in all_settings)
+
+    return inside.remembered("queues", find).splitlines()
 
 
 def _queued_paths(queue: str, folders: Iterable[str]) -> Iterator[str]:

@@ -119,7 +119,7 @@ class Copier:
         return self.follower.to_copy.users
 
     def look_for_new_users(self) -> None:
-        self.follower.to_copy.make_due()
+        self.follower.make_all_due()
 
     def connect(self, session: Session) -> None:
         self._drop_sender()

@@ -10,13 +10,14 @@ import re
 import socket
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import TypeVar
 
 from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.wire import harmless
+from hamail.disaster_recovery.far_copy.containers import pipes
 from hamail.disaster_recovery.far_copy.link import ssh_command
 from hamail.services import dovecot_commands
 from hamail.services.dovecot import settings
@@ -62,6 +63,8 @@ def connect(store: Store, server: str, purpose: str, parallel: int) -> "Dsync":
     """
     _lock_environment.cache_clear()
     RUN.mkdir(0o700, exist_ok=True)
+    if store.is_stack:
+        pipes.show_to_containers()
     connections = []
     for worker in range(parallel):
         control_path = RUN / f"{store.group.name}.{purpose}.{worker // SESSIONS_MAX}"
@@ -86,6 +89,15 @@ def run(words: Sequence[str], limit_s: float | None = LISTING_S) -> str:
 def _try(words: Sequence[str], limit_s: float | None = LISTING_S) -> programs.Result:
     environment = _lock_environment() if dovecot_commands.is_quick_doveadm(words) else {}
     return dovecot_commands.run(words, limit_s, environment=environment, holds_locks=True)
+
+
+def _with_far_side(
+    words: list[str], far: list[str], run_here: Callable[[list[str]], programs.Result]
+) -> programs.Result:
+    """Run dsync, which starts the command `far` itself. In a container it cannot, and gets pipes to that command."""
+    if dovecot_commands.installation().server is None:
+        return run_here([*words, *far])
+    return pipes.run_through(far, lambda relay: run_here([*words, *relay]))
 
 
 @cache
@@ -224,7 +236,7 @@ class UserSync:
         if self._can_lock_home():
             words += ["-l", LOCK_S]
         words += [*_namespaces(self.user), *self._exclusions(), *options]
-        run([*words, *self.far, MERGE, self.name], limit_s=None)
+        output_of(_with_far_side(words, [*self.far, MERGE, self.name], lambda command: _try(command, None)))
 
     def _exclusions(self) -> list[str]:
         return closed_folders.sync_without(self.closed, self._separator)
@@ -246,7 +258,8 @@ class UserSync:
         sync = ["sync", "-1", "-R", "-g", folder_guid, *options, "-f", "-T", STALL_S]
         words = dovecot_commands.doveadm(box.config, *ONLY_MAILBOXES, *attributes, *sync)
         words += [*_namespaces(box.user), *self._exclusions(), *overrides.options_without_user_database()]
-        output_of(dovecot_commands.run([*words, *self.far, MERGE, self.name], None, environment=box.environment))
+        run_here = partial(dovecot_commands.run, limit_s=None, environment=box.environment)
+        output_of(_with_far_side(words, [*self.far, MERGE, self.name], run_here))
 
     def our_mails(self) -> set[ListedMail]:
         words = [*self.doveadm, "-f", "tab", "fetch", "-u", self.name, "--", MAIL_FIELDS, *self.search_own()]

@@ -15,6 +15,7 @@ from hamail.admin.ssh import keys
 from hamail.admin.sync import files
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import dsync, growth, keeper, known_accounts, own_tree, protocol
+from hamail.disaster_recovery.far_copy.containers.services import services_for, services_of
 from hamail.disaster_recovery.far_copy.history import limits
 from hamail.disaster_recovery.far_copy.history.reading import HistoryReader
 from hamail.disaster_recovery.far_copy.history.tree import FOLLOWS
@@ -22,16 +23,13 @@ from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.disaster_recovery.far_copy.state import SYNC_DESCRIPTOR, FarState, Mode, write_file
 from hamail.entry_points import EntryPoint
 from hamail.services.base import places
-from hamail.services.dovecot import mailbox_paths, versions
+from hamail.services.dovecot import mailbox_paths
 from hamail.services.dovecot import settings as dovecot
-from hamail.services.dovecot import units as dovecot_units
 from hamail.services.dovecot.mailboxes import folders, mails
 from hamail.services.dovecot_commands import DOVECONF, quick_doveadm
 from hamail.services.mail.setup import FolderMove
-from hamail.services.postfix import commands as postfix_commands
 from hamail.system import locks, safe_walk
 from hamail.system.errors import SetupError
-from hamail.system.mounts import Disks
 from hamail.system.packages.dpkg import installed_packages
 from hamail.system.programs import read_head
 from hamail.system.text.shell import shell_words
@@ -41,8 +39,7 @@ KEY_PATTERN = f" {KEY_COMMENT}$"  # Matches the cluster's lines in authorized_ke
 GATE_LOCK_S = 60.0
 USUAL_PLACES = ("/var/mail", "/var/vmail", "/home")  # These are searched for existing mail.
 SYNC_FINISH_UNIT = "hamail-sync-finish.service"
-# These units get a systemd drop-in, so that mail is not served before a takeover.
-DROPPED_IN_UNITS = (postfix_commands.UNIT, postfix_commands.TEMPLATE_UNIT, dovecot_units.SOCKET, dovecot_units.SERVICE)
+
 # The template of the gate. sshd runs it for each user, so it must start quickly. It opens the file `sessions` before it
 # reads the mode, so that a change of the mode finds every sync. For `status` and `mails`, further arguments follow the
 # user's name, each on its own line.
@@ -76,10 +73,6 @@ esac
 """
 
 
-def drop_in_file(state: FarState, unit: str) -> Path:
-    return state.machine.path(f"/etc/systemd/system/{unit}.d/hamail-far.conf")
-
-
 class Enrolment:
     """Sets this machine up as a far server.
 
@@ -98,9 +91,7 @@ class Enrolment:
             raise SetupError(
                 "it lacks packages of the mail services", f"Run there: apt install {shell_words(*missing)}"
             )
-        version = versions.number_in(self._machine.run(list(versions.SHOW_VERSION)).stdout)
-        if version.split(".")[:2] != plan.dovecot.split(".")[:2]:  # Compare the series, such as 2.3 or 2.4.
-            raise SetupError(f"its Dovecot {version} cannot read the settings of Dovecot {plan.dovecot}")
+        services_for(self._state, plan).check(plan)
         growth.check(self._state, plan)
         return self._state.mode is not Mode.COPY
 
@@ -152,7 +143,8 @@ class Enrolment:
             self._make_store_records(plan)
             self.prepare(plan)
             self.hold_back_mail(plan)
-            self._machine.systemd.enable(postfix_commands.UNIT, dovecot_units.SERVICE, SYNC_FINISH_UNIT)
+            services_of(self._state).enable()
+            self._machine.systemd.enable(SYNC_FINISH_UNIT)
         keys.replace_lines(self._machine.path(keys.AUTHORIZED_KEYS), KEY_PATTERN, line)
         os.sync()
         key_files = sorted(self._machine.path(str(keys.HOST_KEY.parent)).glob("ssh_host_*.pub"))
@@ -160,7 +152,7 @@ class Enrolment:
 
     def _admit_places(self, plan: FarPlan) -> None:
         mounts = [self._machine.path(mount) for mount in plan.mounts]
-        for mount in mounts if plan.is_plain else ():
+        for mount in mounts if plan.has_places else ():
             places.record(mount, ())
         limits.admit(mounts, plan.places, takes_files=True)  # The copier reports those that are refused.
 
@@ -171,17 +163,7 @@ class Enrolment:
 
     def hold_back_mail(self, plan: FarPlan) -> None:
         """Stop mail, and keep it from opening a port before a takeover. Its packages need not be installed yet."""
-        disks = sorted({*plan.mounts, *map(str, map(Disks().top_of, map(Path, plan.places)))})
-        mounts = " ".join(f'"{mount}"' for mount in disks).replace("%", "%%")
-        for unit in DROPPED_IN_UNITS:
-            text = f"# This is a far server of hamail.\n[Unit]\nRequiresMountsFor={mounts}\n"
-            if unit == dovecot_units.SERVICE:
-                text += f"[Service]\nExecStart=\nExecStart=/usr/sbin/dovecot -F -c {self._state.dovecot_file}\n"
-            else:
-                text += f"ConditionPathExists={self._state.serving_file}\n"
-            write_file(drop_in_file(self._state, unit), text.encode(), 0o644)
-        self._machine.systemd.reload_unit_files()
-        self._machine.systemd.stop("postfix*", dovecot_units.SOCKET, dovecot_units.SERVICE, check=False)
+        services_for(self._state, plan).hold_back(plan)
 
     def prepare(self, plan: FarPlan) -> None:
         """Save a plan that may have changed, and update the folders and the gate to match it."""
@@ -190,6 +172,7 @@ class Enrolment:
                 raise SetupError(f"it is the far copy of {self._state.plan.owner}")
             self._make_folders(plan)
             self._state.save_plan(plan)
+            services_of(self._state).follow_plan(plan)
             self._write_gate(plan)
             keeper.start(self._state)
 
@@ -199,6 +182,11 @@ class Enrolment:
 
     def _write_gate(self, plan: FarPlan) -> None:
         state = self._state
+        launcher = shell_words(*EntryPoint.FAR_SUSPENDED_DOVEADM.installed())
+        # Only hamail can find the container that has doveadm at the time of a request.
+        doveadm = (
+            f'{launcher} "$name"' if plan.is_stack else shell_words(*quick_doveadm(state.store.configs("dovecot")[0]))
+        )
         text = GATE.format(
             ask=protocol.ASK,
             server=shell_words(*EntryPoint.FAR_SERVER.installed()),
@@ -208,9 +196,9 @@ class Enrolment:
             closed=state.closed_file,
             follows=shell_words(HistoryReader(state.store.mounts).folder / FOLLOWS),
             records=shell_words(*state.store_record_files(plan)),
-            doveadm=shell_words(*quick_doveadm(state.store.configs("dovecot")[0])),
+            doveadm=doveadm,
             suspended_names=state.folder / known_accounts.SUSPENDED_NAMES,
-            suspended_doveadm=shell_words(*EntryPoint.FAR_SUSPENDED_DOVEADM.installed()),
+            suspended_doveadm=launcher,
             folders=shell_words(*dsync.FOLDERS),
             status_fields=shell_words(folders.STATUS_FIELDS),
             mail_fields=shell_words(mails.MAIL_FIELDS),
@@ -231,6 +219,8 @@ class Enrolment:
                 write_file(main_cf, b"", 0o644)
         entries = {str(self._machine.path(path)): entry for path, entry in plan.files.items()}
         changed = {path: entry for path, entry in entries.items() if files.read(path) != entry}
+        for folder in {Path(path).parent for path in changed} if plan.is_stack else ():
+            folder.mkdir(0o755, parents=True, exist_ok=True)
         files.put_in_place(files.write_drafts(changed))
         for path, entry in entries.items():
             if stat.S_ISDIR(entry.mode):  # It may have been there before, as a mount point is.

@@ -14,13 +14,13 @@ from hamail.services.base.places import Places
 
 @dataclass(frozen=True, kw_only=True)
 class FarStore(Store):
-    """On a plain disk, its places are those that the main site has named. After a takeover, new users count too."""
+    """On a plain disk or for a stack, its places are those that the main site has named. After a takeover, new users count too."""
 
     has_taken_over: bool
 
     @cached_property
     def found(self) -> FoundPlaces:
-        if not self.is_plain:
+        if not self.has_places:
             return FoundPlaces(Places(self.mounts))
         paths = set(limits.admitted(self.mounts))
         if self.has_taken_over:

@@ -32,7 +32,7 @@ class Follower:
 
     def __init__(self, store: Store, queues: list[str]) -> None:
         self._mounts = [str(mount) for mount in store.mounts]
-        self._left_out = store_layout.postfix_folders(store)
+        self._left_out = store_layout.own_folders(store)
         self._changed_paths = ChangedPaths()
         self._follow(store_layout.outermost_paths(store, (), self._left_out))
         self._refused: dict[str, str] = {}  # Why the history does not take some paths of a plain disk.
@@ -42,6 +42,8 @@ class Follower:
         self._unnoticed: set[str] = set()  # What the kernel has reported since the last turn began.
         self._laid_out: tuple[Sender, dict[str, User], list[str], list[Path], Places] | None = None
         self._unwatched: list[str] = []
+        self._searched_store = store  # Each listing of the users replaces it.
+        self._wants_services = False
         self.to_copy = UsersToCopy(store, queues)
         self.listing_error = ""  # Why the list of users may be outdated. Files are still copied.
 
@@ -76,19 +78,30 @@ class Follower:
             paths.update(self._mounts)
         self._log_unwatched()
         self.to_copy.note_changed(path for path in paths if not self._is_inside_a_mailbox(sender, path))
+        users_before = self.to_copy.users.keys()
         self._list_users()
         store = self.to_copy.store
         wanted = (sender, self.to_copy.users, self.to_copy.ownerless, service_units.places_in(store), store.places)
-        if wanted != self._laid_out or (self._refused and boottime_s() >= self._ask_again_s):
+        is_stack_searched = store.is_stack and store is not self._searched_store
+        self._searched_store = store
+        if wanted != self._laid_out or is_stack_searched or (self._refused and boottime_s() >= self._ask_again_s):
             self._lay_out(sender, store)
             self._laid_out = wanted
         sender.note_changed(paths)
+        if store.is_stack and (self._wants_services or users_before != self.to_copy.users.keys()):
+            sender.hurry_services()  # A new user's mail is of no use without the account, which is among their data.
+        self._wants_services = False
+
+    def make_all_due(self) -> None:
+        """Have the next turn look for new users, and send a stack's other data at once."""
+        self.to_copy.make_due()
+        self._wants_services = True
 
     def _lay_out(self, sender: Sender, store: Store) -> None:
         users = self.to_copy.users
         layout_without = partial(store_layout.layout_of, store, users, self.to_copy.ownerless, self._left_out)
         layout = layout_without()
-        if store.is_plain:
+        if store.has_places:
             self._follow(store_layout.outermost_paths(store, users.values(), self._left_out))
             self._refused = store_layout.ask_for_tops(sender.history(), layout)
             self._ask_again_s = boottime_s() + ASK_AGAIN_S

@@ -58,6 +58,8 @@ def check(state: FarState, plan: FarPlan) -> None:
     """Refuse a move that would need a copy of the mail, or that would meet another history."""
     if state.growth_file.exists() or not is_due(state, plan):
         return
+    if plan.is_stack:
+        raise SetupError("its Docker has the paths of the single server", "Begin again: hamailctl far remove")
     plan_limits.require_own_folders_spared(state, plan)
     if not plan.mounts or not all(mount_of(link.target, plan.mounts) for link in plan.links.links.values()):
         raise SetupError("the pair's mail folders are not on its storage")

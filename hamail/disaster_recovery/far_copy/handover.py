@@ -23,6 +23,7 @@ from hamail.disaster_recovery.far_copy.main_site import MainSite
 from hamail.disaster_recovery.far_copy.protocol import HandoverProgress, HandoverStage, StoreRecord
 from hamail.services.base.records import one_line
 from hamail.services.base.setup_host import Machine
+from hamail.services.docker import running
 from hamail.services.far import ports
 from hamail.services.far.ports import Reason
 from hamail.system.errors import HamailError
@@ -128,7 +129,8 @@ class Handover:
         if not self._site.is_closed:
             closure.hold_new_clients()
             senders = replace(closure.ports, numbers=list(main_site.ports_of_postfix(self._copy.store, self._machine)))
-            wait_until(lambda: not ports.clients_of(senders), SENDERS_S)
+            is_receiving = running.is_receiving_mail if senders.are_forwarded else lambda: ports.clients_of(senders)
+            wait_until(lambda: not is_receiving(), SENDERS_S)
         closure.close(Reason.HANDOVER)
         self._since_s = boottime_s()
         self._progress = replace(self._progress, stage=HandoverStage.CLOSED)

@@ -17,6 +17,7 @@ from hamail.admin.mail_store.room import NoRoom
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.disaster_recovery.far_copy import ballast, growth, own_tree
 from hamail.disaster_recovery.far_copy.alarm.watch import SilenceWatch
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.handover_request import AbandonedQueue
 from hamail.disaster_recovery.far_copy.history import checks
 from hamail.disaster_recovery.far_copy.history.replay import Replay
@@ -115,6 +116,7 @@ class Keeper:
         if self._state.growth_file.exists():
             self._finish_growth()
         self._try("watch", self._watch.turn)  # This needs no history, so it works even without the mail disk.
+        self._try("guard", lambda: services_of(self._state).guard_copy())
         self._try("queue", self._queue.turn)
         for job in (self._record, self._tick, self._check):
             self._try(job.__name__, partial(self._with_history, job))

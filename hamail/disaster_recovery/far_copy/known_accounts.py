@@ -20,6 +20,8 @@ from hamail.disaster_recovery.backup.mailboxes import last_manifest
 from hamail.disaster_recovery.far_copy import link
 from hamail.disaster_recovery.far_copy.moved_users import with_moved_paths
 from hamail.disaster_recovery.far_copy.state import STORE_RECORD, FarState, Mode, write_file
+from hamail.services import dovecot_commands
+from hamail.services.docker import inside
 from hamail.services.dovecot.mailboxes import stand_in
 from hamail.services.dovecot.mailboxes.users import Dovecot, KnownUser, User, find_user, mail_places
 from hamail.services.far.agent import FAR_PLAN
@@ -42,6 +44,7 @@ def _read(folder: Path) -> dict[str, User]:
 def find(store: Store) -> Accounts:
     """Return the accounts that have a mailbox on this side. Raises HamailError or OSError."""
     if FAR_PLAN.exists():
+        store.choose_programs()
         return _find_on_far_server(store, FAR_PLAN.parent)
     folder = link.folder_path(store)
     recorded = _read(folder) if is_private_folder(folder.parent) else {}
@@ -72,13 +75,17 @@ def _find_on_far_server(store: Store, folder: Path) -> Accounts:
     A mailbox that the main site has not named is left over, unless it has got mail since the last report.
     """
     recorded = _read(folder)
+    try:
+        dovecot_commands.installation()
+    except inside.NotRunning:  # A copy runs no container.
+        return Accounts(recorded)
     reported_s = (store.mounts[0] / STORE_RECORD).stat().st_mtime
     accounts = user_list.find_accounts(store, recorded, new_since_s=reported_s)
 
     def with_suspended(present: dict[str, User]) -> dict[str, User]:
         withdrawn = recorded.keys() - present.keys()  # The main site has removed these since they were read above.
         suspended = {name: user for name, user in accounts.users.items() if user.is_suspended and name not in withdrawn}
-        return present | suspended
+        return present | (accounts.users if store.is_stack else suspended)
 
     _change_far_record(folder, with_suspended)
     return accounts

@@ -10,12 +10,10 @@ from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.ssh import keys
 from hamail.disaster_recovery.far_copy import enrolment, keeper, modes, own_tree, recovery
 from hamail.disaster_recovery.far_copy.alarm.channels import FarChannels
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.document import FarDocument
 from hamail.disaster_recovery.far_copy.history.format import FOLDER
-from hamail.disaster_recovery.far_copy.mail_services import MailServices
 from hamail.disaster_recovery.far_copy.state import FarState, Mode
-from hamail.services.dovecot import units as dovecot_units
-from hamail.services.postfix import commands as postfix_commands
 from hamail.system import safe_walk, work_records
 from hamail.system.errors import SetupError
 
@@ -37,7 +35,7 @@ def leave(state: FarState) -> None:
         if state.mode is not Mode.COPY:  # Its mail is its own from now on, so a new set-up must refuse it.
             for file in state.store_record_files(state.plan):
                 file.unlink(missing_ok=True)
-        _give_back_units(state)
+        services_of(state).give_back(is_serving=state.mode is Mode.SERVING)
         _remove_state(state)
 
 
@@ -50,19 +48,6 @@ def _serve_again_after_takeover(state: FarState) -> None:
     is_closed_in_merge = facts.closed and merge is not None and merge.was_serving
     if facts.takeover_unfinished or is_closed_in_merge:
         modes.serve(state)
-
-
-def _give_back_units(state: FarState) -> None:
-    """Remove hamail's systemd drop-ins. Also disable Postfix and Dovecot, unless this server is serving mail."""
-    machine = state.machine
-    if state.mode is not Mode.SERVING:
-        installed = filter(machine.systemd.exists, (postfix_commands.UNIT, dovecot_units.SERVICE))
-        machine.systemd.disable(*installed, now=True)  # A build may have ended before it has installed them.
-        machine.systemd.disable(dovecot_units.SOCKET, *MailServices(state).postfix_units(), check=False)
-    for unit in enrolment.DROPPED_IN_UNITS:
-        enrolment.drop_in_file(state, unit).unlink(missing_ok=True)
-    machine.systemd.reload_unit_files()
-    machine.systemd.restart_if_running(dovecot_units.SERVICE, check=False)
 
 
 def _remove_state(state: FarState) -> None:

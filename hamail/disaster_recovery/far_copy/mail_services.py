@@ -2,18 +2,24 @@
 
 import time
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 
+from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import changes
+from hamail.disaster_recovery.far_copy.protocol import FarPlan
 from hamail.disaster_recovery.far_copy.state import FarState, write_file
 from hamail.services.base.listen_addresses import split_listener
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.dovecot import units as dovecot_units
+from hamail.services.dovecot import versions
 from hamail.services.postfix import commands as postfix_commands
 from hamail.services.postfix import settings as postfix
 from hamail.services.postfix.diagnose import queue_files
 from hamail.services.postfix.units_and_chroot import unit_for
 from hamail.system import safe_walk
+from hamail.system.errors import SetupError
+from hamail.system.mounts import Disks
 from hamail.system.waiting import wait_until
 
 DOVECOT_UNIT = dovecot_units.SERVICE
@@ -24,13 +30,106 @@ QUIET_S = 1.0  # A queue counts as drained once it has been empty for this long.
 LONG_LOGS = "mail_index_log_rotate_min_size = 8M\nmail_index_log_rotate_max_size = 16M\nmail_index_log2_max_age = 90d\n"
 
 
+# These units get a systemd drop-in, so that mail is not served before a takeover.
+DROPPED_IN_UNITS = (postfix_commands.UNIT, postfix_commands.TEMPLATE_UNIT, dovecot_units.SOCKET, dovecot_units.SERVICE)
+
+
+def drop_in_file(state: FarState, unit: str) -> Path:
+    return state.machine.path(f"/etc/systemd/system/{unit}.d/hamail-far.conf")
+
+
+def needs_for_mail(plan: FarPlan) -> str:
+    """Return the beginning of a drop-in, with which a unit waits for the disks that have the mail."""
+    disks = sorted({*plan.mounts, *map(str, map(Disks().top_of, map(Path, plan.places)))})
+    mounts = " ".join(f'"{mount}"' for mount in disks).replace("%", "%%")
+    return f"# This is a far server of hamail.\n[Unit]\nRequiresMountsFor={mounts}\n"
+
+
 class MailServices:
-    """The far server's Postfix instances and its Dovecot."""
+    """The far server's Postfix instances and its Dovecot. `containers.services` replaces its steps for a stack."""
+
+    patience_s = 0.0  # How long after their start a failed test is repeated, because a filter may start late.
 
     def __init__(self, state: FarState) -> None:
         self._state = state
         self._machine = state.machine
-        self._store = state.store
+
+    @cached_property
+    def _store(self) -> Store:
+        return self._state.store
+
+    def check(self, plan: FarPlan) -> None:
+        """Refuse a machine that has the packages, but is not fit for this plan."""
+        version = versions.number_in(self._machine.run(list(versions.SHOW_VERSION)).stdout)
+        if version.split(".")[:2] != plan.dovecot.split(".")[:2]:  # Compare the series, such as 2.3 or 2.4.
+            raise SetupError(f"its Dovecot {version} cannot read the settings of Dovecot {plan.dovecot}")
+
+    def hold_back(self, plan: FarPlan) -> None:
+        for unit in DROPPED_IN_UNITS:
+            text = needs_for_mail(plan)
+            if unit == dovecot_units.SERVICE:
+                text += f"[Service]\nExecStart=\nExecStart=/usr/sbin/dovecot -F -c {self._state.dovecot_file}\n"
+            else:
+                text += f"ConditionPathExists={self._state.serving_file}\n"
+            write_file(drop_in_file(self._state, unit), text.encode(), 0o644)
+        self._machine.systemd.reload_unit_files()
+        self._machine.systemd.stop("postfix*", dovecot_units.SOCKET, dovecot_units.SERVICE, check=False)
+
+    def enable(self) -> None:
+        self._machine.systemd.enable(postfix_commands.UNIT, dovecot_units.SERVICE)
+
+    def follow_plan(self, plan: FarPlan) -> None:
+        """Apply a plan that may have changed. Postfix and Dovecot get their settings by sync."""
+
+    def give_back(self, *, is_serving: bool) -> None:
+        """Remove hamail's systemd drop-ins. Also disable Postfix and Dovecot, unless this server is serving mail."""
+        systemd = self._machine.systemd
+        if not is_serving:
+            installed = filter(systemd.exists, (postfix_commands.UNIT, dovecot_units.SERVICE))
+            systemd.disable(*installed, now=True)  # A build may have ended before it has installed them.
+            systemd.disable(dovecot_units.SOCKET, *self.postfix_units(), check=False)
+        for unit in DROPPED_IN_UNITS:
+            drop_in_file(self._state, unit).unlink(missing_ok=True)
+        systemd.reload_unit_files()
+        systemd.restart_if_running(dovecot_units.SERVICE, check=False)
+
+    def stand_by(self) -> None:
+        """Run what a copy needs."""
+        if not self.is_dovecot_running():
+            self.configure_dovecot(with_protocols=False)
+            self.start_dovecot()
+
+    def guard_copy(self) -> None:
+        """End what must not run on a copy. This takes the lock itself. Here, the drop-ins leave nothing to do."""
+
+    def stop(self) -> None:
+        self.stop_postfix()
+        self.stop_dovecot()
+
+    def allow_logins(self) -> None:
+        """Let the next start accept logins and mail."""
+        self.configure_dovecot(with_protocols=True)
+
+    def start(self) -> None:
+        self.start_dovecot()
+        self.start_postfix()
+
+    def admit_clients(self) -> None:
+        """Open the ports after a takeover's test. Here, the rehearsal has come first, and `start` has opened them."""
+
+    def open_mailboxes(self) -> None:
+        """Let a merge use doveadm on a server that was a copy. Its Dovecot runs already."""
+
+    def close(self) -> None:
+        """Stop accepting mail, deliver the queue, and end all logins. Dovecot goes on looking up users."""
+        self.drain_postfix()
+        self.stop_postfix()
+        self.configure_dovecot(with_protocols=False)
+        self.start_dovecot("restart")
+
+    def retire(self) -> None:
+        """Prepare a closed server for being a copy."""
+        self.restore_listeners()
 
     def queue_folders(self) -> list[str]:
         return changes.queue_folders(self._store, self._machine.ask)

@@ -15,6 +15,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.session import Refusal, SessionRequest
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import link, protocol
+from hamail.disaster_recovery.far_copy.containers import folders as stack_folders
 from hamail.disaster_recovery.far_copy.held_queue import HeldQueue
 from hamail.disaster_recovery.far_copy.protocol import StoreRecord
 from hamail.disaster_recovery.far_copy.state import write_file
@@ -85,20 +86,32 @@ def _ports_of_dovecot(store: Store, machine: Machine) -> set[int]:
     return {port for host, port in dovecot.bound_addresses(config) if not is_loopback(host)}
 
 
+def _ports_of_stack(store: Store, _: Machine) -> set[int]:
+    """Return the ports of the containers that have a mail port, but not those of a web site, as for new accounts."""
+    serving = (one for one in stack_folders.containers_of(store.group) if any(map(one.publishes, mail_ports.ALL)))
+    return {port.number for container in serving for port in container.ports} - {80, 443}
+
+
 def find_ports(store: Store, machine: Machine) -> MailPorts:
     """Return the ports of Postfix and Dovecot, and the standard ones, at which a proxy may listen.
 
     If other groups may have mail servers on this machine, only what is known to be this group's is closed.
     """
     numbers: set[int] = set()
-    for find in (ports_of_postfix, _ports_of_dovecot):
+    for find in (_ports_of_stack,) if store.is_stack else (ports_of_postfix, _ports_of_dovecot):
         with suppress(HamailError):  # A service whose settings are broken does not keep the other's ports open.
             numbers |= find(store, machine)
     addresses = GroupParts(store.group).floating_addresses if store.other_mounts else []
     if addresses or not store.other_mounts or not numbers:
         numbers.update(mail_ports.ALL)
     server = link.far_server_of(store)
-    return MailPorts(group=store.group.name, server=server, numbers=sorted(numbers), addresses=addresses)
+    return MailPorts(
+        group=store.group.name,
+        server=server,
+        numbers=sorted(numbers),
+        addresses=addresses,
+        are_forwarded=store.is_stack,
+    )
 
 
 def _file_at_boot(group: str) -> Path:

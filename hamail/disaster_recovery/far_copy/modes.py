@@ -7,8 +7,8 @@ import sys
 
 from hamail.admin.mail_store.store import Progress
 from hamail.disaster_recovery.far_copy import service_takeover
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.dumps import Dumps
-from hamail.disaster_recovery.far_copy.mail_services import MailServices
 from hamail.disaster_recovery.far_copy.merging import takeover_marks
 from hamail.disaster_recovery.far_copy.serving import additions
 from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file
@@ -19,26 +19,24 @@ from hamail.services.dovecot.stale_locks import StaleLockSearch
 def serve(state: FarState, progress: Progress = lambda _: None) -> list[str]:
     """Accept mail and logins, and return any warnings. The names in the DNS stay as they are."""
     state.store_record()  # This raises if the store is gone, because empty mailboxes must not be served.
-    services = MailServices(state)
+    services = services_of(state)
     warnings = []
     if state.mode is not Mode.SERVING:
         state.set_mode(Mode.CLOSED)
         state.end_syncs()
         if not Dumps(state).finish_load():
             warnings.append("A database could not be loaded completely.")
-        services.stop_postfix()
-        services.stop_dovecot()
+        services.stop()
         additions.complete_tree(state)
         warnings += service_takeover.use_copied_data(state)
         warnings += _prepare_mailboxes(state, progress)
         warnings += takeover_marks.mark(state)
-        services.configure_dovecot(with_protocols=True)
+        services.allow_logins()
         state.set_mode(Mode.SERVING)  # From here on, a boot starts all of mail.
     elif not state.has_dovecot_protocols():  # The mode is SERVING, but Dovecot is not set up to accept logins.
         services.stop_dovecot()
-        services.configure_dovecot(with_protocols=True)
-    services.start_dovecot()
-    services.start_postfix()
+        services.allow_logins()
+    services.start()
     return warnings
 
 
@@ -58,17 +56,13 @@ def _prepare_mailboxes(state: FarState, progress: Progress) -> list[str]:
 
 def close(state: FarState) -> None:
     """Stop accepting mail, deliver the queue, and end all logins. Dovecot goes on looking up users."""
-    services = MailServices(state)
     state.set_mode(Mode.CLOSED)
-    services.drain_postfix()
-    services.stop_postfix()
-    services.configure_dovecot(with_protocols=False)
-    services.start_dovecot("restart")
+    services_of(state).close()
 
 
 def become_copy(state: FarState) -> None:
     """Return to the mode of a copy, which the copier may update. The server must be closed."""
-    MailServices(state).restore_listeners()
+    services_of(state).retire()
     Dumps(state).keep_databases()
     for warning in service_takeover.use_own_data(state):
         sys.stderr.write(f"{warning}\n")

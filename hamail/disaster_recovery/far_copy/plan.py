@@ -19,9 +19,11 @@ from hamail.admin.sync import files
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.backup import contents
 from hamail.disaster_recovery.far_copy import changes, names, store_layout
+from hamail.disaster_recovery.far_copy.containers import supply
 from hamail.disaster_recovery.far_copy.protocol import FarPlan
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.companions.model import all_folders, companions_in
+from hamail.services.docker import engine
 from hamail.services.dovecot import versions
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.system import safe_walk
@@ -36,17 +38,24 @@ ONLY_FOR_NODES = ("drbd-", "fence-", "resource-", "certbot")
 def make_plan(store: Store, server: str, addresses: str, users: dict[str, User] | None = None) -> FarPlan:
     """Return the plan. Without `users`, Dovecot is asked for them."""
     if len(store.configs("dovecot")) != 1:
-        raise SetupError(f"a far copy needs a group with one hamail:dovecot, and {store.group.name} is none")
+        raise SetupError(f"a far copy needs exactly one Dovecot, and {store.group.name} has none or several")
     users = users or changes.list_users(store)
     _refuse_mbox(users)
-    links = _links_to_storage(store)
+    links = supply.links_to_places(store) if store.is_stack else _links_to_storage(store)
     entries = _files_beyond_sync(store)
     places = []
-    if store.is_plain:
-        places = store_layout.outermost_paths(store, users.values(), store_layout.postfix_folders(store))
-    for folder in _folders_on_plain_disk(store, places) if store.is_plain else _folders_to_create(store, users, links):
+    if store.has_places:
+        places = store_layout.outermost_paths(store, users.values(), store_layout.own_folders(store))
+    if store.is_stack:
+        entries |= supply.files_of_machine(store)
+        folders = set(store.mounts) - {Path("/")}
+    else:
+        folders = _folders_on_plain_disk(store, places) if store.is_plain else _folders_to_create(store, users, links)
+    for folder in folders:
         entries[str(folder)] = files.read_folder_as_given(folder)
-    packages = [name for name in installed_packages() if PACKAGES.fullmatch(name)]
+    packages = [
+        name for name in installed_packages() if (engine.PACKAGES if store.is_stack else PACKAGES).fullmatch(name)
+    ]
     return FarPlan(
         cluster=store.cluster,
         group=store.group,
@@ -58,6 +67,7 @@ def make_plan(store: Store, server: str, addresses: str, users: dict[str, User] 
         packages=sorted(name for name in packages if not name.startswith(ONLY_FOR_NODES)),
         dovecot=versions.installed(),
         places=places,
+        docker=supply.docker_settings() if store.is_stack else {},
     )
 
 
@@ -75,7 +85,7 @@ def _links_to_storage(store: Store) -> MailFolders:
 
 def _files_beyond_sync(store: Store) -> files.Entries:
     """Return the files that the far server needs and that `hamailctl sync` does not copy, such as DNS credentials."""
-    needed_paths = list(MORE_SETTINGS)
+    needed_paths = [] if store.is_stack else list(MORE_SETTINGS)
     for settings in names.settings_of(store.group):
         needed_paths += filter(None, (settings.credentials_file, settings.command))
     for server in GroupParts(store.group).mail_servers:

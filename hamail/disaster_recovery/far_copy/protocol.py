@@ -7,7 +7,7 @@ A far server must run hamail 0.6.0 or newer, which `link.greet` checks.
 """
 
 from enum import Enum
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
@@ -22,6 +22,7 @@ from hamail.disaster_recovery.far_copy.history.format import Change, Hold, Numbe
 from hamail.disaster_recovery.far_copy.history.messages import Heads, Part, Proposal, Receipt, Replaced, ReplacedQuery
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
 from hamail.pki.enrolment.messages import MailFolders
+from hamail.services.docker.blueprint import Blueprint
 from hamail.services.dovecot.mailboxes.users import User
 
 PREFIX = b"hamail-far:"
@@ -50,15 +51,24 @@ class FarPlan(Struct, frozen=True, kw_only=True, omit_defaults=True):
     packages: list[str]
     dovecot: str  # The version.
     places: list[str] = []  # What is copied from a plain disk at first. The copier names later places itself.
+    docker: dict[str, Any] = {}  # The settings that its Docker needs for a stack.
 
     @property
     def is_plain(self) -> bool:
         return any(file_system.is_plain for file_system in GroupParts(self.group).file_systems)
 
     @property
+    def is_stack(self) -> bool:
+        return GroupParts(self.group).stack is not None
+
+    @property
+    def has_places(self) -> bool:
+        return self.is_plain or self.is_stack
+
+    @property
     def mail_disks(self) -> list[str]:
-        """The mount points that are storage as a whole, which those of a single server are not."""
-        return [] if self.is_plain else self.mounts
+        """The mount points that are storage as a whole, which those of a single server or a stack are not."""
+        return [] if self.has_places else self.mounts
 
     @property
     def owner(self) -> str:
@@ -191,6 +201,11 @@ SYSTEM_USERS = SessionRequest[[SystemUsers], None]("system_users", limit_s=LONG_
 SYNC = SessionRequest[[bytes], bytes]("sync")
 STAND_BY = SessionRequest[[], None]("stand_by", answer_bytes_max=SHORT_BYTES)
 LEAVE = SessionRequest[[], None]("leave", answer_bytes_max=SHORT_BYTES)
+
+# These give it a stack's containers. The first returns the IDs of the images that it lacks.
+CONTAINERS = SessionRequest[[Blueprint], list[str]]("containers", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+WRITE_IMAGE = SessionRequest[[int, bytes], None]("write_image", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
+LOAD_IMAGE = SessionRequest[[str], None]("load_image", limit_s=LONG_S, answer_bytes_max=SHORT_BYTES)
 
 # These reach the history. `history.messages.Destination` describes them.
 HEADS = SessionRequest[[], Heads]("heads")

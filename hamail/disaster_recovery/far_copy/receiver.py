@@ -8,11 +8,13 @@ from msgspec.structs import replace
 from hamail.admin.local_databases import Database
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy import far_files, own_tree
+from hamail.disaster_recovery.far_copy.containers.images import Images
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.dumps import Dumps
 from hamail.disaster_recovery.far_copy.history.service import HistoryService
-from hamail.disaster_recovery.far_copy.mail_services import MailServices
 from hamail.disaster_recovery.far_copy.protocol import StoreRecord
 from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.services.docker.blueprint import Blueprint
 
 
 def _now_ms() -> int:
@@ -64,17 +66,25 @@ class Receiver:
         with self._state.locked_as_copy():
             answer = far_files.answer(self._state.plan, request)
             if answer.installed:
-                self._start_dovecot("reload-or-restart")
+                services = services_of(self._state)
+                services.configure_dovecot(with_protocols=False)
+                services.start_dovecot("reload-or-restart")
             return msgspec.json.encode(answer)
 
     def stand_by(self) -> None:
         """Make sure that Dovecot can look up users, and note that the accounts are up to date."""
         with self._state.locked_as_copy():
-            if not MailServices(self._state).is_dovecot_running():
-                self._start_dovecot("start")
+            services_of(self._state).stand_by()
             self._state.accounts_file.touch()
 
-    def _start_dovecot(self, verb: str) -> None:
-        services = MailServices(self._state)
-        services.configure_dovecot(with_protocols=False)
-        services.start_dovecot(verb)
+    def containers(self, described: Blueprint) -> list[str]:
+        with self._state.locked_as_copy():
+            return Images(self._state).receive(described)
+
+    def write_image(self, offset: int, data: bytes) -> None:
+        with self._state.locked_as_copy():
+            Images(self._state).write_part(offset, data)
+
+    def load_image(self, image: str) -> None:
+        with self._state.locked_as_copy():
+            Images(self._state).load(image)

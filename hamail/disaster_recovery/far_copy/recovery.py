@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.disaster_recovery.far_copy import modes, names, takeover_test
-from hamail.disaster_recovery.far_copy.mail_services import MailServices
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.serving import additions, descriptions
 from hamail.disaster_recovery.far_copy.state import FarState, remove_file, write_file
 from hamail.entry_points import EntryPoint
@@ -97,7 +97,7 @@ def _add_some_mail(state: FarState) -> None:
     while time.monotonic() < end_s and additions.is_due(state) and not _is_anybody_at_work(state):
         with state.locked():
             if additions.is_due(state):
-                MailServices(state).start_dovecot()  # After a boot, it may not run yet.
+                services_of(state).start_dovecot()  # After a boot, it may not run yet.
                 additions.add_next(state)
         if not additions.is_due(state):
             for line in descriptions.unadded(additions.load(state)):

@@ -60,6 +60,12 @@ def _naming_full_disk() -> Iterator[None]:
         raise SetupError(DISK_FULL) from None
 
 
+def _dovecot_version(state: FarState) -> str:
+    if state.plan_file.exists():
+        state.store.choose_programs()
+    return dovecot_versions.own_version()
+
+
 def _prepare(state: FarState, plan: protocol.FarPlan) -> None:
     own_tree.require_staying_installed(state)
     plan_limits.require_harmless(state, plan)
@@ -103,12 +109,15 @@ def handlers(state: FarState, merge: MergeSession, environment: Mapping[str, str
         protocol.PUT.answered_by(writing(lambda parts: history().put(parts))),
         protocol.COMMIT.answered_by(writing(lambda proposals: history().commit(proposals))),
         comparison.ABSENCES.answered_by(partial(comparison.find_absences, state)),
-        protocol.DOVECOT_VERSION.answered_by(dovecot_versions.own_version),
+        protocol.DOVECOT_VERSION.answered_by(partial(_dovecot_version, state)),
         protocol.DOVECOT_VERSION_OF_0_5.answered_by(_refuse_older_main_site),
         protocol.ACCOUNTS.answered_by(partial(known_accounts.receive, state)),
         protocol.BEGIN.answered_by(receiver.begin),
         protocol.REPORT.answered_by(receiver.report),
         protocol.WRITE_DUMP.answered_by(receiver.write_dump),
+        protocol.CONTAINERS.answered_by(receiver.containers),
+        protocol.WRITE_IMAGE.answered_by(receiver.write_image),
+        protocol.LOAD_IMAGE.answered_by(receiver.load_image),
         protocol.SYSTEM_USERS.answered_by(partial(system_users.receive, state)),
         protocol.SYNC.answered_by(receiver.sync),
         CHANNELS.answered_by(FarChannels(state).receive),

@@ -10,6 +10,7 @@ from pathlib import Path
 from hamail.admin.mail_store.store import Store
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.disaster_recovery.backup import service_data
+from hamail.disaster_recovery.far_copy.containers import folders as stack_folders
 from hamail.disaster_recovery.far_copy.history.format import escape
 from hamail.disaster_recovery.far_copy.sending.units import Unit, UnitKind
 from hamail.services.companions import bind_mounts, stored
@@ -53,7 +54,7 @@ def units_of(store: Store) -> Iterator[Unit]:
 
 def halted(group: GroupSpec, mounts: Sequence[Path], unit: Unit) -> AbstractContextManager[None]:
     """Halt the programs that write to a unit's files during the block, but for a few seconds at most."""
-    writers = []
+    writers = stack_folders.writers_of(group, unit)
     for companion in companions_in([group]):
         tops = {escape(str(place)) for place in _places_of(companion, mounts)}
         if not companion.is_stand_in and not tops.isdisjoint(unit.tops):

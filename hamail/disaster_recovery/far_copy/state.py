@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from hamail.admin.mail_store.store import Store
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy.far_store import FarStore
+from hamail.disaster_recovery.far_copy.history.reading import HistoryReader
+from hamail.disaster_recovery.far_copy.history.tree import FOLLOWS
 from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot_commands import CONFIG_NAME
@@ -85,7 +87,15 @@ class FarState:
         plan = self.plan
         mounts = tuple(self.machine.path(mount) for mount in plan.mounts)
         has_taken_over = self.mode is not Mode.COPY
-        return FarStore(cluster=plan.cluster, group=plan.group, mounts=mounts, source="", has_taken_over=has_taken_over)
+        store = FarStore(
+            cluster=plan.cluster, group=plan.group, mounts=mounts, source="", has_taken_over=has_taken_over
+        )
+        store.choose_programs()
+        return store
+
+    @property
+    def does_tree_follow(self) -> bool:
+        return (HistoryReader(self.store.mounts).folder / FOLLOWS).exists()
 
     @property
     def mode(self) -> Mode:
@@ -188,6 +198,8 @@ class FarState:
         return self.folder / CONFIG_NAME
 
     def has_dovecot_protocols(self) -> bool:
+        if self.plan.is_stack:
+            return True
         return self.dovecot_file.exists() and "protocols =" not in self.dovecot_file.read_text().splitlines()
 
     def running_syncs(self) -> list[processes.Process]:

@@ -8,10 +8,12 @@ from hamail.admin.mail_store import mail_walk
 from hamail.admin.mail_store.places import may_be_place
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import changes, service_units
+from hamail.disaster_recovery.far_copy.containers import folders as stack_folders
 from hamail.disaster_recovery.far_copy.history.format import escape, unescape
 from hamail.disaster_recovery.far_copy.history.messages import Destination
 from hamail.disaster_recovery.far_copy.sending.units import Layout, Unit, UnitKind
 from hamail.services.companions import bind_mounts
+from hamail.services.docker import inside
 from hamail.services.dovecot.mailboxes.users import ATTACHMENTS, ATTRIBUTES, User, printable, public_folders
 from hamail.services.postfix import settings as postfix
 from hamail.system import programs
@@ -34,6 +36,12 @@ def postfix_folders(store: Store) -> list[str]:
         for folder in map(real_path, filter(None, map(settings.get, ("queue_directory", "data_directory")))):
             folders += [f"{folder}/{name}" for name in IN_A_QUEUE] if folder in mounts else [folder]
     return folders
+
+
+def own_folders(store: Store) -> list[str]:
+    """Return the real paths that are not copied: Postfix's folders, and the logs of a stack."""
+    listed = inside.remembered("own", lambda: "\n".join([*postfix_folders(store), *stack_folders.of_logs(store.group)]))
+    return listed.splitlines()
 
 
 def _scripts_beside(mailbox: str) -> list[str]:
@@ -84,7 +92,7 @@ def layout_of(
         tops = sorted(escape(path) for path in stored if path not in refused)
         return Unit(name=kind.name_for(owner), kind=kind, owner=printable(owner), tops=tuple(tops), user=user)
 
-    def units() -> Iterator[Unit]:
+    def mailboxes() -> Iterator[Unit]:
         homes = mail_walk.in_private_homes({user.home for user in users.values()}, users.values())
         for name, user in sorted(users.items()):
             home = real_path(user.home) if user.home in homes else ""
@@ -95,8 +103,17 @@ def layout_of(
             yield unit(UnitKind.PUBLIC, name, public.owner.paths, public.owner)
         for folder in ownerless:
             yield unit(UnitKind.OWNERLESS, folder, [folder, *_scripts_beside(folder)])
+
+    def units() -> Iterator[Unit]:
+        of_mail = list(mailboxes())
+        attachments = unit(
+            UnitKind.FILES, "attachments", {user.settings.get(ATTACHMENTS, "") for user in users.values()}
+        )
+        yield from of_mail
         yield from service_units.units_of(store)
-        yield unit(UnitKind.FILES, "attachments", {user.settings.get(ATTACHMENTS, "") for user in users.values()})
+        mail = [unescape(top) for one in (*of_mail, attachments) for top in one.tops]
+        yield from stack_folders.units_of(store, mail, [*left_out, *refused])
+        yield attachments
         yield unit(UnitKind.FILES, "other", _places(store, left_out))
 
     of_services = [str(mount / bind_mounts.TOP) for mount in store.mounts]

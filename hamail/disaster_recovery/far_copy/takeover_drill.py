@@ -62,10 +62,14 @@ class FarDrill(Procedure[FarDrillDocument]):
         self._report = FarDrillDocument(group=group, server=server)
         if self._facts_in(self.cluster.status()).taken_over:
             raise SetupError(f"{server} has taken over", f"Bring its mail home: hamailctl far merge --group {group}")
+        of_programs = [
+            f"start a Postfix and a Dovecot on {server} that nobody can reach, and whose changes are not kept",
+            "try the address of each user there, and deliver and read test mails",
+        ]
+        of_stack = [f"check the images, files, networks and ports of the containers on {server}, without starting them"]
         return Plan(
             actions=[
-                f"start a Postfix and a Dovecot on {server} that nobody can reach, and whose changes are not kept",
-                "try the address of each user there, and deliver and read test mails",
+                *(of_stack if self._store.is_stack else of_programs),
                 "try its access to the DNS, without moving a name",
                 "compare the mailboxes of both sides as a merge does, without changing them",
             ],
@@ -86,7 +90,7 @@ class FarDrill(Procedure[FarDrillDocument]):
     def _find_recipients(self) -> None:
         self._users = changes.list_users(self._store)
         self._expected = expectation.of_main_site(self._store, self._users, is_drill=True)
-        self._report.addresses = len(self._expected.addresses)
+        self._report.addresses = 0 if self._store.is_stack else len(self._expected.addresses)
 
     def _rehearse(self) -> None:
         report = self._report

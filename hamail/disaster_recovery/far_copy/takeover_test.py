@@ -10,11 +10,11 @@ from contextlib import suppress
 import msgspec
 
 from hamail.disaster_recovery.far_copy import changes
-from hamail.disaster_recovery.far_copy.mail_services import MailServices
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.readiness import examination, expectation
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
 from hamail.disaster_recovery.far_copy.readiness.service_test import ServiceTest
-from hamail.disaster_recovery.far_copy.state import FarState, remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file, write_file
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot.mailtest import Doveadm
 from hamail.services.mail.mailtest import MESSAGE_ID_PREFIX, RecipientResolver
@@ -22,6 +22,7 @@ from hamail.services.postfix.mailtest import run_checked
 from hamail.system.errors import HamailError, SetupError
 
 CLOCK_MARGIN_S = 3600  # The search for test mails begins this much earlier, in case the clock has changed.
+REPEAT_S = 3.0
 PAUSE_S = 120  # The recovery repeats a failed test this seldom, because each one may send a mail to a user.
 
 
@@ -41,14 +42,22 @@ def rehearse(state: FarState, numbers: Mapping[str, int]) -> Readiness:
     Senders know this server as a further MX. If the real Postfix were started untested, it could bounce their mail.
     `numbers` has the units that get another state than their newest one.
     """
+    if state.plan.is_stack:
+        return examination.try_containers(state)
     return examination.rehearse(_expectation(state), numbers)
 
 
 def test_live(state: FarState) -> Readiness:
     """Deliver a mail through the real Postfix, read it through the real Dovecot, and remove it."""
     if state.test_mail_file.exists():
-        MailServices(state).flush_queues()  # An interrupted test may have left its mail there.
-    readiness = ServiceTest(state.store, _expectation(state), before_mail=lambda to: _note_test_mail(state, to)).run()
+        services_of(state).flush_queues()  # An interrupted test may have left its mail there.
+    end_s = time.monotonic() + services_of(state).patience_s
+    while True:
+        test = ServiceTest(state.store, _expectation(state), before_mail=lambda to: _note_test_mail(state, to))
+        readiness = test.run()
+        if not readiness.failures or time.monotonic() >= end_s:
+            break
+        time.sleep(REPEAT_S)
     try:
         _remove_test_mails(state, is_final=not readiness.failures)
     except HamailError as error:
@@ -86,8 +95,10 @@ def _remove_test_mails(state: FarState, *, is_final: bool) -> None:
 
 
 def allow_names(state: FarState) -> None:
-    """Record that the DNS names may be pointed at this server."""
+    """Record that the DNS names may be pointed at this server, and let clients in."""
     write_file(state.names_allowed_file, b"")
+    if state.mode is Mode.SERVING:
+        services_of(state).admit_clients()
 
 
 def failure_of(readiness: Readiness) -> SetupError:

@@ -119,7 +119,7 @@ class UsersToCopy:
             homes = [Path(user.home) for user in self._listed.values() if not self.store.holds(Path(user.home))]
             self._signs_of_accounts = list({*ACCOUNTS, *(str(home.parent) for home in homes)})
         self._accounts_digest = changes.digest(self._signs_of_accounts)
-        if self.store.is_plain:
+        if self.store.has_places:
             self.store = self.store.refreshed()
         self.store.record_places()
 

@@ -53,6 +53,7 @@ class MailPorts(Struct, frozen=True, kw_only=True):
     server: str
     numbers: list[int]
     addresses: list[str] = []  # If this is empty, the ports are closed at all addresses.
+    are_forwarded: bool = False  # True if Docker passes their connections on to containers.
 
 
 def folder_on(mount: Path) -> Path:
@@ -101,7 +102,21 @@ def _webmail_rules(ports: MailPorts) -> str:
     return _rules(replace(ports, numbers=numbers), f"oif lo meta skuid != {{ {', '.join(checkers)} }}", "d")
 
 
-def _install(host: Host, ports: MailPorts, seconds: float, *, only_new: bool = False) -> None:
+def _forwarding_chain(ports: MailPorts, *, only_new: bool) -> str:
+    """Return the chain for the connections that Docker forwards. They pass neither the hook `input` nor `output`."""
+    numbers = ", ".join(map(str, ports.numbers))
+    places = [f"ct original {FAMILIES[ip_address(one).version]} daddr {one}" for one in ports.addresses] or [""]
+    # A client that is still connected learns with its next packet that the connection has ended.
+    verdicts = [f"{SYN} drop"] + ([] if only_new else ["ct direction original reject with tcp reset", "drop"])
+    rules = "".join(
+        f"meta l4proto tcp ct status dnat {place} ct original proto-dst {{ {numbers} }} meta l4proto @closed {verdict}\n"
+        for place in places
+        for verdict in verdicts
+    )
+    return f"chain forwarded {{ type filter hook forward priority -300; policy accept;\n{rules} }}"
+
+
+def install_rules(host: Host, ports: MailPorts, seconds: float, *, only_new: bool = False) -> None:
     """Replace the rules in one step. They apply while the set `closed` has its element."""
     timeout = "" if math.isinf(seconds) else f" timeout {seconds}s"
     inward = _rules(ports, "iif != lo", "d", SYN if only_new else "")
@@ -110,7 +125,8 @@ def _install(host: Host, ports: MailPorts, seconds: float, *, only_new: bool = F
     table = f"""table inet {_table(ports.group)} {{
         set closed {{ type inet_proto; flags timeout; elements = {{ tcp{timeout} }}; }}
         chain inward {{ type filter hook input priority -300; policy accept;\n{inward} }}
-        chain outward {{ type filter hook output priority -300; policy accept;\n{outward} }}\n}}\n"""
+        chain outward {{ type filter hook output priority -300; policy accept;\n{outward} }}
+        {_forwarding_chain(ports, only_new=only_new) if ports.are_forwarded else ""}\n}}\n"""
     expires_s = boottime_s() + seconds
     note = _note(host, ports.group)
     note.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -186,12 +202,12 @@ class Closure:
 
     def hold_new_clients(self) -> None:
         """Let no further client in, but let those finish who are connected. `close` must follow."""
-        _install(self._host, self.ports, LEASE_S, only_new=True)
+        install_rules(self._host, self.ports, LEASE_S, only_new=True)
 
     def close(self, reason: Reason) -> None:
         """Close the ports, and disconnect their clients. This also restores rules that a firewall has flushed."""
         ports = self.ports
-        _install(self._host, ports, LEASE_S if reason is Reason.HANDOVER else math.inf)
+        install_rules(self._host, ports, LEASE_S if reason is Reason.HANDOVER else math.inf)
         with suppress(OSError):  # Some kernels cannot close a connection. The rules still silence it.
             for client in clients_of(ports):
                 tcp_sockets.reset(client)

@@ -93,8 +93,8 @@ class BothStates:
 
     def _new_sender(self) -> Sender:
         store = self._store
-        layout = store_layout.layout_of(store, self._users, (), store_layout.postfix_folders(store))
-        if store.is_plain:  # The copier may not have named all users yet.
+        layout = store_layout.layout_of(store, self._users, (), store_layout.own_folders(store))
+        if store.has_places:  # The copier may not have named all users yet.
             store_layout.ask_for_tops(self.history, layout)
         units = layout.units.values()
         copier_list = link.own_folder(store) / COPIER_LIST  # With it, no known mail is read again.

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hamail.admin.mail_store.census import is_mail_file
 from hamail.admin.mail_store.store import Store
-from hamail.disaster_recovery.far_copy import changes
+from hamail.disaster_recovery.far_copy import changes, store_layout
 from hamail.disaster_recovery.far_copy.far_files import FarSyncServer
 from hamail.disaster_recovery.far_copy.merging import scripts
 from hamail.disaster_recovery.far_copy.merging.takeover_marks import TakeoverMarks
@@ -75,6 +75,7 @@ def find(state: FarState, marks: TakeoverMarks, by_name: Mapping[str, User], *, 
     carried = {user.settings.get(key, "") for user in users for key in (ATTACHMENTS, ATTRIBUTES)}
     of_services = [str(mount / bind_mounts.TOP) for mount in store.mounts]  # The plan names these as a whole.
     skipped = {*carried, *of_services, *changes.queue_folders(store, state.machine.ask)}
+    skipped.update(store_layout.own_folders(store) if store.is_stack else ())
     places = (place for place in store.places if str(place) not in skipped)
     stored = (path for place in places for path in _files_below(place, own_paths, skipped))
     limit_s = 0 if takes_all else marks.at_s

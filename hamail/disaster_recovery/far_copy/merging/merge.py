@@ -26,6 +26,7 @@ from hamail.admin.mail_store import room
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.unfinished_work import work_in_log
 from hamail.core.wording.render import format_bytes, format_time
 from hamail.disaster_recovery.far_copy import changes, dovecot_versions, holds, link, names, protocol, restores
@@ -337,6 +338,8 @@ def _with_earlier_command(loss: Loss, earlier: str) -> Loss:
 def _describe_the_rest(group: GroupSpec, server: str) -> str:
     services = titles(companions_in([group]))
     data = f"databases, or the data of {services}" if services else "or databases"
+    if GroupParts(group).stack:
+        data = "or the other data of the containers, such as accounts, passwords, calendars and contacts"
     return (
         f"do not merge public folders, private read marks, other files, {data}; "
         f"those of this site replace those on {server}, which keeps its own for at least {KEPT_DAYS} days"

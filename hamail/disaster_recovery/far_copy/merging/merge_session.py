@@ -19,10 +19,10 @@ import msgspec
 from hamail.admin.mail_store import room
 from hamail.admin.mail_store.census import Census
 from hamail.disaster_recovery.far_copy import changes, known_accounts, modes, own_tree, protocol, recovery
+from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.history.format import ATTACHMENTS_UNIT, Hold
 from hamail.disaster_recovery.far_copy.history.store import PURPOSE
 from hamail.disaster_recovery.far_copy.history.tree import Tree
-from hamail.disaster_recovery.far_copy.mail_services import MailServices
 from hamail.disaster_recovery.far_copy.merging import (
     both_states,
     far_changes,
@@ -250,7 +250,7 @@ class MergeSession:
                 self._begin()
             self._require_own_merge()
             self._stop_recording()  # The next recorder knows the users who are listed now.
-            MailServices(self._state).flush_queues()
+            services_of(self._state).flush_queues()
             return {name: _survey_user(self._users[name]) for name in self.list_users()}
 
     def _begin(self) -> None:
@@ -270,6 +270,7 @@ class MergeSession:
         else:
             state.set_mode(Mode.CLOSED)
             unmerged_holds.take_tree(own_tree.history_of(state))
+            services_of(state).open_mailboxes()
         state.end_syncs()
 
     def _publish(self, *, is_late: bool) -> None:
@@ -305,7 +306,7 @@ class MergeSession:
     def _queued_files(self) -> dict[str, Path]:
         """Return the mails in the queues. Each key has the number of the queue, the folder and the mail's id."""
         files = {}
-        for number, queue in enumerate(MailServices(self._state).queue_folders()):
+        for number, queue in enumerate(services_of(self._state).queue_folders()):
             for folder in (*changes.MOVING, *changes.RESTING):
                 for file in map(Path, queue_files(f"{queue}/{folder}")):
                     if file.stat().st_mode & stat.S_IXUSR:  # Without this bit, it was never received completely.

@@ -84,7 +84,7 @@ class ArrivingMail:
                 self._held.append(queue_id)
             else:
                 folder = "hold" if far_folder == "hold" else "incoming"
-            os.chown(file, *postfix_ids())
+            os.chown(file, *(((queue / "incoming").stat().st_uid, -1) if self._store.is_stack else postfix_ids()))
             file.rename(queue / folder / queue_id)
             RealDisk().sync_directory(queue / folder)
             self.fetched += 1

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from hamail.admin.sync import trial
 from hamail.admin.sync.server import services_of
 from hamail.disaster_recovery.far_copy import keeper, own_tree
+from hamail.disaster_recovery.far_copy.containers.services import StackServices
 from hamail.disaster_recovery.far_copy.readiness import rehearsal, surroundings
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
 from hamail.disaster_recovery.far_copy.sending.units import OTHER_FILES
@@ -22,18 +23,29 @@ from hamail.system.errors import HamailError
 def examine(state: FarState, main_site: str, expected: Expectation) -> Readiness:
     """Test this server. `main_site` is the address that the request has come from. Raises HamailError or OSError."""
     with state.locked_as_copy():
-        readiness = rehearse(expected)
-        readiness.flaws += _results(
-            partial(flaws_of_a_spare, state),
-            partial(surroundings.store_problems, state),
-            partial(surroundings.taken_ports, state),
-            partial(surroundings.derived_settings, state, expected.mydomains),
-            partial(surroundings.trusted_strangers, state, main_site),
-        )
+        readiness = try_containers(state) if state.plan.is_stack else _examine_programs(state, main_site, expected)
         if not expected.is_drill:
             write_file(state.expectation_file, msgspec.json.encode(with_best_mailbox_first(expected, readiness)))
     readiness.flaws += _results(partial(surroundings.name_problems, state))
     return readiness
+
+
+def _examine_programs(state: FarState, main_site: str, expected: Expectation) -> Readiness:
+    readiness = rehearse(expected)
+    readiness.flaws += _results(
+        partial(flaws_of_a_spare, state),
+        partial(surroundings.store_problems, state),
+        partial(surroundings.taken_ports, state),
+        partial(surroundings.derived_settings, state, expected.mydomains),
+        partial(surroundings.trusted_strangers, state, main_site),
+    )
+    return readiness
+
+
+def try_containers(state: FarState) -> Readiness:
+    """Test all that a stack needs in order to start. Its containers would write into the tree, so they do not run."""
+    failures = _results(StackServices(state).obstacles)
+    return Readiness(failures=failures, flaws=_results(partial(surroundings.store_problems, state)))
 
 
 def rehearse(expected: Expectation, numbers: Mapping[str, int] | None = None) -> Readiness:

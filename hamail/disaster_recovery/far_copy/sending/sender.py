@@ -76,6 +76,7 @@ class Work:
     is_thorough: bool = False
     is_whole: bool = False  # True if the history's newest state is damaged.
     distrusts: bool = False  # True if the history lacks objects that it should have.
+    is_awaited: bool = False  # True for a service's data without which the copy does not count as current.
     problem: str = ""
 
 
@@ -148,7 +149,16 @@ class Sender:
     @property
     def good_s(self) -> float:
         """A time before which all that was written to the store is in the history. It may be 0 or INCOMPLETE."""
-        return min([self._settled_s, *(work.good_s for name, work in self.due.items() if not _is_service(name))])
+        counted = (work for name, work in self.due.items() if work.is_awaited or not _is_service(name))
+        return min([self._settled_s, *(work.good_s for work in counted)])
+
+    def hurry_services(self) -> None:
+        """Send the changed data of all services at once, and let `good_s` wait for it."""
+        self._next_service_s.clear()
+        for name, work in self.due.items():
+            if _is_service(name) and not work.is_awaited:
+                work.is_awaited = True
+                work.good_s = self._settled_s if self._has_files(name) else work.good_s
 
     def is_put_off(self, name: str) -> bool:
         """True for a service that has had its turn a short while ago."""
@@ -415,7 +425,8 @@ class Sender:
                 self._list.store_record(name, record)
             if is_mailbox and not is_at_rest and not self._wait_for_rest(name, survey, layout.mail_paths_of(name)):
                 work.problem = "its files never rest"
-                self._put_off_service(name)
+                if not work.is_awaited:
+                    self._put_off_service(name)
                 return False
         except (OutOfTime, Overflow):
             self.has_backlog = True
