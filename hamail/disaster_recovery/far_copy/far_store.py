@@ -14,7 +14,7 @@ from hamail.services.base.places import Places
 
 @dataclass(frozen=True, kw_only=True)
 class FarStore(Store):
-    """On a plain disk or for a stack, its places are those that the main site has named. After a takeover, new users count too."""
+    """If it has places, they are those that the main site has named. After a takeover, new ones count too."""
 
     has_taken_over: bool
 

@@ -109,7 +109,8 @@ def _forwarding_chain(ports: MailPorts, *, only_new: bool) -> str:
     # A client that is still connected learns with its next packet that the connection has ended.
     verdicts = [f"{SYN} drop"] + ([] if only_new else ["ct direction original reject with tcp reset", "drop"])
     rules = "".join(
-        f"meta l4proto tcp ct status dnat {place} ct original proto-dst {{ {numbers} }} meta l4proto @closed {verdict}\n"
+        f"meta l4proto tcp ct status dnat {place} ct original proto-dst {{ {numbers} }} "
+        f"meta l4proto @closed {verdict}\n"
         for place in places
         for verdict in verdicts
     )

@@ -82,9 +82,8 @@ class StackServices(MailServices):
     def follow_plan(self, plan: FarPlan) -> None:
         self._configure_docker(plan)
         self._store.choose_programs()
-        inside.remembered(
-            "dovecot-version", lambda: plan.dovecot
-        )  # A takeover raises the UIDs before any container runs.
+        # A takeover raises the UIDs before any container runs.
+        inside.remembered("dovecot-version", lambda: plan.dovecot)
 
     def _configure_docker(self, plan: FarPlan) -> None:
         present = engine.read_settings(self._machine)
@@ -227,7 +226,7 @@ class StackServices(MailServices):
     # The regular test
 
     def obstacles(self) -> Iterator[str]:
-        """Yield what would keep the containers from starting. None of them is started, and no mail folder is mounted."""
+        """Yield what would keep the containers from starting. None of them runs, and no mail folder is mounted."""
         self._start_docker()
         described = self._described()
         if not programs.is_installed("nft"):
