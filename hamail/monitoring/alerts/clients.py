@@ -35,7 +35,7 @@ BUSY_STEP = "check the load and the process limits; to see who uses up the conne
 FIREWALL_STEP = "check the firewall with nft list ruleset"
 KERNEL_LOG_STEP = "run journalctl -k -e"
 MAIL_LOG_STEP = "run journalctl --facility=mail -p warning -e"
-CONTAINER_LOG_STEP = "run docker ps --all, and read the containers' logs with docker logs NAME"
+CONTAINER_LOG_STEP = "run docker ps --all, and read the containers' logs with docker logs --tail 100 NAME"
 
 
 def shuts_out_users(view: ClientView | None) -> bool:

@@ -10,16 +10,13 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address, ip_address, ip_network
-from pathlib import Path
 
 from hamail.core.model.resource_reports import CAUSE_OPEN_RELAY
-from hamail.ocf.agent import Call
 from hamail.ocf.commands import run
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
-from hamail.services.base.records import RECORDS
 from hamail.services.containers import forwarding, network, open_relay
-from hamail.services.docker import inside, mail_ports
+from hamail.services.docker import mail_ports
 from hamail.services.postfix import commands as postfix_commands
 from hamail.services.postfix import settings as postfix_settings
 from hamail.system import mail_client, programs
@@ -39,11 +36,10 @@ def forget() -> None:
     delete_note(_CLOSED)
 
 
-def troubles(call: Call) -> list[Trouble]:
+def troubles() -> list[Trouble]:
     closed_s = read_note_time_s(_CLOSED)
     if closed_s is not None and boottime_s() - closed_s < open_relay.EVERY_S:
         return []
-    inside.look_in_containers(Path(call.meta("hamail_mounts").partition("\n")[0], RECORDS))
     try:
         address = _find_open_address()
     except (HamailError, OSError):

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from hamail.core.model.resource_reports import CAUSE_OPEN_RELAY, CAUSE_STOPPED
+from hamail.core.model.resource_reports import CAUSE_STOPPED
 from hamail.ocf import systemd_units, trouble, unit_inhibit
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure, Outage
@@ -17,6 +17,7 @@ from hamail.ocf.trouble import Trouble
 from hamail.services.containers import forwarding, greetings, monitor, proxy_relay
 from hamail.services.docker import api, engine, mail_ports, members, running, standstill
 from hamail.services.docker.engine import Container
+from hamail.services.dovecot import uid_raise
 from hamail.system.errors import HamailError
 from hamail.system.host import Host
 from hamail.system.mail_client import NoAnswer
@@ -58,6 +59,9 @@ def start(call: Call) -> None:
         raise Failure(Code.UNKNOWN, "systemd has not finished starting Docker")
     monitor.forget()
     proxy_relay.forget()
+    if not _running(_members(call)):
+        for point in call.meta("hamail_mounts").splitlines():
+            uid_raise.raise_uids_if_needed(call, point)
     with _errors_as_failure():
         standstill.end(start=True)
     if systemd_units.query_state(engine.SERVICE).down:
@@ -145,8 +149,8 @@ def monitor_stack(call: Call) -> Code | None:
     if docker.down:  # A request to Docker's socket would start it.
         reason = f"Docker is {docker.active}. Start it with: systemctl start docker"
         raise Trouble("container", reason) if _running(containers) else Trouble(CAUSE_STOPPED, reason, Outage.MAIL)
-    troubles = [*monitor.troubles(call, containers), *proxy_relay.troubles(call), *_of_set_up(docker, containers)]
-    troubles.sort(key=lambda found: (not found.outage, found.cause != CAUSE_OPEN_RELAY))  # The first gives the alert.
+    troubles = [*monitor.troubles(call, containers), *proxy_relay.troubles(), *_of_set_up(docker, containers)]
+    troubles.sort(key=lambda found: (not found.outage, found.cause not in monitor.URGENT_CAUSES))
     if troubles:
         raise trouble.combine(troubles, monitor.SHOWN_MAX)
     return None
