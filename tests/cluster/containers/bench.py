@@ -1,4 +1,4 @@
-"""Compares the outage of a stack's switchover with its own stop and start: python -m tests.cluster.containers.bench."""
+"""Compares the outage of a stack's switchover with its own down and up: python -m tests.cluster.containers.bench."""
 
 import os
 import statistics
@@ -9,8 +9,9 @@ from pathlib import Path
 
 from tests.cluster.containers import stack_kit
 from tests.cluster.containers.stack_kit import Stack
-from tests.lab import containers, debian, instruments, probe
+from tests.lab import containers, debian, instruments, probe, senders
 from tests.lab.instruments import other
+from tests.lab.waiting import until
 from tests.profiles import administrator
 
 RUNS = 5
@@ -25,6 +26,7 @@ def outage_s(stack: Stack, host: str, action: Callable[[], object]) -> float:
         time.sleep(REST_S)
         began_ns = time.monotonic_ns()
         action()
+        until(lambda: not senders.send(stack.lab, (host, 25), 0).error, "a mail is accepted")
         time.sleep(REST_S)
         attempts = watch.stop()
     return max(probe.outage(attempts, service, began_ns).ms for service in targets) / 1000
@@ -35,7 +37,7 @@ def measure(layout: containers.Layout) -> None:
         lab = stack.lab
 
         def restart() -> None:
-            lab.run("n1", "systemctl reset-failed docker; systemctl restart docker", timeout_s=120)
+            lab.run("n1", f"cd {containers.PROJECT} && docker compose down && docker compose up -d", timeout_s=120)
 
         def switch_over() -> None:
             active = lab.active()
@@ -45,7 +47,7 @@ def measure(layout: containers.Layout) -> None:
         own = [outage_s(stack, lab.addresses.v4("n1"), restart) for _ in range(RUNS)]
         stack.make_pair()
         moves = [outage_s(stack, lab.addresses.vip, switch_over) for _ in range(RUNS)]
-    for what, times_s in (("restart of Docker", own), ("switchover", moves)):
+    for what, times_s in (("down and up", own), ("switchover", moves)):
         print(f"{layout.name}, {what}: median {statistics.median(times_s):.2f} s, at most {max(times_s):.2f} s")
 
 

@@ -49,14 +49,14 @@ def wait_until_well(stack: Stack) -> None:
     stack.wait_for_mail()
 
 
-def test_doctor_and_the_spare_say_what_is_untested(stack: Stack) -> None:
+def test_doctor_looks_inside_and_the_spare_is_tested(stack: Stack) -> None:
     lab = stack.lab
     lines = ask(lab, "n1", "doctor --no-dns --all")["lines"]
     failures = [line for line in lines if line["verdict"] == "fail" and line["check"] != administrator.SPEED_CHECK]
     assert not failures
     assert [line["verdict"] for line in lines if line["check"] == "containers-relay"] == ["ok"]
     assert not [line for line in lines if line["check"].startswith(administrator.SET_UP_BY_INIT)]
-    assert ask(lab, "n3", "test spare")["verdict"] == "untested"
+    assert ask(lab, "n3", "test spare")["verdict"] == "passed"
     assert ask(lab, "n1", "sync machine --dry-run")["spares"] == {"n2": []}
     assert not {"sync", "twin"} & set(ask(lab, "n1", "protect --list")["open"])
     run(lab, "n2", "hamailctl test mail")

@@ -515,3 +515,24 @@ def test_the_outage_of_an_unknown_mail_server_does_not_even_undo_a_switchover():
     known = facts(owner="n2", outage=replace(BLOCKED, resource=""))
     assert stays(state, known) == "clients.other_server"
     assert client_view(state, facts(owner="n2", outage=BLOCKED), "mail").target == "n1"
+
+
+@pytest.mark.parametrize("trigger", [Trigger.LEFT, Trigger.STANDBY, Trigger.SWITCHOVER])
+def test_each_planned_move_goes_back_once_the_former_node_is_well(trigger):
+    state = moved(active(), BEGAN - 1)
+    state = replace(state, moves=(*state.moves[:-1], replace(state.moves[-1], trigger=trigger)))
+    rebooting = facts(REFUSING, owner="n2", spare=NodeFacts())
+    assert client_view(state, rebooting, "mail").restart is not None
+    assert client_view(state, facts(REFUSING, owner="n2"), "mail").target == "n1"
+
+
+def test_the_closed_port_of_a_container_that_cannot_start_does_not_keep_a_stack_in_place():
+    state = noted(active(), BEGAN, reason("clients.outage", since_ms=BEGAN))
+    spare = replace(FIT, proofs={"mail": SpareProof(rehearsed_ms=10**7)})
+    failing = replace(REFUSING, cause="resolver")
+    known = facts(failing, spare=spare, outage=replace(BLOCKED, missing=True, shared=True, resource=""))
+    assert stays(state, known) == "clients.removed"
+    group = state.spec.groups["mail"]
+    resources = (*group.resources, ResourceSpec(name="containers", agent="hamail:containers"))
+    spec = replace(state.spec, groups={"mail": replace(group, resources=resources)})
+    assert client_view(replace(state, spec=spec), known, "mail").target == "n2"

@@ -205,7 +205,6 @@ def test_a_spare_that_would_not_serve_the_same_users_stops_only_a_planned_move(f
     [
         (SpareProof(rehearsed_ms=1), False),
         (SpareProof(untested="it has changed"), True),
-        (SpareProof(untested="it is a stack", cannot_rehearse=True), False),
     ],
 )
 def test_a_spare_with_another_release_must_have_rehearsed_for_a_planned_move(proof, is_refused):

@@ -123,3 +123,10 @@ def test_a_wrong_password_is_no_outage_and_is_rarely_tried(monitor: Monitor, ser
 def test_a_check_that_cannot_be_made_is_reported_as_no_outage(monitor: Monitor, parameters: dict[str, str]):
     monitor.parameters |= parameters
     assert outages(monitor.run_for(MONITOR_S)) == {None}
+
+
+def test_a_restart_does_not_end_the_outage_of_a_stuck_mail(monitor: Monitor, server: MailServer):
+    server.delivers_mail = False
+    monitor.run_for(120)
+    round_trip.forget()
+    assert outages(monitor.run_for(MONITOR_S)) == {Outage.DELIVERY}
