@@ -116,9 +116,10 @@ def test_a_job_that_is_named_after_docker_needs_the_usual_guard(pair):
     assert pair.inventory.items["/etc/cron.d/docker-prune"].is_unguarded_job
 
 
-def test_the_network_of_docker_is_not_part_of_the_machines():
+def test_the_network_of_docker_is_not_part_of_the_machines(tmp_path):
     interfaces = {"eth0": [ip_interface("10.0.0.1/24")], "docker0": [ip_interface("172.17.0.1/16")], "veth12ab34c": []}
     machine = Mock(interfaces=interfaces, addresses=lambda: ("10.0.0.1", "172.17.0.1"), run=lambda _: Mock(stdout=""))
+    machine.path = lambda name: tmp_path / name.lstrip("/")
     network = firewall.describe_network(machine)
     assert (network.interfaces, network.addresses) == (["eth0"], ["10.0.0.1"])
 
