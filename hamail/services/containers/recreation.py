@@ -57,7 +57,7 @@ def _is_replaceable(container: Container) -> bool:
 
 def _has_mail_in_layer(identity: str) -> bool:
     changes = api.ask("GET", f"/containers/{identity}/changes", limit_s=API_S) or ()
-    return any(one["Kind"] != _DELETED and stray_mail._SIGN_OF_MAIL.fullmatch(one["Path"]) for one in changes)
+    return any(one["Kind"] != _DELETED and stray_mail.is_sign_of_mail(one["Path"]) for one in changes)
 
 
 def finish(call: Call) -> str:

@@ -1,4 +1,4 @@
-"""The spare of a stack is compared instead of rehearsed, and never counts as tested."""
+"""The spare of a stack is compared and rehearses, like any other."""
 
 import asyncio
 from unittest.mock import AsyncMock, Mock
@@ -35,39 +35,15 @@ def watch(tmp_path, monkeypatch):
     return watch
 
 
-def test_only_the_comparison_is_ever_run(watch):
+def test_both_examinations_are_run(watch, monkeypatch):
+    monkeypatch.setattr(rehearsals.placement, "why_ineligible", lambda *_: None)
     assert watch._spare_groups() == ["mail"]
     assert watch._is_possible("compare", "mail")
-    assert not watch._is_possible("rehearse", "mail")
-
-
-def test_an_equal_spare_is_compared_and_without_flaw_but_stays_untested(watch):
-    watch._publish()
-    before = watch._tester.proofs["mail"]
-    watch._schedule.note("compare", "mail", "a", Finding(verdict=Verdict.PASSED, at_ms=DAY_MS), is_wanted=False)
-    watch._publish()
-    after = watch._tester.proofs["mail"]
-    assert before.untested and not before.compared
-    assert after.compared and not after.unsettled
-    assert after.untested not in ("", before.untested)
-    assert not after.rehearsed_ms and not after.is_due
-    assert watch._tester.failed_rehearsals == {}
-
-
-@pytest.mark.parametrize(
-    ("verdict", "why"), [(Verdict.PASSED, ""), (Verdict.FAILED, "stack:architecture"), (Verdict.UNTESTED, "no sync")]
-)
-def test_a_request_for_a_rehearsal_compares_and_is_never_a_pass(watch, verdict, why):
-    watch._examine = AsyncMock(return_value=Finding(verdict=verdict, why=why))
-    finding = asyncio.run(watch._examine_if_spare(ExaminationRequest(group="mail")))
-    watch._examine.assert_awaited_once_with("compare", "mail", is_wanted=True)
-    assert finding.verdict is Verdict.UNTESTED
-    assert why in finding.why
+    assert watch._is_possible("rehearse", "mail")
 
 
 @pytest.mark.parametrize(("is_compared", "examined"), [(False, ["compare", "rehearse"]), (True, ["rehearse"])])
-def test_any_other_spare_is_compared_before_its_first_rehearsal(watch, is_compared, examined):
-    watch._has_stack = lambda _: False
+def test_a_spare_is_compared_before_its_first_rehearsal(watch, is_compared, examined):
     watch._subject = lambda *_: "a"
     watch._examine = AsyncMock(return_value=Finding(verdict=Verdict.PASSED))
     if is_compared:
