@@ -143,7 +143,7 @@ def test_the_images_of_containerd_move_too(monkeypatch: pytest.MonkeyPatch) -> N
         administrator.wait_for_status(lab, "n2")
 
         # The next stop ends in a kill, which leaves mounts and containerd's helpers behind.
-        lab.run("n2", "systemctl kill --kill-whom=main --signal=STOP docker")
+        lab.run("n2", "systemctl kill --kill-whom=main --signal=STOP containerd")
         run(lab, "n2", "hamailctl switchover mail --yes")
         administrator.wait_for_status(lab, "n1")
         assert lab.run("n2", "pgrep containerd || findmnt /srv/mail", check=False).returncode
