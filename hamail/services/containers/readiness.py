@@ -45,7 +45,7 @@ def wait(call: Call) -> None:
     """Raises Failure if no port greets, and Docker could not start a container here."""
     ports = mail_ports.parse(call.text("ports"))
     usual_s = memory.load(call).start_s
-    patience_s = call.limit_s("start_s") / 2  # The other half is for recreated containers.
+    patience_s = half_s = call.limit_s("start_s") / 2  # The other half is for recreated containers.
     if usual_s and not call.given("start_s"):
         patience_s = min(patience_s, stretched_s(max(PATIENCE_MIN_S, PATIENCE_FACTOR * usual_s)))
     unfinished = recreation.finish(call)
@@ -56,7 +56,7 @@ def wait(call: Call) -> None:
     if silent and not full and recreation.begin(call, [one for one in _publishers(silent) if not one.error]):
         call.progress("recreating the containers that do not greet")
         unfinished = recreation.finish(call)
-        silent = _wait_for_ports(call, silent, patience_s)
+        silent = _wait_for_ports(call, silent, min(2 * patience_s, half_s))  # Their set-up takes time.
     elif not silent and _publishers(ports):
         memory.change(call, start_s=round(boottime_s() - began_s, 1))
     if not silent:
