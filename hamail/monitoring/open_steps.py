@@ -215,6 +215,10 @@ def _check_backups(state: ClusterState, status: Status) -> Finding | None:
     if not _stored_groups(state):
         return None
     gaps = [f"{name} is not backed up" for name in groups_without_backups(state)]
+    failing = {(job.group, job.resource) for job in status.jobs if job.failure.error}
+    for group in _stored_groups(state):
+        if (job := stack_backups.job_in(group)) and (group.name, job.name) in failing:
+            gaps.append(f"the backup command of {group.name} has failed")
     for group, resource in repositories(state):
         gaps += backup_obstacles(state, group, resource)
         if not has_good_backup(state, status, group, resource):

@@ -29,8 +29,7 @@ class StackBackupIsSetUp(Scene):
         self.machine = self.machines["n1"]
         self.machine.root.mkdir(parents=True)
         self.cluster = SmallCluster(STACK)
-        self.options = SetupOptions(command="./backup.sh all")
-        self.typed = ""
+        self.options = SetupOptions(command="./backup.sh all", destination=folder)
         self.ssh_error = ""
         smtp = SimpleNamespace(publishes=lambda port: port == 25, is_in_use=True, project_folder=str(self.project))
         patch.setattr(engine, "read_containers", lambda _: [smtp])
@@ -51,7 +50,7 @@ class StackBackupIsSetUp(Scene):
         return [stack_script.installed_script(machine) for machine in self.machines.values()]
 
     def make(self, context):
-        return StackBackupSetup(context, self.options, "mail", lambda: self.typed)
+        return StackBackupSetup(context, self.options, "mail")
 
     def snapshot(self):
         return files_in(self.folder), self.cluster.state().config.source
@@ -62,7 +61,8 @@ class StackBackupIsSetUp(Scene):
 
     def verify(self):
         assert self.job.after == ("containers",) and not self.job.critical
-        assert self.scripts() == [stack_script.script_for(self.options.command, str(self.project))] * 2
+        script = stack_script.script_for(self.options.command, str(self.project), str(self.options.destination))
+        assert self.scripts() == [script] * 2
         for machine in self.machines.values():
             assert machine.path(stack_script.UNIT_FILE).exists()
             assert machine.path(consent_file(self.job.parameters["unit"])).exists()

@@ -1,27 +1,24 @@
-"""A mail server in containers is backed up only by its suite's own command."""
+"""A mail server in containers can also be backed up by its suite's own command."""
 
+import shutil
 import subprocess
+import time
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from hamail.admin.mail_store.store import open_store
-from hamail.admin.protect import first_backup
 from hamail.admin.storage.adopt import AdoptFolders
-from hamail.config.cluster import parse_cluster
-from hamail.config.problem import ConfigError
 from hamail.core.model import log_commands as c
 from hamail.core.model import stack_backups
 from hamail.core.model.jobs import JobFailure, JobView
-from hamail.disaster_recovery.backup.setting_up import stack_script
+from hamail.disaster_recovery.backup.setting_up import stack_output, stack_script
 from hamail.disaster_recovery.backup.setting_up.secret_choice import SetupOptions
 from hamail.disaster_recovery.backup.setting_up.stack_setup import chosen_stack
 from hamail.services.backup.checks import check_ready
 from hamail.services.base.checks import Findings
 from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.protect.kit import BACKUP, STACK, Log
-from tests.unit.procedures.kit import Console
 from tests.unit.procedures.stack_backup_scenes import StackBackupIsSetUp
 
 JOB = (
@@ -35,9 +32,9 @@ def scene(tmp_path, monkeypatch):
     return StackBackupIsSetUp(tmp_path, monkeypatch)
 
 
-def test_a_stack_has_the_steps_of_a_pair_but_no_secret_to_save():
+def test_a_stack_has_the_steps_of_a_pair_with_a_secret_to_save():
     log = Log(STACK)
-    assert [log.step(name) for name in ("sync", "backups", "switchover", "saved-secret")] == [*["open"] * 3, None]
+    assert [log.step(name) for name in ("sync", "backups", "switchover", "saved-secret")] == ["open"] * 4
 
 
 def test_the_step_is_done_only_while_the_job_succeeds():
@@ -49,7 +46,7 @@ def test_the_step_is_done_only_while_the_job_succeeds():
     assert log.step("backups") == "open"
 
 
-def test_doctor_passes_only_a_job_that_succeeds():
+def test_doctor_misses_backups_until_the_job_has_succeeded():
     def levels(source, **facts):
         log = Log(source)
         status = replace(log.status, jobs=facts.pop("jobs", ()))
@@ -57,21 +54,7 @@ def test_doctor_passes_only_a_job_that_succeeds():
         return [result.verdict.name.lower() for result in check_ready.judge(findings)]
 
     assert levels(STACK) == levels(STACK + JOB) == ["unknown"]
-    assert levels(STACK + JOB, backup_reported=True) == ["ok"]
-    assert levels(STACK + JOB, backup_reported=True, jobs=FAILING) == ["warn"]
-
-
-@pytest.mark.parametrize("agent", ["hamail:backup", "hamail:far"])
-def test_a_hand_written_backup_or_far_copy_is_refused(agent):
-    with pytest.raises(ConfigError) as refusal:
-        parse_cluster(STACK + BACKUP.replace("hamail:backup", agent), "the test")
-    assert stack_backups.SETUP_COMMAND in str(refusal.value.problems)
-
-
-def test_the_store_of_a_stack_is_not_opened():
-    with pytest.raises(SetupError) as refusal:
-        open_store(Log(STACK).state, "mail", "n1")
-    assert stack_backups.SETUP_COMMAND in refusal.value.hint
+    assert levels(STACK + JOB, backup_reported=True) == []
 
 
 def test_the_mail_folders_of_a_stack_are_not_adopted(scene):
@@ -80,15 +63,18 @@ def test_the_mail_folders_of_a_stack_are_not_adopted(scene):
 
 
 def test_a_command_is_only_for_a_stack():
-    assert chosen_stack(Log(STACK).state, SetupOptions()).name == "mail"
+    assert chosen_stack(Log(STACK).state, SetupOptions(command="true")).name == "mail"
+    assert chosen_stack(Log(STACK + JOB).state, SetupOptions()).name == "mail"
+    assert chosen_stack(Log(STACK + JOB).state, SetupOptions(repository="/mnt/nas")) is None
     assert chosen_stack(Log().state, SetupOptions()) is None
     with pytest.raises(SetupError):
         chosen_stack(Log().state, SetupOptions(command="true"))
 
 
-@pytest.mark.parametrize("obstacle", ["no command", "repository", "spare", "ssh", "name"])
+@pytest.mark.parametrize("obstacle", ["no command", "no destination", "repository", "spare", "ssh", "name"])
 def test_a_refused_set_up_changes_nothing(scene, obstacle):
     changes = {"no command": {"command": " "}, "repository": {"repository": "/mnt/nas"}, "name": {"name": "vip"}}
+    changes["no destination"] = {"destination": None}
     scene.options = replace(scene.options, **changes.get(obstacle, {}))
     scene.cluster.backend.node = "n2" if obstacle == "spare" else "n1"
     scene.ssh_error = "timed out" if obstacle == "ssh" else ""
@@ -99,9 +85,9 @@ def test_a_refused_set_up_changes_nothing(scene, obstacle):
 
 
 def test_a_second_run_replaces_the_command_and_keeps_the_schedule(scene):
-    scene.options = SetupOptions(command="first", every="6h")
+    scene.options = replace(scene.options, command="first", every="6h")
     scene.run()
-    scene.options = SetupOptions(command="PASSWORD=canary second")
+    scene.options = replace(scene.options, command="PASSWORD=canary second", every="")
     scene.run()
     scene.verify()
     assert scene.job.parameters["every"] == "6h"
@@ -118,32 +104,69 @@ def test_a_failed_job_tries_its_new_command_at_once(scene, monkeypatch):
     assert scene.cluster.sent()[-1] == "Restart"
 
 
-def test_without_a_command_it_is_asked_for_once_and_then_passed_on(scene):
-    scene.options, scene.typed = SetupOptions(), "typed"
+def test_without_a_command_the_installed_one_is_passed_on(scene):
     scene.run()
-    assert scene.job.parameters["every"] == "1d"
+    first = scene.options
     scene.machines["n2"].path(stack_script.SCRIPT).unlink()
-    scene.typed = "other"
+    scene.options = SetupOptions()
     scene.run()
-    assert scene.scripts() == [stack_script.script_for("typed", str(scene.project))] * 2
+    scene.options = first
+    scene.verify()
+
+
+@pytest.mark.parametrize("command", ["./backup.sh {}", "LOCATION={}/ ./backup.sh all", "tar -cf '{}' ."])
+def test_the_destination_is_the_one_folder_that_the_command_names(scene, tmp_path, command):
+    scene.options = SetupOptions(command=command.format(tmp_path))
+    scene.run()
+    assert stack_output.destination_of(scene.scripts()[1]) == str(tmp_path)
 
 
 @pytest.mark.parametrize(
     ("command", "succeeds"), [("pwd > here", True), ("false | cat", False), ("false; true", False)]
 )
 def test_the_script_runs_in_the_project_and_fails_with_any_part(scene, command, succeeds):
-    scene.options = SetupOptions(command=command)
+    scene.options = replace(scene.options, command=command)
     scene.run()
     done = subprocess.run(["bash", scene.machine.path(stack_script.SCRIPT)], check=False)
     assert (done.returncode == 0) == (scene.project / "here").exists() == succeeds
 
 
-def test_protect_waits_for_the_result_of_the_job():
-    log = Log(STACK + JOB)
-    log.status = replace(log.status, jobs=FAILING)
-    cluster = SimpleNamespace(state=lambda: log.state, status=lambda: log.status)
-    with pytest.raises(SetupError, match="no space"):
-        first_backup.wait_for_stack_backup(cluster, Console(), "mail", None)
-    log.status = replace(log.status, jobs=())
-    log.commit(c.RecordBackup)
-    first_backup.wait_for_stack_backup(cluster, Console(), "mail", None)
+class TestWhatARunHasWritten:
+    @pytest.fixture
+    def judge(self, tmp_path):
+        script = stack_script.script_for("true", "/", str(tmp_path))
+
+        def judge(name, size):
+            began_s = time.time()
+            time.sleep(0.02)
+            (tmp_path / name).mkdir(exist_ok=True)
+            with (tmp_path / name / "mail.tar").open("wb") as archive:
+                archive.truncate(size)
+            stack_output.require_backup(script, began_s)
+
+        return judge
+
+    def test_an_empty_archive_does_not_count_beside_older_backups(self, judge):
+        judge("monday", 1000)
+        with pytest.raises(SetupError):
+            judge("tuesday", 0)
+
+    def test_a_sharp_drop_does_not_count_until_it_is_accepted(self, judge, tmp_path):
+        judge("monday", 100_000_000)
+        judge("tuesday", 90_000_000)
+        for day in ("wednesday", "thursday"):
+            with pytest.raises(SetupError):
+                judge(day, 1000)
+        stack_output.forget_size(str(tmp_path))
+        judge("friday", 1000)
+
+    def test_a_run_that_has_filled_its_disk_does_not_count(self, judge, monkeypatch):
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
+        with pytest.raises(SetupError):
+            judge("monday", 1000)
+
+    def test_a_released_script_counts_only_if_it_names_its_destination(self, tmp_path):
+        (tmp_path / "mail.tar").write_text("mail")
+        stack_output.require_backup(f"#!/bin/bash\ncd /opt\n./backup.sh {tmp_path}\n", 0)
+        with pytest.raises(SetupError):
+            stack_output.require_backup(f"#!/bin/bash\ncd {tmp_path}\n./backup.sh\n", 0)
