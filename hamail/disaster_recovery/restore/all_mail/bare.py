@@ -240,7 +240,10 @@ class BareRestore(Procedure[RestoreAllDocument]):
         self._warnings += blueprint.fetch_images(manifest.stack.blueprint.images, self.console.progress)
 
     def _start_containers(self) -> None:
-        restored_stack.start_containers(self._journal.manifest, self.console.progress)
+        manifest = self._journal.manifest
+        restored_stack.start_containers(manifest, self.console.progress)
+        if self._spec:
+            restored_stack.wait_for_accounts(self._store(), manifest, self.console.progress)
 
     def _restore_mail(self) -> None:
         swap = StorageSwap(self._journal)
@@ -249,7 +252,7 @@ class BareRestore(Procedure[RestoreAllDocument]):
         # The mark keeps mail down if the administrator goes on with `init` although this command was interrupted.
         holds.write_mark(swap.mounts[0], work_on_group(RESTORE, self._journal.manifest.group))
         swap.unpack(self._repository, self._guard)
-        self._tell_far_copy(swap)
+        self._tell_far_copy()
         swap.save(unpacked=True)
         swap.swap()
         service_data.stop_on_bare_machine(self.machine, self._journal.manifest)
@@ -271,13 +274,16 @@ class BareRestore(Procedure[RestoreAllDocument]):
         swap.flush()
         holds.remove_mark(swap.mounts[0])
 
-    def _tell_far_copy(self, swap: StorageSwap) -> None:
+    def _store(self) -> Store:
         manifest = self._journal.manifest
         unknown = GroupSpec(name=manifest.group, nodes=(), resources=())
         group = self._spec.groups[manifest.group] if self._spec else unknown
-        store = Store(cluster=manifest.cluster, group=group, mounts=tuple(swap.mounts), source="")
+        return Store(cluster=manifest.cluster, group=group, mounts=tuple(StorageSwap(self._journal).mounts), source="")
+
+    def _tell_far_copy(self) -> None:
+        store = self._store()
         far_copy.note_restore(store, exact=self._request.exact)
-        self._warnings += far_copy.warn_of_replaced_settings(group)
+        self._warnings += far_copy.warn_of_replaced_settings(store.group)
         self._warnings += far_copy.advice_after_restore(store)
 
     def _keep_public_files(self) -> None:
