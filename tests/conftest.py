@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, settings
 from msgspec.structs import replace
 
 from hamail.api.server.access_control import peer_credentials
+from hamail.services.docker import inside
 from tests.steady import SteadyClock
 
 pytest_plugins = [
@@ -85,3 +86,10 @@ def help_option_of_this_call():
 @pytest.fixture
 async def steady_clock(monkeypatch):
     return SteadyClock(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
+def programs_of_this_machine():
+    """A test that has opened the store of a stack must not send the next test's programs into containers."""
+    yield
+    inside.look_in_containers(None)

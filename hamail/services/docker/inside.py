@@ -63,13 +63,15 @@ class InContainer(Installation):
         return EntryPoint.IN_CONTAINER.child(self._folder, *paths, programs.BEFORE_PROGRAM, *words)
 
     def on_machine(self, path: str) -> str:
-        if not path.startswith("/") or any(is_below(path, source) for source in self._shown):
+        """No link and no ".." leads out of the container's mounts, whatever the container has made of them."""
+        if not path.startswith("/"):
             return path
-        inner = self._resolved(path)
+        shown = (target + path.removeprefix(source) for source, target in self._shown.items() if is_below(path, source))
+        inner = self._resolved(next(shown, path))
         for target, source in self._sources.items():
             if is_below(inner, target):
                 return source + inner.removeprefix(target)
-        return path if is_below(path, NOWHERE) else f"{NOWHERE}/{self.container.name}{inner}"
+        return inner if is_below(inner, NOWHERE) else f"{NOWHERE}/{self.container.name}{inner}"
 
     def file(self, path: str) -> Path:
         return self.root / self._resolved(path).lstrip("/")

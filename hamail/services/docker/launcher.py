@@ -22,6 +22,7 @@ BEFORE_PROGRAM = "--program"  # As in `programs`, which takes too long to import
 CANNOT_RUN = 126  # The exit code if the program has not been started.
 # The caller's other variables stay outside, because they may hold secrets.
 PASSED_VARIABLES = ("HOME", "USER", "LC_ALL")
+USUAL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 NEW_ROOT = Path("/dev/shm")  # noqa: S108 - Every container has this folder, and only the program sees what covers it.
 # CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID and SYS_CHROOT.
 KEPT_CAPABILITIES = frozenset({0, 1, 3, 4, 5, 6, 7, 18})
@@ -94,7 +95,7 @@ def _drop_capabilities() -> None:
 def _execute(words: list[str], variables: dict[str, str]) -> NoReturn:
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these.
         signal.signal(number, signal.SIG_DFL)
-    for folder in (*variables.get("PATH", "").split(":"), "/usr/sbin", "/usr/bin"):
+    for folder in f"{variables['PATH']}:{USUAL_PATH}".split(":"):
         program = Path("/", folder, words[0])
         if program.is_file():
             os.execve(program, words, variables)  # noqa: S606
@@ -115,7 +116,7 @@ def _wait_for(child: int) -> NoReturn:
 def run(folder: Path, paths: list[str], words: list[str]) -> NoReturn:
     """Raises OSError."""
     config = json.loads((folder / "config.v2.json").read_bytes())
-    variables = dict(entry.partition("=")[::2] for entry in config["Config"]["Env"] or ())
+    variables = {"PATH": USUAL_PATH} | dict(entry.partition("=")[::2] for entry in config["Config"]["Env"] or ())
     variables |= {name: os.environ[name] for name in PASSED_VARIABLES if name in os.environ}
     pid = config["State"]["Pid"]
     process = pidfd_open(pid) if pid else -1
