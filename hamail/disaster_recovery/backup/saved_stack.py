@@ -27,9 +27,8 @@ def describe(store: Store, manifest: Manifest) -> None:
         stack.data[folders.title] = SavedService(units=folders.units, places=places)
     for place in store.found.elsewhere:
         manifest.problems.append(f"the containers keep data in {place}, which is on none of the group's disks")
-    is_stopped = not any(container.is_in_use for container in containers)  # A restore is then to start them all.
     try:
-        stack.blueprint = blueprint.describe({one.id: one.is_in_use or is_stopped for one in containers})
+        stack.blueprint = blueprint.describe(members.meant_to_run(containers))
     except api.DockerError:
         earlier = last_manifest(store).stack  # No container can have changed while Docker is down.
         if earlier is None or not earlier.blueprint.containers:

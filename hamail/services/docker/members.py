@@ -38,6 +38,19 @@ def of_mail_server(host: Host, more: Collection[str] = ()) -> list[Container]:
     return [one for one in lasting if one.project in projects or one.project in more or one.name in more]
 
 
+def meant_to_run(containers: Collection[Container]) -> dict[str, bool]:
+    """Say for each container's ID whether a restore or a takeover starts it.
+
+    While a mail port has no container in use, as during an update, the stopped containers are needed too.
+    """
+    is_interrupted = any(
+        not any(other.is_in_use and other.publishes(port) for other in containers)
+        for container in containers
+        for port in filter(container.publishes, mail_ports.ALL)
+    )
+    return {one.id: one.is_in_use or (is_interrupted and one.restart_policy != "no") for one in containers}
+
+
 def folders_of(host: Host, containers: Collection[Container]) -> list[str]:
     """Return the real paths of the containers' volumes, projects and writable folders, without those inside another."""
     volumes = (engine.volume_folder(host, name) for container in containers for name in container.volumes)

@@ -132,3 +132,11 @@ def test_the_folders_of_one_writer_are_saved_together(tmp_path):
         (["/srv/journal", "/srv/tables"], [database]),
         (["/srv/sockets"], [database, imap]),
     ]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_stopped_containers_are_meant_to_run_only_while_a_mail_port_is_stopped(is_interrupted):
+    stopped = {"is_running": False, "is_stopped_by_hand": True, "restart_policy": "unless-stopped"}
+    smtp = container("smtp", ports=[25], id="smtp", **stopped if is_interrupted else {})
+    scanner = container("scanner", id="scanner", **stopped)
+    assert members.meant_to_run([smtp, scanner]) == {"smtp": True, "scanner": is_interrupted}
