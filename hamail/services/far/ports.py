@@ -102,19 +102,16 @@ def _webmail_rules(ports: MailPorts) -> str:
     return _rules(replace(ports, numbers=numbers), f"oif lo meta skuid != {{ {', '.join(checkers)} }}", "d")
 
 
-def _forwarding_chain(ports: MailPorts, *, only_new: bool) -> str:
-    """Return the chain for the connections that Docker forwards. They pass neither the hook `input` nor `output`."""
+def _forwarding_chains(ports: MailPorts, *, only_new: bool) -> str:
+    """Return the chains for the connections that Docker forwards. They pass neither the hook `input` nor `output`."""
     numbers = ", ".join(map(str, ports.numbers))
     places = [f"ct original {FAMILIES[ip_address(one).version]} daddr {one}" for one in ports.addresses] or [""]
+    matches = (f"meta l4proto tcp ct status dnat {place} ct original proto-dst {{ {numbers} }}" for place in places)
+    rules = "".join(f"{match} meta l4proto @closed jump shut\n" for match in matches)
     # A client that is still connected learns with its next packet that the connection has ended.
-    verdicts = [f"{SYN} drop"] + ([] if only_new else ["ct direction original reject with tcp reset", "drop"])
-    rules = "".join(
-        f"meta l4proto tcp ct status dnat {place} ct original proto-dst {{ {numbers} }} "
-        f"meta l4proto @closed {verdict}\n"
-        for place in places
-        for verdict in verdicts
-    )
-    return f"chain forwarded {{ type filter hook forward priority -300; policy accept;\n{rules} }}"
+    others = "" if only_new else "ct direction original reject with tcp reset; drop;"
+    return f"""chain shut {{ {SYN} drop; {others} }}
+        chain forwarded {{ type filter hook forward priority -300; policy accept;\n{rules} }}"""
 
 
 def install_rules(host: Host, ports: MailPorts, seconds: float, *, only_new: bool = False) -> None:
@@ -127,7 +124,7 @@ def install_rules(host: Host, ports: MailPorts, seconds: float, *, only_new: boo
         set closed {{ type inet_proto; flags timeout; elements = {{ tcp{timeout} }}; }}
         chain inward {{ type filter hook input priority -300; policy accept;\n{inward} }}
         chain outward {{ type filter hook output priority -300; policy accept;\n{outward} }}
-        {_forwarding_chain(ports, only_new=only_new) if ports.are_forwarded else ""}\n}}\n"""
+        {_forwarding_chains(ports, only_new=only_new) if ports.are_forwarded else ""}\n}}\n"""
     expires_s = boottime_s() + seconds
     note = _note(host, ports.group)
     note.parent.mkdir(0o700, parents=True, exist_ok=True)

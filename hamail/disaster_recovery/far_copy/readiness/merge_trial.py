@@ -8,6 +8,7 @@ import random
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
 
+from hamail.admin.mail_store.census import Census
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import changes, dovecot_versions, dsync, link, names, protocol
 from hamail.disaster_recovery.far_copy.merging.mailbox_merge import cause_of
@@ -56,6 +57,8 @@ def _failure_of(syncer: dsync.Dsync, name: str, user: User) -> str:
             sides.leave_out_closed_here()
             sides.our_mails()
             folders = list_folders(Mailbox(name, user, sides.config, lambda _: None, closed=sides.closed))
+        if not folders and not Census().count_user(user).mails:  # A suite may create the folder with the account.
+            return ""
     except Exception as error:  # noqa: BLE001 - A merge would fail for this user, whatever the error is.
         return cause_of(error)
     return "" if "INBOX" in folders else "Dovecot cannot open its inbox here"

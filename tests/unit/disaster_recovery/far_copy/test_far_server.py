@@ -20,9 +20,9 @@ from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy import (
     accounts,
     dumps,
-    enrolment,
     far_files,
     link,
+    mail_services,
     plan,
     protocol,
     recovery,
@@ -436,7 +436,7 @@ def test_a_takeover_removes_the_locks_of_killed_syncs(sites, monkeypatch):
 def test_no_mail_service_starts_there_without_the_store(sites):
     sites.add()
     for unit in ("postfix.service", "postfix@.service", "dovecot.socket", "dovecot.service"):
-        assert f'RequiresMountsFor="{sites.main.mount}"' in enrolment.drop_in_file(sites.state, unit).read_text()
+        assert f'RequiresMountsFor="{sites.main.mount}"' in mail_services.drop_in_file(sites.state, unit).read_text()
 
 
 def test_the_recovery_starts_at_boot_and_leaves_a_running_takeover_and_a_copy_alone(sites):
