@@ -117,4 +117,5 @@ def layout_of(
         yield unit(UnitKind.FILES, "other", _places(store, left_out))
 
     of_services = [str(mount / bind_mounts.TOP) for mount in store.mounts]
-    return Layout((unit for unit in units() if unit.tops), [escape(path) for path in (*left_out, *of_services)])
+    without_unit = [escape(path) for path in (*left_out, *of_services)]
+    return Layout((unit for unit in units() if unit.tops), without_unit, has_dumps=not store.is_stack)

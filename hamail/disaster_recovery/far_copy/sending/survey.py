@@ -103,6 +103,7 @@ class Survey:
         read_again_s: dict[str, float],
         all_must_rest: bool,
         is_blind: bool,
+        has_dumps: bool = True,
     ) -> None:
         self._files = files
         self._mounts = list(mounts)
@@ -113,6 +114,7 @@ class Survey:
         self._is_copied = is_copied
         self._all_must_rest = all_must_rest
         self._is_blind = is_blind
+        self._has_dumps = has_dumps  # False if nothing else brings a database server's data to the history.
         self._read_again_s = read_again_s
         self.has_put_off = False  # True if a large file has been left for later.
         self._began_s = 0.0
@@ -237,6 +239,8 @@ class Survey:
         if path in self._mounts:
             return False
         if not self._is_mailbox and any(safe_walk.stat_entry(folder, name) for name in DATABASE_FILES):
+            if not self._has_dumps:
+                self.unreadable[path] = "it is a database that shares its volume with the mail"
             return True
         if not safe_walk.stat_entry(folder, SEARCH_INDEX):
             return False

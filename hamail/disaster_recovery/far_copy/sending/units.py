@@ -52,7 +52,8 @@ class Layout:
     `left_out` has paths that belong to no unit, with all below them. All paths are escaped.
     """
 
-    def __init__(self, units: Iterable[Unit] = (), left_out: Collection[str] = ()) -> None:
+    def __init__(self, units: Iterable[Unit] = (), left_out: Collection[str] = (), *, has_dumps: bool = True) -> None:
+        self.has_dumps = has_dumps  # True if the data of database servers is sent as dumps.
         self.units = {unit.name: unit for unit in units}
         of_attachments = (
             unit for unit in self.units.values() if (unit.kind, unit.owner) == (UnitKind.FILES, ATTACHMENTS)
