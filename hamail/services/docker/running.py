@@ -31,7 +31,7 @@ def all_processes() -> list[Process]:
 
 def cgroup_of_each_container() -> dict[str, Path]:
     """Return the folder of each container's control group, in whichever slice it is, by the container's ID."""
-    found = {}
+    found: dict[str, Path] = {}
     for root in CGROUP_ROOTS:
         for folder, names, _ in os.walk(root):
             found |= {scope["id"]: Path(folder, scope.string) for scope in filter(None, map(_SCOPE.fullmatch, names))}
