@@ -9,7 +9,6 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from email.parser import HeaderParser
 from functools import cached_property
-from pathlib import Path
 
 from hamail.core.model.mailtest import TIMEOUT_S
 from hamail.services.postfix import commands, settings
@@ -146,7 +145,7 @@ class PostfixTools:
 
 
 def _read_file_tail(name: str) -> str:
-    path = Path(name)
+    path = commands.installation().file(name)
     if not path.is_file():
         return ""
     with path.open("rb") as file:

@@ -18,7 +18,7 @@ from hamail.admin.sync import files
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.disaster_recovery.far_copy.containers.folders import containers_of
 from hamail.pki.enrolment.messages import MailFolders, MailLink
-from hamail.services.docker import blueprint, engine, places, settings
+from hamail.services.docker import blueprint, engine, members, places, settings
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import SetupError
 from hamail.system.host import Host, is_below
@@ -75,7 +75,7 @@ def send(store: Store, session: Session) -> None:
     containers = containers_of(store.group)
     if not containers:
         raise SetupError("no container publishes a mail port")
-    described = blueprint.describe({container.id: container.is_in_use for container in containers})
+    described = blueprint.describe(members.meant_to_run(containers))
     missing = session.ask(protocol.CONTAINERS, described)
     for image in {image.id for image in described.images}.intersection(missing):
         offset = 0

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 
+from hamail.services.postfix import commands
 from hamail.services.postfix.mailtest import LOGIN_REQUIRED, SMTP_TIMEOUT_S, PostfixTools, outside_listener
 from hamail.services.postfix.recipients import FAILED, FOREIGN_DOMAIN, resolve
 from hamail.services.postfix.settings import Listener
@@ -41,7 +42,9 @@ def refusals(instances: Sequence[PostfixTools], addresses: Sequence[str]) -> dic
         if problem := domain_problem(instances, address):
             reasons[address] = problem
     waiting = [address for address in addresses if address not in reasons]
-    postfix_and_listener = outside_listener(instances)
+    # A suite's filters treat this machine as a stranger without a name, and may ban it.
+    is_in_container = waiting and commands.installation().server is not None
+    postfix_and_listener = None if is_in_container else outside_listener(instances)
     try:
         while postfix_and_listener and waiting:
             _, listener = postfix_and_listener

@@ -17,6 +17,8 @@ from hamail.disaster_recovery.far_copy.readiness.expectation import postfix_inst
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
 from hamail.ocf.agent import OUTAGE
 from hamail.ocf.codes import Code
+from hamail.services.containers import greetings
+from hamail.services.docker import mail_ports
 from hamail.services.dovecot.mailtest import Doveadm
 from hamail.services.mail.mailtest import MailTestRun
 from hamail.services.postfix.mailtest import Entry, run_checked
@@ -63,6 +65,9 @@ class ServiceTest:
         if self._instances:
             checks.append(self._check_recipients)
         checks += [partial(self._monitor, server) for server in GroupParts(self._store.group).mail_servers]
+        if stack := GroupParts(self._store.group).stack:
+            numbers = mail_ports.one_of_each_service(mail_ports.parse(stack.parameters.get("ports", "")))
+            checks += [partial(greetings.check, number, (), greetings.WAIT_S) for number in numbers]
         for check in checks:
             try:
                 check()
@@ -107,6 +112,11 @@ class ServiceTest:
         problems = self._readiness.flaws if is_harmless else self._readiness.failures
         problems.append(f"{server.program} does not run" if done.code == Code.NOT_RUNNING else services.reason_of(done))
 
+    def _by_sendmail(self, address: str, text: str) -> str:
+        """Hand in a mail inside the container, because a suite would refuse it from an unknown machine."""
+        self._instances[0].sendmail(address, text)
+        return "accepted by Postfix's sendmail command"
+
     def _deliver(self) -> None:
         """Send test mails to the mailboxes in turn.
 
@@ -119,7 +129,7 @@ class ServiceTest:
         for address in self._expected.mailboxes or [""]:
             self._before_mail(address)
             order = MailTestOrder(to=address, postfix=folders, dovecot=self._store.configs("dovecot")[0])
-            test = MailTestRun(order, self._entry).run()
+            test = MailTestRun(order, self._entry, self._by_sendmail if self._store.is_stack else None).run()
             if test.result == "passed":
                 result.delivered.append(test.recipient)
             else:
