@@ -335,3 +335,19 @@ def with_a_busy_database():
 @pytest.mark.parametrize("story", [there_and_back, with_troubles, with_a_busy_database])
 def test_real_services_go_on_after_a_takeover(story):
     inside(story)
+
+
+def test_a_hurried_service_is_sent_at_once_and_the_copy_waits_for_it(tmp_path):
+    copy = WithService(tmp_path)
+    copy.copy()
+    copy.write_both()
+    copy.turn()
+    copy.is_busy = True
+    copy.can_halt = False
+    copy.sender.hurry_services()
+    hurried_s = boottime_s()
+    copy.turn()
+    assert copy.sender.good_s <= hurried_s and copy.state(SERVICE)["cache/one"] == b"1"
+    copy.is_busy = False
+    copy.turn()
+    assert copy.sender.good_s > hurried_s and copy.state(SERVICE)["cache/one"] == b"%d" % copy.writes
