@@ -22,7 +22,9 @@ from hamail.disaster_recovery.far_copy.history.tree import FOLLOWS
 from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.disaster_recovery.far_copy.state import SYNC_DESCRIPTOR, FarState, Mode, write_file
 from hamail.entry_points import EntryPoint
+from hamail.services import dovecot_commands
 from hamail.services.base import places
+from hamail.services.docker import inside
 from hamail.services.dovecot import mailbox_paths
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.dovecot.mailboxes import folders, mails
@@ -183,10 +185,12 @@ class Enrolment:
     def _write_gate(self, plan: FarPlan) -> None:
         state = self._state
         launcher = shell_words(*EntryPoint.FAR_SUSPENDED_DOVEADM.installed())
-        # Only hamail can find the container that has doveadm at the time of a request.
-        doveadm = (
-            f'{launcher} "$name"' if plan.is_stack else shell_words(*quick_doveadm(state.store.configs("dovecot")[0]))
-        )
+        store = state.store
+        try:
+            dovecot_commands.installation()
+            doveadm = shell_words(*quick_doveadm(store.configs("dovecot")[0]))
+        except inside.NotRunning:  # A merge may create the container, and only hamail can then find it.
+            doveadm = f'{launcher} "$name"'
         text = GATE.format(
             ask=protocol.ASK,
             server=shell_words(*EntryPoint.FAR_SERVER.installed()),

@@ -48,8 +48,6 @@ def needs_for_mail(plan: FarPlan) -> str:
 class MailServices:
     """The far server's Postfix instances and its Dovecot. `containers.services` replaces its steps for a stack."""
 
-    patience_s = 0.0  # How long after their start a failed test is repeated, because a filter may start late.
-
     def __init__(self, state: FarState) -> None:
         self._state = state
         self._machine = state.machine
@@ -113,6 +111,10 @@ class MailServices:
     def start(self) -> None:
         self.start_dovecot()
         self.start_postfix()
+
+    def is_starting(self) -> bool:
+        """True if a failed test should be repeated. Here, systemd has waited for the start."""
+        return False
 
     def admit_clients(self) -> None:
         """Open the ports after a takeover's test. Here, the rehearsal has come first, and `start` has opened them."""

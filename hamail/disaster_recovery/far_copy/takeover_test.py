@@ -51,11 +51,10 @@ def test_live(state: FarState) -> Readiness:
     """Deliver a mail through the real Postfix, read it through the real Dovecot, and remove it."""
     if state.test_mail_file.exists():
         services_of(state).flush_queues()  # An interrupted test may have left its mail there.
-    end_s = time.monotonic() + services_of(state).patience_s
     while True:
         test = ServiceTest(state.store, _expectation(state), before_mail=lambda to: _note_test_mail(state, to))
         readiness = test.run()
-        if not readiness.failures or time.monotonic() >= end_s:
+        if not readiness.failures or not services_of(state).is_starting():
             break
         time.sleep(REPEAT_S)
     try:

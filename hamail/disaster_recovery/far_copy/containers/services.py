@@ -30,6 +30,7 @@ from hamail.system.errors import HamailError, SetupError
 from hamail.system.waiting import wait_until
 
 START_S = 360.0  # The longest wait for the mail ports after the containers have started.
+SETTLING_S = 120.0  # Filters and databases may come up this long after their containers.
 TRIAL = "hamail-far-trial"  # The name of the container with which Docker is tested.
 QUEUE_MANAGERS = ("qmgr", "oqmgr")
 
@@ -57,8 +58,6 @@ def _bound_sources(container: SavedContainer) -> Iterator[str]:
 
 class StackServices(MailServices):
     """The far server's containers."""
-
-    patience_s = 120.0
 
     def __init__(self, state: FarState) -> None:
         super().__init__(state)
@@ -208,6 +207,11 @@ class StackServices(MailServices):
         numbers.update(port.number for container in self._containers() for port in container.ports)
         closed = ports.MailPorts(group=self._store.group.name, server="", numbers=sorted(numbers), are_forwarded=True)
         ports.install_rules(self._machine, closed, math.inf)
+
+    def is_starting(self) -> bool:
+        """The oldest container counts, because one that keeps ending is always young."""
+        ages = map(running.age_s, running.process_of_each_container().values())
+        return max(ages, default=math.inf) < SETTLING_S
 
     def admit_clients(self) -> None:
         ports.remove_rules(self._machine, self._store.group.name)
