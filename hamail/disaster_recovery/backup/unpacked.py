@@ -1,6 +1,7 @@
 """Lets Dovecot read an unpacked backup, and makes sure that no link in it leads to the live mail."""
 
 import os
+import stat
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -63,6 +64,14 @@ class Unpacked:
                     folder.chmod(0o711)
                 folder = folder.parent
 
+    def _open_way_to_mail(self, user: User) -> None:
+        """Let a user pass through the folders above the mail. A container never sees those above its volumes."""
+        for place in paths_to_fetch(self._manifest, user):
+            for folder in self.path(place).parents:
+                is_inside = self._root in folder.parents and folder.is_dir() and folder.resolve() == folder
+                if is_inside and folder.stat().st_uid != user.uid:
+                    folder.chmod(folder.stat().st_mode | stat.S_IXGRP | stat.S_IXOTH)
+
     def path(self, in_backup: str | Path) -> Path:
         return self._root / Path(in_backup).relative_to("/")
 
@@ -92,6 +101,7 @@ class Unpacked:
             home.mkdir(0o700)
             os.chown(home, user.uid, user.gid)
             text = ReaderConfig(user, home, secrets, self.find).text()
+            self._open_way_to_mail(user)
             os.chown(self._root, -1, user.gid)
             self._root.chmod(0o710)
             try:
