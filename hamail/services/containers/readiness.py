@@ -47,7 +47,7 @@ def wait(call: Call) -> None:
     usual_s = memory.load(call).start_s
     patience_s = half_s = call.limit_s("start_s") / 2  # The other half is for recreated containers.
     if usual_s and not call.given("start_s"):
-        patience_s = min(patience_s, stretched_s(max(PATIENCE_MIN_S, PATIENCE_FACTOR * usual_s)))
+        patience_s = min(patience_s, max(PATIENCE_MIN_S, PATIENCE_FACTOR * usual_s))
     unfinished = recreation.finish(call)
     began_s = boottime_s()
     full = monitor.full_storage(call)
