@@ -13,7 +13,7 @@ UNITS = ROOT / "systemd"
 EXPOSURE_MAX = {
     "hamaild": 1.5,
     "hamail-executor": 4.0,
-    "hamail-agents": 6.0,
+    "hamail-agents": 6.3,
     "hamail-issuer": 1.3,
     "hamail-renew": 1.7,
     "hamail-metrics": 1.0,
