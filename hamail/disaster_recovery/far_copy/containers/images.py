@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hamail.admin.mail_store import room
 from hamail.disaster_recovery.far_copy.state import FarState, write_file
-from hamail.services.docker import api, blueprint, mail_ports
+from hamail.services.docker import api, blueprint, engine, mail_ports
 from hamail.services.docker.blueprint import Blueprint, SavedContainer
 from hamail.system import programs
 from hamail.system.errors import SetupError
@@ -42,7 +42,7 @@ def _for_this_server(container: SavedContainer) -> SavedContainer:
     """Return a container with this Docker's image, and with its public ports at all addresses."""
     for bindings in (container.request["HostConfig"].get("PortBindings") or {}).values():
         for binding in bindings or ():
-            if mail_ports.is_public(binding["HostIp"]) and binding["HostIp"] not in mail_ports.ANY_ADDRESS:
+            if mail_ports.is_public(binding["HostIp"]) and binding["HostIp"] not in engine.ANY_ADDRESS:
                 binding["HostIp"] = ""
     container.request["HostConfig"]["CgroupParent"] = ""
     return replace(container, image=replace(container.image, id=_own_id(container.image.id), digests=()))
