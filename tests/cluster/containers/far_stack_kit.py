@@ -84,8 +84,8 @@ class Sites:
     def arrivals(self, host: str) -> dict[str, list[int]]:
         """Return the UIDs that each mail of the ledger has at one site."""
         with self.stack.client(host).imap(LEDGER) as imap:
-            ok(imap.select("INBOX", readonly=True))
-            fetched = ok(imap.fetch("1:*", "(UID BODY.PEEK[HEADER.FIELDS (MESSAGE-ID)])"))
+            has_mail = int(ok(imap.select("INBOX", readonly=True))[0])
+            fetched = ok(imap.fetch("1:*", "(UID BODY.PEEK[HEADER.FIELDS (MESSAGE-ID)])")) if has_mail else []
         found: dict[str, list[int]] = {}
         for head, text in (part for part in fetched if isinstance(part, tuple)):
             uid = int(head.split(b"UID ")[1].split()[0])
