@@ -55,7 +55,8 @@ class Follower:
     @property
     def _is_blind(self) -> bool:
         """True if only Dovecot's list of users shows new mail outside the known places of a plain disk."""
-        return self.is_polling and self.to_copy.store.is_plain
+        store = self.to_copy.store
+        return self.is_polling and store.is_plain and not store.is_stack  # A stack has all its mail in its volumes.
 
     def lacking(self) -> Iterator[str]:
         """Describe the mail that is not copied."""

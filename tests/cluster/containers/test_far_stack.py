@@ -63,7 +63,8 @@ def test_a_copy_keeps_no_container_and_notices_a_missing_image(sites: Sites) -> 
 def test_a_lost_site_is_taken_over_and_gets_all_mail_back(sites: Sites) -> None:
     with sites.stack.senders(sites.home) as attempts:
         sites.wait_until_current()
-        copied = [*sites.ledger, *(attempt for attempt in list(attempts) if attempt.id in sites.arrivals(sites.home))]
+        arrived = sites.arrivals(sites.home)
+        copied = [attempt for attempt in (*sites.ledger, *attempts) if attempt.id in arrived]
         sites.wait_until_current()
         sites.lab.isolate(FAR)
         uncopied = sites.send(sites.home)
