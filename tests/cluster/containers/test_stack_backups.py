@@ -58,8 +58,9 @@ class Site:
 
     def remove_mailbox(self) -> None:
         imap = self.stack.layout.imap
-        inbox = self.ask("n1", f"docker exec {imap} doveadm mailbox path -u {OWNER} INBOX").strip()
-        self.ask("n1", f"docker exec {imap} rm -r {inbox}")
+        asking = f"docker exec {imap} doveadm mailbox path -u {OWNER} -t"
+        folders = [self.ask("n1", f"{asking} {kind} INBOX").strip() for kind in ("mailbox", "index")]
+        self.ask("n1", f"docker exec {imap} rm -rf {' '.join(folders)}")
 
 
 @contextmanager
