@@ -34,10 +34,10 @@ LOCK_WAIT_S = 300.0
 class FarPair(Pair):
     """A sync to the far server."""
 
-    def __init__(self, here: Server, group: str, session: Session) -> None:
+    def __init__(self, here: Server, group: str, session: Session, *, is_stack: bool = False) -> None:
         super().__init__(here, Transfer(source=here.name, target=session.server, groups=[group]))
         self.session = session
-        self._is_stack = GroupParts(here.state.spec.groups[group]).stack is not None
+        self._is_stack = is_stack
         self.copied_paths: set[str] = set()
 
     def _address(self, node: str) -> str:
@@ -72,7 +72,7 @@ def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
     store = open_store(here.state, group, here.name)
     peers.STATE.mkdir(0o700, exist_ok=True)
     with locks.locked(peers.STATE / f"far-{group}.lock", wait_s=LOCK_WAIT_S), link.connect(store, server) as session:
-        pair = FarPair(here.sharing(store.places), group, session)
+        pair = FarPair(here.sharing(store.places), group, session, is_stack=store.is_stack)
         try:
             yield pair
         finally:

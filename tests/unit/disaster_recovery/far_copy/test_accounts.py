@@ -19,7 +19,7 @@ def test_not_even_the_set_up_forces_its_files_on_a_former_far_server(monkeypatch
     monkeypatch.setattr(accounts, "far_pair", lambda *_: nullcontext(pair))
     for name in ("Server", "local_node", "_send_databases", "_send_system_users"):
         monkeypatch.setattr(accounts, name, Mock())
-    accounts.first_refresh(Mock(), Mock(), Mock())
+    accounts.first_refresh(Mock(), Mock(is_stack=False), Mock())
     assert not pair.copy.call_args.kwargs.get("force")
     assert pair.require_all_compared.called
 
