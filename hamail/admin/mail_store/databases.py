@@ -16,12 +16,11 @@ from hamail.admin.mail_store import sql_scripts
 from hamail.admin.mail_store.room import Allowance
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.services.companions.local_servers import DRIVERS
+from hamail.services.docker.members import DATABASE_SERVERS
 from hamail.services.shared_settings.shared_files import FILE_FINDERS
 from hamail.system import processes
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.programs import read_head
-
-SERVER_PROGRAMS = ("postgres", "mariadbd", "mysqld")
 
 
 class NeededDatabase(NamedTuple):
@@ -36,7 +35,7 @@ def live_folders(store: Store) -> list[Path]:
 
     A server's data folder is found as its working directory. Those in containers are saved as files instead.
     """
-    servers = (process for program in SERVER_PROGRAMS for process in processes.named(program))
+    servers = (process for program in DATABASE_SERVERS for process in processes.named(program))
     folders = {Path(processes.working_directory(process)) for process in servers}
     return sorted(folder for folder in folders if store.holds(folder))
 

@@ -4,12 +4,15 @@ Backups, restores and the far copy leave all other containers alone. The functio
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from hamail.services.docker import engine, mail_ports, places
+from hamail.services.docker import engine, mail_ports, places, running
 from hamail.services.docker.engine import Container
 from hamail.system.host import Host, is_below
+from hamail.system.processes import working_directory
+
+DATABASE_SERVERS = ("postgres", "mariadbd", "mysqld")
 
 
 class DataFolders(NamedTuple):
@@ -57,15 +60,28 @@ def folders_of(host: Host, containers: Collection[Container]) -> list[str]:
     return places.topmost([*map(host.real_path, volumes), *places.folders_to_move(host, containers)])
 
 
-def data_folders(host: Host, containers: Iterable[Container], mail: Collection[str]) -> list[DataFolders]:
+def _databases(host: Host) -> Iterator[tuple[Container, str]]:
+    """Yield the real path of each running database's folder, which is its server's working directory."""
+    for container, process in (pair for server in DATABASE_SERVERS for pair in running.containers_with(server)):
+        inner = working_directory(process)
+        for mount in (mount for mount in container.mounts if is_below(inner, mount.target)):
+            yield container, host.real_path(mount.source + inner.removeprefix(mount.target))
+
+
+def data_folders(host: Host, containers: Collection[Container], mail: Collection[str]) -> list[DataFolders]:
     """Group the writable folders by their writers. Those that overlap a path in `mail` are left out."""
     writers = defaultdict(list)
     for container in containers:
         for folder in {host.real_path(mount.source) for mount in container.mounts if mount.is_writable}:
             if places.can_move(folder) and host.path(folder).is_dir():
                 writers[folder].append(container)
+    for container, folder in _databases(host):  # One may share its volume with the mail.
+        if container in containers and container not in writers[folder]:
+            writers[folder].append(container)
     paths = defaultdict(list)
-    without_mail = (one for one in writers if not any(is_below(path, one) or is_below(one, path) for path in mail))
+    without_mail = (
+        one for one in writers if writers[one] and not any(is_below(path, one) or is_below(one, path) for path in mail)
+    )
     for folder in places.topmost(without_mail):
         paths[tuple(writers[folder])].append(folder)
     return [DataFolders(folders, list(together)) for together, folders in paths.items()]

@@ -140,3 +140,12 @@ def test_stopped_containers_are_meant_to_run_only_while_a_mail_port_is_stopped(i
     smtp = container("smtp", ports=[25], id="smtp", **stopped if is_interrupted else {})
     scanner = container("scanner", id="scanner", **stopped)
     assert members.meant_to_run([smtp, scanner]) == {"smtp": True, "scanner": is_interrupted}
+
+
+def test_a_database_beside_the_mail_in_one_volume_is_saved_at_one_instant(tmp_path, monkeypatch):
+    (tmp_path / "srv/data").mkdir(parents=True)
+    suite = container("suite", Bind("/srv/data", "/data", is_writable=True))
+    monkeypatch.setattr(running, "containers_with", lambda name: [(suite, None)] if name == "postgres" else [])
+    monkeypatch.setattr(members, "working_directory", lambda _: "/data/accounts")
+    found = members.data_folders(Host(tmp_path), [suite], ["/srv/data/mail/anna"])
+    assert [(folders.paths, folders.writers) for folders in found] == [(["/srv/data/accounts"], [suite])]
