@@ -79,9 +79,7 @@ def data_folders(host: Host, containers: Collection[Container], mail: Collection
         if container in containers and container not in writers[folder]:
             writers[folder].append(container)
     paths = defaultdict(list)
-    without_mail = (
-        one for one in writers if writers[one] and not any(is_below(path, one) or is_below(one, path) for path in mail)
-    )
+    without_mail = (one for one in writers if not any(is_below(path, one) or is_below(one, path) for path in mail))
     for folder in places.topmost(without_mail):
         paths[tuple(writers[folder])].append(folder)
     return [DataFolders(folders, list(together)) for together, folders in paths.items()]
