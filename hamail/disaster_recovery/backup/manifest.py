@@ -67,6 +67,9 @@ class SavedStack(Struct, kw_only=True):
     mail_folders: list[str] = []  # The real paths of the volumes and bound folders that hold users' mail.
     data: dict[str, SavedService] = {}  # The other writable folders, by the names of their containers.
 
+    def data_folders(self) -> list[str]:
+        return [place for service in self.data.values() for place in service.places.values()]
+
 
 class Manifest(Struct, kw_only=True, dict=True):
     """Describes what one backup holds and what it lacks. It is saved in the backup as MANIFEST."""

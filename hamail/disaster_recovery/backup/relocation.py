@@ -27,7 +27,11 @@ def as_of_today(manifest: Manifest, store: Store, queues: Sequence[Path] = ()) -
         return str(translated(Path(path), moves))
 
     public = {name: replace(one, owner=with_paths(one.owner, moved)) for name, one in manifest.public.items()}
-    stack = manifest.stack and replace(manifest.stack, mail_folders=list(map(moved, manifest.stack.mail_folders)))
+    if stack := manifest.stack:
+        data = {
+            title: replace(one, places={path: moved(path) for path in one.places}) for title, one in stack.data.items()
+        }
+        stack = replace(stack, mail_folders=list(map(moved, stack.mail_folders)), data=data)
     return replace(
         manifest,
         places=list(map(moved, places)),

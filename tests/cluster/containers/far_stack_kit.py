@@ -67,10 +67,10 @@ class Sites:
             is_well = facts.get("tested_ms") and not any(map(facts.get, ("unfit", "error", "lacking", "taken_over")))
             return bool(is_well and facts["good_ms"] > now_ms)
 
-        until(is_current, lambda: f"the copy is current: {self.facts()}", COMMAND_S / 3)
+        until(is_current, lambda: f"all mail has arrived there: {self.facts()}", COMMAND_S / 3)
 
     def wait_until_closed(self) -> None:
-        until(lambda: "CLOSED" in self.on_main("copies", check=False), "the main site is closed", COMMAND_S / 3)
+        until(lambda: "CLOSED" in self.on_main("copies", check=False), "the ports at home close", COMMAND_S / 3)
 
     def accepts_mail(self, host: str) -> bool:
         attempt = senders.send(self.lab, (host, 25), 0)

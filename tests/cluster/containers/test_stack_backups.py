@@ -40,6 +40,11 @@ class Site:
     def ask(self, node: str, command: str) -> str:
         return self.lab.run(node, command, timeout_s=administrator.COMMAND_S).stdout
 
+    @property
+    def project(self) -> str:
+        label = "'{{index .Config.Labels \"com.docker.compose.project.working_dir\"}}'"
+        return self.ask("n1", f"docker inspect --format {label} {self.stack.layout.imap}").strip()
+
     def mail(self, host: str = "") -> dict[str, list[bytes]]:
         """Return the texts of the owner's mails in each folder, as IMAP shows them."""
         texts = {}
@@ -108,15 +113,17 @@ def test_a_deleted_mailbox_comes_back(site: Site) -> None:
         assert site.mail() == before
 
 
-def test_a_full_restore_keeps_the_newer_mail(site: Site) -> None:
+def test_a_full_restore_keeps_the_newer_mail_and_settings(site: Site) -> None:
     before = site.mail()
     site.remove_mailbox()
     site.deliver()
     newer = site.mail()["INBOX"]
+    site.ask("n1", f"echo kept >{site.project}/newer-setting")
     with site.stack.senders() as attempts:
         run(site.lab, "n1", "hamailctl restore --all --yes")
     assert site.mail() == before | {"INBOX": sorted(before["INBOX"] + newer)}
     site.stack.assert_delivered("n1", attempts)
+    assert site.ask("n1", f"cat {site.project}/newer-setting").strip() == "kept"
 
 
 def test_a_lost_disk_comes_back_with_its_containers(site: Site) -> None:

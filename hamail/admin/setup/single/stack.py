@@ -52,7 +52,7 @@ def left_out(machine: Machine, containers: list[Container]) -> Iterator[str]:
     projects = (container.project_folder for container in containers if container.project_folder)
     paths = {project for project in projects if not places.can_move(machine.real_path(project))}
     paths.update(source for container in containers for source in _unsaved_data(machine, container, containers))
-    return (f"{path} belongs to the machine, so it is no part of the mail storage." for path in sorted(paths))
+    return (f"{path} belongs to the machine, so it lies outside the mail storage." for path in sorted(paths))
 
 
 def describe_watching(containers: list[Container]) -> str:

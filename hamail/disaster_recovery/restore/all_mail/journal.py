@@ -57,6 +57,7 @@ class Journal(Struct, kw_only=True):
     mounts: list[str] = []  # The mount points of the storage.
     places: list[str] | None = None  # The restore changes nothing outside these real paths.
     is_plain: bool = False  # True if the storage is a plain disk.
+    keeps_stack_data: bool = False  # True if only the mail of a stack is restored, and its other data stays.
     earlier_stamps: list[str] = []  # Those of the unfinished restores whose place this one has taken.
     queue: bool = False  # True if the backup's queued mail is put on hold.
     overwrite: bool = False  # True if the administrator has allowed deleting duplicates to make room.

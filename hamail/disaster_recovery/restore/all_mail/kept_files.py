@@ -65,7 +65,11 @@ class NewerFiles:
         self.left: list[str] = []
         self._tree = tree
         self.mount = mount
-        self._services_folder = mount / bind_mounts.TOP  # Their newer files would not fit the restored ones.
+        # The newer files of other services would not fit the restored ones.
+        self._of_services = {
+            mount / bind_mounts.TOP,
+            *map(Path, manifest.stack.data_folders() if manifest.stack else ()),
+        }
         self._places = mailbox_places(manifest)  # The folders with the backup's mail and indexes.
         self._attachment_folders = attachment_folders(manifest)
         self._homes = {Path(user.home) for user in manifest.users.values()} - {mount}
@@ -119,7 +123,7 @@ class NewerFiles:
         only_saved = [name for name in set(os.listdir(live)) - names if not _is_mail(live, name, is_in_mailbox)]
         only_in_backup = [name for name in only_saved if not is_folder(live, name)]
         for name in sorted(names):
-            if path / name in self._attachment_folders or path / name == self._services_folder:
+            if path / name in self._attachment_folders or path / name in self._of_services:
                 continue
             try:
                 if _is_mail(former, name, is_in_mailbox) or _is_mail(live, name, is_in_mailbox):

@@ -428,7 +428,8 @@ class PairRestore(RestoreOnPair):
     def _start_services(self) -> None:
         super()._start_services()
         manifest = self._prepared.swap.journal.manifest
-        self._prepared.warnings += restored_stack.start_containers(manifest, self.console.progress)
+        if not self._prepared.swap.journal.keeps_stack_data:
+            self._prepared.warnings += restored_stack.start_containers(manifest, self.console.progress)
         restored_stack.wait_for_accounts(self._store, manifest, self.console.progress)
         stopped_s = self._stopped_s or time.monotonic()
         self._outage_ms = round((time.monotonic() - stopped_s) * 1000)

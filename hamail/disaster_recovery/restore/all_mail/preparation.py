@@ -21,7 +21,6 @@ from hamail.disaster_recovery.backup.repositories.repository import FileState
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, describe_backup
 from hamail.disaster_recovery.far_copy import restores as far_copy
 from hamail.disaster_recovery.restore.all_mail import making_room, restored_stack, service_data, storage
-from hamail.disaster_recovery.restore.all_mail.carry_over import present_users
 from hamail.disaster_recovery.restore.all_mail.choice import choose_backup, require_mailboxes, warnings_about
 from hamail.disaster_recovery.restore.all_mail.duplicates import Duplicates
 from hamail.disaster_recovery.restore.all_mail.journal import Journal, read_journal
@@ -87,8 +86,6 @@ class Preparation:
         self.files = whole_backup.FILES / journal.stamp
         self.warnings += warnings_about(journal.backup, journal.manifest)
         self.warnings += far_copy.warn_of_replaced_settings(self._store.group)
-        if store.is_stack and not journal.unpacked:
-            self.warnings += restored_stack.warnings(journal.manifest, present_users(store, {}))
         self._planned = Verdict()  # How the plan makes room.
         self.has_room = self._check_room()  # True if the backup fits beside the present mail.
         self.newer_mails = None if journal.unpacked else self.saved.count_newer(self.swap.present_files())
@@ -188,7 +185,23 @@ class Preparation:
         )
         if manifest.places is not None or self._store.has_places:
             self._limit_to_places(journal)
+        self._choose_stack_data(journal)
         return journal
+
+    def _choose_stack_data(self, journal: Journal) -> None:
+        """Decide whether the data of a stack that is no mail goes back too. An unfinished restore may have moved it."""
+        manifest = journal.manifest
+        if manifest.stack is None:
+            return
+        accounts = restored_stack.compare_accounts(self._store, manifest)
+        is_usable = restored_stack.may_keep_data(accounts, manifest, journal.backup.at_ms)
+        is_wanted = self._earlier.keeps_stack_data if self._earlier else is_usable
+        if is_wanted and not self._request.exact:
+            journal.keeps_stack_data = True
+            mail = Places([*manifest.stack.mail_folders, *manifest.queues]).common_with(Places(journal.places or ()))
+            journal.places = [str(place) for place in mail.outermost()]
+            journal.untouched += manifest.stack.data_folders()
+        self.warnings += restored_stack.warnings(journal, accounts)
 
     def _limit_to_places(self, journal: Journal) -> None:
         """Restore only what is mail by this server's own settings and records, whatever the repository names."""
@@ -335,7 +348,7 @@ class Preparation:
         for dump in self.dumps:
             actions.append(f"replace the database {dump.resource}{rows}, and set a dump of it aside{anyway}")
         actions += service_data.actions(journal.manifest, exact=journal.exact)
-        actions += restored_stack.actions(journal.manifest)
+        actions += restored_stack.actions(journal)
         if journal.queue:
             actions.append("put the backup's queued mail on hold")
         has_others = journal.is_plain and not journal.manifest.stack

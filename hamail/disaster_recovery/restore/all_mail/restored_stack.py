@@ -1,18 +1,22 @@
 """The part of a full restore that brings back a mail server in containers. For any other, these functions do nothing.
 
-The volumes and projects go back to the backup as a whole, because a suite's databases, keys and settings only fit each
-other. The containers that exist stay, and the missing ones are created with the images that they had.
+A suite's databases, keys and settings only fit each other. So that data either stays as a whole, or goes back to the
+backup as a whole. In the second case, the missing containers are created with the images that they had.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.user_list import all_accounts
 from hamail.disaster_recovery.backup.manifest import Manifest
+from hamail.disaster_recovery.restore.all_mail.journal import Journal
 from hamail.services.base.setup_host import Machine
 from hamail.services.docker import blueprint, engine
+from hamail.services.dovecot.mailbox_paths import list_users
+from hamail.services.dovecot.mailboxes.users import Dovecot
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import is_below
@@ -25,28 +29,53 @@ POLL_S = 1.0
 NAMES_SHOWN = 5
 
 
-def actions(manifest: Manifest) -> list[str]:
+class Accounts(NamedTuple):
+    """How the addresses that the running suite knows compare with those in a backup."""
+
+    kept: Collection[str] = ()
+    missing: Collection[str] = ()
+    newer: Collection[str] = ()
+
+
+def compare_accounts(store: Store, manifest: Manifest) -> Accounts:
+    """A suite that does not answer has kept no account."""
+    saved = {name for name, user in manifest.users.items() if not user.is_suspended}
+    with suppress(HamailError, OSError):
+        dovecots = map(Dovecot, store.configs("dovecot"))
+        known = {name for one in dovecots for name in list_users(one.host, one.file, more=saved).fields}
+        return Accounts(saved & known, saved - known, (known & all_accounts(store).keys()) - saved)
+    return Accounts(missing=saved)
+
+
+def may_keep_data(accounts: Accounts, manifest: Manifest, backup_ms: int) -> bool:
+    """True if the suite's present data can serve the restored mail, and going back would gain no account or lose one.
+
+    A suite that has started on lost volumes knows no account, and may have made new keys.
+    """
+    keys = map(Path, {key for user in manifest.users.values() for key in user.keys})
+    has_its_keys = all(key.is_file() and key.stat().st_mtime * 1000 < backup_ms for key in keys)
+    return has_its_keys and bool(accounts.kept) and bool(accounts.newer or not accounts.missing)
+
+
+def actions(journal: Journal) -> list[str]:
     """Return the lines of the plan."""
-    if manifest.stack is None:
+    if journal.manifest.stack is None:
         return []
-    return [
-        "replace the other data of the containers, such as accounts, passwords, databases and Compose files",
-        "create the containers that are missing, and pull the images that they had",
-    ]
+    data = "the other data of the containers, such as accounts, passwords, databases and Compose files"
+    if journal.keeps_stack_data:
+        return [f"keep {data}; to get that back too, stop the containers before the restore"]
+    return [f"replace {data}", "create the containers that are missing, and pull the images that they had"]
 
 
-def warnings(manifest: Manifest, accounts: Iterable[str]) -> list[str]:
-    """Return the plan's warnings. `accounts` are those that exist now."""
-    if manifest.stack is None:
-        return []
-    damaged = [title for title, data in manifest.stack.data.items() if not data.is_consistent]
-    found = [f"The data of {title} changed while it was saved, so it may be damaged." for title in damaged]
-    if newer := sorted(set(accounts) - manifest.users.keys()):
-        found.append(
-            f"These accounts may be newer than the backup: {lists.some_of(newer, NAMES_SHOWN)}. Their mail is kept, "
-            "but create them again at once, because new mail for them is refused meanwhile."
-        )
-    return found
+def warnings(journal: Journal, accounts: Accounts) -> Iterator[str]:
+    """Yield the plan's warnings."""
+    stack = journal.manifest.stack
+    if stack is None or journal.keeps_stack_data:
+        return
+    for title in (title for title, data in stack.data.items() if not data.is_consistent):
+        yield f"The data of {title} changed while it was saved, so it may be damaged."
+    examples = f", such as {lists.some_of(sorted(accounts.newer), NAMES_SHOWN)}" if accounts.newer else ""
+    yield f"Accounts and aliases that are newer than the backup are lost{examples}. Mail for them then bounces."
 
 
 def make_linked_folders(manifest: Manifest, targets: Iterable[str]) -> None:
@@ -68,15 +97,13 @@ def start_containers(manifest: Manifest, progress: Progress) -> list[str]:
 
 def wait_for_accounts(store: Store, manifest: Manifest, progress: Progress) -> None:
     """Wait until the stack's Dovecot knows its users, whose database may start later. Raises SetupError."""
-    saved = {name for name, user in manifest.users.items() if not user.is_suspended}
 
     def knows_users() -> bool:
         progress("Waiting for the containers")
-        with suppress(HamailError, OSError):
-            return any(not user.is_suspended for user in all_accounts(store, manifest.users).values())
-        return False
+        accounts = compare_accounts(store, manifest)
+        return bool(accounts.kept or not accounts.missing)
 
-    if manifest.stack and saved and not wait_until(knows_users, stretched_s(START_S), POLL_S):
+    if manifest.stack and not wait_until(knows_users, stretched_s(START_S), POLL_S):
         raise SetupError("the restored containers do not know their users", "See why: docker ps --all")
 
 

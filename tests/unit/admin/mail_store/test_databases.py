@@ -82,7 +82,9 @@ def test_a_replicated_database_is_needed_once_and_even_if_it_is_down(pair, serve
 def test_the_folders_of_servers_that_run_on_the_storage_are_found(pair, monkeypatch):
     names = {1: "mariadbd", 2: "postgres", 3: "sh"}
     folders = {1: pair.mount / "db", 2: "/var/lib/postgresql", 3: pair.mount}
-    fake = SimpleNamespace(all_pids=names.keys, name_of=names.get, find=int, working_directory=folders.get)
+    fake = SimpleNamespace(
+        named=lambda name: [pid for pid in names if names[pid] == name], working_directory=folders.get
+    )
     monkeypatch.setattr(databases, "processes", fake)
     assert databases.live_folders(pair.store) == [pair.mount / "db"]
 

@@ -148,7 +148,7 @@ class Pair:
         patch.setattr(rest_of_machine, "needed_paths", lambda *_: [])
         patch.setattr(contents, "named_files", lambda *_, **__: [])
         patch.setattr(databases, "all_running_databases", list)
-        patch.setattr(databases, "processes", SimpleNamespace(all_pids=list))
+        patch.setattr(databases, "processes", SimpleNamespace(named=lambda _: []))
         patch.setattr(scratch, "SCRATCH", self.folder / "scratch")
         patch.setattr(safe_walk, "sync_file_system", lambda _: None)
         patch.setattr("os.fsync", lambda _: None)
