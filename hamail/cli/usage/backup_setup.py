@@ -30,7 +30,7 @@ FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 @click.option("--name", default=FIRST, show_default=True, help="The resource's name. Each repository has its own.")
 @click.option("--group", default="", help="Back up only this group.  [default: all that have storage]")
 @click.option(
-    "--every", metavar="DURATION", default="", help="The time between backups.  [default: 1h; 1d for containers]"
+    "--every", metavar="DURATION", default="", help="The time between backups.  [default: 1h; 1d for --command]"
 )
 @click.option("--append-only", is_flag=True, help="Never remove old backups, because another machine does that.")
 @click.option("--secret", type=FILE, help="Use this copy of a secret, as after a rebuild.")

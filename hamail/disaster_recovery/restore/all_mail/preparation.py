@@ -195,8 +195,8 @@ class Preparation:
             return
         accounts = restored_stack.compare_accounts(self._store, manifest)
         is_usable = restored_stack.may_keep_data(accounts, manifest, journal.backup.at_ms)
-        is_wanted = self._earlier.keeps_stack_data if self._earlier else is_usable
-        if is_wanted and not self._request.exact:
+        is_kept = self._earlier.keeps_stack_data if self._earlier else is_usable and not self._request.exact
+        if is_kept:
             journal.keeps_stack_data = True
             mail = Places([*manifest.stack.mail_folders, *manifest.queues]).common_with(Places(journal.places or ()))
             journal.places = [str(place) for place in mail.outermost()]
