@@ -176,7 +176,7 @@ KINDS: dict[str, AlertKind] = {
         severity=Severity.CRITICAL,
         about="group",
         meaning="its mail server in containers accepts a stranger's mail for other domains without a login",
-        impact="anybody can send spam through {subject}",
+        impact="anybody can send spam through {node}",
         plan="hamail does not change the suite's settings, and ends this alert when its test is refused",
         step="on {node}, correct that or the networks that the suite trusts; then run hamailctl doctor",
     ),

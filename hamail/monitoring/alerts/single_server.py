@@ -48,7 +48,9 @@ WORDINGS = {
         plan="hamail leaves the queue alone",
         step="when the mail may go, undo the setting and reload Postfix; then, on {node}, run postqueue -f",
     ),
-    "mail-certificate-expires": Wording(step="on {node}, install a renewed certificate, and reload the mail server"),
+    "mail-certificate-expires": Wording(
+        step="on {node}, renew the certificate, and restart its container or run systemctl reload postfix dovecot"
+    ),
     "node-overloaded": Wording(plan="hamail only reports this"),
     "gateway-lost": Wording(plan="hamail keeps pinging the gateway"),
     "gateway-unchecked": Wording(plan="hamail keeps trying to ping the gateway"),

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -98,8 +99,9 @@ class Sites:
         assert wanted
 
         def is_all_there() -> bool:
-            if wanted <= self.arrivals(host).keys():
-                return True
+            with suppress(ConnectionRefusedError):  # After a boot, Dovecot may start later than Postfix.
+                if wanted <= self.arrivals(host).keys():
+                    return True
             node = self.far if host == self.away else self.main
             node.run(["docker", "exec", self.stack.layout.smtp, "postqueue", "-f"])
             return False

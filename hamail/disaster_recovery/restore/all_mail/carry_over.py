@@ -409,7 +409,10 @@ class CarryOver:
             return False
 
     def _lost_accounts(self, live_users: Mapping[str, User]) -> Iterator[str]:
-        for name in self._journal.accounts:
+        journal = self._journal
+        # A stack that was down has not named its newer accounts, but their mailboxes are still there.
+        newer = live_users.keys() - journal.manifest.users.keys() if journal.manifest.stack else ()
+        for name in dict.fromkeys([*journal.accounts, *sorted(newer)]):
             if not self._is_known(name, live_users):
                 yield f"Dovecot no longer knows {name}. The mail is kept, so create or enable the account again."
 

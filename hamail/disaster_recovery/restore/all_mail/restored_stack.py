@@ -13,10 +13,11 @@ from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.user_list import all_accounts
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.restore.all_mail.journal import Journal
+from hamail.disaster_recovery.restore.all_mail.kept_files import mail_roots, mailbox_places
 from hamail.services.base.setup_host import Machine
 from hamail.services.docker import blueprint, engine
 from hamail.services.dovecot.mailbox_paths import list_users
-from hamail.services.dovecot.mailboxes.users import Dovecot
+from hamail.services.dovecot.mailboxes.users import Dovecot, printable
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import is_below
@@ -74,8 +75,11 @@ def warnings(journal: Journal, accounts: Accounts) -> Iterator[str]:
         return
     for title in (title for title, data in stack.data.items() if not data.is_consistent):
         yield f"The data of {title} changed while it was saved, so it may be damaged."
-    examples = f", such as {lists.some_of(sorted(accounts.newer), NAMES_SHOWN)}" if accounts.newer else ""
-    yield f"Accounts and aliases that are newer than the backup are lost{examples}. Mail for them then bounces."
+    yield "Accounts and aliases that are newer than the backup are lost, and mail for them then bounces."
+    saved = mailbox_places(journal.manifest)
+    unknown = (printable(str(root)) for folder in stack.mail_folders for root in mail_roots(Path(folder), saved))
+    if newer := sorted(accounts.newer or unknown):
+        yield f"The backup has no account for {lists.some_of(newer, NAMES_SHOWN)}. That mail is kept."
 
 
 def make_linked_folders(manifest: Manifest, targets: Iterable[str]) -> None:
