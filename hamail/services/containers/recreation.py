@@ -30,7 +30,7 @@ def begin(call: Call, suspects: Iterable[Container]) -> bool:
     if not chosen or not memory.change(call, recreated_at_s=time.time()):
         return False
     try:
-        chosen = [one for one in chosen if _is_replaceable(one)]
+        chosen = [one for one in chosen if is_replaceable(one)]
         for one in chosen:
             query = urlencode({"container": one.id, "repo": OLD_LAYERS, "tag": one.name, "pause": "false"})
             api.ask("POST", f"/commit?{query}", None, min(API_S, call.remaining_s()))
@@ -45,7 +45,7 @@ def begin(call: Call, suspects: Iterable[Container]) -> bool:
     return True
 
 
-def _is_replaceable(container: Container) -> bool:
+def is_replaceable(container: Container) -> bool:
     """False if the container has mail without a volume, or if another one lives in its network."""
     others = api.ask("GET", "/containers/json?all=true", limit_s=API_S)
     if any(other["HostConfig"]["NetworkMode"] == f"container:{container.id}" for other in others):

@@ -126,6 +126,18 @@ def test_a_full_restore_keeps_the_newer_mail_and_settings(site: Site) -> None:
     assert site.ask("n1", f"cat {site.project}/newer-setting").strip() == "kept"
 
 
+def test_the_data_of_a_stopped_stack_goes_back_with_new_containers(site: Site) -> None:
+    before = site.mail()
+    imap = site.stack.layout.imap
+    site.ask("n1", f"docker exec {imap} touch /stale-setting && cd {site.project} && docker compose stop")
+    run(site.lab, "n1", "hamailctl restore --all --yes")
+    assert site.mail() == before
+    assert not site.ask(
+        "n1", f"find {site.project}/ -name newer-setting; docker exec {imap} find / -maxdepth 1 -name 'stale*'"
+    )
+    assert site.ask("n1", CONTAINERS) == site.containers
+
+
 def test_a_lost_disk_comes_back_with_its_containers(site: Site) -> None:
     run(site.lab, "n1", "hamailctl backup run")
     before = site.mail()

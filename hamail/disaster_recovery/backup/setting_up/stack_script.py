@@ -15,7 +15,7 @@ from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.stack_backups import UNIT
 from hamail.disaster_recovery.backup.setting_up import stack_output
 from hamail.services.base.setup_host import Machine
-from hamail.system import processes
+from hamail.system import mounts, processes
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.text.shell import shell_words
@@ -28,6 +28,8 @@ SCRIPT_TEXT = """\
 {destination}
 # A failure of any part fails the backup, even before a pipe.
 set -e -o pipefail
+# Without its disk, the backup would land on the system's own.
+mountpoint -q {disk} || {{ echo "Error:" {disk} "is not mounted" >&2; exit 1; }}
 cd {folder}
 {command}
 """
@@ -57,8 +59,12 @@ SCRIPT_HANDOVER = SingleRequest[ScriptHandover, Outcome](b"stack-backup ")
 
 
 def script_for(command: str, folder: str, destination: str) -> str:
+    disk = mounts.mount_of(os.path.realpath(destination))
     return SCRIPT_TEXT.format(
-        folder=shell_words(folder), command=command, destination=stack_output.DESTINATION + destination
+        folder=shell_words(folder),
+        command=command,
+        disk=shell_words(disk.point if disk else "/"),
+        destination=stack_output.DESTINATION + destination,
     )
 
 

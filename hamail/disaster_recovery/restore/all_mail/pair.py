@@ -429,6 +429,7 @@ class PairRestore(RestoreOnPair):
         super()._start_services()
         manifest = self._prepared.swap.journal.manifest
         if not self._prepared.swap.journal.keeps_stack_data:
+            self._prepared.warnings += restored_stack.renew_containers(manifest, self.console.progress)
             self._prepared.warnings += restored_stack.start_containers(manifest, self.console.progress)
         restored_stack.wait_for_accounts(self._store, manifest, self.console.progress)
         stopped_s = self._stopped_s or time.monotonic()

@@ -15,12 +15,13 @@ from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.restore.all_mail.journal import Journal
 from hamail.disaster_recovery.restore.all_mail.kept_files import mail_roots, mailbox_places
 from hamail.services.base.setup_host import Machine
-from hamail.services.docker import blueprint, engine
+from hamail.services.containers import recreation
+from hamail.services.docker import api, blueprint, engine, mail_ports, members
 from hamail.services.dovecot.mailbox_paths import list_users
 from hamail.services.dovecot.mailboxes.users import Dovecot, printable
 from hamail.system import safe_walk
 from hamail.system.errors import HamailError, SetupError
-from hamail.system.host import is_below
+from hamail.system.host import Host, is_below
 from hamail.system.patience import stretched_s
 from hamail.system.text import lists
 from hamail.system.waiting import wait_until
@@ -28,6 +29,7 @@ from hamail.system.waiting import wait_until
 START_S = 360.0  # A suite's first start may build tables and keys.
 POLL_S = 1.0
 NAMES_SHOWN = 5
+COMPOSE_UP = "docker compose up -d"
 
 
 class Accounts(NamedTuple):
@@ -89,6 +91,26 @@ def make_linked_folders(manifest: Manifest, targets: Iterable[str]) -> None:
             safe_walk.make_folder(Path(target), mode=0o711)
 
 
+def renew_containers(manifest: Manifest, progress: Progress) -> list[str]:
+    """Replace the containers with mail ports, because suites write their settings only into a new container.
+
+    They keep their present images, which may already have upgraded the restored data. Return any warnings.
+    """
+    present = members.of_mail_server(Host()) if manifest.stack else []
+    serving = (one for one in present if one.project and any(map(one.publishes, mail_ports.ALL)))
+    chosen = list(filter(recreation.is_replaceable, serving))
+    if not chosen:
+        return []
+    progress("Recreating the containers")
+    described = blueprint.describe({container.id: True for container in chosen})
+    for container in chosen:
+        api.ask("POST", f"/containers/{container.id}/stop", limit_s=api.ANSWER_S + max(0, container.stop_s))
+        api.ask("DELETE", f"/containers/{container.id}")
+    blueprint.create_missing(described)
+    blueprint.start(described)
+    return [f"If the Compose files have changed since the backup, apply the restored ones: {COMPOSE_UP}"]
+
+
 def start_containers(manifest: Manifest, progress: Progress) -> list[str]:
     """Create the missing containers, start all, and return any warnings. Docker must run. Raises HamailError."""
     if manifest.stack is None:
@@ -108,7 +130,8 @@ def wait_for_accounts(store: Store, manifest: Manifest, progress: Progress) -> N
         return bool(accounts.kept or not accounts.missing)
 
     if manifest.stack and not wait_until(knows_users, stretched_s(START_S), POLL_S):
-        raise SetupError("the restored containers do not know their users", "See why: docker ps --all")
+        hint = f"See why: docker ps --all\nIf the Compose files have changed since the backup, first run: {COMPOSE_UP}"
+        raise SetupError("the restored containers do not know their users", hint)
 
 
 def require_no_containers(machine: Machine, manifest: Manifest) -> None:

@@ -17,6 +17,7 @@ from hamail.disaster_recovery.backup.setting_up.secret_choice import SetupOption
 from hamail.disaster_recovery.backup.setting_up.stack_setup import chosen_stack
 from hamail.services.backup.checks import check_ready
 from hamail.services.base.checks import Findings
+from hamail.system import mounts
 from hamail.system.errors import HamailError, SetupError
 from tests.unit.admin.protect.kit import BACKUP, STACK, Log
 from tests.unit.procedures.stack_backup_scenes import StackBackupIsSetUp
@@ -129,6 +130,13 @@ def test_the_script_runs_in_the_project_and_fails_with_any_part(scene, command, 
     scene.run()
     done = subprocess.run(["bash", scene.machine.path(stack_script.SCRIPT)], check=False)
     assert (done.returncode == 0) == (scene.project / "here").exists() == succeeds
+
+
+def test_the_script_writes_nothing_while_the_disk_of_its_destination_is_missing(tmp_path, monkeypatch):
+    monkeypatch.setattr(mounts, "mount_of", lambda _: SimpleNamespace(point=str(tmp_path)))
+    script = stack_script.script_for("touch backup", str(tmp_path), str(tmp_path))
+    assert subprocess.run(["bash", "-c", script], check=False).returncode
+    assert not (tmp_path / "backup").exists()
 
 
 class TestWhatARunHasWritten:
