@@ -414,7 +414,7 @@ class CarryOver:
         newer = live_users.keys() - journal.manifest.users.keys() if journal.manifest.stack else ()
         for name in dict.fromkeys([*journal.accounts, *sorted(newer)]):
             if not self._is_known(name, live_users):
-                yield f"Dovecot no longer knows {name}. The mail is kept, so create or enable the account again."
+                yield f"Dovecot no longer knows {name}. The mail is kept, so create or enable that address again."
 
     def _link_into_same_maildir(self, entry: Entry, place: Path) -> int:
         """Link the set-aside mails of an ownerless Maildir into its restored copy, and return their number.

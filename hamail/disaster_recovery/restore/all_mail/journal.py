@@ -59,6 +59,7 @@ class Journal(Struct, kw_only=True):
     is_plain: bool = False  # True if the storage is a plain disk.
     keeps_stack_data: bool = False  # True if only the mail of a stack is restored, and its other data stays.
     earlier_stamps: list[str] = []  # Those of the unfinished restores whose place this one has taken.
+    held_mail: list[str] = []  # The IDs of a stack's queued mails that the restore has put on hold for now.
     queue: bool = False  # True if the backup's queued mail is put on hold.
     overwrite: bool = False  # True if the administrator has allowed deleting duplicates to make room.
     exact: bool = False  # True if newer mail is not carried over.

@@ -44,6 +44,7 @@ from hamail.disaster_recovery.restore.all_mail import (
     restored_logs,
     restored_stack,
     service_data,
+    stack_queue,
     storage,
 )
 from hamail.disaster_recovery.restore.all_mail.carry_over import CarryOver, present_users
@@ -363,6 +364,7 @@ class PairRestore(RestoreOnPair):
                 uid_raise.raise_uids(str(mount), self.console.progress)
         restored_logs.mark(swap.mounts)
         self._complete_queues()
+        stack_queue.hold(swap)
         if swap.journal.queue:
             swap.hold_queued_mail(self.machine, self._store.machine_configs("postfix"))
 
@@ -432,6 +434,7 @@ class PairRestore(RestoreOnPair):
             self._prepared.warnings += restored_stack.renew_containers(manifest, self.console.progress)
             self._prepared.warnings += restored_stack.start_containers(manifest, self.console.progress)
         restored_stack.wait_for_accounts(self._store, manifest, self.console.progress)
+        stack_queue.release(self._store, self._prepared.swap)
         stopped_s = self._stopped_s or time.monotonic()
         self._outage_ms = round((time.monotonic() - stopped_s) * 1000)
 

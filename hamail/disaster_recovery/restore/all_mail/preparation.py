@@ -177,6 +177,7 @@ class Preparation:
             stamp=entries.new_name(),
             earlier_stamps=[*earlier.earlier_stamps, earlier.stamp] if earlier else [],
             thinned=has_deleted_duplicates,
+            held_mail=earlier.held_mail if earlier else [],
             twins_of=backup_with_duplicates,
             given_up=earlier.given_up if earlier else 0,
             surplus=None,
