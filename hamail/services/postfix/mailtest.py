@@ -9,6 +9,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from email.parser import HeaderParser
 from functools import cached_property
+from typing import Any
 
 from hamail.core.model.mailtest import TIMEOUT_S
 from hamail.services.postfix import commands, settings
@@ -103,10 +104,17 @@ class PostfixTools:
     def _query(self, table: str, key: str) -> str:
         return self.run("postmap", "-q", key, table, codes=(0, 1)).strip()
 
+    def _queue_entries(self) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in self.run("postqueue", "-j").split("\n")[:-1]]
+
+    def recipients_on_hold(self) -> dict[str, list[str]]:
+        """Return the recipients of each mail in the hold queue, by its ID."""
+        held = (entry for entry in self._queue_entries() if entry["queue_name"] == "hold")
+        return {entry["queue_id"]: [recipient["address"] for recipient in entry["recipients"]] for entry in held}
+
     def find_in_queue(self, message_id: str, since_s: float) -> Iterator[QueuedMail]:
         """Yield the test mail's queue entries. They are found by Message-ID, because a filter changes the queue ID."""
-        for line in self.run("postqueue", "-j").split("\n")[:-1]:
-            entry = json.loads(line)
+        for entry in self._queue_entries():
             if entry["arrival_time"] < int(since_s) - 1 or "@" in entry["sender"]:
                 continue
             try:

@@ -25,6 +25,7 @@ from tests.profiles.administrator import run
 pytestmark = [pytest.mark.debian(13), pytest.mark.xdist_group("containers, backups")]
 
 SECRET = "/etc/hamail/secrets/backup"
+NEWER_ACCOUNT = "newer@example.test"  # The backup lacks it.
 CONTAINERS = "docker ps --format '{{.Names}} {{.Image}} {{.Ports}}' | sort"
 
 
@@ -55,6 +56,9 @@ class Site:
                 parts = imap.fetch("1:*", "(BODY.PEEK[])")[1] if count else []
                 texts[folder] = sorted(part[1] for part in parts if isinstance(part, tuple))
         return {folder: mails for folder, mails in texts.items() if mails}
+
+    def queue(self) -> dict[str, str]:
+        return dict(containers.waiting(self.lab.nodes["n1"], self.stack.layout))
 
     def deliver(self) -> None:
         mark = uuid.uuid4().hex
@@ -129,8 +133,16 @@ def test_a_full_restore_keeps_the_newer_mail_and_settings(site: Site) -> None:
 def test_the_data_of_a_stopped_stack_goes_back_with_new_containers(site: Site) -> None:
     before = site.mail()
     imap = site.stack.layout.imap
+    smtp = site.stack.layout.smtp
+    site.ask("n1", f"docker stop mail-watchdog-1 {imap}")
+    site.stack.client().send(25, OWNER, NEWER_ACCOUNT, message(OWNER, NEWER_ACCOUNT, "waits"))
+    until(lambda: site.queue().get(NEWER_ACCOUNT) == "deferred", "the mail waits")
+    site.ask("n1", f"docker stop {smtp} && docker start {imap}")
     site.ask("n1", f"docker exec {imap} touch /stale-setting && cd {site.project} && docker compose stop")
-    run(site.lab, "n1", "hamailctl restore --all --yes")
+    run(site.lab, "n1", "hamailctl restore --all --yes || test $? = 1")
+    queue = site.queue()
+    assert queue[NEWER_ACCOUNT] == "hold"
+    assert queue[containers.DEFERRED] != "hold"
     assert site.mail() == before
     assert not site.ask(
         "n1", f"find {site.project}/ -name newer-setting; docker exec {imap} find / -maxdepth 1 -name 'stale*'"
