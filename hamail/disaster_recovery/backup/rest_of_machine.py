@@ -10,6 +10,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from hamail.admin import own_parts
 from hamail.admin.twin.file_reader import ITEM_BYTES_MAX, ITEM_FILES_MAX
 from hamail.admin.twin.needed import needed_paths
 from hamail.core.model.cluster_spec import GroupSpec
@@ -26,7 +27,7 @@ REPOSITORY_ENTRIES = frozenset({"config", "data", "index", "keys", "snapshots"})
 
 class RestOfMachine(Struct, kw_only=True):
     paths: list[Path] = []  # The files and folders to save.
-    skipped: list[Path] = []  # The mount points and repositories inside those.
+    skipped: list[Path] = []  # The mount points, repositories and outdated originals inside those.
     unsaved: list[Path] = []  # What is needed, but is too large.
 
     def warnings(self) -> list[str]:
@@ -66,7 +67,8 @@ def choose(needed: Collection[Path], saved: Collection[Path], mount_points: Coll
 def _skipped_in(top: Path, mount_points: Collection[Path]) -> list[Path] | None:
     """Return the mount points below a path and the repositories in it, or None if the rest of it is too large.
 
-    A mount there may be the mail, which the snapshot has, or a network disk, which may hang.
+    A mount there may be the mail, which the snapshot has, or a network disk, which may hang. The original of a folder
+    that has moved to the storage is skipped too.
     """
     skipped = []
     files = 0
@@ -74,7 +76,7 @@ def _skipped_in(top: Path, mount_points: Collection[Path]) -> list[Path] | None:
     pending = [top]
     while pending:
         path = pending.pop()
-        if path in mount_points and path != top:
+        if (path in mount_points or own_parts.is_left_by_move(path.name)) and path != top:
             skipped.append(path)
             continue
         with suppress(FileNotFoundError):
