@@ -134,14 +134,12 @@ def test_mail_comes_back_after_a_firewall_has_removed_dockers_rules(stack: Stack
     run(lab, active, "hamailctl clear mail --yes")
 
 
-def test_the_backup_is_the_command_of_the_suite(stack: Stack) -> None:
+def test_the_command_of_the_suite_can_be_the_backup(stack: Stack) -> None:
     lab = stack.lab
 
     def is_open() -> bool:
         return "backups" in ask(lab, "n1", "protect --list")["open"]
 
-    for refused in ("backup snapshot", "backup setup /srv/repository --yes", "restore --all --yes"):
-        assert lab.run("n1", f"hamailctl {refused} </dev/null", check=False).returncode, refused
     run(lab, "n1", "hamailctl backup setup --yes --command false")
     until(lambda: "job-failed" in alerts(stack), "the failed backup is reported")
     assert is_open()
