@@ -39,12 +39,12 @@ def hold(swap: StorageSwap) -> None:
 
 
 def release(store: Store, swap: StorageSwap) -> None:
-    """With the containers running, release that mail, and note what has to stay. Raises HamailError."""
+    """Wait for the stack's Postfix, release that mail, and note what has to stay. Raises HamailError."""
     journal = swap.journal
+    if journal.manifest.stack and journal.manifest.queues and not wait_until(_has_postfix, START_S, POLL_S):
+        raise SetupError("the restored containers have not started Postfix", "See why: docker ps --all")
     if not journal.held_mail:
         return
-    if not wait_until(_has_postfix, START_S, POLL_S):
-        raise SetupError("Postfix does not run, so its queue is still on hold", "See why: docker ps --all")
     folder = commands.config_in_use()
     waiting = PostfixTools(folder, run_checked).recipients_on_hold()
     recipients = {one: waiting[one] for one in journal.held_mail if one in waiting}
