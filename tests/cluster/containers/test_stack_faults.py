@@ -140,11 +140,14 @@ def test_the_command_of_the_suite_can_be_the_backup(stack: Stack) -> None:
     def is_open() -> bool:
         return "backups" in ask(lab, "n1", "protect --list")["open"]
 
-    run(lab, "n1", "hamailctl backup setup --yes --command false")
-    until(lambda: "job-failed" in alerts(stack), "the failed backup is reported")
+    for node in ("n1", "n2"):
+        lab.run(node, "mkdir -p /mnt/backup")
+    run(lab, "n1", "hamailctl backup setup --yes --command true --destination /mnt/backup")
+    until(lambda: "job-failed" in alerts(stack), "the empty backup is reported")
     assert is_open()
-    command = f"docker run --rm --network none -v /mnt/backup:/backup {IMAGE} touch /backup/made"
-    run(lab, "n1", f"hamailctl backup setup --yes --command '{command}'")
+    command = f"docker run --rm --network none -v /mnt/backup:/backup {IMAGE} cp /etc/passwd /backup/made"
+    run(lab, "n1", f"hamailctl backup setup --yes --command '{command}' --destination /mnt/backup")
+    run(lab, "n1", "hamailctl backup run")
     until(lambda: not is_open() and not alerts(stack), "the backup has succeeded")
     lab.run("n1", "test -e /mnt/backup/made")
     lab.run("n2", "test ! -e /mnt/backup/made && grep -q /mnt/backup /usr/local/sbin/mail-stack-backup")
