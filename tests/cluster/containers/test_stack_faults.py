@@ -147,7 +147,6 @@ def test_the_command_of_the_suite_can_be_the_backup(stack: Stack) -> None:
     assert is_open()
     command = f"docker run --rm --network none -v /mnt/backup:/backup {IMAGE} cp /etc/passwd /backup/made"
     run(lab, "n1", f"hamailctl backup setup --yes --command '{command}' --destination /mnt/backup")
-    run(lab, "n1", "hamailctl backup run")
     until(lambda: not is_open() and not alerts(stack), "the backup has succeeded")
     lab.run("n1", "test -e /mnt/backup/made")
     lab.run("n2", "test ! -e /mnt/backup/made && grep -q /mnt/backup /usr/local/sbin/mail-stack-backup")
