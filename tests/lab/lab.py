@@ -270,6 +270,15 @@ class Lab:
             self._strikes("pdu")
         self._save(pdu_mode=pdu.Mode(mode))
 
+    @property
+    def pdu_sees_machines(self) -> bool:
+        """True if the PDU reports a dead node as off, like a hypervisor. A real power strip only knows its outlets."""
+        return self._state().get("pdu_sees_machines", True)
+
+    @pdu_sees_machines.setter
+    def pdu_sees_machines(self, sees: bool) -> None:
+        self._save(pdu_sees_machines=sees)
+
     # Power and stalls
 
     def _strikes(self, what: str) -> None:

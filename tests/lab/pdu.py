@@ -4,7 +4,8 @@ One line a connection: `USER PASSWORD COMMAND [PLUG]`, answered by `ok [VALUE]` 
 from a file at each request, so that tests can make it slow, broken, silent or a liar.
 
 Every mail node has two power supplies, a and b, and runs as long as one of them has power. Outlet `n1` feeds both,
-`n1-a` and `n1-b` one each; `idle` feeds nothing, and is off unless somebody switches it on.
+`n1-a` and `n1-b` one each; `idle` feeds nothing, and is off unless somebody switches it on. Outlet `n1` is
+reported as off whenever the node is dead. If `Lab.pdu_sees_machines` is false, it stays on until it is switched off.
 Run as `python -m tests.lab --lab NAME serve-pdu`.
 """
 
@@ -132,7 +133,11 @@ class Pdu:
                 self.life[name] = node.generation
                 dark.clear()  # the lab has switched it on by itself
             if command == "status":
-                off = not node.powered if supplies == SUPPLIES else supplies in dark
+                is_switched_off = dark.issuperset(supplies)
+                if supplies == SUPPLIES:
+                    off = not node.powered and (is_switched_off or self.lab.pdu_sees_machines)
+                else:
+                    off = is_switched_off
                 return "off" if off or mode is Mode.LIAR else "on"
             if command == "on":
                 dark.difference_update(supplies)
