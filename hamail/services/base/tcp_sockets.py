@@ -14,6 +14,7 @@ SYN_RECEIVED = 3
 FIN_WAIT_1 = 4
 CLOSE_WAIT = 8
 LISTENING = 10
+CONNECTED = (ESTABLISHED, 2, SYN_RECEIVED, FIN_WAIT_1, 5, CLOSE_WAIT, 9, 11)  # All but TIME_WAIT, CLOSE and LISTENING.
 WAITING_MS = 3000  # A client that has not got a byte for this long is kept waiting.
 # Constants from linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
 _NETLINK_SOCK_DIAG = 4
@@ -28,6 +29,8 @@ _ANY_SOCKET = bytes(48)  # An empty inet_diag_sockid.
 _BUFFER_BYTES = 1 << 16
 _ATTRIBUTE = struct.Struct("=HH")  # An attribute's length and type.
 _HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence number and port id.
+# inet_diag_req_v2: the family, the protocol, a bit for each wanted attribute, a bit for each state, and the identity.
+_REQUEST = struct.Struct("=BBBxI48s")
 _SOCKET = struct.Struct("=BB2x48s16xI")  # From inet_diag_msg: the family, the state, the identity and the inode.
 # From tcp_info: unacked, last_data_sent, last_data_recv, last_ack_recv, rtt, bytes_acked and bytes_received.
 _TRAFFIC = struct.Struct("=24xI16xI4xII8xI48xQQ")
@@ -93,6 +96,19 @@ def find(*states: int) -> list[TcpSocket]:
     return sockets
 
 
+def identities(*states: int) -> Iterator[tuple[int, bytes]]:
+    """Yield only the family and the identity of the sockets in these states, which is much faster than `find`.
+
+    A socket is left out if its program has closed it, and its client does not answer. Raises OSError.
+    """
+    mask = sum(1 << state for state in states)
+    for family in (socket.AF_INET, socket.AF_INET6):
+        request = _REQUEST.pack(family, socket.IPPROTO_TCP, 0, mask, _ANY_SOCKET)
+        for body in dump(_NETLINK_SOCK_DIAG, _LIST, request):
+            if not (body[1] == FIN_WAIT_1 and body[3]):  # These are the state and the number of retransmissions.
+                yield family, body[4:52]
+
+
 def ports_that_keep_waiting(within_ms: int) -> set[int]:
     """Return the ports at which a client has waited in vain for its first byte, and reached WAITING_MS that recently.
 
@@ -131,24 +147,32 @@ def _aligned(length: int) -> int:
 
 
 def _ask(kind: int, flags: int, family: int, states: int, identity: bytes) -> Iterator[bytes]:
-    """Send one request to the kernel, and yield the body of each answer."""
-    # This is an inet_diag_req_v2: the family, the protocol, a bit that asks for tcp_info, and a bit for each state.
-    request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 1 << (_TCP_INFO - 1), states) + identity
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
+    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_TCP_INFO - 1), states, identity)
+    return dump(_NETLINK_SOCK_DIAG, kind, request, flags)
+
+
+def dump(protocol: int, kind: int, request: bytes, flags: int = _DUMP_FLAGS) -> Iterator[bytes]:
+    """Send one netlink request to the kernel, and yield the body of each answer. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as link:
         link.send(_HEADER.pack(_HEADER.size + len(request), kind, flags, 0, 0) + request)
-        data = link.recv(_BUFFER_BYTES)
-        while data:
-            length, answer, *_ = _HEADER.unpack_from(data)
-            body = data[_HEADER.size : length]
-            if answer in (_ERROR, _DONE):
-                (negative_errno,) = struct.unpack_from("=i", body)
-                if negative_errno:
-                    raise OSError(-negative_errno, os.strerror(-negative_errno))
-                return
-            yield body
-            data = data[_aligned(length) :]
-            if not data:
-                data = link.recv(_BUFFER_BYTES)
+        while True:
+            for answer, body in receive(link):
+                if answer in (_ERROR, _DONE):
+                    (negative_errno,) = struct.unpack_from("=i", body)
+                    if negative_errno:
+                        raise OSError(-negative_errno, os.strerror(-negative_errno))
+                    return
+                yield body
+
+
+def receive(link: socket.socket) -> Iterator[tuple[int, bytes]]:
+    """Read from a netlink socket once, and yield the type and the body of each message. Raises OSError."""
+    data = link.recv(_BUFFER_BYTES)
+    offset = 0
+    while offset < len(data):
+        length, kind, _, _, _ = _HEADER.unpack_from(data, offset)
+        yield kind, data[offset + _HEADER.size : offset + length]
+        offset += _aligned(length)
 
 
 def _local_address(family: int, identity: bytes) -> IPv4Address | IPv6Address:

@@ -17,7 +17,7 @@ from hamail.ocf.parameters import Kind, Parameter
 from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.services.base import tcp_sockets
 from hamail.services.docker import mail_ports, running
-from hamail.services.drain import firewall, postfix, tools
+from hamail.services.drain import firewall, postfix, recorder, tools
 from hamail.services.postfix import commands as postfix_commands
 from hamail.services.postfix.diagnose import LONG_QUEUE, configured_instance, queue_files
 from hamail.services.postfix.instance import PostfixSettings
@@ -147,10 +147,12 @@ def _flush_queue(settings: PostfixSettings) -> None:
 
 
 def start(call: Call) -> None:
-    """Let new connections in again, and have Postfix send its queued mail."""
+    """Let new connections in again, tell the former node's clients of the move, and have Postfix send its queue."""
     firewall.release(call)  # This removes the rules from `stop` or `hold`.
     firewall.end_hold_until_served(call)  # This removes those that have held clients while the services started.
     write_note(firewall.table_name(call))  # This state file shows that the drain is started.
+    with tools.errors_as_warnings(call, "idle clients may not notice a failover"):
+        recorder.start(call)
     with tools.errors_as_warnings(call, "a planned move cannot hold new connections without the package nftables"):
         tools.require_nft()
     for settings in postfix.instances_of(call):
@@ -162,9 +164,11 @@ def start(call: Call) -> None:
 def stop(call: Call) -> None:
     """Drain the connections if the group is leaving this node. Otherwise remove the rules that hold connections."""
     delete_note(firewall.table_name(call))
+    recorder.stop(call)
     leaving = call.meta("hamail_leaving")
     if not leaving:
         firewall.release(call)
+        firewall.forget_former_clients(call)
         return
     wait_s = call.number("wait_s") if leaving == "planned" else 0
     with tools.errors_as_warnings(call, "clients may not notice the move at once"):
@@ -185,7 +189,8 @@ AGENT = Agent(
     short="Lets mail under way finish before a planned move",
     long="Before a planned move, it holds new SMTP connections and waits for mail under way. It then disconnects all "
     "clients of the floating addresses, so that they reconnect at once. After every move, it flushes Postfix's queue, "
-    f"unless more than {LONG_QUEUE} mails are deferred. "
+    f"unless more than {LONG_QUEUE} mails are deferred, and resets the connections that idle clients had with the "
+    "former node. For that, it keeps a list of the connections on the group's storage. "
     "Without a floating address, the next node holds senders too. It never moves its group. It needs nftables, "
     "and works only under hamail.",
     parameters=(

@@ -35,6 +35,11 @@ def _table_of_start(call: Call) -> str:
     return f"hamail_start_{call.meta('hamail_group')}"
 
 
+def table_of_former_clients(call: Call) -> str:
+    """Return the name of the nftables table that resets the connections of the former active node."""
+    return f"hamail_former_{call.meta('hamail_group')}"
+
+
 def _held_note(table: str) -> str:
     """Return the name of the note that exists while the table may exist."""
     return f"{table}.held"
@@ -113,11 +118,16 @@ def _drop(call: Call, table: str, hook: str, matches: Sequence[str], seconds: in
         set held {{ type inet_proto; flags timeout; elements = {{ tcp timeout {seconds}s }}; }}
         chain {CHAINS[hook]} {{ type filter hook {hook} priority -300; policy accept;\n{rules} }}\n}}\n"""
     with tools.errors_as_warnings(call, "new connections are not held during the move"):
-        tools.require_nft()
-        if read_note(_held_note(table)):
-            script = _removal(table) + script
-        write_note(_held_note(table))
-        tools.run_program("nft", "-f", "-", text=script)
+        load(table, script)
+
+
+def load(table: str, script: str, limit_s: float = tools.PROGRAM_S) -> None:
+    """Run a script that creates this table, in place of any earlier one. Raises Failure or OSError."""
+    tools.require_nft()
+    if read_note(_held_note(table)):
+        script = _removal(table) + script
+    write_note(_held_note(table))
+    tools.run_program("nft", "-f", "-", text=script, limit_s=limit_s)
 
 
 def _removal(table: str) -> str:
@@ -134,9 +144,13 @@ def end_hold_until_served(call: Call) -> None:
     _remove(call, _table_of_start(call))
 
 
-def _remove(call: Call, table: str) -> None:
+def forget_former_clients(call: Call) -> None:
+    _remove(call, table_of_former_clients(call), "the former clients' addresses stay in the firewall")
+
+
+def _remove(call: Call, table: str, consequence: str = "new connections are held until the rules expire") -> None:
     if not read_note(_held_note(table)):
         return
-    with tools.errors_as_warnings(call, "new connections are held until the rules expire"):
+    with tools.errors_as_warnings(call, consequence):
         tools.run_program("nft", "-f", "-", text=_removal(table))
         delete_note(_held_note(table))

@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster import idle_clients
 from tests.cluster.containers import stack_kit
 from tests.cluster.containers.stack_kit import Stack
 from tests.lab import containers, instruments
 from tests.lab.cluster import WITNESS
-from tests.lab.containers import IMAGE, PROJECT
+from tests.lab.containers import IMAGE, OWNER, PROJECT
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
+from tests.lab.profile import PASSWORD
 from tests.lab.senders import Attempt
 from tests.lab.waiting import until
 from tests.profiles import administrator
@@ -139,8 +141,11 @@ def test_no_move_loses_mail_or_has_two_active_nodes(layout: str, storage: str, t
                 began_s = time.monotonic()
                 with stack.senders() as attempts:
                     until(lambda: any(not attempt.error for attempt in attempts), "mail flows")
+                    waiting = idle_clients.idle(lab, lab.addresses.vip, f"{OWNER} {PASSWORD}")
+                    idle_clients.until_listed(lab, active, waiting)
                     move(stack, active)
                     wait_for_takeover(stack, active)
+                    idle_clients.until_told({move.__name__: waiting})
                     forgive_failures(stack, active)
                     administrator.wait_for_status(lab, other(active))
                     stack.wait_for_mail()

@@ -1,0 +1,90 @@
+"""Clients that only wait are told of every move, although a strict firewall runs on the servers."""
+
+import socket
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.cluster import idle_clients
+from tests.cluster.drain.support import switch
+from tests.cluster.world import World
+from tests.lab.cluster import MAIL_NODES, WITNESS
+from tests.lab.instruments import other
+
+DETECTION = "3s"
+EARLY_ADDRESS = True
+LOGIN = "idle@example.test any"
+SIEVE_PORT = 4190
+# The lab's nodes have no ManageSieve, so a server that hamail does not know stands in for it.
+OTHER_SERVER = f"systemctl is-active other || systemd-run --unit other smtp-sink -u nobody -t 9999 :{SIEVE_PORT} 9"
+
+
+@pytest.fixture
+def links(world: World) -> Iterator[dict[str, socket.socket]]:
+    lab, node = world.lab, world.nodes[world.active]
+    for name in MAIL_NODES:
+        world.nodes[name].run(idle_clients.STRICT_FIREWALL)
+    node.run(OTHER_SERVER)
+    world.until(lambda: node.run(f"ss -Hltn sport = :{SIEVE_PORT}").stdout, 20, "the other server listens")
+    with idle_clients.home_network(lab):
+        links = {
+            "IPv4": idle_clients.idle(lab, lab.addresses.vip, LOGIN),
+            "IPv6": idle_clients.idle(lab, lab.addresses.vip6, LOGIN),
+            "NAT": idle_clients.idle(lab, lab.addresses.vip, LOGIN, "home"),
+            "other port": idle_clients.connect(lab, lab.addresses.vip, SIEVE_PORT),
+        }
+        idle_clients.until_listed(lab, node.name, links["other port"])
+        yield links
+
+
+def cut_power(world: World) -> None:
+    world.lab.cut(world.active)
+
+
+def cut_off(world: World) -> None:
+    world.lab.isolate(world.active)
+
+
+@pytest.mark.parametrize("fault", [cut_power, cut_off])
+def test_a_failover_is_noticed(world: World, links: dict[str, socket.socket], fault: Callable[[World], None]) -> None:
+    spare = other(world.active)
+    fault(world)
+    with ThreadPoolExecutor() as pool:
+        greeted = pool.submit(idle_clients.first_greeting_s, world.lab, world.lab.addresses.vip)
+        told_s = idle_clients.until_told(links)
+    print("ms after the first greeting:", {name: round(1000 * (at - greeted.result())) for name, at in told_s.items()})
+    world.until_active(spare)
+
+
+def test_a_switchover_is_noticed(world: World, links: dict[str, socket.socket]) -> None:
+    former = world.nodes[world.active]
+    switch(world)
+    idle_clients.until_told(links)
+    world.until(lambda: "hamail_former" not in former.run("nft list tables").stdout, 20, "the rules are removed")
+
+
+def test_clients_that_have_missed_one_failover_are_told_after_the_next(
+    world: World, links: dict[str, socket.socket]
+) -> None:
+    lab, first = world.lab, world.active
+    lab.drop("client", other(first))
+    lab.cut(first)
+    world.until_active(other(first), 60)
+    lab.on(first)
+    world.wait_healthy(60)
+    world.until(world.spares_fit, 60, "the first node can take over")
+    world.ctl(WITNESS, "clear mail --yes")
+    lab.cut(other(first))
+    idle_clients.until_told(links)
+    world.until_active(first)
+
+
+def test_a_node_that_comes_back_as_active_tells_its_own_clients(world: World, links: dict[str, socket.socket]) -> None:
+    lab, active = world.lab, world.active
+    world.ctl(WITNESS, f"standby {other(active)} --yes --force")
+    lab.cut(active)
+    lab.on(active)
+    idle_clients.until_told(links)
+    world.until_active(active, 60)
+    world.ctl(WITNESS, f"unstandby {other(active)}")
