@@ -2,6 +2,7 @@
 
 import select
 import socket
+import ssl
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
@@ -50,14 +51,18 @@ def connect(lab: Lab, address: str, port: int, place: str = "client") -> socket.
         return socket.create_connection((address, port), PATIENCE_S)
 
 
-def idle(lab: Lab, address: str, login: str, place: str = "client") -> socket.socket:
+def idle(lab: Lab, address: str, login: str, place: str = "client", *, with_tls: bool = False) -> socket.socket:
     """Return an IMAP connection in IDLE. `login` is a user and a password."""
-    link = connect(lab, address, 143, place)
+    link = connect(lab, address, 993 if with_tls else 143, place)
+    if with_tls:
+        trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
+        link = trusting.wrap_socket(link)
     with link.makefile("rb") as lines:
         lines.readline()
         link.sendall(f"a LOGIN {login}\r\nb SELECT INBOX\r\nc IDLE\r\n".encode())
         assert any(line.startswith(b"+") for line in lines), "the login has failed"
-    return link
+    return socket.socket(fileno=link.detach())
 
 
 def until_listed(lab: Lab, node: str, link: socket.socket) -> None:

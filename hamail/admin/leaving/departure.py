@@ -20,6 +20,7 @@ from hamail.core.model.mailtest import MailTestOrder
 from hamail.services.backup import snapshot_folder
 from hamail.services.base.file_transaction import write_config
 from hamail.services.base.setup_host import Machine
+from hamail.services.drain import client_list
 from hamail.services.filesystem import places
 from hamail.services.storage_safety import claim_file
 from hamail.system.disk import RealDisk
@@ -104,6 +105,7 @@ def _mount_and_claim_disks(machine: Machine, record: DissolveRecord) -> None:
     for disk in record.boot.disks:
         machine.systemd.start(disk.directory)
         claim_file.store(str(machine.path(disk.directory)), claim)
+        (machine.path(disk.directory) / client_list.NAME).unlink(missing_ok=True)  # No successor needs the addresses.
 
 
 def _discard_snapshots(machine: Machine, boot: BootPlan) -> None:

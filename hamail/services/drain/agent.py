@@ -5,6 +5,8 @@ sender's kernel repeats the SYN, and so reaches the next active node.
 
 The rules stay after the stop, because the floating address is still on this node then. A second stop removes them.
 Without a floating address, senders choose between two MX hosts. The next active node then holds them too.
+
+After every move, `recorder` tells the former node's idle clients that their connections are gone.
 """
 
 import time

@@ -13,7 +13,7 @@ from hamail.services.base.checks import CheckResults, Findings, Scope, check, ok
 @check(
     "postfix-drain",
     "whether each group with Postfix has a hamail:drain, and whether a move can refuse senders",
-    "a switchover breaks off the mail under way, and idle IMAP clients do not notice it",
+    "a switchover breaks off the mail under way, and idle IMAP clients do not notice a move",
     Scope.PAIR,
 )
 def check_drain(findings: Findings) -> CheckResults:

@@ -141,7 +141,7 @@ def test_no_move_loses_mail_or_has_two_active_nodes(layout: str, storage: str, t
                 began_s = time.monotonic()
                 with stack.senders() as attempts:
                     until(lambda: any(not attempt.error for attempt in attempts), "mail flows")
-                    waiting = idle_clients.idle(lab, lab.addresses.vip, f"{OWNER} {PASSWORD}")
+                    waiting = idle_clients.idle(lab, lab.addresses.vip, f"{OWNER} {PASSWORD}", with_tls=True)
                     idle_clients.until_listed(lab, active, waiting)
                     move(stack, active)
                     wait_for_takeover(stack, active)
