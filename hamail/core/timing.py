@@ -40,7 +40,7 @@ STOP_BUDGET_MS_MIN = 1000  # The least time that is reserved for an emergency st
 # The time to remove the floating addresses, which an emergency stop does first. The lease of `quick_failover` covers
 # only this part of a stop.
 ADDRESS_BUDGET_MS = 250
-QUICK_RENEWALS = 10  # With `quick_failover`, a lease is renewed this often within `detection`.
+QUICK_RENEWALS = 25  # With `quick_failover`, a lease is renewed up to this often within `detection`.
 # The longest heartbeat interval before stretching. It is short, because up to one interval adds to a pause's gap.
 HEARTBEAT_MS_MAX = 250
 SETTLE_MS_MIN = 5000  # The shortest time that a cluster waits for missing nodes after a cold start.
@@ -103,7 +103,7 @@ def with_quick_lease(t: Timings) -> Timings:
 
     An owner without a majority then gives up its groups at about the time when the others count it as lost.
     """
-    renew_ms = max(t.detection_ms, LEASE_MS_MIN) // QUICK_RENEWALS
+    renew_ms = round_up_to_ticks(max(t.detection_ms, LEASE_MS_MIN) // QUICK_RENEWALS, t)
     lease_ms = max(t.detection_ms + renew_ms + ADDRESS_BUDGET_MS, LEASE_MS_MIN)
     wait_ms = with_drift_margin(lease_ms) + MARGIN_MS + t.tick_ms
     return replace(

@@ -141,6 +141,8 @@ class Engine:
         self.stalled_ms = 0  # How long the Raft log has been blocked by a slow disk.
         self._effects: list[Effect] = []
         self._proposer = ProposalThrottle()
+        # For each group, the last lease request that has arrived before the grant in the log, and its sender.
+        self._premature_requests: dict[GroupName, tuple[NodeName, LeaseRequest]] = {}
         # The last result of `missed_nodes`, after the three inputs from which it was computed.
         self._missed_cache = (self.members, now_ns, self.timings, frozenset[NodeName]())
         self.heartbeats = HeartbeatSender(self, self.local, version)
@@ -182,6 +184,8 @@ class Engine:
                 self._on_heartbeat(sender, upgrade_compatibility.as_unready_if_too_old(message), now_ns)
             case LeaseRequest():
                 self.emit(*self._answer_lease_request(sender, message))
+                if message.epoch > self.state.applied and message.group in self.state.spec.groups:
+                    self._premature_requests[message.group] = (sender, message)
             case LeaseAnswer():
                 if not message.promised:
                     self._begin_event(now_ns, at_ms)
@@ -191,6 +195,7 @@ class Engine:
                 self.emit(*self.answer_release_request(sender, message))
             case ReleaseAnswer():
                 self.lead.count_expiry_confirmation(sender, message)
+                self.pacer.on_release_answer(message)
             case RaftMessage():
                 raise AssertionError("raft messages go to the consensus adapter")
         return self._take_effects()
@@ -233,6 +238,7 @@ class Engine:
     def react(self, now_ns: int, at_ms: int) -> list[Effect]:
         """Act on the log entries that have just been applied, at once or at the next tick."""
         self._begin_event(now_ns, at_ms)
+        self._answer_premature_requests()
         if self.reacts_at_once and not self.fatal_problem:
             self.local.step()
             if self.leading:
@@ -467,6 +473,17 @@ class Engine:
             self.voter, self.state, sender, request, self.now_ns, self.timings
         )
         return (Send(sender, answer),)
+
+    def _answer_premature_requests(self) -> None:
+        """Answer each lease request again whose grant has now been applied, so that its sender need not repeat it.
+
+        That is as safe as a request which the network has delayed.
+        """
+        for group, (sender, request) in list(self._premature_requests.items()):
+            if request.epoch <= self.state.applied:
+                del self._premature_requests[group]
+                if sender in self.members.peers:
+                    self.emit(*self._answer_lease_request(sender, request))
 
     def answer_release_request(self, sender: NodeName, request: ReleaseRequest) -> tuple[Effect, ...]:
         """Answer the coordinator's request to confirm that a lease has expired."""

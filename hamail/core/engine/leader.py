@@ -128,7 +128,7 @@ class WatchdogRecorder:
         return (beat.incarnation, beat.watchdog_armed) if beat is not None else (None, False)
 
 
-RELEASE_RETRY_MS = 200  # How often the voters are asked to confirm that a lease has expired.
+RELEASE_RETRY_MS = 200  # The voters are asked at least this often to confirm that a lease has expired.
 TRANSFER_PAUSE_MS = 5000  # The pause between two attempts to pass on the Raft leadership.
 LEAVING_PAUSE_MS = 300  # The same pause on a node that is shutting down.
 
@@ -152,7 +152,7 @@ class Leader:
         self._released_by: dict[tuple[GroupName, Epoch], set[NodeName]] = {}
         # When a majority had confirmed each lease's expiry.
         self._majority_at_ns: dict[tuple[GroupName, Epoch], int] = {}
-        self._asked_ns: int | None = None  # When the voters were last asked for such confirmations.
+        self.ask_again_ns = ctx.now_ns  # When the voters may next be asked for such confirmations.
         self._transfer_ns = ctx.now_ns  # When this node last tried to pass on the leadership.
         self.fence_pauses = FencePauses(ctx)
         self.lag = LogLagMonitor(ctx, served)
@@ -267,9 +267,13 @@ class Leader:
     def count_expiry_confirmation(self, voter: NodeName, answer: ReleaseAnswer) -> None:
         """Count a voter's confirmation that a lease has expired.
 
-        The voter has saved its answer to disk, so the answer can never be withdrawn.
+        The voter has saved a yes to disk, so that it can never be withdrawn. After a no, the voters are asked again
+        just when that voter's promise ends.
         """
-        if not answer.yes or not self.ctx.leading or voter not in self.ctx.members.voters:
+        if not self.ctx.leading or voter not in self.ctx.members.voters:
+            return
+        if not answer.yes:
+            self.ask_again_ns = min(self.ask_again_ns, self.ctx.now_ns + max(1, answer.remaining_ms) * MS)
             return
         key = (answer.group, answer.epoch)
         self._released_by.setdefault(key, set()).add(voter)
@@ -279,9 +283,9 @@ class Leader:
     def _request_expiry_confirmations(self) -> None:
         ctx = self.ctx
         waiting = [name for name in sorted(ctx.state.spec.groups) if lease_expiry_proves_stop(ctx.state, name)]
-        if not waiting or (self._asked_ns is not None and ctx.now_ns - self._asked_ns < RELEASE_RETRY_MS * MS):
+        if not waiting or ctx.now_ns < self.ask_again_ns:
             return
-        self._asked_ns = ctx.now_ns
+        self.ask_again_ns = ctx.now_ns + RELEASE_RETRY_MS * MS
         for name in waiting:
             request = ReleaseRequest(group=name, epoch=ctx.state.group(name).epoch)
             # Do not ask the voters that have already confirmed the expiry. A confirmation is permanent, and repeating

@@ -12,7 +12,7 @@ from hamail.core.engine.heartbeats import HeartbeatSender, has_same_content
 from hamail.core.engine.leader import Leader
 from hamail.core.engine.local_node import LocalNode
 from hamail.core.model.base import NodeName
-from hamail.core.model.peer_messages import Heartbeat
+from hamail.core.model.peer_messages import Heartbeat, ReleaseAnswer
 from hamail.core.model.state import Phase
 from hamail.core.node.engine_interfaces import EngineContext
 from hamail.core.node.fence_crosscheck import last_heard_boot
@@ -96,12 +96,18 @@ class WakeupScheduler:
             due_ns = self.ctx.now_ns + self.heartbeats.timings.tick_ms * MS
         else:
             due_ns = self.local.next_renewal_ns(self.heartbeats.due_ns)
+        if self.ctx.now_ns < self.lead.ask_again_ns:
+            due_ns = min(due_ns, self.lead.ask_again_ns)
         self.due_ns = failure_detector.next_deadline_ns(self.ctx.members, self.ctx.now_ns, due_ns, self.ctx.timings)
 
     def _wake_by(self, due_ns: int) -> None:
         if due_ns < self.due_ns:
             self.due_ns = due_ns
             self.on_earlier_wake()
+
+    def on_release_answer(self, answer: ReleaseAnswer) -> None:
+        """Wake up at once after a yes, which may complete a majority. After a no, wake up in time to ask again."""
+        self._wake_by(self.ctx.now_ns if answer.yes else self.lead.ask_again_ns)
 
     def on_heartbeat(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
         """Wake up sooner if a peer's heartbeat differs from its previous heartbeat.

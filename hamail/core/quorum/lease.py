@@ -21,14 +21,14 @@ from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.peer_messages import LeaseAnswer, LeaseRequest, ReleaseAnswer, ReleaseRequest
 from hamail.core.model.state import ClusterState
 from hamail.core.state.proof_of_stop import HELD_PHASES, lease_expiry_proves_stop
-from hamail.core.timing import derive, round_up_to_ticks
+from hamail.core.timing import QUICK_RENEWALS, derive, round_up_to_ticks
 
 MS = 1_000_000  # Nanoseconds per millisecond.
 RENEWALS_PER_LEASE = 8
-# The owner remembers this many of its lease requests. An answer to an older request cannot extend the lease.
-REQUESTS_KEPT = 2 * RENEWALS_PER_LEASE
+# The owner remembers this many of its lease requests. They span a whole lease, even with `quick_failover`.
+REQUESTS_KEPT = 2 * QUICK_RENEWALS
 # The initial interval at which a new owner repeats its request until it has a lease. The interval is short, because
-# voters refuse until they have learned of the new owner from the log.
+# a voter may miss the first request, or may not be able to confirm it yet.
 FIRST_RETRY_MS = 50
 WAIT_MS_MAX = 600_000  # An owner's request cannot lengthen a voter's promise beyond this.
 
