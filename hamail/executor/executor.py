@@ -307,6 +307,9 @@ class Executor:
         """
         if refused := self._core.why_refused(request):
             return refused
+        if isinstance(request, a.PrepareStart) and request.fence_agents:
+            self._fences.jobs.arm(request.fence_agents)
+            return ""
         self._spare.cancel_if_preempted(request)
         match request:
             case a.RunFence() | a.CheckFence() | a.SwitchOn():

@@ -69,23 +69,14 @@ def start_background(name: str, work: Callable[[], None], keep: Sequence[int] = 
     Any earlier process with this name is killed first. The new process inherits only the descriptors in `keep`.
     """
     kill_background(name)
-    pid = os.fork()
-    if pid:
-        os.waitpid(pid, 0)
+    if pid := os.fork():
+        record_process(name, pid)  # This happens before returning, so that a stop right after the start finds it.
         return
-    # This is the child. It forks again and exits at once, so that the grandchild does not belong to the agent.
     code = 1
     try:
         os.setsid()
-        grandchild = os.fork()
-        if grandchild == 0:
-            _daemonize(keep)
-            work()
-        else:
-            # Record the background process before returning, so that a stop right after the start finds it.
-            helper = find(grandchild)
-            if helper is not None:
-                write_note(name, f"{helper.pid} {helper.start_ticks}")
+        _daemonize(keep)
+        work()
         code = 0
     finally:
         os._exit(code)
@@ -104,6 +95,11 @@ def _daemonize(keep: Sequence[int]) -> None:
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
         signal.signal(signum, signal.SIG_DFL)
     os.chdir("/")
+
+
+def record_process(name: str, pid: int) -> None:
+    if (process := find(pid)) is not None:
+        write_note(name, f"{process.pid} {process.start_ticks}")
 
 
 def find_background(name: str) -> Process | None:

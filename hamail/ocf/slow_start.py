@@ -16,7 +16,7 @@ PROGRESS = "it is starting slowly, because this machine is overloaded"
 def start_patiently(call: Call, unit: str, start: Callable[[float], None]) -> None:
     """Call `start(seconds)`, and again after each timeout in which the unit has made progress. Raises Failure.
 
-    systemd goes on with the start when systemctl times out, so the next call only waits for the same job.
+    systemd goes on with the start when the wait for it times out, so the next call only waits for the same job.
     """
     end_s = boottime_s() + START_MAX_S
     limit_s = call.timeout_ms / 1000
@@ -33,7 +33,7 @@ def start_patiently(call: Call, unit: str, start: Callable[[float], None]) -> No
             start(call.remaining_s(RESERVE_SHARE * limit_s))
             break
         except Failure as failure:
-            if failure.code is not Code.UNKNOWN:  # A timeout of systemctl has the code UNKNOWN.
+            if failure.code is not Code.UNKNOWN:  # A timeout has the code UNKNOWN.
                 raise
             processes = systemd_units.query_state(unit).processes()
             previous_ticks = ticks_by_pid

@@ -75,11 +75,9 @@ def running_since_s(call: Call) -> float:
 
 def read_last_run(unit: str) -> LastRun:
     times = [f"{name}TimestampMonotonic" for name in _TIMES]
-    names = ",".join(("ActiveState", "Result", *_DEPENDENCY_PROPERTIES, *times))
-    result = systemd_units.systemctl(["show", f"--property={names}", unit], systemd_units.SHOW_TIMEOUT_S)
-    values = commands.parse_assignments(result.stdout)
-    needs = [other for name in _DEPENDENCY_PROPERTIES for other in values.get(name, "").split()]
-    times_s = (int(values.get(name) or 0) / 1e6 for name in times)
+    values = systemd_units.properties(unit, "ActiveState", "Result", *_DEPENDENCY_PROPERTIES, *times)
+    needs = [other for name in _DEPENDENCY_PROPERTIES for other in values.get(name, ())]
+    times_s = (values.get(name, 0) / 1e6 for name in times)
     return LastRun(values.get("ActiveState", ""), values.get("Result", ""), needs, *times_s)
 
 

@@ -1,4 +1,4 @@
-"""Lets agents query, start and stop systemd units with systemctl, and list the processes in a unit's cgroup."""
+"""Lets agents query, start and stop systemd units, and list the processes in a unit's cgroup."""
 
 import json
 import os
@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from hamail.ocf import commands, unit_inhibit
 from hamail.ocf.codes import Code, Failure
@@ -14,7 +15,7 @@ from hamail.ocf.saved_state import read_note, write_note
 from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s, find
 from hamail.system.programs import Result
-from hamail.system.systemd import journal
+from hamail.system.systemd import bus, journal
 from hamail.system.systemd.systemctl import command as systemctl_command
 from hamail.system.text.shell import shell_words
 
@@ -22,13 +23,12 @@ BOOTED = Path("/run/systemd/system")  # This folder exists if systemd is the ini
 INVOCATIONS = Path("/run/systemd/units")  # systemd keeps a link here for each running service.
 ALWAYS_UP = "systemd-journald.service"  # This service always runs, so it must have a link in INVOCATIONS.
 CGROUP_ROOTS = (Path("/sys/fs/cgroup/systemd"), Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup"))
-PROPERTIES = "LoadState,ActiveState,SubState,MainPID,ControlGroup,Result,Restart,UnitFileState,Type"
+PROPERTIES = ("LoadState", "ActiveState", "SubState", "MainPID", "ControlGroup", "Result", "Type")
 
 SHOW_TIMEOUT_S = 10.0
-SETTLE_POLL_S = 0.01
+SETTLE_POLL_S = 0.002  # Each further pause is twice as long, up to the next limit.
+SETTLE_POLL_MAX_S = 0.05
 DOWN = frozenset({"inactive", "failed"})
-# With this option, systemctl neither waits for other units nor affects them.
-IGNORE_DEPENDENCIES = "--job-mode=ignore-dependencies"
 LINES_SHOWN = 3  # The number of systemd's own journal messages that an error quotes.
 # The search for an error message reads at most this many journal lines, by default of the last two minutes.
 LINES_READ = 500
@@ -57,8 +57,6 @@ class UnitState:
     main_pid: int  # 0 if the unit has no main process.
     control_group: str
     result: str  # How the last run ended, such as "success" or "start-limit-hit".
-    restart: str  # The service's Restart=, such as "no".
-    enabled: str  # UnitFileState, such as "enabled".
     kind: str  # The service's Type=, such as "forking" or "oneshot".
 
     @property
@@ -100,7 +98,7 @@ def cgroup_processes(folder: Path) -> list[Process]:
 def is_certainly_down(unit: str) -> bool:
     """True if the unit is certainly down.
 
-    This is 15 ms faster than `query_state`, but is not reliable enough to verify a stop. It looks for the symbolic link
+    This is faster than `query_state`, but is not reliable enough to verify a stop. It looks for the symbolic link
     that systemd keeps for every service from its start until it is inactive or failed. These links are not an official
     interface, so a missing link is trusted only if the link for journald exists.
     """
@@ -109,24 +107,31 @@ def is_certainly_down(unit: str) -> bool:
     return not os.path.lexists(INVOCATIONS / f"invocation:{unit}")
 
 
+def properties(unit: str, *names: str) -> dict[str, Any]:
+    """Raises Failure if systemd does not answer; nothing is then known about the unit."""
+    try:
+        return bus.unit_properties(unit, names, SHOW_TIMEOUT_S)
+    except bus.SystemdError as error:
+        raise Failure(Code.UNKNOWN, f"systemd does not report the state of {unit}: {error}") from None
+
+
 def query_state(unit: str) -> UnitState:
-    """Return the unit's state. Raises Failure if systemd does not answer; nothing is then known about the unit."""
-    result = systemctl(["show", f"--property={PROPERTIES}", unit], SHOW_TIMEOUT_S)
-    values = commands.parse_assignments(result.stdout)
-    if result.code or "ActiveState" not in values:
-        raise Failure(Code.UNKNOWN, f"systemd does not report the state of {unit}: {result.stderr or 'no answer'}")
+    values = properties(unit, *PROPERTIES)
     return UnitState(
         name=unit,
-        load=values.get("LoadState", ""),
+        load=values["LoadState"],
         active=values["ActiveState"],
-        sub=values.get("SubState", ""),
-        main_pid=int(values.get("MainPID") or 0),
+        sub=values["SubState"],
+        main_pid=values.get("MainPID", 0),
         control_group=values.get("ControlGroup", ""),
         result=values.get("Result", ""),
-        restart=values.get("Restart", "no"),
-        enabled=values.get("UnitFileState", ""),
         kind=values.get("Type", ""),
     )
+
+
+def boot_state(unit: str) -> str:
+    """Return a word such as "enabled" or "disabled". systemd has to search its folders for that."""
+    return str(properties(unit, "UnitFileState")["UnitFileState"])
 
 
 def refuse_masked_unit(chosen: str, automatic: tuple[str, ...]) -> None:
@@ -145,7 +150,7 @@ def refuse_masked_unit(chosen: str, automatic: tuple[str, ...]) -> None:
 
 
 def systemctl(arguments: list[str], seconds: float) -> Result:
-    """Run systemctl. Raises Failure if it times out; the outcome is then unknown."""
+    """Run systemctl, for what no move waits for. Raises Failure if it times out; the outcome is then unknown."""
     return commands.run(systemctl_command("--no-pager", "--no-ask-password", *arguments), seconds)
 
 
@@ -153,55 +158,65 @@ def start(unit: str, seconds: float) -> None:
     """Start the unit and wait for its job. Raises Failure with the last lines of the unit's journal."""
     began_s = time.time()
     unit_inhibit.allow_start(unit)
-    done = systemctl(["start", unit], seconds)
-    if done.code and query_state(unit).result == "start-limit-hit":
+    refusal = _run_job("start", unit, seconds)
+    if refusal and query_state(unit).result == "start-limit-hit":
         # systemd has refused the start because the unit was started too often. Reset systemd's counter and try again,
         # because hamail has its own limit on restarts.
         reset_failed(unit)
-        done = systemctl(["start", unit], seconds)
-    if done.code:
-        reason = last_journal_error(unit, f"@{began_s:.3f}") or done.stderr
-        raise Failure(Code.GENERIC, f"{unit} did not start: {reason}")
+        refusal = _run_job("start", unit, seconds)
+    if refusal:
+        raise Failure(Code.GENERIC, f"{unit} did not start: {last_journal_error(unit, f'@{began_s:.3f}') or refusal}")
 
 
 def stop(unit: str, seconds: float, *, alone: bool = False) -> None:
-    """Stop the unit and wait for the job. Raises Failure, after which the caller must assume that it still runs."""
-    _record_own_stop(unit)
-    options = [IGNORE_DEPENDENCIES] if alone else _ignore_dependencies_if_queued(unit)
-    done = systemctl(["stop", *options, unit], seconds)
-    if done.code:
-        raise Failure(Code.GENERIC, f"systemctl stop {unit} failed: {done.stderr or last_journal_error(unit)}")
+    """Stop the unit and wait for the job. Raises Failure, after which the caller must assume that it still runs.
 
-
-def _ignore_dependencies_if_queued(unit: str) -> list[str]:
-    """Return the systemctl option that makes a stop ignore dependencies if the unit has a queued job, or else [].
-
-    This avoids a deadlock while the machine shuts down. systemd's queued job would stop the unit only after hamail has
-    exited, while hamail would wait for the unit to stop.
+    A unit that has a queued job is stopped alone. This avoids a deadlock while the machine shuts down: systemd's job
+    would stop the unit only after hamail has exited, while hamail would wait for the unit to stop.
     """
-    return [IGNORE_DEPENDENCIES] if has_queued_job(unit) else []
-
-
-def has_queued_job(unit: str) -> bool:
-    return systemctl(["show", "--property=Job", "--value", unit], SHOW_TIMEOUT_S).stdout not in ("", "0")
+    _record_own_stop(unit)
+    if refusal := _run_job("stop", unit, seconds, alone=alone or has_queued_job(unit)):
+        raise Failure(Code.GENERIC, f"{unit} did not stop: {refusal}")
 
 
 def begin_stop(unit: str, *, alone: bool = False) -> None:
     """Request a stop without waiting for it. From now on, systemd does not restart the unit automatically."""
     _record_own_stop(unit)
-    done = systemctl(["stop", "--no-block", *([IGNORE_DEPENDENCIES] if alone else []), unit], SHOW_TIMEOUT_S)
-    if done.code:
-        raise Failure(Code.GENERIC, f"systemctl stop {unit} failed: {done.stderr}")
+    if refusal := queue_job("stop", unit, alone=alone):
+        raise Failure(Code.GENERIC, f"{unit} did not stop: {refusal}")
+
+
+def queue_job(verb: bus.Verb, unit: str, *, alone: bool = False) -> str:
+    """Request a start or a stop without waiting for it. Return why systemd has refused, or ""."""
+    return _run_job(verb, unit, SHOW_TIMEOUT_S, alone=alone, wait=False)
+
+
+def _run_job(verb: bus.Verb, unit: str, seconds: float, *, alone: bool = False, wait: bool = True) -> str:
+    """Return why the job was refused or has failed, or "". Raises Failure if its outcome is unknown."""
+    try:
+        bus.run_job(verb, unit, seconds, alone=alone, wait=wait)
+    except bus.Refused as refusal:
+        return str(refusal)
+    except bus.SystemdError as error:
+        raise Failure(Code.UNKNOWN, f"the {verb} of {unit}: {error}; outcome unknown") from None
+    return ""
+
+
+def has_queued_job(unit: str) -> bool:
+    job_id, _path = properties(unit, "Job")["Job"]
+    return bool(job_id)
 
 
 def wait_until_settled(unit: str, seconds: float) -> UnitState:
     """Wait until the unit is neither starting nor stopping, or until the time is up, and return its state."""
     end_s = boottime_s() + stretched_s(seconds)
+    pause_s = SETTLE_POLL_S
     while True:
         state = query_state(unit)
         if state.active not in {"activating", "deactivating"} or boottime_s() > end_s:
             return state
-        time.sleep(SETTLE_POLL_S)
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, SETTLE_POLL_MAX_S)
 
 
 def ensure_inactive(unit: str, wait_s: float, stop_s: float, *, alone: bool = False) -> None:
@@ -229,7 +244,8 @@ def last_own_stop_s(unit: str) -> float:
 
 def reset_failed(unit: str) -> None:
     _record_own_stop(unit)
-    systemctl(["reset-failed", unit], SHOW_TIMEOUT_S)
+    with suppress(bus.SystemdError):  # systemd refuses if it has forgotten the unit, which then has not failed.
+        bus.reset_failed(unit, SHOW_TIMEOUT_S)
 
 
 def last_journal_error(unit: str, since: str = SINCE, own_lines: int = 0) -> str:

@@ -5,6 +5,7 @@ import os
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 from hamail.system.processes import PROC, all_pids, read_proc_lines
@@ -43,6 +44,7 @@ class Mount:
         return "rw" in self.options and "rw" in self.super_options and "emergency_ro" not in self.super_options
 
 
+@lru_cache(maxsize=256)  # A start or a stop reads the same table a dozen times.
 def parse_line(line: str) -> Mount | None:
     """Parse a line of mountinfo, or return None if it is malformed.
 

@@ -107,6 +107,8 @@ class Executor:
 
     def _begin(self, r: a.AnyRequest) -> None:
         match r:
+            case a.PrepareStart() if r.fence_agents:
+                pass  # An armed agent does nothing before its order.
             case a.RunFence():
                 self._run_fence(r)
             case a.CheckFence():

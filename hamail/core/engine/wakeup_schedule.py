@@ -75,6 +75,7 @@ class WakeupScheduler:
             self.pace is not Pace.IDLE
             or self.ctx.now_ns >= self._next_full_tick_ns
             or bool(self.ctx.missed_nodes() or self.ctx.stalled_ms)
+            or bool(self.local.preparation.late_owners())
         )
 
     def after_full_tick(self, *, proposing: bool) -> None:

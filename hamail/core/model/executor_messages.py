@@ -151,6 +151,8 @@ class PrepareStart(Request, frozen=True, kw_only=True, tag="prepare"):
     """
 
     group: GroupSpec
+    # If these are named, the owner is only late so far, and nothing is prepared but the agents that would fence it.
+    fence_agents: tuple[str, ...] = ()
 
 
 class StartGroup(Request, frozen=True, kw_only=True, tag="start_group"):

@@ -7,7 +7,8 @@ heartbeat carries the result. A node that fails the test is still used if there 
 from msgspec.structs import replace
 
 from hamail.core.model import executor_messages as a
-from hamail.core.model.base import Epoch, GroupName, Incarnation, LogIndex, ResourceName
+from hamail.core.model.base import Epoch, GroupName, Incarnation, LogIndex, NodeName, ResourceName
+from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.rehearsals import Releases, SpareProof
 from hamail.core.model.resource_kinds import essential_resources
@@ -327,6 +328,11 @@ def _truncate_flaws(flaws: dict[GroupName, tuple[SpareFlaw, ...]]) -> dict[Group
     }
 
 
+# Fence agents are armed this long before the owner would be missed, but not before this many heartbeats are missing.
+ARM_AHEAD_MS = 1000
+ARM_AFTER_HEARTBEATS = 2
+
+
 class FailoverPreparation:
     """Prepares this node for a failover: tests whether it could start each group, and preloads what a start needs."""
 
@@ -337,8 +343,31 @@ class FailoverPreparation:
         self.spare = SpareTester(ctx, host, cleaning)
         # The epoch (assignment number) for which each group's start was last prepared, to prepare each move only once.
         self._prepared_epochs: dict[GroupName, Epoch] = {}
+        self._armed_ns: dict[NodeName, int] = {}  # For each owner, its last heartbeat before the agents were armed.
+
+    def late_owners(self) -> dict[NodeName, GroupSpec]:
+        """Return the owners that will soon be missed and whose fence is not prepared yet, each with a group of it."""
+        ctx = self.ctx
+        late_ms = max(ARM_AFTER_HEARTBEATS * ctx.timings.heartbeat_ms, ctx.timings.detection_ms - ARM_AHEAD_MS)
+        late = {
+            name
+            for name, peer in ctx.members.peers.items()
+            if ctx.now_ns - peer.spoke_ns > late_ms * MS and self._armed_ns.get(name) != peer.spoke_ns
+        }
+        groups = ctx.state.spec.groups.items() if late else ()
+        return {owner: spec for name, spec in groups if (owner := ctx.state.group(name).owner) and owner in late}
+
+    def _arm_fence_agents(self) -> None:
+        """Start the agents while `detection` runs out. They end unused if the owner is heard again."""
+        spec = self.ctx.state.spec
+        for owner, group in self.late_owners().items():
+            self._armed_ns[owner] = self.ctx.members.peers[owner].spoke_ns
+            usable = (one for one in spec.fence_devices_for(owner) if self.ctx.me in spec.fence_executors(one, owner))
+            if (agents := tuple(sorted({device.agent for device in usable}))) and self.host.joined:
+                self.host.ask_executor(a.PrepareStart(id=self.host.next_id(), group=group, fence_agents=agents))
 
     def step(self) -> None:
+        self._arm_fence_agents()
         self._prepare_incoming_groups()
         self.spare.step()
 

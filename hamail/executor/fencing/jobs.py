@@ -4,15 +4,19 @@ Each run gets a process set of its own, usually a cgroup, so that all its proces
 """
 
 import itertools
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
 from hamail.executor.fencing.agent_calls import ENVIRONMENT, FenceAgentResult
-from hamail.executor.runner.job_runner import Job, JobRunner, list_pids
+from hamail.executor.runner.armed import ArmedJobs
+from hamail.executor.runner.job_runner import Job, JobResult, JobRunner, list_pids
 from hamail.executor.runner.process_sets import ProcessSet, ProcessSets
 from hamail.system.sg_persist_calls import SG_PERSIST
 
 METADATA_BYTES_MAX = 512 << 10
+ARMED_MS = 4_000  # How long an armed agent waits for its order.
+RUNS_OF_A_FENCE = 2  # One switches the node off, and one confirms that.
 
 
 class FenceJobs:
@@ -23,8 +27,17 @@ class FenceJobs:
         self._sets = sets
         self._names = (f"{name}.{number}" for number in itertools.count(1))
         self._stuck: dict[str, ProcessSet] = {}  # For each disk, a command that could not be killed.
+        self._armed = ArmedJobs(self._run_in_own_set)
+        self._used: set[Path] = set()
+
+    def arm(self, agents: Collection[str]) -> None:
+        """Start these agents for a fence that may follow. Only those that have passed the checks for a run qualify."""
+        for path in (path for path in self._used if path.name in agents):
+            for _ in range(RUNS_OF_A_FENCE):
+                self._armed.arm(self._job(path, ARMED_MS), RUNS_OF_A_FENCE)
 
     async def run_agent(self, path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
+        self._used.add(path)
         return await self._run(replace(self._job(path, timeout_ms), stdin=stdin))
 
     async def run_sg_persist(self, arguments: tuple[str, ...], timeout_ms: int) -> FenceAgentResult:
@@ -57,6 +70,10 @@ class FenceJobs:
         )
 
     async def _run(self, job: Job) -> FenceAgentResult:
+        ended = await self._armed.run(job)
+        return FenceAgentResult(exit_code=ended.exit_code, why=ended.why, stdout=ended.stdout, stderr=ended.stderr)
+
+    async def _run_in_own_set(self, job: Job) -> JobResult:
         ended = await self._processes.run(job)
         job.processes.remove()
-        return FenceAgentResult(exit_code=ended.exit_code, why=ended.why, stdout=ended.stdout, stderr=ended.stderr)
+        return ended

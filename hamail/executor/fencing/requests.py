@@ -61,7 +61,8 @@ class FenceRequests:
     ) -> None:
         self._policy = policy
         self._send_notice = tell
-        self._agents = FenceAgents(FenceJobs(processes, sets, "fence").run_agent)
+        self.jobs = FenceJobs(processes, sets, "fence")
+        self._agents = FenceAgents(self.jobs.run_agent)
         self._disks = disks
         self._fencing: dict[str, int] = {}  # Maps each device to the number of its running fences.
         self._idle: dict[str, asyncio.Event] = {}  # Each device's event is set while no fence uses it.

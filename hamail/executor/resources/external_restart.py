@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 
@@ -20,6 +21,7 @@ NAME = re.compile(r"[A-Za-z0-9:_.\\@][A-Za-z0-9:_.\\@-]{0,240}\.service")
 # The properties that show when a unit left the active state, when its main process ended, and when it was down.
 _TIMES = ("ActiveExitTimestampMonotonic", "ExecMainExitTimestampMonotonic", "InactiveEnterTimestampMonotonic")
 _STATE = ("Job", "ActiveState", "MainPID", "Result", "InactiveExitTimestampMonotonic", *_TIMES)
+ANSWER_S = 1.0
 _FINAL_TARGETS = ("shutdown.target", "rescue.target", "emergency.target")
 
 
@@ -39,15 +41,19 @@ def service_units(cgroups: Iterable[str]) -> tuple[str, ...]:
     return tuple(name for name in names if NAME.fullmatch(name)) if BOOTED.is_dir() else ()
 
 
+async def _read(units: Iterable[str], names: tuple[str, ...]) -> list[dict[str, Any]]:
+    return await asyncio.to_thread(lambda: [bus.unit_properties(unit, names, ANSWER_S) for unit in units])
+
+
 async def query_units(names: tuple[str, ...]) -> tuple[UnitStatus, ...]:
     """Return the current state of the units, or an empty tuple if systemd does not answer in time."""
     try:
-        replies = [await bus.unit_properties(name, _STATE) for name in names]
+        replies = await _read(names, _STATE)
     except bus.SystemdError:
         return ()
     return tuple(
         UnitStatus(
-            job=int(properties["Job"]),
+            job=properties["Job"][0],
             active=str(properties["ActiveState"]),
             main_pid=int(properties["MainPID"]),
             stopped=_was_stopped_on_request(properties),
@@ -57,7 +63,7 @@ async def query_units(names: tuple[str, ...]) -> tuple[UnitStatus, ...]:
     )
 
 
-def _was_stopped_on_request(properties: dict[str, str | int]) -> bool:
+def _was_stopped_on_request(properties: dict[str, Any]) -> bool:
     """True if the unit is down because someone stopped it, and not because it crashed.
 
     A unit that is stopped on request leaves the active state before its processes exit. In a crash, the order is
@@ -95,10 +101,10 @@ async def are_stopped_on_request(names: tuple[str, ...]) -> bool:
 async def is_machine_going_down() -> bool:
     """True if systemd is on its way to a shutdown, a reboot or a rescue shell, for which it stops all services."""
     try:
-        replies = [await bus.unit_properties(name, ("Job", "ActiveState")) for name in _FINAL_TARGETS]
+        replies = await _read(_FINAL_TARGETS, ("Job", "ActiveState"))
     except bus.SystemdError:
         return False
-    return any(target["Job"] or target["ActiveState"] == "active" for target in replies)
+    return any(target["Job"][0] or target["ActiveState"] == "active" for target in replies)
 
 
 async def was_started_since(names: tuple[str, ...], since_s: float) -> bool:
@@ -109,7 +115,7 @@ async def was_started_since(names: tuple[str, ...], since_s: float) -> bool:
 async def was_auto_restarted(names: tuple[str, ...]) -> bool:
     """True if systemd has automatically restarted one of the units. A manual stop resets the counter used here."""
     try:
-        replies = [await bus.unit_properties(name, ("NRestarts", "ActiveState", "Result")) for name in names]
+        replies = await _read(names, ("NRestarts", "ActiveState", "Result"))
     except bus.SystemdError:
         return False
     return any(

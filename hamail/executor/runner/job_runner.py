@@ -129,6 +129,17 @@ _SETTLE_S = 0.005  # The pause between two rounds of SIGKILL for a process set.
 _PROGRESS = re.compile(rb"^hamail-progress: ([ -~]{0,300}).*\n?", re.MULTILINE)
 
 
+class Order:
+    """The way to the input of a job that was started without it (see `armed`). The runner attaches its streams."""
+
+    def __init__(self) -> None:
+        self.streams: _Streams | None = None
+
+    def give(self, stdin: bytes, timeout_ms: int) -> bool:
+        """Pass on the input, and begin a new time limit. Return False if the program can no longer get it."""
+        return self.streams is not None and len(stdin) <= INPUT_BYTES_MAX and self.streams.feed(stdin, timeout_ms)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Job:
     """A program to run, with its arguments and limits.
@@ -143,6 +154,7 @@ class Job:
     processes: ProcessSet
     timeout_ms: int
     stdin: bytes = b""
+    order: Order | None = None  # If it is set, the input stays open until it comes that way.
     keep_children: bool = False
     stdout_bytes_max: int = OUTPUT_BYTES_MAX
     grace_ms: int = GRACE_MS
@@ -306,7 +318,7 @@ class JobRunner:
         except TimeoutError:
             timed_out = True
             starved = overtime is not None and overtime.shows_starvation(job.timeout_ms / 1000)
-            why = f"timed out after {job.timeout_ms} ms"
+            why = f"timed out after {streams.timeout_ms} ms"
             await self._terminate(job, running)
         except AgentServerLost as error:
             why = str(error)
@@ -563,6 +575,8 @@ class _Streams:
         self._readers: dict[int, _OutputBuffer] = {}
         self._child: list[int] = []
         self._job = job
+        self.timeout_ms = job.timeout_ms
+        self._input: list[int] = []  # The write end of the standard input, until the input is written.
         self._limit: asyncio.Timeout | None = None
         self._reported = b""
         try:
@@ -573,13 +587,15 @@ class _Streams:
 
     def _open(self, job: Job) -> None:
         """Create the pipes and start reading from them. Raises OSError."""
-        if job.stdin:
+        if job.stdin or job.order:
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
             self._child.append(read_end)
-            try:
+            self._input.append(write_end)
+            if job.order:
+                job.order.streams = self
+            else:
                 os.write(write_end, job.stdin)
-            finally:
-                os.close(write_end)
+                self._close_input()
         else:
             self._child.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
         loop = asyncio.get_running_loop()
@@ -598,6 +614,23 @@ class _Streams:
         for descriptor in list(self._readers):
             self._close_reader(descriptor)
         self.close_child_ends()
+        self._close_input()
+
+    def feed(self, stdin: bytes, timeout_ms: int) -> bool:
+        if self._child or self._limit is None or self._limit.expired():  # It has not started yet, or is being ended.
+            return False
+        try:
+            os.write(self._input[0], stdin)
+        except BrokenPipeError:
+            return False
+        self._close_input()
+        self.timeout_ms = timeout_ms
+        self._limit.reschedule(asyncio.get_running_loop().time() + timeout_ms / 1000)
+        return True
+
+    def _close_input(self) -> None:
+        while self._input:
+            os.close(self._input.pop())
 
     def child_ends(self) -> list[int]:
         return self._child

@@ -250,17 +250,10 @@ def report_to_executor(call: Call, masters: Sequence[Process], unit: str) -> Non
     call.cgroup(unit)
 
 
-def prevent_systemd_restart(unit: str, *, alone: bool = False) -> bool:
-    """Keep systemd from restarting the server. Call this before ending the master process.
-
-    Return True if there is a unit, and it is already down and without processes.
-    """
-    if not unit:
-        return False
-    state = systemd_units.query_state(unit)
-    if state.restart not in {"no", ""}:
+def prevent_systemd_restart(unit: str, *, alone: bool = False) -> None:
+    """Keep systemd from restarting the server. Call this before ending the master process."""
+    if unit and systemd_units.properties(unit, "Restart").get("Restart", "no") != "no":
         systemd_units.begin_stop(unit, alone=alone)
-    return state.down and not state.processes()
 
 
 def require_free_port(endpoint: str, service: str, *, everywhere: bool = False) -> None:

@@ -44,7 +44,7 @@ def validate(call: Call) -> None:
         state = systemd_units.query_state(unit)
         if state.load != "loaded":
             raise Failure(Code.INSTALLED, f"systemd has no unit {unit} on this node ({state.load})")
-        if state.enabled == "enabled":
+        if systemd_units.boot_state(unit) == "enabled":
             call.warn(f"{unit} is enabled, so it would also start at boot. Run: systemctl disable {shell_words(unit)}")
     if systemd_units.query_state(engine.CONTAINERD).load == "masked":
         raise Failure(Code.INSTALLED, "containerd.service is masked")

@@ -161,7 +161,7 @@ def _of_set_up(docker: systemd_units.UnitState, containers: list[Container]) -> 
         forwarding.require_rules()
     except Failure as failure:
         yield Trouble("container", f"{failure.reason}. Run: systemctl restart docker")
-    if docker.enabled == "disabled":
+    if systemd_units.boot_state(engine.SERVICE) == "disabled":
         yield Trouble("container", "mail would not start at boot. Run: systemctl enable docker")
     for container in containers:
         if container.is_running and container.ports and not container.starts_with_docker:

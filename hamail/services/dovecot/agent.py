@@ -7,7 +7,6 @@ left, and only then can the storage move.
 import json
 import re
 import signal
-import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from functools import partial
@@ -78,13 +77,15 @@ from hamail.system.processes import (
     stat_fields,
     wait_gone,
 )
+from hamail.system.waiting import wait_until
 
 # How long to wait for Dovecot to exit after SIGTERM. The wait is short, because the floating address is already gone,
 # so nothing that Dovecot still sends could reach its clients.
 TERM_WAIT_S = 0.7
 BUSY_TERM_WAIT_S = 10.0  # The wait goes on for this long while a process is at work or waits for a processor.
 POLL_S = 0.01
-LOG_DRAIN_S = 0.02  # The time for the log process to write its last lines before the master is killed.
+LOG_DRAIN_S = 0.02  # How long the log process may work on its last lines before the master is killed.
+LOG_POLL_S = 0.001
 LOG_WAIT_S = 0.5  # How long to wait for the log process to exit after that.
 SESSION_LOCKS_S = 2.0  # The time limit for removing the locks of a killed check session.
 PARAMETERS = (
@@ -181,9 +182,9 @@ def start(call: Call) -> None:
         lock_search = remove_stale_locks(call, settings.mail)
         start_guard.before_start(call, SERVER.note_name(call), drop_in_name(settings))
         launch(call, settings)
+    settings = await_greetings(call, settings)
     if lock_search is not None:
         saved_state.start_background(lock_search_name(call), partial(finish_search, lock_search))
-    settings = await_greetings(call, settings)
     master = find_master(settings)
     if master is None:
         raise Failure(Code.GENERIC, f"Dovecot's port answers, but no master runs in {settings.base}")
@@ -334,14 +335,15 @@ def stop_gracefully(call: Call, settings: DovecotSettings, master: Process) -> N
     end_s = min(boottime_s() + stretched_s(TERM_WAIT_S), busy_end_s)
     # Wait for the sessions without searching again, which would take the processor from them.
     wait_gone((process for process, name in children.items() if name in {"imap", "pop3"}), end_s - boottime_s())
-    while boottime_s() < busy_end_s and any(map(is_runnable, children)):
-        wait_gone(children, 10 * POLL_S)
+    while boottime_s() < busy_end_s and (busy := list(filter(is_runnable, children))):
+        wait_gone(busy, POLL_S)
         end_s = min(boottime_s() + stretched_s(TERM_WAIT_S), busy_end_s)
     while master.alive() and boottime_s() < end_s:
-        if all(program_name(process) == "log" for process in find_processes(settings) if process != master):
-            time.sleep(LOG_DRAIN_S)
+        left = [process for process in find_processes(settings) if process != master]
+        if not (others := [process for process in left if program_name(process) != "log"]):
+            wait_until(lambda: not any(map(is_runnable, names)), LOG_DRAIN_S, LOG_POLL_S)
             break
-        wait_gone([master], POLL_S)
+        wait_gone(others, POLL_S)
     else:
         if master.alive():
             call.warn("Dovecot did not end in time after the stop request; killing it")

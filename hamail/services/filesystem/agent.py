@@ -317,15 +317,12 @@ def claim_and_verify(call: Call, directory: str) -> None:
         if ours is not None:
             restore_detection.take_claim(directory, ours)
         double_mount_detection.record_offsets(directory, call.text("device"), call.text("fstype"), ours)
+        storage_check.check_in_this_process(directory, call.text("device"))
 
-    run_storage_probe(work, call.remaining_s(), f"claiming {directory}")
-    mount = mounted_at(directory)
-    if mount is None:
+    run_storage_probe(work, call.remaining_s(), f"claiming and testing {directory}")
+    if mounted_at(directory) is None:
         raise Failure(Code.GENERIC, f"{directory} was just mounted, but is no longer mounted")
-    try:
-        probe_storage(call, mount)
-    except Trouble as trouble:
-        call.warn(trouble.reason)
+    storage_check.watch(directory)
     uid_raise.raise_uids_if_needed(call, directory)
 
 

@@ -90,7 +90,7 @@ def close(call: Call) -> Trouble | None:
         return None
     with _locked(call, own):
         # The package may have held the lock, and have put the links of hamail 0.5.0 back.
-        problem = "" if places.is_paused() else _run(call, lambda: own.save() + own.close())
+        problem = "" if places.is_paused() or own.is_closed() else _run(call, lambda: own.save() + own.close())
     if not problem:
         return None
     text = f"a job that mirrors the mail would not fail here, and could destroy its copy: {problem}"

@@ -49,6 +49,13 @@ class Places(Struct, frozen=True):
     def is_storage_here(self) -> bool:
         return mounts.mounted_at(self.mount_point) is not None
 
+    def is_closed(self) -> bool:
+        """True if `save` and `close` have nothing to do. This looks at no mail folder, so it cannot hang there."""
+        covered = {mount.point: mount.is_cover for mount in mounts.mounts()}  # The topmost mount comes last.
+        mail = (str(folder.path) for folder in mail_folders.of_storage(self.mount_point))
+        are_covered = all(map(covered.get, (*mail, *self.service_folders)))
+        return are_covered and not os.path.lexists(self.mount_point) and self in saved()
+
     def save(self) -> list[str]:
         """Save the places for the next boot, and uncover the folders of services that no longer move."""
         earlier = next((places for places in saved() if places.mount_point == self.mount_point), None)

@@ -53,12 +53,11 @@ def probe(mount: Mount, device: str, seconds: float, stall_s: float = 0.0) -> St
     directory = mount.point
     note_name = _note_name(directory)
     writes_before = completed_writes(mount)
-    if not is_group_storage(directory):
-        write_note(f"{note_name}.watched")
+    watch(directory)
     if find_background(note_name) is not None:
         raise _slow_write_error(mount, "an earlier synced write has not ended", writes_before, stall_s)
     try:
-        answer = run_with_deadline(lambda: _probe_in_child(directory, device), seconds)
+        answer = run_with_deadline(lambda: check_in_this_process(directory, device), seconds)
     except ProbeHung as hung:
         if hung.child is not None:
             write_note(note_name, f"{hung.child.pid} {hung.child.start_ticks}")
@@ -81,6 +80,11 @@ def raise_if_full(mount: Mount, space: FreeSpace, how_to_enlarge: str) -> None:
         trouble = Trouble("storage-full", reason)
         trouble.summary = f"{space.full} on {mount.point}"
         raise trouble
+
+
+def watch(directory: str) -> None:
+    if not is_group_storage(directory):
+        write_note(f"{_note_name(directory)}.watched")
 
 
 def is_group_storage(directory: str) -> bool:
@@ -142,7 +146,7 @@ def completed_writes(mount: Mount) -> int | None:
     return sum(int(fields[at]) for at in COMPLETED_FIELDS if at < len(fields))
 
 
-def _probe_in_child(directory: str, device: str) -> str:
+def check_in_this_process(directory: str, device: str) -> str:
     """Run the checks that may hang, and return their results as JSON."""
     newer_claim = double_mount_detection.newer_claim(directory, device)
     written_by_others = False

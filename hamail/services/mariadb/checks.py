@@ -119,12 +119,12 @@ def _file_mistakes() -> Iterator[Mistake]:
 
 def _unit_mistakes() -> Iterator[Mistake]:
     try:
-        state = systemd_units.query_state(UNIT)
+        unit = systemd_units.properties(UNIT, "UnitFileState", "Restart")
         listeners = [name for name in SOCKET_UNITS if not systemd_units.query_state(name).down]
         overridden = list(start_option_mistakes())
     except Failure:
         return
-    if state.enabled == "enabled":
+    if unit["UnitFileState"] == "enabled":
         yield Mistake(
             "enabled", f"{UNIT} starts at boot, before hamail can set its role.", f"Run: systemctl disable {UNIT}"
         )
@@ -132,7 +132,7 @@ def _unit_mistakes() -> Iterator[Mistake]:
         yield Mistake(
             "listener", f"{name} starts MariaDB for any client.", f"Run: systemctl mask --now {shell_words(name)}"
         )
-    if state.restart != "no":
+    if unit["Restart"] != "no":
         yield Mistake("restart", f"systemd restarts {UNIT} automatically.", "Set Restart=no in its drop-ins.")
     yield from overridden
 

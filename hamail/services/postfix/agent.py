@@ -51,6 +51,7 @@ from hamail.services.postfix.greetings import (
 )
 from hamail.services.postfix.instance import (
     SERVER,
+    STOCK_DAEMONS,
     PostfixSettings,
     cached_settings,
     read_and_cache_settings,
@@ -83,7 +84,7 @@ QUEUE_FOLDERS = (
     *("maildrop", "pid", "private", "public", "saved", "trace"),
 )
 MAIL_QUEUES = ("deferred", "active", "hold", "incoming", "maildrop")
-# The name of the state file that tells Postfix's unit that its chroot is up to date.
+# The name of the state file that tells Postfix's unit that its chroot is up to date, and that the queue is checked.
 CHROOT_MARK = "{service}-chroot-is-current"
 # How long the start action waits for a greeting from postscreen. The wait is short, because postscreen delays its full
 # greeting on purpose.
@@ -152,6 +153,8 @@ def start(call: Call) -> None:
         start_guard.before_start(call, SERVER.note_name(call), drop_in_name(settings.unit))
         launch(call, settings)
     await_banner(call, settings)
+    if not masters:
+        units_and_chroot.start_wrapper_unit(settings.unit)
     memory.forget_since_start(call.text("config_dir"))
     delete_note(f"{SERVER.note_name(call)}.verdict")
     write_note(SERVER.note_name(call), json.dumps(asdict(settings)))
@@ -220,7 +223,10 @@ def needs_postsuper(call: Call, queue: str) -> bool:
 def launch(call: Call, settings: PostfixSettings) -> None:
     service = drop_in_name(settings.unit)
     mark = CHROOT_MARK.format(service=service)
-    if service and (not settings.chroot or units_and_chroot.refresh_chroot(Path(settings.queue), settings.authorities)):
+    is_stock = bool(service) and settings.daemons == STOCK_DAEMONS  # The drop-in names that folder.
+    if is_stock and (
+        not settings.chroot or units_and_chroot.refresh_chroot(Path(settings.queue), settings.authorities)
+    ):
         write_note(mark)
     try:
         if not settings.unit:
@@ -293,7 +299,7 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
     `postfix stop` is not used, because it waits in whole seconds and fails if main.cf is broken or names an address
     that this node lacks.
     """
-    is_unit_down = mail_agent_helpers.prevent_systemd_restart(settings.unit, alone=True)
+    mail_agent_helpers.prevent_systemd_restart(settings.unit, alone=True)
     masters = find_masters(settings)
     send_signal(masters, signal.SIGTERM)
     wait_s = min(TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 1))
@@ -301,8 +307,7 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
         call.warn(f"Postfix's master {describe_processes(stuck)} did not end within {wait_s:.1f} s: killing it")
     elif masters:
         wait_gone(find_processes(settings), stretched_s(CHILDREN_WAIT_S))
-    if masters or not is_unit_down or find_processes(settings):
-        kill_orphaned_children(call, settings)
+    kill_orphaned_children(call, settings)
     SERVER.verify_stopped(call, find_processes(settings), settings.daemons)
     units_and_chroot.stop_wrapper_unit(settings.unit)
 

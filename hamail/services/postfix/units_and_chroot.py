@@ -70,19 +70,20 @@ def drop_in_name(unit: str) -> str:
 
 
 def start(unit: str, folder: str, seconds: float) -> None:
-    """Start the instance's systemd unit.
-
-    On Debian 12, also start the wrapper postfix.service, because administrators and certificate hooks reload that unit.
-    Nothing waits for the wrapper, and it must not start other instances.
-    """
+    """Start the instance's systemd unit."""
     if unit.startswith(TRANSIENT_UNIT_PREFIX):
         _start_transient(unit, folder, seconds)
         return
     systemd_units.start(unit, seconds)
+
+
+def start_wrapper_unit(unit: str) -> None:
+    """On Debian 12, start postfix.service, because administrators and certificate hooks reload that unit.
+
+    Nothing waits for it, and it must not start other instances.
+    """
     if unit == INSTANCE_UNIT:
-        systemd_units.systemctl(
-            ["start", "--no-block", systemd_units.IGNORE_DEPENDENCIES, UNIT], systemd_units.SHOW_TIMEOUT_S
-        )
+        systemd_units.queue_job("start", UNIT, alone=True)
 
 
 def _start_transient(unit: str, folder: str, seconds: float) -> None:
@@ -106,9 +107,7 @@ def _start_transient(unit: str, folder: str, seconds: float) -> None:
 def stop_wrapper_unit(unit: str) -> None:
     """On Debian 12, stop postfix.service after the instance has ended, so that systemd no longer shows it as active."""
     if unit == INSTANCE_UNIT:
-        systemd_units.systemctl(
-            ["stop", "--no-block", systemd_units.IGNORE_DEPENDENCIES, UNIT], systemd_units.SHOW_TIMEOUT_S
-        )
+        systemd_units.queue_job("stop", UNIT, alone=True)
 
 
 # The code below speeds up Postfix's start. Postfix's chroot is in the queue directory, so its files may come from the

@@ -4,7 +4,6 @@ If the unit keeps data, the parameter `folders` names its folders. They are then
 each start, so that the data moves with the group.
 """
 
-import re
 import signal
 import time
 from functools import partial
@@ -19,6 +18,7 @@ from hamail.services.base import companion_table
 from hamail.services.systemd import folders, own_errors
 from hamail.system.patience import stretched_s
 from hamail.system.processes import send_signal, wait_gone
+from hamail.system.systemd import bus
 from hamail.system.text.shell import shell_words
 
 TRANSITIONAL_STATES = frozenset({"activating", "deactivating", "reloading", "refreshing"})
@@ -53,8 +53,7 @@ PARAMETERS = (
 
 
 def unit_name(call: Call) -> str:
-    name = call.text("unit")
-    return name if re.search(r"\.(service|socket|timer|mount|target|path|slice|scope)$", name) else f"{name}.service"
+    return bus.full_name(call.text("unit"))
 
 
 def unit_state(call: Call) -> systemd_units.UnitState:
@@ -207,7 +206,7 @@ def validate(call: Call) -> None:
         raise Failure(Code.INSTALLED, f"systemd has no unit {state.name} on this node ({state.load})")
     folders.require_installed(call, state.name)
     folders.require_readable_keys(call, state.name)
-    if state.enabled == "enabled":
+    if systemd_units.boot_state(state.name) == "enabled":
         call.warn(
             f"{state.name} is enabled: it would also start at boot. Run: systemctl disable {shell_words(state.name)}"
         )

@@ -14,6 +14,7 @@ With `provider`, a hosting provider is also asked to send the address here: see 
 """
 
 import itertools
+import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -61,11 +62,14 @@ from hamail.services.vip.announce import (
     repeat_on_schedule,
 )
 from hamail.services.vip.provider import routing
+from hamail.system.patience import ExactLimit
 from hamail.system.processes import boottime_s
 from hamail.system.text.shell import shell_words
+from hamail.system.waiting import wait_until
 
 # How long to wait for an interface to come up. A long failure detection time (`detection`) extends the wait.
 LINK_WAIT_S = 3.0
+PROBE_POLL_S = 0.003
 LINK_POLL_S = 0.02
 MIN_REMAINING_S = 0.1  # `Call.remaining_s` never returns less than this, so this value means that the time is up.
 DEEP_LEVEL = 10  # From this OCF_CHECK_LEVEL on, the monitor also probes for another machine with the address.
@@ -303,7 +307,7 @@ def add_and_announce(
     """
     must_probe = bool(missing) and conflict_wait_ms(call) > 0
     with PacketSockets(link, hear=missing if must_probe else ()) as wire:
-        if must_probe and saved_state.take_prepared_lookup(note_prefix(call)) is None:
+        if must_probe and not was_found_free(call):
             refuse_conflict(call, missing, wire)
         # A later start may happen in a machine that has just woken up. Unless the probe has shown that no successor has
         # the address, only a renewal rules that out.
@@ -558,9 +562,20 @@ def probe_conflicts_before_start(call: Call, link: NetworkInterface) -> None:
     wait_ms = conflict_wait_ms(call)
     if not link.ethernet or not link.carrier or not wait_ms:
         return
+    saved_state.record_process(f"{note_prefix(call)}.probing", os.getpid())
     with PacketSockets(link, hear=addresses) as wire:
         if find_conflict(addresses, wire, wait_ms) is None:
             saved_state.save_prepared_lookup(note_prefix(call))
+        delete_note(f"{note_prefix(call)}.probing")
+
+
+def was_found_free(call: Call) -> bool:
+    """True if the probe in advance has found the addresses free. One that is under way ends sooner than a new one."""
+    probing = f"{note_prefix(call)}.probing"
+    wait_until(
+        lambda: not saved_state.find_background(probing), ExactLimit(conflict_wait_ms(call) / 1000), PROBE_POLL_S
+    )
+    return saved_state.take_prepared_lookup(note_prefix(call)) is not None
 
 
 def validate(call: Call) -> None:

@@ -28,12 +28,11 @@ def call(action, **meta):
 
 
 def is_on_purpose(monkeypatch, unit, jobs, own_command=False):
-    def run(argv, _seconds):
-        if argv[0] == "systemctl":
-            names = {name: f"{name}TimestampMonotonic" for name, value in unit.items() if isinstance(value, int)}
-            lines = [f"{names[n]}={v * 10**6}" if n in names else f"{n}={v}" for n, v in unit.items()]
-        else:
-            lines = [json.dumps({"JOB_TYPE": kind, "__MONOTONIC_TIMESTAMP": at * 10**6}) for kind, at in jobs[::-1]]
+    times = {f"{name}TimestampMonotonic": value * 10**6 for name, value in unit.items() if isinstance(value, int)}
+    monkeypatch.setattr(systemd_units.bus, "unit_properties", lambda *_: unit | times)
+
+    def run(_argv, _seconds):
+        lines = [json.dumps({"JOB_TYPE": kind, "__MONOTONIC_TIMESTAMP": at * 10**6}) for kind, at in jobs[::-1]]
         return SimpleNamespace(stdout="\n".join(lines), code=0)
 
     monkeypatch.setattr(commands, "run", run)
@@ -67,11 +66,11 @@ def test_the_evidence(monkeypatch, unit, jobs, own_command, expected):
 def test_a_stop_that_hamail_has_caused_through_a_dependency_is_no_order(monkeypatch, tmp_path, own_stop_s, expected):
     monkeypatch.setattr(saved_state, "RUN", tmp_path)
     monkeypatch.setattr(systemd_units, "time", SimpleNamespace(monotonic=lambda: own_stop_s))
-    monkeypatch.setattr(systemd_units, "systemctl", lambda *_: SimpleNamespace(code=0))
+    monkeypatch.setattr(systemd_units.bus, "run_job", lambda *_given, **_how: None)
     systemd_units.begin_stop("b.service")
     monkeypatch.undo()
     monkeypatch.setattr(saved_state, "RUN", tmp_path)
-    assert is_on_purpose(monkeypatch, INACTIVE | {"Requires": "b.service"}, [("stop", 200)]) is expected
+    assert is_on_purpose(monkeypatch, INACTIVE | {"Requires": ["b.service"]}, [("stop", 200)]) is expected
 
 
 STOP = f"postfix/postfix-script[7]: {stop_command.STOP_MESSAGES[0]}"

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from hamail.ocf import systemd_units, unit_inhibit
-from hamail.system.programs import Result
 
 
 @pytest.fixture(autouse=True)
@@ -32,11 +31,7 @@ def test_marks_of_services_that_are_no_concern_here_are_lifted(notes: Path) -> N
 def test_hamail_itself_may_start_it_through_any_agent(notes: Path, monkeypatch: pytest.MonkeyPatch, unit: str) -> None:
     seen: list[set[str]] = []
 
-    def systemctl(words: list[str], _seconds: float) -> object:
-        seen.append(left(notes))
-        return Result("systemctl", 0)
-
-    monkeypatch.setattr(systemd_units, "systemctl", systemctl)
+    monkeypatch.setattr(systemd_units.bus, "run_job", lambda *_given, **_how: seen.append(left(notes)))
     systemd_units.start(unit, 1)
     assert seen == [{"postfix", "something-else"}]
 

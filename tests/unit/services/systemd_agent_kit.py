@@ -1,10 +1,10 @@
-"""What the tests in `test_systemd_agent` share with other tests."""
+"""A stand-in for systemd, which the tests of the agents share."""
 
-from hamail.system.programs import Result
+from hamail.system.systemd import bus
 
 
-class Systemctl:
-    """Answers `show` from a list of states (the last one stays) and notes every other order."""
+class Systemd:
+    """Reports the states from a list (the last one stays), and notes every order."""
 
     def __init__(self, *states: str, load_state: str = "loaded", result: str = "success", main_pid: int = 0) -> None:
         self.states = list(states)
@@ -14,22 +14,27 @@ class Systemctl:
         self.orders: list[str] = []
         self.after: dict[str, list[str]] = {}
 
-    def __call__(self, words: list[str], seconds: float) -> Result:
-        if words[0] != "show":
-            self.orders.append(" ".join(words))
-            self.states = self.after.get(words[0], self.states)
-            return Result("systemctl", 0)
-        if "--property=Job" in words:
-            return Result("systemctl", 0)
-        state = self.states.pop(0) if len(self.states) > 1 else self.states[0]
+    def take_over(self, monkeypatch) -> None:
+        for name in ("unit_properties", "run_job", "reset_failed"):
+            monkeypatch.setattr(bus, name, getattr(self, name))
+
+    def active_state(self) -> str:
+        return self.states.pop(0) if len(self.states) > 1 else self.states[0]
+
+    def unit_properties(self, _unit, names, _seconds) -> dict:
         shown = {
             "LoadState": self.load_state,
-            "ActiveState": state,
             "SubState": "x",
-            "MainPID": str(self.main_pid),
-            "ControlGroup": "",
+            "MainPID": self.main_pid,
             "Result": self.result,
-            "Restart": "no",
             "UnitFileState": "disabled",
+            "Job": (0, "/"),
         }
-        return Result("systemctl", 0, "".join(f"{k}={v}\n" for k, v in shown.items()).encode())
+        return shown | ({"ActiveState": self.active_state()} if "ActiveState" in names else {})
+
+    def run_job(self, verb, unit, _seconds, **_how) -> None:
+        self.orders.append(f"{verb} {unit}")
+        self.states = self.after.get(verb, self.states)
+
+    def reset_failed(self, unit, seconds) -> None:
+        self.run_job("reset-failed", unit, seconds)

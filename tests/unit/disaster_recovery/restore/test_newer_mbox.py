@@ -15,7 +15,7 @@ def test_a_new_user_s_mbox_comes_back_as_a_file_of_its_own(tmp_path, content):
     former = tree / "spool/fred"
     former.write_bytes(content)
     former.chmod(0o660)
-    newer = NewerFiles(SimpleNamespace(users={}, mailboxes=dict), tree, mount)
+    newer = NewerFiles(SimpleNamespace(users={}, mailboxes=dict, stack=None), tree, mount)
     for _ in range(2):
         newer.bring_back([mount / "spool"])
     live = mount / "spool/fred"

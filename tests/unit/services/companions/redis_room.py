@@ -1,4 +1,4 @@
-"""A real Redis under the agent hamail:systemd, on an ext4 whose power can be cut. A stand-in plays systemctl."""
+"""A real Redis under the agent hamail:systemd, on an ext4 whose power can be cut. A stand-in plays systemd."""
 
 import fcntl
 import os
@@ -15,8 +15,9 @@ import pytest
 from hamail.ocf import saved_state, systemd_units
 from hamail.services.companions import redis
 from hamail.system.host import Host
-from hamail.system.programs import Result
+from hamail.system.systemd import bus
 from tests.unit.services.support import PATIENCE_S, Answer, call, load, loop_device, open_folder, sh, until
+from tests.unit.services.systemd_agent_kit import Systemd
 
 SHUT_DOWN = 0x8004587D
 WITHOUT_FLUSH = 2
@@ -115,17 +116,17 @@ class RedisRoom:
             return self.ask("PING") == "+PONG"
         return False
 
-    def systemctl(self, words: list[str], _seconds: float) -> Result:
-        if words[0] == "start":
-            self._server = subprocess.Popen([self._program, self.settings], user="redis", group="redis", cwd="/")
-            until(lambda: not self._is_running() or self._answers())
-            return Result("systemctl", 0 if self._is_running() else 1)
-        if words[0] == "stop":
+    def active_state(self) -> str:
+        return "active" if self._is_running() else "inactive"
+
+    def run_job(self, verb: str, _unit: str, _seconds: float, **_how: bool) -> None:
+        if verb == "stop":
             self.kill()
-        if words[0] != "show" or "--property=Job" in words:
-            return Result("systemctl", 0)
-        state = "active" if self._is_running() else "inactive"
-        return Result("systemctl", 0, f"LoadState=loaded\nActiveState={state}\n".encode())
+            return
+        self._server = subprocess.Popen([self._program, self.settings], user="redis", group="redis", cwd="/")
+        until(lambda: not self._is_running() or self._answers())
+        if not self._is_running():
+            raise bus.Refused("failed")
 
 
 @contextmanager
@@ -135,7 +136,10 @@ def redis_room(monkeypatch: pytest.MonkeyPatch) -> Iterator[RedisRoom]:
         settings_of = redis.settings_of
         monkeypatch.setattr(redis, "settings_of", lambda _host, server: settings_of(Host(top), server))
         monkeypatch.setattr(saved_state, "RUN", top / "notes")
-        monkeypatch.setattr(systemd_units, "systemctl", room.systemctl)
+        systemd = Systemd()
+        systemd.active_state = room.active_state
+        systemd.take_over(monkeypatch)
+        monkeypatch.setattr(bus, "run_job", room.run_job)
         monkeypatch.setattr(systemd_units, "systemd_runs", lambda: True)
         monkeypatch.setattr(systemd_units, "last_journal_error", lambda *_given, **_more: "Scheduled restart job")
         try:

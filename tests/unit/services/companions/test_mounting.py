@@ -18,7 +18,7 @@ from hamail.services.companions.stored import RECORD, StoredFolder
 from hamail.system import mounts
 from tests.unit.services.companions.kit import WholeServer
 from tests.unit.services.support import call, load
-from tests.unit.services.systemd_agent_kit import Systemctl
+from tests.unit.services.systemd_agent_kit import Systemd
 
 pytestmark = pytest.mark.privileged
 
@@ -103,29 +103,29 @@ def test_the_owner_is_corrected_after_the_runbook_was_followed_on_another_node(f
     assert [path.stat().st_uid for path in (folder.data, folder.data / "file")] == [nobody, 0]
 
 
-def run_agent(folder, monkeypatch, systemctl, action):
+def run_agent(folder, monkeypatch, systemd, action):
     monkeypatch.setattr("hamail.ocf.saved_state.RUN", folder.mount.parent)
-    monkeypatch.setattr("hamail.ocf.systemd_units.systemctl", systemctl)
+    systemd.take_over(monkeypatch)
     monkeypatch.setattr("hamail.ocf.systemd_units.systemd_runs", lambda: True)
     environ = {"OCF_RESKEY_CRM_meta_hamail_mounts": str(folder.mount), "OCF_RESKEY_CRM_meta_interval": "10000"}
     return call(load("systemd"), action, environ, unit="slapd", folders=folder.folder).code
 
 
 def test_a_unit_that_runs_on_the_nodes_own_folder_fails_and_is_restarted(folder, monkeypatch):
-    systemctl = Systemctl("active")
-    systemctl.after = {"stop": ["inactive"], "start": ["active"]}
-    assert run_agent(folder, monkeypatch, systemctl, "monitor") == 1
-    assert run_agent(folder, monkeypatch, systemctl, "start") == 0
-    assert [order.split()[0] for order in systemctl.orders] == ["stop", "start"]
+    systemd = Systemd("active")
+    systemd.after = {"stop": ["inactive"], "start": ["active"]}
+    assert run_agent(folder, monkeypatch, systemd, "monitor") == 1
+    assert run_agent(folder, monkeypatch, systemd, "start") == 0
+    assert [order.split()[0] for order in systemd.orders] == ["stop", "start"]
     assert shown(folder) == "stored"
-    assert run_agent(folder, monkeypatch, systemctl, "monitor") == 0
+    assert run_agent(folder, monkeypatch, systemd, "monitor") == 0
 
 
 def test_a_unit_is_not_started_on_an_incomplete_copy(folder, monkeypatch):
     folder.begin_copy()
-    systemctl = Systemctl("inactive")
-    assert run_agent(folder, monkeypatch, systemctl, "start") == 1
-    assert systemctl.orders == []
+    systemd = Systemd("inactive")
+    assert run_agent(folder, monkeypatch, systemd, "start") == 1
+    assert systemd.orders == []
 
 
 @pytest.mark.parametrize(("name", "passes"), [("private.key", False), ("missing.key", True), ("/etc/group", True)])
@@ -136,4 +136,4 @@ def test_a_spare_fails_its_test_if_the_service_may_not_read_its_key(folder, monk
     server.write("etc/ldap/slapd.d/cn=config.ldif", f"olcTLSCertificateKeyFile: {tmp_path / name}\n")
     sync_rules.write(server, [Companion("slapd", (folder.folder,))])
     monkeypatch.setattr("hamail.services.shared_settings.shared_files.RULES", server.path("/etc/hamail/sync.conf"))
-    assert (run_agent(folder, monkeypatch, Systemctl("inactive"), "validate-all") == 0) == passes
+    assert (run_agent(folder, monkeypatch, Systemd("inactive"), "validate-all") == 0) == passes

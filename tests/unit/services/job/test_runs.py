@@ -32,6 +32,7 @@ def job(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler, "run_with_deadline", lambda work, _limit_s: work())
     monkeypatch.setattr(scheduler, "launch", Mock())
     monkeypatch.setattr(systemd_units, "systemctl", Mock())
+    monkeypatch.setattr(systemd_units, "bus", Mock(SystemdError=OSError))
     monkeypatch.setattr(systemd_units, "CGROUP_ROOTS", (tmp_path / "cgroup",))
     monkeypatch.setattr(package_manager, "WHILE_DPKG_RUNS", tmp_path / "tmp.i")
     monkeypatch.setattr(os, "fchown", lambda *_: None)
