@@ -5,6 +5,7 @@ As with a job, a fault of this resource never keeps its group from starting or s
 The agent holds connections back with firewall rules. A plain stop, which is one without `leaving`, removes them.
 """
 
+import signal
 from dataclasses import replace
 
 from hamail.core.executor.events import ResourceState
@@ -13,7 +14,7 @@ from hamail.executor.runner.agents import AgentContext
 
 
 class DrainResource(JobResource):
-    """A resource without a process or a monitor, which acts only when its group starts or stops."""
+    """A resource without a monitor. Between its start and its stop, only its recorder of clients runs."""
 
     _needs_plain_stop = False  # True if the agent may have left rules that hold new connections.
 
@@ -21,11 +22,19 @@ class DrainResource(JobResource):
         """Do nothing, because a drain has no runs."""
 
     def begin_monitoring(self, first_after_ms: int) -> None:
-        """Do nothing, because nothing of a drain runs between its start and its stop."""
+        """Do nothing, because no state of a drain is a failure."""
 
     def update_context(self, context: AgentContext) -> None:
         """Take note of the addresses and Postfix instances that the group has now."""
-        self._context = context
+        before, self._context = self._context, context
+        if (before.addresses, before.mounts) != (context.addresses, context.mounts):
+            self._tasks.report_on_failure(f"the change of {self.spec.name}", self._start_again())
+
+    async def _start_again(self) -> None:
+        """Replace the recorder, which knows only the addresses and the storage of its start."""
+        async with self._busy:
+            if self.state is ResourceState.UP:
+                self._record_result(await self._run_start())
 
     async def drain(self, leaving: str) -> list[str]:
         """Run the agent's stop before the whole group stops.
@@ -44,6 +53,7 @@ class DrainResource(JobResource):
         self._needs_plain_stop = budget_ms is not None
         if budget_ms is None:
             return await super().stop()
+        self._service.signal(signal.SIGKILL)  # The recorder must not note that the clients have gone.
         self.state = ResourceState.DOWN  # An emergency stop does not even wait for the agent.
         return []
 

@@ -224,9 +224,8 @@ def launch(call: Call, settings: PostfixSettings) -> None:
     service = drop_in_name(settings.unit)
     mark = CHROOT_MARK.format(service=service)
     is_stock = bool(service) and settings.daemons == STOCK_DAEMONS  # The drop-in names that folder.
-    if is_stock and (
-        not settings.chroot or units_and_chroot.refresh_chroot(Path(settings.queue), settings.authorities)
-    ):
+    queue = Path(settings.queue)
+    if is_stock and (not settings.chroot or units_and_chroot.refresh_chroot(queue, settings.authorities)):
         write_note(mark)
     try:
         if not settings.unit:
@@ -238,7 +237,7 @@ def launch(call: Call, settings: PostfixSettings) -> None:
             slow_start.start_patiently(call, settings.unit, start_unit)
     finally:
         delete_note(mark)
-        (Path(settings.queue) / "quick-start").unlink(missing_ok=True)
+        (queue / "quick-start").unlink(missing_ok=True)
 
 
 def await_banner(call: Call, settings: PostfixSettings) -> None:

@@ -109,7 +109,8 @@ class Systemd:
                     writer.write(self._answer_for_target(target[1].decode(), wanted, serial))
                     continue
                 assert b"/org/freedesktop/systemd1/unit/smtp_2eservice\0" in names
-                self.asked.append(wanted)
+                if not wanted.startswith("StateChange"):
+                    self.asked.append(wanted)
                 writer.write(self._answer(wanted, serial))
         except asyncio.IncompleteReadError:
             writer.close()

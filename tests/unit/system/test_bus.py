@@ -74,9 +74,7 @@ def test_the_properties_are_read_again_if_the_state_has_changed_meanwhile(system
 @pytest.mark.parametrize(("alone", "mode"), [(False, "replace"), (True, "ignore-dependencies")])
 def test_a_job_is_requested_as_systemctl_would(systemd, alone, mode):
     calls = []
-    systemd(
-        lambda call: calls.append((call.header.fields[HeaderFields.member], call.body)) or job_that_is("done")(call)
-    )
+    systemd(lambda call: calls.append(call) or job_that_is("done")(call))
     bus.run_job("stop", "php8.2-fpm", PATIENCE_S, alone=alone)
     assert [call.header.fields[HeaderFields.member] for call in calls] == ["StopUnit"]
     assert calls[0].body == ("php8.2-fpm.service", mode)
