@@ -29,8 +29,19 @@ from tests.lab import (
     bench_setups,
     bench_switchover,
 )
-from tests.lab.bench_costs import PATIENCE_S, Figures, Meter
-from tests.lab.bench_results import DETECTION, RIVAL, Results, failures, number, released_name, tables
+from tests.lab.bench_clients import PATIENCE_S, Figures
+from tests.lab.bench_costs import Meter
+from tests.lab.bench_results import (
+    DETECTION,
+    GOALS,
+    KEEPALIVED,
+    PACEMAKER,
+    Results,
+    failures,
+    number,
+    released_name,
+    tables,
+)
 from tests.lab.lab import Lab, LabError, Missing, labs
 from tests.lab.node import NodeError
 from tests.released.lab import FreshReleasedLab
@@ -69,19 +80,22 @@ SETTING_PARTS = (
     "groups-idle",
     "groups-times",
 )
-# A machine's speed drifts within minutes, so the versions take turns with single runs. These parts are the exception:
-# `senders` counts rare events over all its runs, and the others have only one run.
-WITHOUT_TURNS = ("idle", "restarts", "plan", "load", "senders", "groups-idle")
+# A machine's speed drifts within minutes, so the versions and the peers take turns with single runs. These parts are
+# the exception: `senders` counts rare events over all its runs, and the others have only one run.
+WITHOUT_TURNS = ("idle", "restarts", "plan", "load", "senders", "groups-idle", "lost-mail")
 BOOTING_THEIR_LAB = ("senders",)
-CHANGING_THE_LAB = ("groups-idle", "groups-times")
+CHANGING_THE_LAB = ("groups-idle", "groups-times", "lost-mail")
 NOT_COMPARED = ("plan", "load")  # The first runs in this process, and the second has no figure to compare.
 OWN_LABS = bench_scale.PARTS | bench_setups.PARTS | bench_companions.PARTS
-GOAL_PARTS = {"default": ("idle", "begin", "senders"), "fast": ("cuts",)}
+OUTAGES = ("cuts", "switchovers")
+PEERS_SETTING = "fast"  # The tuned peers tolerate the same silence.
 SHORTHANDS = {
-    "outages": ("cuts", "switchovers"),
+    "goals": ("comparison", *(goal.subject for goal in GOALS if goal.subject in OWN_LABS)),
+    "outages": OUTAGES,
     "groups": tuple(bench_groups.PARTS),
     "setups": tuple(bench_setups.PARTS),
 }
+DEFAULT_PARTS = (*SETTING_PARTS, "peers", "goals")
 VERSIONS = {release.version: release for release in RELEASES[2:]}  # The older ones lack the drain.
 
 
@@ -90,8 +104,9 @@ class Step:
     subject: str  # the name of the results that get its figures
     part: str
     measure: Callable[[Meter], Figures]
-    detection: str = ""  # This is empty if the part boots its own lab.
+    detection: str = ""  # This is empty for a peer, and if the part boots its own lab.
     is_released: bool = False
+    peer: bench_peers.Peer | None = None
     turn: int = 0  # If the step makes only one of its part's runs, this is the number of that run.
 
     def __str__(self) -> str:
@@ -100,29 +115,40 @@ class Step:
 
 
 def steps(options: argparse.Namespace) -> list[Step]:
-    """Return what the options select. The release comes before this code, and the peers after both."""
+    """Return what the options select. In each turn, the release comes before this code, and the peers after both."""
     chosen = {part for name in options.parts for part in SHORTHANDS.get(name, [name])}
+    found = []
+    for setting in DETECTION:
+        all_steps = _hamail_steps(options, chosen, setting)
+        if setting == PEERS_SETTING:
+            all_steps += _peer_steps(options, chosen)
+        found += [step for step in all_steps if step.part in WITHOUT_TURNS]
+        for turn in range(1, options.runs + 1):
+            found += [replace(step, turn=turn) for step in all_steps if step.part not in WITHOUT_TURNS]
+    return found + [Step(name, "a lab of its own", part) for name, part in OWN_LABS.items() if name in chosen]
+
+
+def _hamail_steps(options: argparse.Namespace, chosen: set[str], setting: str) -> list[Step]:
     parts = bench_costs.PARTS | bench_groups.PARTS | bench_switchover.PARTS
     parts |= {"faults": partial(bench_faults.faults, options.scenarios), "load": bench_faults.busy_machine}
-    found = []
-    for setting in options.settings:
-        wanted = chosen.union(GOAL_PARTS[setting] if "goals" in chosen else ())
-        own = [Step(setting, part, parts[part], DETECTION[setting]) for part in SETTING_PARTS if part in wanted]
-        released = []
-        if options.release in VERSIONS:
-            subject = released_name(setting, options.release)
-            compared = [step for step in own if step.part not in NOT_COMPARED]
-            released = [replace(step, subject=subject, is_released=True) for step in compared]
-        both = released + own
-        found += [step for step in both if step.part in WITHOUT_TURNS]
-        for turn in range(1, options.runs + 1):
-            found += [replace(step, turn=turn) for step in both if step.part not in WITHOUT_TURNS]
-    for name, peer in bench_peers.PEERS.items():
-        if "peers" in chosen and name in options.peers:
-            found.append(Step(name, "idle cost and outages", partial(bench_peers.measure, peer)))
-        elif "goals" in chosen and name == RIVAL:
-            found.append(Step(name, "cuts", partial(bench_peers.cuts, peer)))
-    return found + [Step(name, "a lab of its own", part) for name, part in OWN_LABS.items() if name in chosen]
+    named = chosen if setting in options.settings else set()
+    wanted = named.union(OUTAGES if "comparison" in chosen and setting == PEERS_SETTING else ())
+    own = [Step(setting, part, parts[part], DETECTION[setting]) for part in SETTING_PARTS if part in wanted]
+    if options.release not in VERSIONS:
+        return own
+    subject = released_name(setting, options.release)
+    compared = [step for step in own if step.part in named and step.part not in NOT_COMPARED]
+    return [replace(step, subject=subject, is_released=True) for step in compared] + own
+
+
+def _peer_steps(options: argparse.Namespace, chosen: set[str]) -> list[Step]:
+    parts = bench_peers.PARTS if "peers" in chosen else OUTAGES if "comparison" in chosen else ()
+    peers = {name: bench_peers.PEERS[name] for name in options.peers}
+    return [
+        Step(name, part, partial(bench_peers.PARTS[part], peer), peer=peer)
+        for name, peer in peers.items()
+        for part in parts
+    ]
 
 
 class Bench:
@@ -182,12 +208,17 @@ class Bench:
         lab.has_early_address = not step.is_released
         if step.part in BOOTING_THEIR_LAB:
             self._booted_for = ""
-        elif step.detection:
+        elif step.detection or step.peer:
             if self._booted_for != step.subject:
-                lab.up(detection=step.detection, volatile=False)
+                if step.peer:
+                    bench_peers.boot(step.peer, lab)
+                else:
+                    lab.up(detection=step.detection, volatile=False)
+                lab.pdu_sees_machines = False
             self._booted_for = "" if step.part in CHANGING_THE_LAB else step.subject
             lab.restore()
-            lab.wait_healthy(PATIENCE_S)
+            if not step.peer:
+                lab.wait_healthy(PATIENCE_S)
         return lab
 
 
@@ -212,10 +243,10 @@ def arguments(words: list[str]) -> argparse.Namespace:
     def add_list(option: str, known: Collection[str], default: Collection[str]) -> None:
         parser.add_argument(option, type=_one_of(known), default=list(default), help=",".join(known))
 
-    add_list("--parts", ("goals", *SETTING_PARTS, "peers", *SHORTHANDS, *OWN_LABS), (*SETTING_PARTS, "peers"))
+    add_list("--parts", (*SETTING_PARTS, "peers", "comparison", *SHORTHANDS, *OWN_LABS), DEFAULT_PARTS)
     add_list("--settings", DETECTION, DETECTION)
     add_list("--scenarios", bench_faults.SCENARIOS, bench_faults.FAULTS)
-    add_list("--peers", bench_peers.PEERS, (RIVAL, "pacemaker-tuned"))
+    add_list("--peers", bench_peers.PEERS, (KEEPALIVED, PACEMAKER))
     parser.add_argument("--release", choices=[*VERSIONS, "none"], default=RELEASES[-1].version, help="to compare with")
     parser.add_argument("--runs", type=int, default=5, help="of each scenario (default: %(default)s)")
     parser.add_argument("--idle", type=float, default=IDLE_S, metavar="SECONDS", help="(default: %(default)s)")

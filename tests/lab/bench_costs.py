@@ -17,18 +17,17 @@ from hamail.core.model.base import Milestone
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from hamail.core.model.plan import Situation
 from hamail.core.model.state import Trigger
-from tests.lab import bench_start, footprint, instruments, moves, probe, waiting
+from tests.lab import bench_clients, bench_start, footprint, instruments, moves, probe
+from tests.lab.bench_clients import PATIENCE_S, Figures, Seen, require_up, steady, until
+from tests.lab.bench_results import CUT, SWITCHOVER
 from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError
 from tests.many_groups import multiplied
 from tests.soak import checker
 from tests.soak.history import History
 
-PATIENCE_S = 120.0
-STEADY_NS = 1_000_000_000  # so long without a failed connection counts as back
 SETTLE_S = 5.0
 WARM_UP_S = 20.0  # The first checks after a boot are not part of the idle cost.
-REST_S = 2.0  # The nodes share two cores, so the end of one node's boot would slow the next move.
 MEMORY_SAMPLES = 7  # a monitor may be running during one of them
 COMMAND_RUNS = 11
 START_RUNS = 3
@@ -36,8 +35,6 @@ GROUP_COUNTS = (1, 8, 16, 32, GROUPS_MAX)
 STATUS = "hamailctl status"
 # These have the most options or subcommands, or their Tab asks hamaild for names.
 SLOWEST_TO_START = ("init", "backup run", "notify add", "switchover", "fence")
-
-Figures = Iterator[tuple[str, float]]  # The name with its unit, and a value. A name comes once for each run.
 
 
 @dataclass(frozen=True)
@@ -91,30 +88,26 @@ class Meter:
         yield "status command, ms", median(real for real, _, _ in times)
         yield "status command, CPU ms", median(user + system for _, user, system in times)
 
-    def outage(self, fault: Callable[[], object], probe_ms: float = probe.INTERVAL_MS) -> tuple[float, float, float]:
-        """Milliseconds without SMTP, without IMAP, and from the return of both until `fault` returned."""
+    def outage(self, fault: Callable[[], object], probe_ms: float = probe.INTERVAL_MS) -> tuple[float, float]:
+        """Return the milliseconds without SMTP and without IMAP. The fault need not cause a move."""
         with instruments.probe(self.lab, self.build / "probe-costs.txt", probe_ms) as watch:
-            if not watch.wait_until_up(instruments.SERVICES, PATIENCE_S):
-                raise LabError("the services do not answer before the fault")
+            require_up(watch)
             start = time.monotonic_ns()
             fault()
             returned = time.monotonic_ns()
             until(lambda: steady(watch, returned), "the services are back")
             attempts = watch.stop()
         smtp, imap = (probe.outage(attempts, service, start) for service in instruments.SERVICES)
-        return smtp.ms, imap.ms, (returned - max(smtp.end, imap.end)) / 1e6
+        return smtp.ms, imap.ms
 
-    def outages(
-        self, what: str, settled: Callable[[], str], fault: Callable[[str], object], probe_ms: float = probe.INTERVAL_MS
-    ) -> Figures:
+    def move(self, active: str, fault: Callable[[str], object], probe_ms: float = probe.INTERVAL_MS) -> Seen:
+        return bench_clients.move(self.lab, self.build, active, fault, probe_ms)
+
+    def moves(self, what: str, settled: Callable[[], str], fault: Callable[[str], object]) -> Figures:
         """Repeat a fault of the active node. `settled` returns that node once the other one could take over."""
         for _ in range(self.runs):
             self.lab.restore()
-            active = settled()
-            time.sleep(REST_S)
-            smtp_ms, imap_ms, _ = self.outage(partial(fault, active), probe_ms)
-            yield f"{what}, SMTP outage, ms", smtp_ms
-            yield f"{what}, IMAP outage, ms", imap_ms
+            yield from self.move(settled(), fault).figures(what)
 
 
 def require_safe(evidence: Evidence, moves_needed: int) -> None:
@@ -128,16 +121,6 @@ def require_safe(evidence: Evidence, moves_needed: int) -> None:
         raise LabError(f"there were {len(mounts) - 1} moves, but only {moves_needed} were needed")
 
 
-def steady(watch: probe.Probe, since: int) -> bool:
-    """Have both services answered every connection for a while, after `since`?"""
-    begin = time.monotonic_ns() - STEADY_NS
-    latest = [a for a in watch.attempts() if a.done > begin]
-    return begin > since and {a.service for a in latest} == set(instruments.SERVICES) and all(a.ok for a in latest)
-
-
-until = partial(waiting.until, limit_s=PATIENCE_S)
-
-
 def switch(lab: Lab, active: str) -> None:
     moves.switchover(lab, active, instruments.other(active))
 
@@ -149,7 +132,7 @@ def idle(meter: Meter) -> Figures:
 
 def cuts(meter: Meter) -> Figures:
     with meter.watched(meter.runs):
-        yield from meter.outages("power cut", partial(meter.lab.wait_healthy, PATIENCE_S), meter.lab.cut)
+        yield from meter.moves(CUT, partial(meter.lab.wait_healthy, PATIENCE_S), meter.lab.cut)
         meter.lab.restore()  # The recorder must also see the last node's return.
         meter.lab.wait_healthy(PATIENCE_S)
 
@@ -158,12 +141,10 @@ def switchovers(meter: Meter) -> Figures:
     lab = meter.lab
     with meter.watched(meter.runs):
         for _ in range(meter.runs):
-            active = lab.wait_healthy(PATIENCE_S)
-            time.sleep(REST_S)
-            smtp_ms, imap_ms, command_ms = meter.outage(partial(switch, lab, active))
-            yield "switchover, SMTP outage, ms", smtp_ms
-            yield "switchover, IMAP outage, ms", imap_ms
-            yield "switchover command ends after service is back, ms", command_ms
+            seen = meter.move(lab.wait_healthy(PATIENCE_S), partial(switch, lab))
+            yield from seen.figures(SWITCHOVER)
+            back_ns = max(gap.end for gap in seen.outages().values())
+            yield "switchover command ends after service is back, ms", (seen.returned_ns - back_ns) / 1e6
             points = dict(moves.history(lab)[-1].points)
             yield "start of the group, ms", points[Milestone.DONE] - points[Milestone.GRANTED]
             yield "start of Postfix and Dovecot, ms", points[Milestone.SERVICES] - points[Milestone.STORAGE]
@@ -198,12 +179,12 @@ def restarts(meter: Meter) -> Figures:
         time.sleep(SETTLE_S)  # a lease that is not renewed any more ends only now
 
     with meter.watched(0), meter.without_moves():
-        yield "restart of hamaild, longest gap, ms", max(meter.outage(partial(restart, "hamaild"))[:2])
+        yield "restart of hamaild, longest gap, ms", max(meter.outage(partial(restart, "hamaild")))
     this_run = "_SYSTEMD_INVOCATION_ID=$(systemctl show -P InvocationID hamaild)"
     yield "restart of hamaild, old events logged", logged(this_run)
     active, before = lab.active(), moves.latest(lab)
     with meter.watched(1):
-        yield "restart of the executor, longest gap, ms", max(meter.outage(partial(restart, "hamail-executor"))[:2])
+        yield "restart of the executor, longest gap, ms", max(meter.outage(partial(restart, "hamail-executor")))
     lab.restore()
     lab.wait_healthy(PATIENCE_S)
     lost = [move for move in moves.since(lab, before) if move.trigger == Trigger.LEASE_LOST]

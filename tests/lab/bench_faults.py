@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from tests.lab import fenced, instruments, mail, probe
-from tests.lab.bench_costs import PATIENCE_S, SETTLE_S, Figures, Meter, steady, switch, until
+from tests.lab.bench_clients import PATIENCE_S, Figures, steady, until
+from tests.lab.bench_costs import SETTLE_S, Meter, switch
 from tests.lab.bench_results import with_mail
 from tests.lab.cluster import WITNESS
 from tests.lab.lab import Lab, LabError

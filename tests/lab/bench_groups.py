@@ -9,7 +9,8 @@ from functools import partial
 
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from tests.lab import cluster, instruments
-from tests.lab.bench_costs import PATIENCE_S, SETTLE_S, STATUS, Figures, Meter, until
+from tests.lab.bench_clients import PATIENCE_S, Figures, until
+from tests.lab.bench_costs import SETTLE_S, STATUS, Meter
 from tests.lab.lab import Lab, LabError
 
 TRIVIAL_AGENT = """#!/bin/sh

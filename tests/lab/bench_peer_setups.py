@@ -6,7 +6,7 @@ docs/dev/bench.md gives the reason for each part of the tuning.
 """
 
 from tests.lab import cluster, instruments, pdu
-from tests.lab.bench_costs import until
+from tests.lab.bench_clients import until
 from tests.lab.debian import postfix_unit
 from tests.lab.lab import Lab
 from tests.lab.node import Node
@@ -27,7 +27,7 @@ start)
         arping -q -U -c 1 -I eth0 "$address" >/dev/null 2>&1 &
     fi
     mount /dev/lun /srv/mail || exit 1
-    find /srv/mail/box -name '*.lock' -delete
+    find /srv/mail/box /var/lib/dovecot -name '*.lock' -delete
     systemctl start $units || exit 1
     : >/run/mail-active
     ;;
@@ -57,7 +57,8 @@ esac
 QUICK_POSTFIX = """\
 [Service]
 ExecStartPre=
-ExecStartPre=+/bin/touch /srv/mail/queue/quick-start
+ExecStart=
+ExecStart=/usr/lib/postfix/sbin/master -w
 """
 QUICK_DOVECOT = """\
 [Service]

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from tests.lab import cluster, instruments
-from tests.lab.bench_costs import Figures, Meter, until
+from tests.lab.bench_clients import Figures, until
+from tests.lab.bench_costs import Meter
 from tests.lab.bench_faults import checked_mail
 from tests.lab.bench_peer_setups import give_priority, set_up_keepalived, set_up_pacemaker
+from tests.lab.bench_results import CUT, KEEPALIVED, PACEMAKER, SWITCHOVER
 from tests.lab.debian import postfix_unit
 from tests.lab.lab import Lab
 from tests.lab.node import Node
@@ -43,48 +45,48 @@ def pacemaker(tuned: bool) -> Peer:
 
 
 PEERS = {
-    "keepalived-tuned": keepalived(tuned=True),
-    "pacemaker-tuned": pacemaker(tuned=True),
+    KEEPALIVED: keepalived(tuned=True),
+    PACEMAKER: pacemaker(tuned=True),
     "keepalived": keepalived(tuned=False),
     "pacemaker": pacemaker(tuned=False),
 }
 
 
-def measure(peer: Peer, meter: Meter) -> Figures:
-    lab = meter.lab
-    active = _boot(peer, lab)
+def boot(peer: Peer, lab: Lab) -> None:
+    """Boot a new lab without hamail."""
+    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES, volatile=False)
+    peer.set_up(lab)
+
+
+def idle(peer: Peer, meter: Meter) -> Figures:
+    active = _settled(peer, meter.lab)
     yield from meter.idle(active, peer.units)
     if peer.status:
         yield from meter.status(active, peer.status)
-    yield from _outages(peer, meter, "power cut", lab.cut)
-    yield from _outages(peer, meter, "switchover", partial(_leave, peer, lab))
-    _require_no_lost_mail(peer, meter)
 
 
 def cuts(peer: Peer, meter: Meter) -> Figures:
-    _boot(peer, meter.lab)
-    yield from _outages(peer, meter, "power cut", meter.lab.cut)
+    return _moves(peer, meter, CUT, meter.lab.cut)
 
 
-def _boot(peer: Peer, lab: Lab) -> str:
-    """Boot a new lab without hamail, and return its active node."""
-    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES, volatile=False)
-    peer.set_up(lab)
-    return _settled(peer, lab)
+def switchovers(peer: Peer, meter: Meter) -> Figures:
+    return _moves(peer, meter, SWITCHOVER, partial(_leave, peer, meter.lab))
 
 
-def _outages(peer: Peer, meter: Meter, what: str, fault: Callable[[str], object]) -> Figures:
+def _moves(peer: Peer, meter: Meter, what: str, fault: Callable[[str], object]) -> Figures:
     """The recorder runs only so that the machine has the same load as with hamail."""
     with instruments.recorder(meter.lab, meter.build / "evidence.jsonl"):
-        yield from meter.outages(what, partial(_settled, peer, meter.lab), fault)
+        yield from meter.moves(what, partial(_settled, peer, meter.lab), fault)
 
 
-def _require_no_lost_mail(peer: Peer, meter: Meter) -> None:
-    """A tuning that loses mail does not count, so make one more switchover and power cut while mail arrives."""
+def lost_mail(peer: Peer, meter: Meter) -> Figures:
+    """A tuning that loses mail does not count, so make a switchover and a power cut while mail arrives."""
     lab = meter.lab
+    _settled(peer, lab)
     with checked_mail(meter, partial(_active, lab)):
         for fault in (partial(_leave, peer, lab), lab.cut):
             meter.outage(partial(fault, _settled(peer, lab)))
+    yield "moves without a lost mail", 2
 
 
 def _leave(peer: Peer, lab: Lab, active: str) -> None:
@@ -117,3 +119,6 @@ def _settled(peer: Peer, lab: Lab) -> str:
         for unit in peer.units:
             give_priority(node, unit)
     return active
+
+
+PARTS = {"idle": idle, "lost-mail": lost_mail, "cuts": cuts, "switchovers": switchovers}

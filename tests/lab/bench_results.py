@@ -6,7 +6,7 @@ regression that stays within its bound.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from statistics import median
@@ -15,9 +15,15 @@ from typing import Any
 from rich import box
 from rich.table import Table
 
+from hamail.core.model.executor_messages import DEFAULT_DETECTION_MS
+from hamail.core.timing import guest_detection_ms
+
 DETECTION = {"default": "1s", "fast": "300ms"}
-RIVAL = "keepalived-tuned"
-CPU = "idle active node, CPU s/min"
+KEEPALIVED = "keepalived-tuned"
+PACEMAKER = "pacemaker-tuned"
+CUT = "power cut"
+SWITCHOVER = "switchover"
+GRANT = "power cut, until the grant, ms"
 PSS = "idle active node, PSS MB"
 HELD = "busy switchover, new senders are held, ms"
 BEGIN = "switchover, from the command until the move begins, ms"
@@ -28,8 +34,18 @@ TIME_JITTER_MS = 50
 SLOWER_TURNS_SHARE = 0.9
 RUNS_MIN = 4
 COST_FACTORS = {"CPU s/min": 1.3, "wake-ups/s": 1.3, "PSS MB": 1.05}
-RANDOM_COUNTS = ("cut off", "refused")
+RANDOM_COUNTS = ("cut off", "refused", "refused or reset")
 EXACT_COUNTS = ("old events logged", "shown as a lost lease")
+
+
+class MoreThan(float):
+    """A time after which a client has given up, so the real time is longer."""
+
+
+def middle(values: Sequence[float]) -> float:
+    """Return the median, which is only a lower bound if a client has given up at or below it."""
+    lower_half = sorted(values)[: len(values) // 2 + 1]
+    return MoreThan(median(values)) if any(isinstance(one, MoreThan) for one in lower_half) else median(values)
 
 
 @dataclass
@@ -42,16 +58,23 @@ class Results:
 
     @property
     def figures(self) -> dict[str, float]:
-        return {figure: median(values) for figure, values in self.samples.items()}
+        return {figure: middle(values) for figure, values in self.samples.items()}
 
     def add(self, figure: str, value: float) -> None:
         if math.isfinite(value):
-            self.samples.setdefault(figure, []).append(round(value, 2))
+            self.samples.setdefault(figure, []).append(value if isinstance(value, MoreThan) else round(value, 2))
         else:
             self.problems.append(f"{figure} could not be measured")
 
     def document(self) -> dict[str, Any]:
-        return {"figures": self.figures, "samples": self.samples, "problems": self.problems}
+        def saved(value: float) -> float | dict[str, float]:
+            return {"more_than": value} if isinstance(value, MoreThan) else value
+
+        return {
+            "figures": {figure: saved(value) for figure, value in self.figures.items()},
+            "samples": {figure: list(map(saved, values)) for figure, values in self.samples.items()},
+            "problems": self.problems,
+        }
 
 
 Measured = Mapping[str, Results]
@@ -61,60 +84,69 @@ def released_name(setting: str, version: str) -> str:
     return f"{setting} {version}"
 
 
-@dataclass(frozen=True)
-class Goal:
-    """The highest value of a figure or, with `base`, its highest ratio to a figure of those results."""
-
-    setting: str
-    figure: str
-    limit: float
-    base: str = ""
-    base_figure: str = ""  # By default, this is the same figure.
-
-    def value(self, measured: Measured) -> float | None:
-        """Return None unless all that the goal needs was measured."""
-        figures = {name: results.figures for name, results in measured.items()}
-        own = figures.get(self.setting, {}).get(self.figure)
-        base = figures.get(self.base, {}).get(self.base_figure or self.figure) if self.base else 1
-        return own / base if own is not None and base else None
+def outage(what: str, service: str) -> str:
+    return f"{what}, {service.upper()} outage, ms"
 
 
 def with_mail(scenario: str, service: str = "smtp") -> str:
-    return f"with mail: {scenario}, {service.upper()} outage, ms"
+    return outage(f"with mail: {scenario}", service)
 
 
-OLD_DEFAULT = released_name("default", "0.3.0")
-# The highest ratio of a scenario's SMTP outage to that of another scenario.
-SCENARIO_RATIOS = {
-    "silent_partition": ("power_cut", 1.6),
-    "service_kill": ("switchover", 1.0),
-    **dict.fromkeys(("reboot", "reboot_fence_broken", "poweroff", "poweroff_fence_broken"), ("switchover", 2.5)),
-    **dict.fromkeys(("reboot_spare", "reboot_witness"), ("switchover", 0.5)),
+def refused(what: str, service: str) -> str:
+    return f"{what}, {service.upper()} clients, refused or reset"
+
+
+def longest_wait(what: str) -> str:
+    return f"{what}, longest wait of a new client, ms"
+
+
+def noticed(what: str) -> str:
+    return f"{what}, from the spare's first greeting until an idle client notices, ms"
+
+
+def new_mail(what: str) -> str:
+    return f"{what}, until an idle client has a new mail, ms"
+
+
+@dataclass(frozen=True)
+class Goal:
+    """The highest value of a figure or, with `peer`, its highest ratio to that peer's."""
+
+    subject: str
+    figure: str
+    limit: float
+    peer: str = ""
+    summary: Callable[[Sequence[float]], float] = middle  # of the runs
+
+    def value(self, measured: Measured) -> float | None:
+        """Return None unless all that the goal needs was measured."""
+
+        def of(name: str) -> float | None:
+            values = measured[name].samples.get(self.figure) if name in measured else None
+            return self.summary(values) if values else None
+
+        own = of(self.subject)
+        if own is None or not self.peer:
+            return own
+        return own / base if (base := of(self.peer)) else None
+
+
+BEYOND_DETECTION_MS = 200
+SETUP_LIMITS_MS = {
+    "shared-physical": DEFAULT_DETECTION_MS + BEYOND_DETECTION_MS,
+    "shared-virtual": guest_detection_ms() + BEYOND_DETECTION_MS,
+    "shared-virtual-off": 1500,
 }
 GOALS = (
-    Goal("default", HELD, 2000),
-    Goal("default", "all busy switchovers, SMTP senders, cut off", 0),
-    Goal("default", BEGIN, 1 / 3, OLD_DEFAULT),
-    Goal("fast", "power cut, SMTP outage, ms", 0.7, RIVAL),
-    Goal("fast", "power cut, IMAP outage, ms", 1.2, RIVAL),
-    Goal("default", CPU, 0.5, OLD_DEFAULT),
-    Goal("default", "idle spare node, CPU s/min", 0.5, OLD_DEFAULT),
-    Goal("default", PSS, 55),
-    Goal("default", "idle spare node, PSS MB", 55),
-    Goal("default", "switchover, SMTP outage, ms", 0.7, RIVAL),
-    Goal("default", "switchover, IMAP outage, ms", 1.5, RIVAL),
-    Goal("default", "status command, ms", 150),
-    Goal("default", "slowest help or Tab / --version", 1.5),
-    Goal("default", "switchover command ends after service is back, ms", 250),
-    Goal("default", "restart of hamaild, longest gap, ms", 100),  # A shorter gap is only the probe's own jitter.
-    Goal("default", "plan, time per group with 64 groups / with 8", 1.5),
-    Goal("default", "64 groups: status command, ms", 1000),
-    Goal("default", "64 groups: power cut, SMTP outage, ms", 3000),
-    Goal("default", "64 groups: idle active node, CPU s/min", 5),
-    *(
-        Goal("default", with_mail(scenario), limit, "default", with_mail(base))
-        for scenario, (base, limit) in SCENARIO_RATIOS.items()
-    ),
+    # The goals for idle and refused clients must hold in every run.
+    *(Goal(subject, noticed(CUT), 1000, summary=max) for subject in ("fast", *SETUP_LIMITS_MS)),
+    Goal("fast", outage(CUT, "smtp"), 0.5, PACEMAKER),
+    Goal("fast", outage(CUT, "imap"), 0.5, PACEMAKER),
+    Goal("fast", outage(CUT, "smtp"), 1.2, KEEPALIVED),
+    Goal("fast", outage(SWITCHOVER, "smtp"), 1.3, KEEPALIVED),
+    *(Goal("fast", refused(SWITCHOVER, service), 0, summary=max) for service in ("smtp", "imap")),
+    *(Goal(subject, outage(CUT, "smtp"), limit_ms) for subject, limit_ms in SETUP_LIMITS_MS.items()),
+    Goal("rented-simulated", GRANT, 6200),
 )
 
 
@@ -220,11 +252,12 @@ def tables(measured: Measured, version: str) -> list[Table]:
             for figure, values in results.samples.items():
                 table.add_row(figure, _spread(values))
             found.append(table)
-    goals = _table("goals", "as a ratio to", "measured", "at most", "")
+    goals = _table("goals", "", "measured", "at most", "")
     for goal, is_met in goals_met(measured).items():
         numbers = (number(goal.value(measured)), number(goal.limit))
         verdict = "[green]met[/]" if is_met else "[yellow]not met[/]"
-        goals.add_row(f"{goal.setting}: {goal.figure}", goal.base_figure or goal.base, *numbers, verdict)
+        how = f"ratio to {goal.peer}" if goal.peer else "worst run" if goal.summary is max else "median"
+        goals.add_row(f"{goal.subject}: {goal.figure}", how, *numbers, verdict)
     return [table for table in (*found, goals) if table.rows]
 
 
@@ -246,9 +279,11 @@ def _table(title: str, *columns: str) -> Table:
 def _spread(values: Sequence[float] | None) -> str:
     if not values:
         return "-"
-    middle = number(median(values))
-    return f"{middle} ({number(min(values))} to {number(max(values))})" if len(values) > 1 else middle
+    usual, least, most = (number(summary(values)) for summary in (middle, min, max))
+    return usual if least == most else f"{usual} ({least} to {most})"
 
 
 def number(value: float) -> str:
+    if isinstance(value, MoreThan):
+        return f"more than {value // 1000:.0f} s"
     return f"{value:.0f}" if abs(value) >= 100 else f"{value:.3g}"

@@ -8,7 +8,8 @@ from functools import partial
 from statistics import median
 
 from tests.lab import bench_costs, cluster, imap_crowd, instruments, moves
-from tests.lab.bench_costs import PATIENCE_S, Figures, Meter, switch, until
+from tests.lab.bench_clients import PATIENCE_S, Figures, until
+from tests.lab.bench_costs import Meter, switch
 from tests.lab.lab import LabError
 
 USERS = 1000
@@ -71,7 +72,8 @@ def clients(meter: Meter) -> Figures:
     switch(lab, lab.wait_healthy(PATIENCE_S))
     path = meter.build / "imap-crowd.txt"
     with imap_crowd.Crowd(instruments.netns(lab, "client"), lab.addresses.vip, USERS, path) as crowd:
-        until(lambda: crowd.all_back_ns(0), "all clients have logged in")
+        all_back_ns = partial(crowd.all_ns, imap_crowd.Event.IDLE)
+        until(lambda: all_back_ns(0), "all clients have logged in")
         yield from bench_costs.idle(meter)
         for what, fault in (("power cut", lab.cut), ("switchover", partial(switch, lab))):
             runs = []
@@ -79,9 +81,9 @@ def clients(meter: Meter) -> Figures:
                 lab.restore()
                 active, before = lab.wait_healthy(PATIENCE_S), moves.latest(lab)
                 began_ns = time.monotonic_ns()
-                smtp_ms, imap_ms, _ = meter.outage(partial(fault, active))
-                until(partial(crowd.all_back_ns, began_ns), "all clients are back")
-                runs.append((smtp_ms, imap_ms, (crowd.all_back_ns(began_ns) - began_ns) / 1e6))
+                smtp_ms, imap_ms = meter.outage(partial(fault, active))
+                until(partial(all_back_ns, began_ns), "all clients are back")
+                runs.append((smtp_ms, imap_ms, (all_back_ns(began_ns) - began_ns) / 1e6))
                 if len(made := moves.since(lab, before)) != 1:
                     raise LabError(f"a {what} has caused {len(made)} moves")
             for name, values in zip(("SMTP outage", "IMAP outage", "all clients back"), zip(*runs), strict=True):

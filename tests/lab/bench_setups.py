@@ -1,6 +1,6 @@
 """The parts of the bench that cut the power in the usual set-ups, with the times that `init` chooses.
 
-Each boots a lab of its own, and runs only where it is named (`make bench PARTS=setups`).
+Each boots a lab of its own. `make bench PARTS=setups` runs all of them.
 """
 
 import re
@@ -10,17 +10,24 @@ from collections.abc import Callable
 from functools import partial
 
 from hamail.admin.setup.config_template import SITE_DETECTION
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.timing import guest_detection_ms, guest_watchdog_s
+from simulator.trial.settings import Settings
 from tests.cluster.two_sites import TwoSites
 from tests.cluster.unfenced import Unfenced
-from tests.lab import instruments, probe, senders
-from tests.lab.bench_costs import PATIENCE_S, SETTLE_S, Figures, Meter, until
+from tests.lab import cluster, instruments, probe, senders
+from tests.lab.bench_clients import PATIENCE_S, REST_S, Figures, until
+from tests.lab.bench_costs import SETTLE_S, Meter
+from tests.lab.bench_results import CUT, GRANT, outage
 from tests.lab.lab import Lab, LabError
 from tests.lab.node import Node
 
 PHYSICAL: dict[str, str] = {}
 PHYSICAL_IN_SITES = tomllib.loads(SITE_DETECTION)
 VIRTUAL = {"detection": f"{guest_detection_ms()}ms", "watchdog_timeout": f"{guest_watchdog_s(guest_detection_ms())}s"}
+SIMULATED_CUTS = 13
+SIMULATED_STEP_MS = 5
+LONG_OUTAGE_PROBE_MS = 20  # The clients of a whole outage return within one second, and must not swamp the spare.
 
 
 class TimedLab(Lab):
@@ -46,45 +53,94 @@ class TimedLab(Lab):
         super()._furnish(node, hamail, with_watchdog)
 
 
-def shared_disk(times: dict[str, str], meter: Meter) -> Figures:
+def shared_disk(times: dict[str, str], meter: Meter, reports_off: bool = False) -> Figures:
+    """`reports_off`: the fence device reports a dead node as off, as a hypervisor does if a guest's process ends."""
     lab = TimedLab(meter.lab, times)
     lab.has_early_address = True
     lab.up()
-    yield from _cuts(meter.on(lab), lambda _node: lab.addresses.vip)
+    lab.pdu_sees_machines = reports_off
+    _test_the_fence(lab)
+    probe_ms = LONG_OUTAGE_PROBE_MS if times == VIRTUAL else probe.INTERVAL_MS
+    yield from _cuts(meter.on(lab), lambda _node: lab.addresses.vip, partial(_cut_at_one_address, probe_ms))
+
+
+def _test_the_fence(lab: Lab) -> None:
+    """hamail asks a device early only about a server with which it has passed the fence test."""
+    for _ in cluster.MAIL_NODES:
+        active = lab.wait_healthy(PATIENCE_S)
+        spare = instruments.other(active)
+        lab.run(spare, f"hamailctl fence off {active} --reason test --yes")
+        until(partial(_has_replaced, lab, spare, active), f"{spare} has taken over, and misses {active}")
+        lab.run(spare, f"hamailctl fence on {active}")
+
+
+def _has_replaced(lab: Lab, node: str, former: str) -> bool:
+    views = (lab.status(node) or {}).get("nodes", ())
+    return lab.active() == node and any(view["name"] == former and not view["alive"] for view in views)
 
 
 def rented(meter: Meter) -> Figures:
     lab = TimedLab(meter.lab, VIRTUAL)
     lab.has_early_address = True
     Unfenced(lab, None).boot()
-    yield from _cuts(meter.on(lab), lambda _node: lab.addresses.vip)
+    yield from _cuts(meter.on(lab), lambda _node: lab.addresses.vip, partial(_cut_at_one_address, LONG_OUTAGE_PROBE_MS))
+
+
+def rented_simulated(_meter: Meter) -> Figures:
+    """This needs no lab. The cuts are spread over half a second, so that they meet the lease at different ages."""
+    for seed in range(1, SIMULATED_CUTS + 1):
+        choices = {"requires": RequiredProof.COPIES, "levels": 0, "log": "raft", "quick_failover": True}
+        world = Settings(seed=seed, detection_ms=guest_detection_ms(), returns_ms={"n1": 60_000}, **choices).world()
+        world.start_all()
+        world.run_ms(30_000 + 500 * seed / SIMULATED_CUTS)
+        if world.active_on("mail") != "n1":
+            raise LabError(f"mail does not run on n1 in the simulation with seed {seed}")
+        world.power_off("n1")
+        waited_ms = 0
+        while world.machines["n2"].daemon.engine.state.group("mail").owner != "n2":
+            if waited_ms > 1000 * PATIENCE_S:
+                raise LabError(f"mail does not move in the simulation with seed {seed}")
+            world.run_ms(SIMULATED_STEP_MS)
+            waited_ms += SIMULATED_STEP_MS
+        yield GRANT, waited_ms
 
 
 def sites(times: dict[str, str], meter: Meter) -> Figures:
     lab = TimedLab(meter.lab, times)
     TwoSites(lab).start()
-    yield from _cuts(meter.on(lab), lab.addresses.v4)
+    yield from _cuts(meter.on(lab), lab.addresses.v4, _cut_between_sites)
 
 
-def _cuts(meter: Meter, address_of: Callable[[str], str]) -> Figures:
-    """`address_of` returns the address at which clients find a node while it is active."""
-    meter.lab.wait_healthy(PATIENCE_S)
+def _cuts(meter: Meter, address_of: Callable[[str], str], cut: Callable[[Meter, str], Figures]) -> Figures:
+    """`address_of` returns the address of a node while it is active. The spare must have a mail from before the cut."""
+    lab = meter.lab
+    lab.wait_healthy(PATIENCE_S)
     with meter.watched(meter.runs):
         for _ in range(meter.runs):
-            yield from _cut(meter, address_of)
+            lab.restore()
+            active = lab.wait_healthy(PATIENCE_S)
+            sent = senders.send(lab, (address_of(active), 25), think_s=0)
+            if sent.error:
+                raise LabError(f"{active} accepts no mail before the power cut: {sent.error}")
+            time.sleep(SETTLE_S - REST_S)
+            yield from cut(meter, active)
+            _require_mail(lab, instruments.other(active), sent)
 
 
-def _cut(meter: Meter, address_of: Callable[[str], str]) -> Figures:
-    """Measure from the cut to the spare's first greetings. The spare must have a mail that was sent before the cut."""
+def _require_mail(lab: Lab, node: str, sent: senders.Attempt) -> None:
+    until(lambda: not senders.undelivered(lab, node, [sent]), f"{node} has the acknowledged mail")
+
+
+def _cut_at_one_address(probe_ms: float, meter: Meter, active: str) -> Figures:
+    return meter.move(active, meter.lab.cut, probe_ms).figures(CUT)
+
+
+def _cut_between_sites(meter: Meter, active: str) -> Figures:
+    """Measure from the cut to the first greetings at the spare's own address."""
     lab = meter.lab
-    lab.restore()
-    active = lab.wait_healthy(PATIENCE_S)
     spare = instruments.other(active)
-    sent = senders.send(lab, (address_of(active), 25), think_s=0)
-    if sent.error:
-        raise LabError(f"{active} accepts no mail before the power cut: {sent.error}")
-    time.sleep(SETTLE_S)
-    targets = {"smtp": (address_of(spare), 25), "imap": (address_of(spare), 143)}
+    time.sleep(REST_S)
+    targets = {"smtp": (lab.addresses.v4(spare), 25), "imap": (lab.addresses.v4(spare), 143)}
     path = meter.build / "probe-setups.txt"
     with probe.Probe(instruments.netns(lab, "client"), targets, path, instruments.PROBE_EVERY_MS) as watch:
         cut_ns = time.monotonic_ns()
@@ -96,14 +152,15 @@ def _cut(meter: Meter, address_of: Callable[[str], str]) -> Figures:
 
         for service in targets:
             until(partial(greetings, service), f"{spare} serves {service.upper()}")
-            yield f"power cut, {service.upper()} outage, ms", (min(greetings(service)) - cut_ns) / 1e6
-    until(lambda: not senders.undelivered(lab, spare, [sent]), f"{spare} has the acknowledged mail")
+            yield outage(CUT, service), (min(greetings(service)) - cut_ns) / 1e6
 
 
 PARTS = {
     "rented": rented,
+    "rented-simulated": rented_simulated,
     "shared-physical": partial(shared_disk, PHYSICAL),
     "shared-virtual": partial(shared_disk, VIRTUAL),
+    "shared-virtual-off": partial(shared_disk, VIRTUAL, reports_off=True),
     "sites-physical": partial(sites, PHYSICAL_IN_SITES),
     "sites-virtual": partial(sites, VIRTUAL),
 }

@@ -9,7 +9,8 @@ from contextlib import closing
 from functools import partial
 
 from tests.lab import instruments, kernel, moves
-from tests.lab.bench_costs import PATIENCE_S, SETTLE_S, Figures, Meter, switch, until
+from tests.lab.bench_clients import PATIENCE_S, Figures, until
+from tests.lab.bench_costs import SETTLE_S, Meter, switch
 from tests.lab.bench_results import BEGIN, HELD
 from tests.lab.lab import Lab, LabError
 from tests.soak import checker, history, outfit

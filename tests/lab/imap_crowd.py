@@ -1,71 +1,101 @@
-"""Many IMAP clients, each with its own user. They wait in IDLE, and reconnect as soon as their connection is gone.
+"""IMAP clients, each with its own user. They wait in IDLE, and reconnect once their connection is reset or closed.
 
-A server that has lost its power says nothing. So the clients send TCP keepalives every second, which the next active
-node answers with a reset. Each login that has reached IDLE is one line in the output: the user's number and the time.
+Like many real mail programs, they send no keepalives, so they do not notice a server that has lost its power. Each line
+of the output has a user's number, an event and its time.
 """
 
 import argparse
 import asyncio
+import math
 import random
+import re
 import resource
 import signal
-import socket
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import TextIO
 
 from tests.lab import kernel
 from tests.lab.background import Background
 
-CONNECT_S = 1.0
 LOGIN_S = 60.0
 RETRY_S = 0.5
+EXISTS = re.compile(rb"\* (\d+) EXISTS")
+
+
+class Event(StrEnum):
+    IDLE = "idle"  # The client has logged in, and waits.
+    LOST = "lost"  # It has noticed the end of a connection in which it waited.
+    MAIL = "mail"  # Its INBOX has more mails than it knew of.
+
+
+def address(user: int) -> str:
+    return f"user{user}@example.test"
 
 
 class Crowd(Background):
+    """It has started once the first client waits in IDLE."""
+
     def __init__(self, netns: str, host: str, users: int, path: Path) -> None:
         self.users = users
         super().__init__("IMAP crowd", "tests.lab.imap_crowd", [netns, host, str(users), str(path.absolute())], path)
 
-    def all_back_ns(self, since_ns: int) -> int:
-        """Return by when every client had logged in after `since_ns`, or 0 if one has not."""
+    def all_ns(self, event: Event, since_ns: int) -> int:
+        """Return by when every client had had the event after `since_ns`, or 0 if one has not."""
         self.require_sound()
-        logins = [tuple(map(int, line.split())) for line in self.path.read_text().split("\n")[:-1]]
-        first = {user: at_ns for user, at_ns in reversed(logins) if at_ns > since_ns}
+        lines = [line.split() for line in self.path.read_text().split("\n")[:-1]]
+        first = {user: int(at_ns) for user, kind, at_ns in reversed(lines) if kind == event and int(at_ns) > since_ns}
         return max(first.values()) if len(first) == self.users else 0
 
 
-async def session(host: str, user: int, out: TextIO) -> None:
-    reader, writer = await asyncio.wait_for(asyncio.open_connection(host, 143), CONNECT_S)
-    try:
-        link = writer.get_extra_info("socket")
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
-            link.setsockopt(socket.IPPROTO_TCP, option, 1)
-        async with asyncio.timeout(LOGIN_S):
-            await reader.readuntil(b"\n")
-            writer.write(b"a LOGIN user%d@example.test secret\r\nb SELECT INBOX\r\nc IDLE\r\n" % user)
-            while not (line := await reader.readuntil(b"\n")).startswith(b"+"):
-                if line[:4] in (b"a NO", b"b NO"):
-                    return
-        print(user, time.monotonic_ns(), file=out, flush=True)
-        while await reader.read(4096):
-            pass
-    finally:
-        writer.close()
+@dataclass
+class Client:
+    host: str
+    user: int
+    out: TextIO
+    mails: float = math.inf  # No mail is new at the first login.
 
+    async def run(self) -> None:
+        while True:
+            try:
+                await self.session()
+            except (OSError, EOFError):
+                await asyncio.sleep(random.uniform(0, RETRY_S))
 
-async def client(host: str, user: int, out: TextIO) -> None:
-    while True:
-        with suppress(OSError, EOFError):
-            await session(host, user, out)
-        await asyncio.sleep(random.uniform(0, RETRY_S))
+    async def session(self) -> None:
+        """Return when an idle connection has ended. Raises OSError or EOFError if the client cannot log in."""
+        reader, writer = await asyncio.open_connection(self.host, 143)
+        with closing(writer):
+            async with asyncio.timeout(LOGIN_S):
+                await self._line(reader)
+                writer.write(f"a LOGIN {address(self.user)} secret\r\nb SELECT INBOX\r\nc IDLE\r\n".encode())
+                while not (line := await self._line(reader)).startswith(b"+"):
+                    if line[:4] in (b"a NO", b"b NO"):
+                        raise ConnectionRefusedError(line)
+            self._note(Event.IDLE)
+            with suppress(OSError, EOFError):
+                while True:
+                    await self._line(reader)
+            self._note(Event.LOST)
+
+    async def _line(self, reader: asyncio.StreamReader) -> bytes:
+        line = await reader.readuntil(b"\n")
+        if exists := EXISTS.match(line):
+            if int(exists[1]) > self.mails:
+                self._note(Event.MAIL)
+            self.mails = int(exists[1])
+        return line
+
+    def _note(self, event: Event) -> None:
+        print(self.user, event, time.monotonic_ns(), file=self.out, flush=True)
 
 
 async def crowd(host: str, users: int, out: TextIO) -> None:
-    await asyncio.gather(*(client(host, user, out) for user in range(users)))
+    await asyncio.gather(*(Client(host, user, out).run() for user in range(users)))
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab
 from tests.lab.mail import MailLoad
-from tests.lab.probe import Probe
+from tests.lab.probe import TIMEOUT_MS, Probe
 from tests.lab.recorder import Recorder
 
 SERVICES = ("smtp", "imap")
@@ -25,9 +25,9 @@ def recorder(lab: Lab, path: Path, nodes: Sequence[str] = ()) -> Recorder:
     return Recorder(path, places, (lab.addresses.vip, lab.addresses.vip6), netns(lab, "sw"), lun=device)
 
 
-def probe(lab: Lab, path: Path, interval_ms: float = PROBE_EVERY_MS) -> Probe:
+def probe(lab: Lab, path: Path, interval_ms: float = PROBE_EVERY_MS, timeout_ms: int = TIMEOUT_MS) -> Probe:
     vip = lab.addresses.vip
-    return Probe(netns(lab, "client"), {"smtp": (vip, 25), "imap": (vip, 143)}, path, interval_ms)
+    return Probe(netns(lab, "client"), {"smtp": (vip, 25), "imap": (vip, 143)}, path, interval_ms, timeout_ms)
 
 
 def mail_load(lab: Lab, path: Path, rate: float) -> MailLoad:

@@ -6,12 +6,16 @@ by a reset as soon as the greeting is in, so that nothing lingers on either side
 
 **Outage** is the longest time between the ends of two successive successes, of those that reach past the fault: from
 the last greeting that a client got before to the first that one got after. No success after the fault: it is endless.
+
+A client gives up after one second, before its kernel repeats a lost SYN. With a longer time limit the clients are
+*patient*, like real ones, and stopping the probe waits for those that are still unanswered.
 """
 
 import argparse
 import bisect
 import contextlib
 import math
+import resource
 import select
 import signal
 import socket
@@ -23,12 +27,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.lab import kernel
-from tests.lab.background import Background
+from tests.lab.background import END_LIMIT_S, Background
 
 NS_PER_MS = 1_000_000
 INTERVAL_MS = 10
 TIMEOUT_MS = 1000
-IN_FLIGHT_LIMIT = 2 * TIMEOUT_MS // INTERVAL_MS  # per service; beyond it an attempt fails at once
+TIMEOUT = "timeout"  # why an attempt has failed that got no answer
 FLUSH_NS = 100 * NS_PER_MS
 GREETINGS = {"smtp": b"220 ", "imap": b"* OK"}
 GREETING_LIMIT = 512
@@ -99,14 +103,17 @@ class _Flight:
 class Prober:
     """The loop of the probing process."""
 
-    def __init__(self, targets: Mapping[str, tuple[str, int]], out: Path, interval_ms: float) -> None:
+    def __init__(self, targets: Mapping[str, tuple[str, int]], out: Path, interval_ms: float, timeout_ms: int) -> None:
         self.targets = {name: (*self._resolve(host), port) for name, (host, port) in targets.items()}
         self.interval_ns = int(interval_ms * NS_PER_MS)
+        self.timeout_ns = timeout_ms * NS_PER_MS
+        self.in_flight_limit = 2 * timeout_ms // INTERVAL_MS  # per service; beyond it an attempt fails at once
         self.file = open(out, "w", buffering=1 << 16)
         self.epoll = select.epoll()
         self.flights: OrderedDict[int, _Flight] = OrderedDict()  # oldest first: all have the same time limit
         self.in_flight = dict.fromkeys(targets, 0)
         self.running = True
+        self.awaits_flights = timeout_ms > TIMEOUT_MS
 
     @staticmethod
     def _resolve(host: str) -> tuple[int, str]:
@@ -134,10 +141,14 @@ class Prober:
                 next_flush = now + FLUSH_NS
             for fd, events in self.epoll.poll((next_start - now) / 1e9):
                 self._ready(fd, events, time.monotonic_ns())
+        while self.awaits_flights and self.flights:
+            for fd, events in self.epoll.poll(FLUSH_NS / 1e9):
+                self._ready(fd, events, time.monotonic_ns())
+            self._expire(time.monotonic_ns())
         self.file.close()
 
     def _start(self, name: str, now: int) -> None:
-        if self.in_flight[name] >= IN_FLIGHT_LIMIT:
+        if self.in_flight[name] >= self.in_flight_limit:
             self._note(name, now, now, False, "too many in flight")
             return
         family, host, port = self.targets[name]
@@ -177,9 +188,9 @@ class Prober:
     def _expire(self, now: int) -> None:
         while self.flights:
             fd, flight = next(iter(self.flights.items()))
-            if now - flight.started < TIMEOUT_MS * NS_PER_MS:
+            if now - flight.started < self.timeout_ns:
                 return
-            self._finish(fd, now, False, "timeout")
+            self._finish(fd, now, False, TIMEOUT)
 
     def _finish(self, fd: int, now: int, ok: bool, why: str) -> None:
         flight = self.flights.pop(fd)
@@ -196,10 +207,19 @@ class Prober:
 class Probe(Background):
     """The probing process, seen from outside. `targets`: service -> (address, port); `netns`: the client's, a path."""
 
+    abort = signal.SIGINT  # It does not wait for patient clients.
+
     def __init__(
-        self, netns: str, targets: Mapping[str, tuple[str, int]], path: Path, interval_ms: float = INTERVAL_MS
+        self,
+        netns: str,
+        targets: Mapping[str, tuple[str, int]],
+        path: Path,
+        interval_ms: float = INTERVAL_MS,
+        timeout_ms: int = TIMEOUT_MS,
     ) -> None:
+        self._timeout_ms = timeout_ms
         arguments = ["--netns", netns, "--out", str(path), "--interval-ms", str(interval_ms)]
+        arguments += ["--timeout-ms", str(timeout_ms)]
         arguments += [f"--target={name}={host}={port}" for name, (host, port) in targets.items()]
         super().__init__("probe", "tests.lab.probe", arguments, path)
 
@@ -219,7 +239,7 @@ class Probe(Background):
         return False
 
     def stop(self) -> list[Attempt]:
-        self.end()
+        self.end(END_LIMIT_S + self._timeout_ms / 1000)
         return self.attempts()
 
 
@@ -228,17 +248,22 @@ def main() -> None:
     parser.add_argument("--netns", required=True)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--interval-ms", type=float, default=INTERVAL_MS)
+    parser.add_argument("--timeout-ms", type=int, default=TIMEOUT_MS)
     parser.add_argument("--target", action="append", required=True, help="SERVICE=ADDRESS=PORT")
     options = parser.parse_args()
     kernel.die_with_parent()
     kernel.hurry()  # late attempts would look like an outage
     out = options.out.absolute()
     kernel.enter_netns(options.netns)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     split = (target.split("=") for target in options.target)
-    prober = Prober({name: (host, int(port)) for name, host, port in split}, out, options.interval_ms)
+    prober = Prober(
+        {name: (host, int(port)) for name, host, port in split}, out, options.interval_ms, options.timeout_ms
+    )
 
-    def stop(*_: object) -> None:
+    def stop(number: int, _frame: object) -> None:
         prober.running = False
+        prober.awaits_flights &= number == signal.SIGTERM
 
     signal.signal(signal.SIGTERM, stop)
     signal.signal(signal.SIGINT, stop)

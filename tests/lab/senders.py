@@ -24,10 +24,10 @@ class Attempt:
     took_s: float
 
 
-def send(lab: Lab, target: tuple[str, int], think_s: float) -> Attempt:
+def send(lab: Lab, target: tuple[str, int], think_s: float, to: str = "once@example.test") -> Attempt:
     """Send one mail from the client, with a pause before each command."""
     name, began_s, error = f"{uuid.uuid4().hex}@once", time.monotonic(), ""
-    steps = ("EHLO client.test", "MAIL FROM:<a@client.test>", "RCPT TO:<once@example.test>", "DATA")
+    steps = ("EHLO client.test", "MAIL FROM:<a@client.test>", f"RCPT TO:<{to}>", "DATA")
     try:
         with in_netns(netns(lab, "client")):
             smtp = smtplib.SMTP(*target, "client.test", PATIENCE_S)

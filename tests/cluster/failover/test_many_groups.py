@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab import bench_groups
-from tests.lab.bench_costs import until
+from tests.lab.bench_clients import until
 from tests.lab.bench_faults import MASTER_PID
 from tests.lab.instruments import other
 from tests.lab.lab import Lab, Missing
