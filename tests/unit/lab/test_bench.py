@@ -7,34 +7,47 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from rich.console import Console
 
-from tests.lab import bench, bench_results, bench_switchover
+from tests.lab import bench, bench_results, bench_switchover, imap_crowd
+from tests.lab.bench_clients import Seen
 from tests.lab.bench_costs import Meter, require_safe
 from tests.lab.bench_groups import GroupsNotStarted
 from tests.lab.bench_results import (
-    BEGIN,
-    CPU,
+    CUT,
+    GOALS,
     HELD,
-    OLD_DEFAULT,
+    KEEPALIVED,
+    PACEMAKER,
     PSS,
-    RIVAL,
+    SWITCHOVER,
     Accepted,
+    MoreThan,
     Results,
     goals_met,
     has_regressed,
+    longest_wait,
+    new_mail,
+    noticed,
+    outage,
+    refused,
+    released_name,
 )
 from tests.lab.evidence import Evidence
 from tests.lab.intervals import Hold
 from tests.lab.lab import LabError
+from tests.lab.probe import TIMEOUT, Attempt
 from tests.soak import load
 from tests.soak.history import History
 from tests.soak.load import Ending
 
-SECOND = 1_000_000_000
+MS = 1_000_000
+SECOND = 1000 * MS
+CPU = "idle active node, CPU s/min"
+OLD_DEFAULT = released_name("default", "0.3.0")
 CUT_OFF = "all busy switchovers, SMTP senders, cut off"
 USUAL_MS = [900, 950, 1000, 1050, 1100]
 
@@ -55,7 +68,7 @@ def run(folder: Path, *steps: bench.Step) -> tuple[bool, str]:
 
 
 def test_a_missed_goal_passes_and_a_regression_fails(tmp_path: Path) -> None:
-    assert run(tmp_path, step(OLD_DEFAULT, PSS, 61), step("default", PSS, 61))[0]
+    assert run(tmp_path, step("shared-physical", outage(CUT, "smtp"), 9000))[0]
     assert not run(tmp_path, step(OLD_DEFAULT, PSS, 40), step("default", PSS, 50))[0]
 
 
@@ -89,7 +102,7 @@ def test_regressions_are_accepted_only_against_releases_that_the_bench_knows() -
     assert {accepted.release for accepted in bench_results.ACCEPTED} <= set(bench.VERSIONS)
 
 
-@pytest.mark.parametrize("subject", ["default", OLD_DEFAULT, RIVAL])
+@pytest.mark.parametrize("subject", ["default", OLD_DEFAULT, KEEPALIVED])
 def test_a_failed_step_fails_the_bench_which_still_continues(tmp_path: Path, subject: str) -> None:
     error = "[groups.mail] cannot mount [/dev/lun]"
     passed, output = run(tmp_path, step(subject, CPU, error=error), step("fast", HELD, 1, 2, 9))
@@ -143,30 +156,93 @@ def test_noise_is_no_regression(figure: str, now: list[float], released: list[fl
 
 
 @pytest.mark.parametrize("slowness", [1, 10])
-def test_goals_are_ratios_on_any_hardware_and_need_both_sides(slowness: int) -> None:
-    smtp = "power cut, SMTP outage, ms"
-    imap = "power cut, IMAP outage, ms"
-    figures = {
-        "default": {BEGIN: 500, CPU: 0.7, CUT_OFF: 0},
-        OLD_DEFAULT: {BEGIN: 1600, CPU: 1.3},
-        "fast": {smtp: 750, imap: 550},
-        RIVAL: {smtp: 1000, imap: 500},
-    }
-    measured = {
-        name: Results(name, {figure: [value * slowness] for figure, value in values.items()})
-        for name, values in figures.items()
-    }
-    met = {goal.figure: is_met for goal, is_met in goals_met(measured).items()}
-    assert met == {BEGIN: True, CPU: False, CUT_OFF: True, smtp: False, imap: True}
+def test_goals_are_ratios_of_medians_on_any_hardware_and_need_both_sides(slowness: int) -> None:
+    smtp = outage(CUT, "smtp")
+    samples = {"fast": [440, 450, 2000], KEEPALIVED: [350, 350, 900], PACEMAKER: [100, 950, 950]}
+    measured = {name: Results(name, {smtp: [ms * slowness for ms in runs]}) for name, runs in samples.items()}
+    assert {goal.peer: is_met for goal, is_met in goals_met(measured).items()} == {PACEMAKER: True, KEEPALIVED: False}
     assert goals_met({"fast": measured["fast"]}) == {}
 
 
-def test_the_goals_need_both_versions_and_one_peer() -> None:
-    planned = bench.steps(bench.arguments(["--parts", "goals"]))
-    for is_released in (True, False):
-        found = {(one.detection, one.part) for one in planned[:-1] if one.is_released == is_released}
-        assert found == {("1s", "idle"), ("1s", "begin"), ("1s", "senders"), ("300ms", "cuts")}
-    assert planned[-1].subject == RIVAL
+@pytest.mark.parametrize(("figure", "bad"), [(refused(SWITCHOVER, "smtp"), 1), (noticed(CUT), MoreThan(10_000))])
+def test_one_refused_or_stranded_client_misses_its_goal(figure: str, bad: float) -> None:
+    assert list(goals_met({"fast": Results("fast", {figure: [0, 0, 0]})}).values()) == [True]
+    assert list(goals_met({"fast": Results("fast", {figure: [0, bad, 0]})}).values()) == [False]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([100, 200, MoreThan(9000)], 200),
+        ([100, MoreThan(9000)], {"more_than": 4550}),
+        ([100, MoreThan(9000), MoreThan(9000)], {"more_than": 9000}),
+    ],
+)
+def test_a_client_that_gave_up_is_saved_as_a_bound(tmp_path: Path, values: list[float], expected: object) -> None:
+    assert run(tmp_path, step(KEEPALIVED, new_mail(CUT), *values))[0]
+    saved = json.loads((tmp_path / "bench.json").read_text())[KEEPALIVED]
+    assert saved["figures"] == {new_mail(CUT): expected}
+    assert saved["samples"][new_mail(CUT)][-1] == {"more_than": 9000}
+
+
+@pytest.mark.parametrize("words", [[], ["--parts", "goals"]])
+def test_every_goal_is_measured(words: list[str]) -> None:
+    subjects = {one.subject for one in bench.steps(bench.arguments(words))}
+    assert subjects >= {goal.subject for goal in GOALS} | {goal.peer for goal in GOALS if goal.peer}
+
+
+def test_hamail_and_the_peers_take_turns_in_the_comparison() -> None:
+    planned = bench.steps(bench.arguments(["--parts", "comparison", "--runs", "2"]))
+    turn = [(subject, part) for subject in ("fast", KEEPALIVED, PACEMAKER) for part in ("cuts", "switchovers")]
+    assert [(one.subject, one.part) for one in planned] == 2 * turn
+
+
+def attempt(service: str, started_ms: int, done_ms: int, why: str = "") -> Attempt:
+    return Attempt(service, started_ms * MS, done_ms * MS, not why, why)
+
+
+ONE_MOVE = (
+    attempt("smtp", 0, 50, "Connection refused"),  # This is before the fault.
+    *(attempt(service, 90, 95) for service in ("smtp", "imap")),
+    attempt("smtp", 110, 1140),
+    attempt("smtp", 300, 301, "Connection refused"),
+    attempt("smtp", 310, 320, "Connection reset by peer"),
+    attempt("imap", 440, 445),
+    attempt("smtp", 690, 695),
+)
+
+
+def test_what_clients_got_in_a_move() -> None:
+    seen = Seen(100 * MS, 200 * MS, ONE_MOVE, lost_ns=500 * MS, mail_ns=1300 * MS)
+    assert dict(seen.figures(CUT)) == {
+        outage(CUT, "smtp"): 600,
+        outage(CUT, "imap"): 350,
+        refused(CUT, "smtp"): 2,
+        refused(CUT, "imap"): 0,
+        longest_wait(CUT): 1030,
+        noticed(CUT): 55,
+        new_mail(CUT): 1200,
+    }
+
+
+def test_clients_that_give_up_are_not_refused_and_give_only_a_bound() -> None:
+    seen = Seen(100 * MS, 200 * MS, (*ONE_MOVE, attempt("imap", 99, 15_099, TIMEOUT)), lost_ns=0, mail_ns=0)
+    figures = dict(seen.figures(CUT))
+    bounds = {figure for figure, value in figures.items() if isinstance(value, MoreThan)}
+    assert bounds == {longest_wait(CUT), noticed(CUT), new_mail(CUT)}
+    assert figures[refused(CUT, "imap")] == 0
+
+
+async def test_an_idle_client_finds_new_mail_also_after_a_reconnection(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = imap_crowd.Client("unused", 0, io.StringIO())
+    for at_login, later in ((1, b""), (1, b"* 2 EXISTS\r\n"), (3, b"")):
+        reader = asyncio.StreamReader()
+        reader.feed_data(b"* OK\r\na OK\r\n* %d EXISTS\r\nb OK\r\n+ idling\r\n%s" % (at_login, later))
+        reader.feed_eof()
+        monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(reader, Mock())))
+        await client.session()
+    events = [line.split()[1] for line in client.out.getvalue().splitlines()]
+    assert events == ["idle", "lost", "idle", "mail", "lost", "mail", "idle", "lost"]
 
 
 @pytest.mark.parametrize("part", ["cuts", "commands", "faults", "groups-times"])

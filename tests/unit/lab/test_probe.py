@@ -144,3 +144,25 @@ def test_a_wrong_or_silent_answer_is_no_success(netns, tmp_path):
     assert {a.why for a in seen} == {"wrong greeting", "timeout"}
     wrong.close()
     silent.close()
+
+
+@pytest.mark.slow
+@pytest.mark.privileged
+def test_patient_clients_outlast_a_lost_syn_and_the_end_of_the_probe(netns, tmp_path):
+    def firewall(command):
+        subprocess.run(["nsenter", f"--net={netns}", "nft", command], check=True)
+
+    smtp = Greeter(netns, 25, b"220 mail.test\r\n")
+    targets = {"smtp": ("127.0.0.1", 25), "imap": ("127.0.0.1", 143)}
+    with Probe(netns, targets, tmp_path / "probe", interval_ms=50, timeout_ms=60_000) as probe:
+        firewall("add table ip t; add chain ip t c { type filter hook input priority 0; }")
+        firewall("add rule ip t c tcp dport 25 drop")
+        held = time.monotonic_ns()
+        # The refusals at the other port show that the probe has gone on.
+        wait_until(lambda: sum(a.service == "imap" and a.started > held for a in probe.attempts()) > 2)
+        released = time.monotonic_ns()
+        firewall("delete table ip t")
+        seen = probe.stop()
+    waited = [a for a in seen if a.service == "smtp" and held < a.started < released]
+    assert waited and all(a.ok and a.done > released for a in waited)
+    smtp.close()
