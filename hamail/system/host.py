@@ -6,7 +6,7 @@ It is used by the set-up commands, by `hamailctl doctor` and by the agents.
 import contextlib
 import os
 import pwd
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -37,6 +37,16 @@ def is_below(path: str, folder: str) -> bool:
     return f"{path}/".startswith(f"{folder.rstrip('/')}/")
 
 
+def is_below_any(path: str, folders: Set[str]) -> bool:
+    """Like `is_below` for each of `folders`, but its cost does not grow with their number, which may be the users'."""
+    above = f"{path}/"
+    while "/" in above:
+        above = above.rpartition("/")[0]
+        if above in folders or f"{above}/" in folders:
+            return True
+    return False
+
+
 @dataclass(eq=False)
 class Host:
     """Access to a machine's files, accounts and programs.
@@ -54,7 +64,8 @@ class Host:
 
     def name(self, path: Path) -> str:
         """Return the machine's absolute path for a path below `root`. This is the reverse of `path`."""
-        return str("/" / path.relative_to(self.root)) if path.is_relative_to(self.root) else str(path)
+        text, root = str(path), str(self.root).rstrip("/")  # pathlib would take ten times as long, for each user.
+        return (text.removeprefix(root) or "/") if is_below(text, root) else text
 
     def real_path(self, name: str) -> str:
         """Resolve links and mail folders in a path. The result may be missing, as when the storage is not mounted."""

@@ -24,7 +24,7 @@ from hamail.services.dovecot.stray_mail import has_content
 from hamail.services.postfix.settings import PostfixInstance
 from hamail.services.shared_settings import certificates, digests
 from hamail.system import real_paths
-from hamail.system.host import Host, is_below
+from hamail.system.host import Host, is_below, is_below_any
 from hamail.system.mail_client import MailSession, NoAnswer, split_endpoint
 from hamail.system.mounts import parse_line
 from hamail.system.processes import printable, read_proc_lines
@@ -190,7 +190,7 @@ def survey_instance(
     homes = {user.home for user in locations.people}
     # A mail folder that is mounted from the storage counts as a link, so that it compares equal to one of hamail 0.5.0.
     mounted = {path: host.real_path(path) for path in real_paths.mail_folders(host.root)}
-    listed = ((path, place) for path, place in mounted.items() if not any(is_below(path, home) for home in homes))
+    listed = ((path, place) for path, place in mounted.items() if not is_below_any(path, homes))
     symlinks = chain(listed, _find_symlinks(host, {*mounts, *homes, *mounted}) if mounts else ())
     links_to_storage = ((path, target) for path, target in symlinks if stored(target))
     links = dict(islice(links_to_storage, PATHS_MAX))

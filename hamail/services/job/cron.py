@@ -5,19 +5,20 @@
 
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from hamail.services.job.shell_paths import ROOT_HOME, relative_paths, with_home
-from hamail.system.host import Host, is_below
+from hamail.system.host import Host, is_below, is_below_any
 from hamail.system.programs import read_head
 
 REMEDY = "put `hamailctl is-active &&` before its command; see /usr/share/doc/hamail/docs/guides/jobs.md"
 CHECKED = "# hamail: backup checked"  # With this comment, a person states that a backup does not lose the mail.
 # The scripts in these folders come with packages. They mention every option, and say nothing about one job.
 PROGRAM_FOLDERS = ("/bin", "/sbin", "/usr/bin", "/usr/sbin", "/usr/lib", "/usr/libexec", "/usr/share")
+LOCAL_SCRIPTS = ("/usr/local/bin", "/usr/local/sbin")
 UNIT_FOLDERS = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
 SCRIPT_DEPTH = 2  # How many levels of scripts that call other scripts are read.
 # Matches a command that ties a job to the active node, such as "hamailctl is-active".
@@ -55,7 +56,7 @@ def unguarded_jobs(host: Host, mounts: Collection[str], moved: Collection[str]) 
 
     `mounts` are the mount points of the storage, and `moved` the mail folders that are mounted from there.
     """
-    folders = [*mounts, *moved]
+    folders = {*mounts, *moved}
     descriptions = []
     for command in (*_cron_jobs(host), *_timer_jobs(host)):
         text = _with_scripts(host, command, folders).source
@@ -78,7 +79,7 @@ def has_guard(text: str, mounts: Collection[str]) -> bool:
 def all_jobs(host: Host, mounts: Collection[str]) -> Iterator[ScheduledCommand]:
     """Yield each job with the text of the administrator's scripts. `mounts` are the mount points of the storage."""
     for command in (*_cron_jobs(host), *_timer_jobs(host)):
-        yield _with_scripts(host, command, [*mounts, *PROGRAM_FOLDERS])
+        yield _with_scripts(host, command, {*mounts, *PROGRAM_FOLDERS})
 
 
 def jobs_that_copy(host: Host, mounts: Collection[str]) -> list[ScheduledCommand]:
@@ -147,7 +148,7 @@ def _unit_text(host: Host, unit: str) -> str:
     return "\n".join([main, *map(read_without_comments, drop_ins)])
 
 
-def _with_scripts(host: Host, command: ScheduledCommand, unread: Collection[str]) -> ScheduledCommand:
+def _with_scripts(host: Host, command: ScheduledCommand, unread: Set[str]) -> ScheduledCommand:
     """Add the text of the scripts and lists that a job uses, except those in the folders `unread`.
 
     The storage must be among those, because it may hang.
@@ -158,13 +159,14 @@ def _with_scripts(host: Host, command: ScheduledCommand, unread: Collection[str]
     def exists(path: str) -> bool:
         return not _is_in_folders(host, path, unread) and host.status(path) is not None
 
+    # A script may be called without its folder, so each word may be the name of a local script.
+    local_scripts = [file for folder in filter(exists, LOCAL_SCRIPTS) for file in host.path(folder).glob("*")]
     text = with_home(command.source, home)
     seen: set[str] = set()
     for _ in range(SCRIPT_DEPTH):
         paths = {*PATH.findall(text), *relative_paths(text, home, exists)}
-        # A script may be called without its folder, so try each word as the name of a local script.
-        for word in _CRON_NAME.findall(text):
-            paths |= {f"/usr/local/bin/{word}", f"/usr/local/sbin/{word}"}
+        words = set(_CRON_NAME.findall(text))
+        paths.update(host.name(file) for file in local_scripts if file.name in words)
         inputs = {Path(name).name for name in _INPUT.findall(text)}
         for path in filter(exists, sorted(paths - seen)):
             if Path(path).name in inputs or _is_script(host.path(path)):
@@ -186,11 +188,11 @@ def _is_script(file: Path) -> bool:
         return False
 
 
-def _is_in_folders(host: Host, path: str, folders: Collection[str]) -> bool:
-    return any(is_below(path, folder) or is_below(host.real_path(path), folder) for folder in folders)
+def _is_in_folders(host: Host, path: str, folders: Set[str]) -> bool:
+    return is_below_any(path, folders) or is_below_any(host.real_path(path), folders)
 
 
-def _mail_used(host: Host, text: str, folders: Collection[str]) -> str:
+def _mail_used(host: Host, text: str, folders: Set[str]) -> str:
     """Return the first mail folder or mail command in the text, or ""."""
     for line in text.splitlines():
         for path in PATH.findall(line):

@@ -3,7 +3,7 @@
 import pytest
 
 from hamail.services.job import cron
-from hamail.system.host import Host
+from hamail.system.host import Host, is_below, is_below_any
 
 TIMER = {"etc/systemd/system/timers.target.wants/a.timer": "", "etc/systemd/system/a.timer": "Unit=b.service"}
 SERVICE = "etc/systemd/system/b.service"
@@ -38,3 +38,24 @@ def test_only_unguarded_jobs_that_use_the_mail_are_named(tmp_path, files, count)
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
     assert len(cron.unguarded_jobs(Host(root=tmp_path), ["/srv/mail"], ["/var/vmail"])) == count
+
+
+def test_the_work_does_not_grow_with_the_mail_folders_or_with_the_words_of_a_script(tmp_path, monkeypatch):
+    resolved = []
+    monkeypatch.setattr(Host, "real_path", lambda _, name: resolved.append(name) or name)
+    (tmp_path / "etc/cron.daily").mkdir(parents=True)
+
+    def work_for(count: int) -> int:
+        resolved.clear()
+        (tmp_path / "etc/cron.daily/a").write_text(" ".join(["/opt/a", *(f"word{n}" for n in range(count))]))
+        folders = [f"/home/user{n}/Maildir" for n in range(count)]
+        assert not cron.unguarded_jobs(Host(root=tmp_path), ["/srv/mail"], folders)
+        return len(resolved)
+
+    assert work_for(200) == work_for(2)
+
+
+@pytest.mark.parametrize("path", ["/", "/srv", "/srv/mail", "/srv/mail/", "/srv/mail/a/b", "/srv/mailman", "srv"])
+@pytest.mark.parametrize("folder", ["/", "/srv/mail", "/srv/mail/", "/srv/mail/a/b/c", "/var"])
+def test_a_set_of_folders_holds_the_same_paths_as_each_of_them(path, folder):
+    assert is_below_any(path, {folder, "/opt"}) == is_below(path, folder)
