@@ -36,14 +36,15 @@ BACKUP_FOLDERS = re.compile(r"\.hamail-backup(-\d+)?")  # Matches that name, and
 
 def resolve(path: Path, links_left: int = LINKS_MAX) -> Path:
     """Resolve the symbolic links that belong to root or the current user. Raises OSError for any other link."""
-    resolved = Path("/")
+    resolved = ""  # This runs for every file of a survey, and pathlib would cost more than the system calls.
     for part in path.parts[1:]:
-        resolved = resolved.parent if part == ".." else resolved / part
-        if resolved.is_symlink():
-            if resolved.lstat().st_uid not in (0, os.geteuid()) or not links_left:
-                raise OSError(errno.ELOOP, "a user's symbolic link (or a loop), which is not followed", str(resolved))
-            resolved = resolve(resolved.parent / resolved.readlink(), links_left - 1)
-    return resolved
+        resolved = resolved.rpartition("/")[0] if part == ".." else f"{resolved}/{part}"
+        if os.path.islink(resolved):  # noqa: PTH114 - See above.
+            link = Path(resolved)
+            if link.lstat().st_uid not in (0, os.geteuid()) or not links_left:
+                raise OSError(errno.ELOOP, "a user's symbolic link (or a loop), which is not followed", resolved)
+            resolved = str(resolve(link.parent / link.readlink(), links_left - 1)).rstrip("/")
+    return Path(resolved or "/")
 
 
 @contextlib.contextmanager

@@ -12,12 +12,13 @@ import re
 import stat
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from fnmatch import fnmatchcase
-from functools import cache
+from fnmatch import translate
+from functools import cache, lru_cache
 from pathlib import Path, PurePosixPath
 from typing import IO
 
 import msgspec
+from msgspec.structs import replace
 
 from hamail.admin import own_parts
 from hamail.admin.sync import files
@@ -90,15 +91,22 @@ class FileReader:
         remote = [mount.point for mount in mount_table.mounts() if mount.fstype.startswith(MAY_HANG)]
         self.remote_mounts = sorted(set(remote) - {*scope.storage, *scope.left_out})
         self._left_out = {*scope.storage, *scope.left_out, *remote}
+        self._root = str(machine.root).rstrip("/")
+        self._skipped = re.compile("|".join(map(translate, scope.skipped)))
+        self._is_child = lru_cache(ITEM_FILES_MAX)(self._may_be_needed)  # A survey walks each item several times.
         # These two are keyed by path: the cache as it was loaded, and the entries that this reader has needed.
         self._digests = self._load_digests()
         self._used_digests: dict[str, tuple[str, str]] = {}
+
+    def set_apart(self, folders: list[str]) -> None:
+        """Treat these folders as items of their own from now on."""
+        self._scope = replace(self._scope, apart=folders)
 
     def is_left_out(self, path: str) -> bool:
         """True if the path is excluded from the comparison. The folders above it are not checked."""
         if path in self._left_out or not path.isprintable() or own_parts.is_own_path(path, self._scope.of_stack):
             return True
-        return any(fnmatchcase(path, pattern) for pattern in self._scope.skipped)
+        return bool(self._scope.skipped and self._skipped.match(path))
 
     def is_shared(self, path: str) -> bool:
         """True if another machine may ask for this path."""
@@ -113,13 +121,18 @@ class FileReader:
                 return False
         return True
 
+    def _place(self, path: str) -> str:
+        """Like `Machine.path`, which would cost more than the system calls for each file of a survey."""
+        return f"{self._root}/{path.strip('/')}"
+
     def _is_link(self, path: str) -> bool:
-        return self._machine.path(path).is_symlink()
+        return os.path.islink(self._place(path))  # noqa: PTH114 - See `_place`.
 
     def status(self, path: str) -> os.stat_result | None:
-        with suppress(FileNotFoundError, NotADirectoryError):
-            return self._machine.path(path).lstat()
-        return None
+        try:
+            return os.lstat(self._place(path))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
 
     def head(self, path: str) -> bytes:
         """Return the beginning of a file, or nothing for anything else."""
@@ -137,14 +150,19 @@ class FileReader:
         with file.open("rb") as job:
             return job.read(SETTINGS_BYTES_MAX)
 
+    def _paths_in(self, folder: str) -> list[str]:
+        above = folder.rstrip("/")
+        return [f"{above}/{name}" for name in covers.names_in(self._machine.path(folder))]
+
     def all_children(self, folder: str) -> list[str]:
-        paths = (f"{folder.rstrip('/')}/{name}" for name in covers.names_in(self._machine.path(folder)))
-        return [path for path in paths if not self.is_left_out(path)]
+        return [path for path in self._paths_in(folder) if not self.is_left_out(path)]
 
     def children(self, folder: str) -> list[str]:
         """Return what is in a folder, without what its name marks as not needed."""
-        shared = self._scope.of_stack
-        return [path for path in self.all_children(folder) if not own_parts.is_hidden_by_name(path, shared)]
+        return list(filter(self._is_child, self._paths_in(folder)))
+
+    def _may_be_needed(self, path: str) -> bool:
+        return not self.is_left_out(path) and not own_parts.is_hidden_by_name(path, self._scope.of_stack)
 
     def hidden_part(self, path: str) -> str:
         """Return the path itself or the topmost folder above it that `children` leaves out for its name, or ""."""
@@ -203,7 +221,7 @@ class FileReader:
             digest = self._digest(path, status)
         if not stat.S_ISLNK(status.st_mode):
             with suppress(FileNotFoundError):
-                digest = f"{digest} {acls.read_text(str(self._machine.path(path)))}".rstrip()
+                digest = f"{digest} {acls.read_text(self._place(path))}".rstrip()
         owner = user_name(status.st_uid)
         return File(path, status.st_mode, owner, _group_name(status.st_gid), status.st_size, status.st_mtime, digest)
 

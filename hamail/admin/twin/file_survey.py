@@ -231,7 +231,7 @@ class FileSurvey:
             elif self._is_data_among_programs(path):
                 apart.append(path)
         self.scope = replace(self.scope, apart=apart)
-        self._reader = FileReader(self._machine, self.scope)
+        self._reader.set_apart(apart)
 
     def _is_data_among_programs(self, folder: str) -> bool:
         is_candidate = folder.startswith(("/opt/", "/usr/")) and not folder.startswith("/usr/local/etc/")

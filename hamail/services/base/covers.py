@@ -48,7 +48,7 @@ def lift(folder: Path) -> None:
 def names_in(folder: Path) -> list[str]:
     """Return the sorted names in a folder. A missing one has none, and neither has a covered one."""
     try:
-        return sorted(entry.name for entry in folder.iterdir())
+        return sorted(os.listdir(folder))  # noqa: PTH208 - A survey lists every folder, and needs no Path objects.
     except (FileNotFoundError, NotADirectoryError):
         return []
     except PermissionError:
