@@ -3,7 +3,7 @@
     HANDOVER = SingleRequest[Handover, Outcome](b"backup ")
 
     outcome = HANDOVER.decode_answer(exchange(command, HANDOVER.encode(handover)))  # The client.
-    serve_once([HANDOVER.answered_by(receive)])                                     # The server.
+    serve_once(lambda request: [HANDOVER.answered_by(receive)])                     # The server.
 
 A request is its prefix and a JSON object. The answer is a JSON object in the last line, and has the field `error`.
 """
@@ -90,12 +90,13 @@ def answer_once(handlers: Sequence[Handler], data: bytes) -> bytes:
     return msgspec.json.encode(answer)
 
 
-def serve_once(handlers: Sequence[Handler], wire: Wire | None = None) -> None:
+def serve_once(handlers_for: Callable[[bytes], Sequence[Handler]], wire: Wire | None = None) -> None:
     """Answer the request on standard input. The end of the connection is no error, because nobody would see it."""
     wire = wire or Wire(0, 1)
     wire.limit(ANSWER_S)
     try:
-        answer = answer_once(handlers, wire.read_all())
+        request = wire.read_all()
+        answer = answer_once(handlers_for(request), request)
     except Broken as broken:
         answer = msgspec.json.encode(Outcome(error=f"the request was not accepted: {broken.reason}"))
     wire.limit(ANSWER_S)

@@ -17,7 +17,7 @@ from hamail.pki.enrolment.tokens import TokenStore
 def main(token_id: str, kind: str, *nodes: str) -> None:
     ca = CaNode(folder=CA_FOLDER, cluster_file=ETC / "cluster.toml", node_file=ETC / "node.toml", tokens=TokenStore())
     gate = Gate(machine_with_long_timeouts(), ControlClient(), ca, token_id, kind, nodes)
-    single.serve_once(gate.handlers())
+    single.serve_once(lambda _: gate.handlers())
 
 
 if __name__ == "__main__":

@@ -105,7 +105,7 @@ def test_a_single_request_reaches_the_handler_of_its_prefix():
     plain = SingleRequest[int, Outcome](b"")
     backup = SingleRequest[str, Outcome](b"backup ")
     handlers = [plain.answered_by(lambda _: Outcome()), backup.answered_by(lambda text: Outcome(error=text))]
-    assert served(backup.encode("a"), lambda wire: single.serve_once(handlers, wire)) == b'\n{"error":"a"}'
+    assert served(backup.encode("a"), lambda wire: single.serve_once(lambda _: handlers, wire)) == b'\n{"error":"a"}'
     assert plain.decode_answer(single.answer_once(handlers, plain.encode(1))) == Outcome()
     assert plain.decode_answer(single.answer_once(handlers, b"nonsense")).error
     assert plain.decode_answer(single.answer_once(handlers, backup.encode("\x1b"))).error.isprintable()

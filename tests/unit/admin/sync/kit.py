@@ -168,7 +168,7 @@ class Cluster:
         asking = self.here
         self.here = node
         try:
-            return single.answer_once(forced_command.handlers_for(asking), request)
+            return single.answer_once(forced_command.handlers_for(asking, request), request)
         finally:
             self.here = asking
 
