@@ -166,7 +166,8 @@ class FenceAgentCaller:
         if refused := metadata.parameter_problem(device):
             raise FenceError(refused)
         parameters = agent_parameters.as_meant(device.parameters, metadata.defaults, metadata.flags)
-        timeout_option = agent_parameters.power_timeout(device.agent, action, metadata.defaults, budget.left_ms())
+        time_options = agent_parameters.power_timeout(device.agent, action, metadata.defaults, budget.left_ms())
+        time_options |= agent_parameters.power_wait(device.agent, action, metadata.defaults)
         verbose_option = agent_parameters.ipmitool_errors({*parameters, *device.secrets}, metadata.defaults)
 
         async def run(added: Mapping[str, str]) -> FenceAgentResult:
@@ -179,7 +180,7 @@ class FenceAgentCaller:
             return replace(result, overdue_action=action) if overdue else result
 
         if action != "status" or not verbose_option:
-            return await run(timeout_option | verbose_option)
+            return await run(time_options | verbose_option)
         # The verbose output also goes to the system log, so a device that works is checked without it.
         was_answering = device.name in self._answering
         last_result = await run({} if was_answering else verbose_option)

@@ -10,6 +10,12 @@ FALSE_VALUES = ("0", "no", "off", "false")
 _SLEEPING_AGENT = "fence_alom"
 # The agents send `on` a second time when `power_timeout` has passed, so each attempt gets half of the time.
 _ATTEMPTS = {"off": 1, "on": 2}
+# The agents whose `power_wait` only puts off their first look at the real power state, each with its known default.
+# All others keep their wait, because it may cover a device that reports "off" too soon, as with fence_emerson.
+_NEEDLESS_WAITS = {
+    **{f"fence_{name}": "2" for name in ("idrac", "ilo4", "ilo5", "imm", "ipmilan", "ipmilanplus")},
+    "fence_vmware_rest": "1",
+}
 
 
 def as_meant(given: Mapping[str, str], defaults: Mapping[str, str], flags: Collection[str]) -> dict[str, str]:
@@ -45,6 +51,15 @@ def power_timeout(agent: str, action: str, defaults: Mapping[str, str], left_ms:
     seconds = left_ms // 1000 // _ATTEMPTS[action]
     # The agent's default is only ever raised, and a default of 0 is left as it is.
     return {"power_timeout": str(seconds)} if seconds > int(default) > 0 else {}
+
+
+def power_wait(agent: str, action: str, defaults: Mapping[str, str]) -> dict[str, str]:
+    """Return the parameter that keeps the agent from sleeping after its `off`, if it is known not to need that.
+
+    The agent still polls until the device reports "off", and hamail then asks once more.
+    """
+    known_default = _NEEDLESS_WAITS.get(agent_basename(agent))
+    return {"power_wait": "0"} if action == "off" and known_default == defaults.get("power_wait", "") else {}
 
 
 def ipmitool_errors(names: Collection[str], defaults: Mapping[str, str]) -> dict[str, str]:

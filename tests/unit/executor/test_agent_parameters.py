@@ -83,6 +83,23 @@ async def test_power_timeout_follows_the_timeout(tmp_path, name, action, configu
     assert await Agent(tmp_path, name).told(action, configured, timeout_s) == [passed]
 
 
+@pytest.mark.parametrize(
+    ("name", "default", "action", "configured", "passed"),
+    [
+        ("fence_ipmilan", "2", "off", {}, {"power_wait": "0"}),
+        ("fence_vmware_rest", "1", "off", {}, {"power_wait": "0"}),
+        ("fence_ipmilan", "2", "off", {"power_wait": "2"}, {"power_wait": "2"}),
+        ("fence_ipmilan", "2", "on", {}, {}),
+        ("fence_ipmilan", "3", "off", {}, {}),
+        ("fence_ilo3", "4", "off", {}, {}),
+        ("fence_eaton_snmp", "2", "off", {}, {}),
+    ],
+)
+async def test_only_a_needless_sleep_after_off_is_dropped(tmp_path, name, default, action, configured, passed):
+    agent = Agent(tmp_path, name, {"power_wait": f'type="second" default="{default}"'})
+    assert await agent.told(action, configured) == [passed]
+
+
 async def test_an_agent_without_power_timeout_gets_none(tmp_path):
     assert await Agent(tmp_path, parameters={}).told("off", {}) == [{}]
 

@@ -128,6 +128,12 @@ async def test_a_slow_board_gets_the_whole_timeout(room):
     assert not room.powered
 
 
+async def test_an_ipmi_board_is_polled_until_it_is_off_although_the_agent_does_not_sleep_first(room):
+    room.reset_server(lag=2)
+    assert await fence(room.device(IPMI, boards.parameters_in_manual(IPMI))) == ""
+    assert not room.powered
+
+
 async def test_a_board_that_is_too_slow_is_explained(room, expect_reason):
     room.reset_server(lag=AGENT_POLLS)
     expect_reason(await fence(as_in_manual(room, REDFISH, power_timeout="1")), "waiting to power OFF")
