@@ -28,10 +28,10 @@ from hamail.core.model.protection import (
     StepState,
     StepView,
     is_test_password,
-    wiring_of,
 )
 from hamail.core.model.state import ClusterState, Severity
 from hamail.core.model.status import Status
+from hamail.core.state.proof_of_stop import has_passed_fence_test
 from hamail.system.text import lists
 
 # This stands in for the record of a node that has not reported its facts.
@@ -340,20 +340,12 @@ def _nodes_with_fences(state: ClusterState) -> list[NodeName]:
     return [node for node in sorted(servers) if state.spec.fence_devices_for(node)]
 
 
-def _has_passed_fence_test(state: ClusterState, name: NodeName) -> bool:
-    """True if this machine was fenced in a test and has rejoined, and its first devices are still wired the same."""
-    node = state.node(name)
-    test = node.fence_test
-    if test is None or not _machine(state, name).since < test.fenced < node.joined_at:
-        return False
-    first_choice = state.spec.paired_devices(state.spec.fence_devices_for(name)[0], name)
-    if any(device.name in node.said and not node.said[device.name].on for device in first_choice):
-        return False
-    return test.wiring == {device.name: wiring_of(device, name) for device in first_choice}
-
-
 def untested_fences(state: ClusterState) -> list[NodeName]:
-    return [node for node in _nodes_with_fences(state) if not _has_passed_fence_test(state, node)]
+    return [
+        node
+        for node in _nodes_with_fences(state)
+        if not has_passed_fence_test(state, state.spec.fence_devices_for(node)[0], node)
+    ]
 
 
 def _check_fence_test(state: ClusterState, _status: Status) -> Finding | None:

@@ -145,6 +145,8 @@ class Checker(Findings):
         self.client_moves.proposed(machine, command)
         if isinstance(command, c.FenceDone) and command.ok:
             self.fences.proposed(machine.name, command)
+        if isinstance(command, c.OwnerLost):
+            self.fences.declared_lost(machine.name, command)
 
     def committed(self, before: ClusterState, command: c.AnyCommand, outcome: c.Outcome) -> None:
         self.configuration.committed(before, command, outcome, self.world.state)

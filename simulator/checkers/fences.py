@@ -3,12 +3,14 @@
 - S2: A node only counts as fenced when a device has confirmed it.
 - S12: A fence hits its target, and never a node that rightly holds its groups. Mail servers never all fence each other.
 - S23: A running node is not fenced for a failed stop while the shared disk works on no node.
+- S25: A device ends the wait for a silent node only if that node has been without power since its last heartbeat.
 """
 
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import RequiredProof
+from hamail.core.model.reason import reason_code
 from hamail.core.model.state import ClusterState, Phase, Trigger
 from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES, HELD_PHASES
 from hamail.core.state.proof_of_stop import is_manual_failover as asked_for
@@ -32,6 +34,7 @@ class FenceChecker:
         self._orders: dict[LogIndex, NodeName] = {}
         self._confirmed: set[LogIndex] = set()  # A device has confirmed these fences.
         self._off_by_fence: set[NodeName] = set()
+        self._booted_ns: dict[NodeName, int] = {}
         # A device has falsely confirmed these fences. The value is True if the cluster already distrusted it.
         self._lies: dict[LogIndex, bool] = {}
         # Each cut is (at_ns, log index of the fence, node that lost its power).
@@ -87,6 +90,16 @@ class FenceChecker:
         self._confirmed.add(order)
         self._findings.hazard(Hazard.FENCE_LIES)
 
+    def declared_lost(self, by: NodeName, command: c.OwnerLost) -> None:
+        """Check a loss that a device has hastened. Nobody can know of a device that has only just been miswired."""
+        if reason_code(command.reason) != "move.owner_off":
+            return
+        world, node = self._findings.world, command.node
+        heard_ns = min(self._heartbeats.last_heard_ns(node, voter) for voter in command.voters)
+        excused_ns = max(self._booted_ns.get(node, 0), world.grid.misreported_ns.get(node, 0))
+        if world.machines[node].powered and excused_ns < heard_ns:
+            self._findings.found("S25", command.group, f"{by} stops waiting for {node}, which has had power throughout")
+
     def result_reported(self, notice: a.FenceResult) -> None:
         if not notice.ok or notice.order in self._lies:
             return
@@ -132,3 +145,4 @@ class FenceChecker:
 
     def powered_on(self, node: NodeName) -> None:
         self._off_by_fence.discard(node)
+        self._booted_ns[node] = self._findings.world.now_ns

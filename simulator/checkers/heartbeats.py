@@ -39,6 +39,9 @@ class Heartbeats:
             heard.since_ns = now_ns
         heard.last_ns, heard.arrived_ns = now_ns, self._world.machines[receiver].local_ns
 
+    def last_heard_ns(self, sender: NodeName, receiver: NodeName) -> int:
+        return self._heard[sender][receiver].last_ns
+
     def may_be_restarting(self, sender: NodeName, receiver: NodeName) -> bool:
         """Return True if the time since the last heartbeat arrived is no longer than a restart of hamaild may take."""
         state = self._world.state

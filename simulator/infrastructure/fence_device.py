@@ -33,6 +33,9 @@ class Powered(Protocol):
 
     powered: bool
 
+    @property
+    def paused(self) -> bool: ...
+
     def power_on(self) -> None: ...
 
     def power_off(self) -> None: ...
@@ -47,6 +50,7 @@ class PowerGrid:
         self._state = state
         self._cut: dict[NodeName, set[DeviceName]] = {}
         self.cutting = Signal[[RunFence, NodeName, NodeName]]()  # The nodes are the sender and the one that is hit.
+        self.misreported_ns: dict[NodeName, int] = {}  # When a miswired device last reported on each node.
         self.lied = Signal[[LogIndex, bool]]()  # The flag is True if the cluster already distrusts the device.
 
     def cut(self, device: DeviceName, node: NodeName) -> bool:
@@ -74,6 +78,8 @@ class FenceDevice:
         self.name = name
         self.mode = DeviceMode.WORKS
         self.takes_ms = 200.0
+        self.check_ms = 50
+        self.suspends = False  # If True, it is a hypervisor that reports a paused machine as off.
         self.unreachable_from: set[NodeName] = set()
         self.mixed_up_with: NodeName | None = None  # In the mode WRONG, this node loses its power.
 
@@ -89,7 +95,9 @@ class FenceDevice:
 
     def reports_off(self, grid: PowerGrid, node: NodeName) -> bool:
         """Return True if the device reports the node as off, whether or not that is true."""
-        if self.mode in (DeviceMode.UNUSED, DeviceMode.REWIRED):
+        if self.mode in (DeviceMode.UNUSED, DeviceMode.REWIRED, DeviceMode.WRONG):
+            grid.misreported_ns[node] = grid.ctx.now_ns
+        if self.mode in (DeviceMode.UNUSED, DeviceMode.REWIRED) or (self.suspends and grid.machines[node].paused):
             return True
         return grid.is_off(self.name, self.hit_instead_of(grid, node) if self.mode is DeviceMode.WRONG else node)
 

@@ -22,7 +22,6 @@ from simulator.node.host import Host
 from simulator.node.host_state import StopCause
 from simulator.node.watchdog import Watchdog
 
-CHECK_FENCE_MS = 50.0
 SWITCH_ON_MS = 200
 CHECK_SPARE_MS = 500.0
 CHECK_DISK_MS, HUNG_DISK_MS = 20.0, 6000.0
@@ -112,7 +111,7 @@ class Executor:
             case a.RunFence():
                 self._run_fence(r)
             case a.CheckFence():
-                self.after(CHECK_FENCE_MS, lambda: self.notify(self._check_fence(r)))
+                self.after(self.host.site.devices[r.device].check_ms, lambda: self.notify(self._check_fence(r)))
             case a.SwitchOn():
                 self._switch_on(r)
             case CheckSpare():
@@ -333,7 +332,9 @@ class Executor:
         problem = device.problem(self.host.name)
         plugs = {node: (plug,) if isinstance(plug, str) else plug for node, plug in r.plugs.items()}
         off = {} if problem else {n: p if device.reports_off(grid, n) else () for n, p in plugs.items()}
-        return a.FenceChecked(device=r.device, ok=not problem, detail=problem, off=off)
+        return a.FenceChecked(
+            device=r.device, ok=not problem, detail=problem, off=off, took_ms=device.check_ms, id=r.id
+        )
 
     def _switch_on(self, r: a.SwitchOn) -> None:
         site = self.host.site

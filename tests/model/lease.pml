@@ -59,6 +59,7 @@ byte c = 1; byte owner[LOG+1]; byte epoch[LOG+1]; byte phase[LOG+1];
 bool known[2]; bool this_life[2];         /* does the log know the node; is it the node's present life that it knows */
 byte fence_at = 0; byte fence_of = 0;     /* fence: 0 none, 1 ordered, 2 carried out and not yet reported */
 bool half_cut = false;                    /* one of two power supplies is without power */
+bool found_off[2];                        /* a device has reported the node as off, at any earlier time */
 bool seen_on = false; byte fence_by = 0;  /* has the right device said on of a running node; which one is at work */
 
 /* ---- voters */
@@ -331,7 +332,18 @@ byte lost_ago = 0; byte gained_ago = 0;
 #define FED false
 #define HALF
 #endif
-#define FENCE ORDER(0) ORDER(1) CHECK CUT_FIRST HALF \
+#ifdef EARLY_OFF     /* the report ends the wait for heartbeats, however late it arrives */
+#ifdef BUG_EARLY_OFF_IS_PROOF
+#define HASTEN(i) APPEND(NOBODY,epoch[c],IDLE); NEWS
+#else
+#define HASTEN(i) APPEND(i,epoch[c],WAITING)
+#endif
+#define ASK(i) :: d_step { (!up[i] || ill[i]==VM_PAUSED) && !found_off[i] -> SAY(found off,i); found_off[i]=true } \
+  :: d_step { found_off[i] && owner[c]==i && phase[c]==HELD && c<LOG -> SAY(lost early,i); found_off[i]=false; HASTEN(i) }
+#else
+#define ASK(i)
+#endif
+#define FENCE ORDER(0) ORDER(1) CHECK CUT_FIRST HALF ASK(0) ASK(1) \
   :: d_step { fence_at==1 && !FED -> SAY(fence carried out on,fence_of); if :: WORKS -> CUT :: else fi; half_cut=false; fence_at=2 } \
   :: d_step { fence_at==1 || (fence_at==2 && !PROVES) -> fence_at=0; fence_of=0; half_cut=false } /* failed, or never answered */ \
   :: d_step { CUT_OFF && PROVES && (owner[c]!=fence_of || c<LOG) -> SAY(fence reported of,fence_of); fence_at=0; known[fence_of]=false; \

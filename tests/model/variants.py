@@ -47,6 +47,7 @@ FENCE = "L=1 LOG=4 FENCING"
 SUPPLIES = "FENCING_ONLY TWO_SUPPLIES"
 WRONG = "FENCING_ONLY WRONG_DEVICE"
 HIDDEN = "FENCING_ONLY HIDDEN_SUPPLY REBOOTS=1"
+EARLY = "L=1 LOG=3 FENCING FENCING_ONLY EARLY_OFF REBOOTS=1 VM_PAUSES=1"
 VM = "LOG=3 VM_PAUSES=1"
 
 VARIANTS = (
@@ -73,6 +74,7 @@ VARIANTS = (
     safe(
         "fence_wrong_device", "one of two devices switches nothing, and says off of running nodes", f"{FENCE} {WRONG}"
     ),
+    safe("fence_early_off", "a report of off ends the wait, even if it is old or about a paused VM", EARLY),
     safe("fence_hidden_supply", "a cut leaves the node running, and it is heard on", f"{FENCE} {HIDDEN}"),
     safe("claim_vm", "a paused VM with a lease only: the claim still keeps the order", f"{VM} S4_ONLY CLAIM"),
     safe(
@@ -122,6 +124,7 @@ VARIANTS = (
         f"{HUNG} BUG_NO_HARD_DEADLINE",
     ),
     wrong("fence_lies", "the device says off, the machine is on", f"{FENCE} FENCING_ONLY BUG_FENCE_LIES"),
+    wrong("early_off_is_proof", "an early report of off replaces the fence", f"{EARLY} BUG_EARLY_OFF_IS_PROOF"),
     wrong("fence_assumed", "a fence that did not answer is taken for done", f"{FENCE} FENCING_ONLY BUG_FENCE_ASSUMED"),
     wrong(
         "half_cut_is_off",

@@ -173,6 +173,11 @@ def _declare_owner_lost(state: ClusterState, facts: Facts, name: GroupName, node
         silent_ms=owner.silent_ms,
         voters=owner.accusers,
     )
+    if owner.found_off_by and owner.silent_ms < state.spec.detection_ms:
+        why = reason(
+            "move.owner_off", voters=lost.voters, node=node, silent_ms=lost.silent_ms, device=owner.found_off_by
+        )
+        lost = replace(lost, reason=why)
     return [lost, *_order_next_fence(state, facts, node, reason("fence.not_heard", node=node))]
 
 

@@ -17,6 +17,7 @@ from hamail.core.model.base import Evidence, GroupName, Milestone, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, ResourceSpec, Timings
 from hamail.core.model.fence_kinds import finds_vm_on_any_host
 from hamail.core.model.preflight import PhaseBudget
+from hamail.core.model.reason import reason_code
 from hamail.core.model.state import ClusterState, Move, Trigger
 from hamail.core.state.proof_of_stop import why_lease_expiry_is_no_proof
 from hamail.core.timing import stretched_ms
@@ -36,10 +37,16 @@ class UsualDuration(Struct, frozen=True, kw_only=True):
 
 
 def usual_detect_time(state: ClusterState, group: GroupName) -> UsualDuration:
-    """Return the usual time from the owner's last heartbeat until it is declared lost."""
-    return _median_duration(
-        state, group, lambda move: move.silent_ms if move.trigger is Trigger.NODE_LOST and move.silent_ms else None
-    )
+    """Return the usual time from the owner's last heartbeat until it is declared lost.
+
+    A wait that a fence device has ended is left out, because the device does not notice every loss.
+    """
+
+    def took(move: Move) -> int | None:
+        is_full_wait = move.trigger is Trigger.NODE_LOST and reason_code(move.reason) != "move.owner_off"
+        return move.silent_ms if is_full_wait and move.silent_ms else None
+
+    return _median_duration(state, group, took)
 
 
 def usual_fence_time(state: ClusterState, group: GroupName) -> UsualDuration:

@@ -22,7 +22,7 @@ from hamail.core.explain import why
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import EDITION, Edition, Epoch, GroupName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, Timings
-from hamail.core.model.executor_messages import Accepted, AnyNotice, ExtendDeadlines
+from hamail.core.model.executor_messages import Accepted, AnyNotice, ExtendDeadlines, FenceChecked
 from hamail.core.model.peer_messages import (
     AnyMessage,
     Heartbeat,
@@ -157,6 +157,8 @@ class Engine:
         self._read_clocks(now_ns, at_ms)
         self.served.step()
         self.members = failure_detector.tick(self.members, now_ns, self.timings)
+        if not self.fatal_problem:
+            self.local.fences.early.step()
         if self.pacer.is_full_tick_due():
             self._full_tick()
         else:
@@ -211,6 +213,8 @@ class Engine:
         self._begin_event(now_ns, at_ms)
         self.served.on_notice(notice)
         self.local.on_notice(notice)
+        if isinstance(notice, FenceChecked):
+            self.pacer.on_device_checked()
         if self.reacts_at_once and not self.fatal_problem:
             self.local.step()
         return self._take_effects()
@@ -405,6 +409,8 @@ class Engine:
         members = failure_detector.record_heartbeat(self.members, sender, beat, now_ns)
         if failure_detector.was_long_silent(self.members, sender, now_ns, self.timings):
             members = failure_detector.extend_timeouts_after_outage(self.members, members, now_ns, self.timings)
+        for node, found in beat.found_off.items():
+            members = failure_detector.record_found_off(members, node, found)
         self.members = members
         if sender in members.voters:
             self.clocks.record_peer_clock(sender, beat.at_ms, now_ns)

@@ -118,6 +118,7 @@ class HeartbeatSender:
             gateway=own_facts.gateway,
             first_network=own_facts.first_network,
             relayed=self._conditions_to_relay(),
+            found_off={name: peer.found_off for name, peer in self.ctx.members.peers.items() if peer.found_off},
         )
 
     def _conditions_to_relay(self) -> dict[NodeName, NodeCondition]:

@@ -81,6 +81,7 @@ def peer_facts(ctx: EngineContext, clocks: ClusterClock, name: NodeName) -> Node
         suspected=failure_detector.is_majority(ctx.members, accusers),
         accusers=accusers,
         silent_ms=failure_detector.total_silence_ms(ctx.members, name, ctx.now_ns),
+        found_off_by=failure_detector.found_off_by(ctx.members, name, accusers),
         ready=beat is not None and beat.ready,
         detail=detail,
         cause=cause,

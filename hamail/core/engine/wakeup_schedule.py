@@ -97,6 +97,7 @@ class WakeupScheduler:
             due_ns = self.ctx.now_ns + self.heartbeats.timings.tick_ms * MS
         else:
             due_ns = self.local.next_renewal_ns(self.heartbeats.due_ns)
+        due_ns = self.local.fences.early.next_check_ns(due_ns)
         if self.ctx.now_ns < self.lead.ask_again_ns:
             due_ns = min(due_ns, self.lead.ask_again_ns)
         self.due_ns = failure_detector.next_deadline_ns(self.ctx.members, self.ctx.now_ns, due_ns, self.ctx.timings)
@@ -105,6 +106,11 @@ class WakeupScheduler:
         if due_ns < self.due_ns:
             self.due_ns = due_ns
             self.on_earlier_wake()
+
+    def on_device_checked(self) -> None:
+        """Wake up at once if the answer of a fence device has ended the wait for a silent node."""
+        if any(peer.found_off for peer in self.ctx.members.peers.values()):
+            self._wake_by(self.ctx.now_ns)
 
     def on_release_answer(self, answer: ReleaseAnswer) -> None:
         """Wake up at once after a yes, which may complete a majority. After a no, wake up in time to ask again."""

@@ -459,6 +459,7 @@ class FenceChecked(Notice, frozen=True, kw_only=True, tag="fence_checked"):
     detail: str
     off: dict[str, tuple[str, ...]] = {}  # The plugs that are off, for each target that the device reported on.
     took_ms: int = 0  # How long the device took to answer for all plugs; 0 if that is unknown.
+    id: int = 0  # The request that began the check; 0 if that is unknown. Later requests may share its result.
 
 
 class SwitchOn(Request, frozen=True, kw_only=True, tag="switch_on"):

@@ -75,6 +75,13 @@ class NodeCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):
     clients: dict[GroupName, ClientAccess] = {}  # For each group that the sender runs, whether clients reach it.
 
 
+class FoundOff(Struct, frozen=True):
+    """A fence device has reported a silent node as off, in a check that began after the node's last heartbeat."""
+
+    device: DeviceName
+    last_beat_ms: int  # The `at_ms` of that heartbeat. The report says nothing to a node that has had another one.
+
+
 class Heartbeat(NodeCondition, Message, frozen=True, kw_only=True, tag_field="type", tag="heartbeat"):
     """Shows that the sender is alive, and reports its condition and the age of each peer's last heartbeat."""
 
@@ -85,6 +92,7 @@ class Heartbeat(NodeCondition, Message, frozen=True, kw_only=True, tag_field="ty
     served_ms: dict[GroupName, int] = {}
     # Only from the coordinator: the condition of each node that it hears, but that another node misses.
     relayed: dict[NodeName, NodeCondition] = {}
+    found_off: dict[NodeName, FoundOff] = {}
 
     def condition(self) -> NodeCondition:
         return NodeCondition(**{name: getattr(self, name) for name in NodeCondition.__struct_fields__})

@@ -111,6 +111,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     suspected: bool = False  # True if a majority of voters no longer receive heartbeats from the node.
     accusers: tuple[NodeName, ...] = ()  # The voters that no longer receive heartbeats from the node.
     silent_ms: int = 0
+    found_off_by: DeviceName = ""  # The fence device that has reported the node as off since its last heartbeat.
     ready: bool = False  # True if the node's executor is connected and its state file is healthy.
     detail: str = ""
     cause: Reason | None = None  # `detail` as a reason code.

@@ -16,6 +16,7 @@ from hamail.core.model.cluster_spec import FenceDeviceSpec
 from hamail.core.model.fence_kinds import device_kind, uses_reservations
 from hamail.core.model.state import FenceOrder
 from hamail.core.node import power_requests
+from hamail.core.node.early_checks import EarlyChecker
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.node.fence_crosscheck import DeviceCrosscheck, last_heard_boot
 from hamail.core.node.fence_outcomes import FenceOutcomeFinder
@@ -159,6 +160,7 @@ class FenceRunner:
         self._join_waits: dict[NodeName, JoinWait] = {}
         self._check_ns: dict[DeviceName, int] = {}  # When each device is checked next. No entry means now.
         self._check_requests: dict[DeviceName, int] = {}  # The request id of each fence device's last check.
+        self.early = EarlyChecker(ctx, host)
         self._crosscheck = DeviceCrosscheck(ctx)
         self._outcomes = FenceOutcomeFinder(ctx)
         self._power = PowerOnRunner(ctx, host, reports, self.send_request)
@@ -214,6 +216,8 @@ class FenceRunner:
     def on_device_checked(self, n: a.FenceChecked) -> None:
         if n.device not in self.ctx.state.spec.fencing:
             return  # Ignore the result, because the fence device has been removed from the configuration.
+        if self.early.on_check_result(n) and self._check_requests.get(n.device, 0) < n.id:
+            return  # An early check often meets a network fault, which must not make the device count as failing.
         self._crosscheck.on_check_result(n)
         self._outcomes.on_check_result(n)
         self._answers[n.device] = "" if n.ok else n.detail or "no reason given"

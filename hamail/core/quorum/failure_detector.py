@@ -6,7 +6,8 @@ setting `detection`. A node is *suspected* only when a majority of all voters mi
 therefore causes no failover while a third node reaches both.
 
 A node that was itself stalled waits longer before it misses its peers. A node that had lost contact with the majority
-also waits longer, because the fault may have been in its own link, or in all links.
+also waits longer, because the fault may have been in its own link, or in all links. The wait is shorter for a node
+that a fence device has reported as off (`core/node/early_checks.py`).
 """
 
 from collections.abc import Collection
@@ -15,9 +16,9 @@ from itertools import combinations
 import msgspec
 from msgspec import Struct
 
-from hamail.core.model.base import NodeName
+from hamail.core.model.base import DeviceName, NodeName
 from hamail.core.model.cluster_spec import Timings
-from hamail.core.model.peer_messages import Heartbeat
+from hamail.core.model.peer_messages import FoundOff, Heartbeat
 from hamail.core.timing import STRETCH_ABOVE_MS, derive, round_up_to_ticks, stretched_ms
 
 MS = 1_000_000  # Nanoseconds per millisecond.
@@ -45,6 +46,7 @@ class PeerLiveness(Struct, frozen=True, kw_only=True):
     deaf_ns: int = 0  # How long this node was itself cut off from the majority since the peer's last heartbeat.
     # The arrival time of the last heartbeat before the peer's hamaild crashed; 0 if no crash is known.
     crashed_ns: int = 0
+    found_off: FoundOff | None = None  # The peer's next heartbeat removes this report.
 
 
 class Membership(Struct, frozen=True, kw_only=True):
@@ -120,7 +122,28 @@ def was_long_silent(members: Membership, sender: NodeName, now_ns: int, timings:
 
     Its new heartbeat may then restore this node's contact with a majority.
     """
-    return now_ns - members.peers[sender].spoke_ns >= CUT_OFF_HEARTBEATS * timings.heartbeat_ms * MS
+    return now_ns >= long_silence_ns(members.peers[sender], timings)
+
+
+def long_silence_ns(peer: PeerLiveness, timings: Timings) -> int:
+    """Return when the peer will have sent no heartbeats for several intervals."""
+    return peer.spoke_ns + CUT_OFF_HEARTBEATS * timings.heartbeat_ms * MS
+
+
+def record_found_off(members: Membership, node: NodeName, found: FoundOff) -> Membership:
+    """Stop waiting for a node that is off, unless the report does not follow the node's last heartbeat."""
+    peer = members.peers.get(node)
+    if peer is None or peer.heartbeat is None or peer.heartbeat.at_ms != found.last_beat_ms or peer.found_off == found:
+        return members
+    peer = msgspec.structs.replace(peer, found_off=found)
+    return msgspec.structs.replace(members, peers={**members.peers, node: peer})
+
+
+def found_off_by(members: Membership, node: NodeName, accusing: tuple[NodeName, ...]) -> DeviceName:
+    """Return the device because of whose report one of these nodes misses `node`, or ""."""
+    beats = (members.peers[name].heartbeat for name in accusing if name != members.me)
+    reports = (members.peers[node].found_off, *(beat.found_off.get(node) for beat in beats if beat is not None))
+    return next((report.device for report in reports if report is not None), "")
 
 
 def extend_timeouts_after_outage(before: Membership, m: Membership, now_ns: int, t: Timings) -> Membership:
@@ -285,6 +308,8 @@ def has_heartbeat_timed_out(members: Membership, node: NodeName, now_ns: int, ti
 
 def _heartbeat_deadline_ns(peer: PeerLiveness, timings: Timings) -> int:
     limit_ms = timings.detection_ms if peer.heartbeat is not None else max(timings.settle_ms, timings.detection_ms)
+    if peer.found_off is not None:
+        limit_ms = CUT_OFF_HEARTBEATS * timings.heartbeat_ms
     return max(peer.excused_until_ns, peer.heard_ns + limit_ms * MS)
 
 

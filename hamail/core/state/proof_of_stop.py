@@ -15,6 +15,7 @@ from hamail.core.model import fence_kinds
 from hamail.core.model.base import DeviceName, GroupName, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, accepts_lease_expiry
 from hamail.core.model.fence_kinds import possible_state_when_off, switches_power
+from hamail.core.model.protection import wiring_of
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.state import ClusterState, FenceDeviceReport, GroupState, Maintenance, NodeState, Phase, Trigger
 from hamail.core.state import replica_eligibility
@@ -243,6 +244,18 @@ def is_silent_without_spare(group_state: GroupState) -> bool:
 def may_power_cycle(state: ClusterState, target: NodeName) -> bool:
     """True if a fence may switch a seemingly off virtual machine on and off again, to rule out that it is suspended."""
     return all_groups_require_fencing(state.spec, target) and state.node(target).refuted is None
+
+
+def has_passed_fence_test(state: ClusterState, device: FenceDeviceSpec, target: NodeName) -> bool:
+    """True if the device, as it is wired now, has fenced this machine in a test, and the machine has rejoined."""
+    node = state.node(target)
+    test = node.fence_test
+    if test is None or not (node.machine.since if node.machine else 0) < test.fenced < node.joined_at:
+        return False
+    devices = state.spec.paired_devices(device, target)
+    if any(part.name in node.said and not node.said[part.name].on for part in devices):
+        return False
+    return test.wiring == {part.name: wiring_of(part, target) for part in devices}
 
 
 def why_off_proves_nothing(

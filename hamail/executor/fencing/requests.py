@@ -326,7 +326,12 @@ class FenceRequests:
             self._checking.discard(request.device)
         self._send_notice(
             a.FenceChecked(
-                device=request.device, ok=not result.why, detail=result.why, off=dict(result.off), took_ms=took_ms
+                device=request.device,
+                ok=not result.why,
+                detail=result.why,
+                off=dict(result.off),
+                took_ms=took_ms,
+                id=request.id,
             )
         )
 

@@ -72,7 +72,7 @@ async def test_a_second_check_of_a_device_is_answered_with_the_first(fences):
         await turns()
     slow.go.set()
     await turns()
-    assert slow.begun == ["check pdu"] and told == [FenceChecked(device="pdu", ok=True, detail="", took_ms=ANY)]
+    assert slow.begun == ["check pdu"] and told == [FenceChecked(device="pdu", ok=True, detail="", took_ms=ANY, id=ANY)]
 
 
 async def test_two_checks_that_wait_for_a_fence_are_one(fences):

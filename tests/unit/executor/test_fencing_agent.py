@@ -291,7 +291,7 @@ async def test_check_through_the_executor(fence, expect_message):
     async with world(fence) as w:
         assert w.ask(CheckFence, **check_request(fence)) == ""
         assert await w.wait_for(FenceChecked) == FenceChecked(
-            device="pdu", ok=True, detail="", off={"n1": (), "n2": ()}
+            device="pdu", ok=True, detail="", off={"n1": (), "n2": ()}, id=1
         )
         (fence / "secret").write_text("wrong")
         assert w.ask(CheckFence, **check_request(fence)) == ""

@@ -12,7 +12,7 @@ it. Old entries are replayed after each restart, so the rules of older editions 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, Evidence, GroupName, Milestone, NodeName, ResourceName
 from hamail.core.model.cluster_spec import RequiredProof
-from hamail.core.model.reason import Reason, Text, reason
+from hamail.core.model.reason import Reason, Text, reason, reason_code
 from hamail.core.model.state import GroupState, Phase, Severity, TimedSetting, Trigger
 from hamail.core.state import edition_0, manual_mount_cleanup
 from hamail.core.state.changes import failure_records, replica_records
@@ -378,7 +378,8 @@ def owner_lost(tx: Transaction, command: c.OwnerLost) -> None:
     if len(set(command.voters) & set(tx.spec.voters())) < tx.spec.majority():
         raise Rejected(reason("refused.too_few_miss", count=len(command.voters), node=command.node))
     why = reason("move.owner_silent", voters=command.voters, node=command.node, silent_ms=command.silent_ms)
-    _begin_failover(tx, command, Trigger.NODE_LOST, why)
+    is_found_off = reason_code(command.reason) == "move.owner_off"
+    _begin_failover(tx, command, Trigger.NODE_LOST, command.reason if is_found_off else why)
     # Record how long the owner sent no heartbeats. Skip this if the owner was lost while it was receiving the group in
     # an unfinished move, because that move's duration already includes the time.
     if tx.open_move_to_current_owner(command.group) is None:

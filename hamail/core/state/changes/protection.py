@@ -1,7 +1,7 @@
 """Records the facts behind hamail's checklist of set-up steps that are still open (ADR 71).
 
 These facts are the fingerprints of each node's secrets, the steps that an administrator has completed or declined, and
-the tests of fence devices. No failover depends on them.
+the tests of fence devices. No failover depends on them, but a tested device can make one begin sooner.
 """
 
 from msgspec.structs import replace

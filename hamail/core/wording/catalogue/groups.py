@@ -40,6 +40,10 @@ WORDING = {
     "move.still_running": "{why}; {group} counts as still running there.",
     "move.not_stopped": "could not stop it<< ({why})>>",
     "move.owner_silent": "{voters:series} have not heard from {node} for {silent_ms:seconds} s.",
+    "move.owner_off": (
+        "{voters:series} have not heard from {node} for {silent_ms:seconds} s, and did not wait longer, "
+        "because {device} reported it as off."
+    ),
     "move.owner_behind": "it is online, but has not followed the log for {behind_ms:seconds} s<< ({detail})>>.",
     "move.node_lost": "was lost",
     "move.node_stuck": "did not follow the log",
