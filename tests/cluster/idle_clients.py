@@ -62,7 +62,9 @@ def idle(lab: Lab, address: str, login: str, place: str = "client", *, with_tls:
         lines.readline()
         link.sendall(f"a LOGIN {login}\r\nb SELECT INBOX\r\nc IDLE\r\n".encode())
         assert any(line.startswith(b"+") for line in lines), "the login has failed"
-    return socket.socket(fileno=link.detach())
+    plain = socket.socket(fileno=link.detach())
+    plain.settimeout(PATIENCE_S)
+    return plain
 
 
 def until_listed(lab: Lab, node: str, link: socket.socket) -> None:

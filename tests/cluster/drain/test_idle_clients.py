@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address
 
 import pytest
 
@@ -38,6 +39,13 @@ def links(world: World) -> Iterator[dict[str, socket.socket]]:
         yield links
 
 
+def wait_until_told(world: World, links: dict[str, socket.socket]) -> None:
+    with ThreadPoolExecutor() as pool:
+        greeted = pool.submit(idle_clients.first_greeting_s, world.lab, world.lab.addresses.vip)
+        told_s = idle_clients.until_told(links)
+    print("ms after the first greeting:", {name: round(1000 * (at - greeted.result())) for name, at in told_s.items()})
+
+
 def cut_power(world: World) -> None:
     world.lab.cut(world.active)
 
@@ -50,10 +58,7 @@ def cut_off(world: World) -> None:
 def test_a_failover_is_noticed(world: World, links: dict[str, socket.socket], fault: Callable[[World], None]) -> None:
     spare = other(world.active)
     fault(world)
-    with ThreadPoolExecutor() as pool:
-        greeted = pool.submit(idle_clients.first_greeting_s, world.lab, world.lab.addresses.vip)
-        told_s = idle_clients.until_told(links)
-    print("ms after the first greeting:", {name: round(1000 * (at - greeted.result())) for name, at in told_s.items()})
+    wait_until_told(world, links)
     world.until_active(spare)
 
 
@@ -85,6 +90,39 @@ def test_a_node_that_comes_back_as_active_tells_its_own_clients(world: World, li
     world.ctl(WITNESS, f"standby {other(active)} --yes --force")
     lab.cut(active)
     lab.on(active)
-    idle_clients.until_told(links)
+    wait_until_told(world, links)
     world.until_active(active, 60)
     world.ctl(WITNESS, f"unstandby {other(active)}")
+
+
+def test_after_an_emergency_stop_only_the_connections_that_have_ended_are_reset(
+    world: World, links: dict[str, socket.socket]
+) -> None:
+    lab, active = world.lab, world.active
+    world.ctl(WITNESS, f"standby {other(active)} --yes --force")
+    lab.isolate(active)
+    world.until(lambda: not world.holds(active), 60, "the node stops its group")
+    lab.heal()
+    with links.pop("other port") as survivor:  # Its server is not part of the group, and has kept running.
+        wait_until_told(world, links)
+        world.until_active(active, 60)
+        survivor.sendall(b"NOOP\r\n")
+        assert any(line.startswith(b"250") for line in survivor.makefile("rb"))
+    world.ctl(WITNESS, f"unstandby {other(active)}")
+
+
+def test_an_address_that_is_added_while_mail_runs_is_covered(world: World) -> None:
+    lab, source, spare = world.lab, world.source(), other(world.active)
+    added = str(ip_address(lab.addresses.vip) + 1)
+    with idle_clients.idle(lab, lab.addresses.vip, LOGIN) as healthy:
+        idle_clients.until_listed(lab, world.active, healthy)
+        resource = f'[groups.mail.resources.more]\nagent = "hamail:vip"\nparameters = {{ address = "{added}/24" }}'
+        world.apply(f"{source}\n{resource}\n")
+        world.until(lambda: world.group()["resources"].get("more") == "up", 30, "the address is added")
+        link = idle_clients.idle(lab, added, LOGIN)
+        idle_clients.until_listed(lab, world.active, link)
+        healthy.sendall(b"DONE\r\n")
+        assert any(line.startswith(b"c OK") for line in healthy.makefile("rb"))
+    cut_power(world)
+    idle_clients.until_told({"added": link})
+    world.until_active(spare, 60)
