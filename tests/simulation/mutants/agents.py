@@ -120,7 +120,7 @@ def hunt_vip(seed):
         "note_prefix": lambda _call: "mutant.vip",
         "write_note": lambda *_given: None,
         "start_background": lambda *_given, **_how: None,
-        "saved_state": SimpleNamespace(take_prepared_lookup=lambda _name: None),
+        "saved_state": SimpleNamespace(take_prepared_lookup=lambda _name: None, find_background=lambda _name: None),
     }
     kept = {name: getattr(VIP, name) for name in seams}
     call = SimpleNamespace(
