@@ -114,9 +114,12 @@ class Outcome(NamedTuple):
 def count(job: Job) -> Tally:
     """Return what `merge` would do now. Raises HamailError."""
     with job.syncer.user_sync(job.name, without_working_folders(job.user)) as sides:
-        sides.leave_out_closed_here()
-        sides.leave_out_closed_there()
-        decision = dsync.with_retries(LISTING_TRIES, job.comparison(sides).decide)
+        try:
+            decision = job.comparison(sides).decide()
+        except HamailError:  # The search for closed folders costs more than the listing, which fails if there is one.
+            sides.leave_out_closed_here()
+            sides.leave_out_closed_there()
+            decision = dsync.with_retries(LISTING_TRIES, job.comparison(sides).decide)
         return Tally(decision.counts, job.space_needed(decision), _whole_folders(sides, sides.closed))
 
 

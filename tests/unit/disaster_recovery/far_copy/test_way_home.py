@@ -194,6 +194,23 @@ def test_a_plan_shows_no_zeros_for_mail_that_it_cannot_count():
     inside(uncounted)
 
 
+def with_a_closed_folder(side):
+    sites = taken_over()
+    place = getattr(sites, side)
+    doveadm_with_input(sites, place, b"", "mailbox", "create", "-u", "ann", "Shut")
+    save(sites, sites.far, "ann", "new")
+    (place.home("ann") / "mail/.Shut").chmod(0)
+    _, plan = merge(sites, "--dry-run")
+    assert list(plan["unmerged"]) == ["ann"] and "Shut" in plan["unmerged"]["ann"], plan
+    assert plan["mails"]["added"] == 1, plan
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("side", ["main", "far"])
+def test_a_plan_names_a_folder_that_cannot_be_opened_and_counts_the_others(side):
+    inside(with_a_closed_folder, side)
+
+
 def beyond_the_mailboxes():
     sites = usual_sites("maildir")
     main, far = sites.main, sites.far
