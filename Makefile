@@ -11,7 +11,7 @@ HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(if $(PLA
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all ci-test unit-test model cluster-test profiles nights machines bench-migration histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean proof
+.PHONY: screens manual schemas diagrams help venv packages check test test-without-root test-all ci-test unit-test model cluster-test profiles nights machines bench-migration bench-features histories bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean proof
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
@@ -79,6 +79,9 @@ machines: packages venv ## the guide for rented servers on three whole machines 
 
 bench-migration: packages venv ## time and outage while a running server becomes a pair (GB=10 LUN_GB=15.5)
 	@$(BIN)/python -m tests.profiles.bench --gb $(or $(GB),10) $(if $(LUN_GB),--lun-gb $(LUN_GB))
+
+bench-features: packages venv ## each command beside the tool that does its bare work, at two sizes (PROFILE=tls-only SCALES="1 10")
+	@$(BIN)/python -m tests.profiles.bench_features $(if $(PROFILE),--profile $(PROFILE)) $(if $(SCALES),--scales $(SCALES))
 
 histories: venv ## random histories of users, damage and restores, checked by a ledger (COUNT=100 FIRST=0 JOBS=2; FAULT=name: without that safeguard)
 	@tools/setup.sh packages tests lab
