@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.lab import imap_crowd, instruments, probe, senders, waiting
-from tests.lab.bench_results import MoreThan, longest_wait, new_mail, noticed, outage, refused
+from tests.lab.bench_results import MoreThan, longest_answered_wait, longest_wait, new_mail, noticed, outage, refused
 from tests.lab.imap_crowd import Event
 from tests.lab.lab import Lab, LabError
 from tests.lab.probe import NS_PER_MS, Attempt
@@ -49,10 +49,9 @@ class Seen:
             yield outage(what, service), gap.ms
             failed = [one for one in later if one.service == service and not one.ok]
             yield refused(what, service), sum(one.why != probe.TIMEOUT for one in failed)
-        if any(one.why == probe.TIMEOUT for one in later):
-            yield longest_wait(what), MoreThan(NEW_CLIENT_LIMIT_MS)
-        else:
-            yield longest_wait(what), max(one.done - one.started for one in later) / NS_PER_MS
+        waits_ms = [(one.done - one.started) / NS_PER_MS for one in later if one.why != probe.TIMEOUT]
+        yield longest_wait(what), max(waits_ms) if len(waits_ms) == len(later) else MoreThan(NEW_CLIENT_LIMIT_MS)
+        yield longest_answered_wait(what), max(waits_ms)
         greeted_ns = min(gap.end for gap in outages.values())
         gave_up = MoreThan(IDLE_LIMIT_MS)
         yield noticed(what), (self.lost_ns - greeted_ns) / NS_PER_MS if self.lost_ns else gave_up

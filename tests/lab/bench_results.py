@@ -23,6 +23,7 @@ KEEPALIVED = "keepalived-tuned"
 PACEMAKER = "pacemaker-tuned"
 CUT = "power cut"
 SWITCHOVER = "switchover"
+LONGEST_WAIT = "longest wait of any new client, ms"
 GRANT = "power cut, until the grant, ms"
 PSS = "idle active node, PSS MB"
 HELD = "busy switchover, new senders are held, ms"
@@ -97,7 +98,11 @@ def refused(what: str, service: str) -> str:
 
 
 def longest_wait(what: str) -> str:
-    return f"{what}, longest wait of a new client, ms"
+    return f"{what}, {LONGEST_WAIT}"
+
+
+def longest_answered_wait(what: str) -> str:
+    return f"{what}, longest wait of a new client that got an answer, ms"
 
 
 def noticed(what: str) -> str:
@@ -193,6 +198,8 @@ def goals_met(measured: Measured) -> dict[Goal, bool]:
 
 def has_regressed(figure: str, now: Sequence[float], released: Sequence[float]) -> bool | None:
     """Return whether a figure is worse than noise explains, or None if it cannot be judged."""
+    if figure.endswith(LONGEST_WAIT):
+        return None  # Chance decides whether a power cut comes between a client's handshake and its greeting.
     unit = figure.rpartition(", ")[2]
     new = median(now)
     old = median(released)

@@ -29,6 +29,7 @@ from tests.lab.bench_results import (
     Results,
     goals_met,
     has_regressed,
+    longest_answered_wait,
     longest_wait,
     new_mail,
     noticed,
@@ -141,6 +142,8 @@ def test_a_figure_without_a_value_fails(tmp_path: Path, value: float) -> None:
         (HELD, [900, 950, 1300, 5000, 5000], USUAL_MS, False),
         (HELD, [40] * 5, [15] * 5, False),
         (HELD, [5000], [1000], None),
+        (longest_wait(CUT), [MoreThan(15_000)] * 5, USUAL_MS, None),
+        (noticed(CUT), [MoreThan(10_000)] * 5, USUAL_MS, True),
         (CPU, [1.25], [1], False),
         (CPU, [1.35], [1], True),
         (PSS, [62], [61], False),
@@ -220,6 +223,7 @@ def test_what_clients_got_in_a_move() -> None:
         refused(CUT, "smtp"): 2,
         refused(CUT, "imap"): 0,
         longest_wait(CUT): 1030,
+        longest_answered_wait(CUT): 1030,
         noticed(CUT): 55,
         new_mail(CUT): 1200,
     }
@@ -230,7 +234,7 @@ def test_clients_that_give_up_are_not_refused_and_give_only_a_bound() -> None:
     figures = dict(seen.figures(CUT))
     bounds = {figure for figure, value in figures.items() if isinstance(value, MoreThan)}
     assert bounds == {longest_wait(CUT), noticed(CUT), new_mail(CUT)}
-    assert figures[refused(CUT, "imap")] == 0
+    assert (figures[refused(CUT, "imap")], figures[longest_answered_wait(CUT)]) == (0, 1030)
 
 
 async def test_an_idle_client_finds_new_mail_also_after_a_reconnection(monkeypatch: pytest.MonkeyPatch) -> None:
