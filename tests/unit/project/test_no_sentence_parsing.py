@@ -48,6 +48,8 @@ ALLOWED = {
     "re.search('<Region>([\\\\w-]+)<|<Endpoint>[^<]*s3[.-]([a-z]+-[\\\\w-]+)\\\\.amazonaws', refusal)",
     # This only puts the typed text and other examples into an error.
     "re.sub('^([\\'\\\\\"]).*?\\\\1 |; write it as .*', '', str(error))",
+    # These are Docker's words.
+    "'executable file not found' not in str(error)",  # not wording: runc prints this
     # These are restic's words.
     "'not found in snapshot' in error.reason",  # not wording: restic prints this
     # This is a DNS record, and not one of hamail's sentences.
