@@ -1,13 +1,19 @@
 """A fence device that reports a silent owner as off ends the wait, and nothing less does."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.core.decide import phase_durations
 from hamail.core.explain import why
 from hamail.core.model.base import Evidence
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.executor_messages import FenceChecked
 from hamail.core.model.reason import reason_code
 from hamail.core.wording import render_reason
+from simulator.faults import Fault
+from simulator.trial.draw import focused
+from simulator.trial.run import Run
+from simulator.trial.settings import Settings
 from tests.simulation import early_checks_kit as kit
 
 
@@ -91,3 +97,35 @@ def test_a_spare_that_is_cut_off_asks_nothing():
     world.isolate("n2")
     world.run_ms(4000)
     assert not checks
+
+
+FAULTS = (
+    "power_cut",
+    "pause_node",
+    "isolate",
+    "device",
+    "rewired_device",
+    "kill_daemon",
+    "switch_restarts",
+    "boot_loop",
+)
+TESTS_MS = 120_000
+
+
+def early_losses_under_random_faults(seed):
+    """Test the fences of both servers, mix random faults with power cuts, and count the waits that a device has ended."""
+    requires = RequiredProof.COPIES if seed % 3 == 0 else RequiredProof.FENCING
+    log = "raft" if seed % 4 == 0 else "perfect"
+    plan = focused(Settings(seed=seed, requires=requires, detection_ms=5000, limited=False, log=log), FAULTS, 12)
+    tests = [Fault(at_ms, "fence_by_hand", {"node": "owner"}) for at_ms in (1000, 30_000)]
+    faults = [replace(fault, at_ms=TESTS_MS + 8 * fault.at_ms) for fault in plan.faults]
+    end_ms = TESTS_MS + 8 * plan.chaos_ms
+    cuts = [Fault(at_ms, "power_cut", {"node": "owner", "back_ms": 3000}) for at_ms in range(60_000, end_ms, 47_000)]
+    run = Run(replace(plan, faults=(*tests, *cuts, *faults), chaos_ms=end_ms))
+    run.go()
+    return sum(reason_code(move.reason) == "move.owner_off" for move in run.world.state.moves)
+
+
+@pytest.mark.slow
+def test_random_faults_break_no_rule_with_tested_devices():
+    assert sum(map(early_losses_under_random_faults, range(1, 3))) > 0
