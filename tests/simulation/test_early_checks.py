@@ -113,7 +113,7 @@ TESTS_MS = 120_000
 
 
 def early_losses_under_random_faults(seed):
-    """Test the fences of both servers, mix random faults with power cuts, and count the waits that a device has ended."""
+    """Test both fences, mix random faults with power cuts, and count the waits that a device has ended."""
     requires = RequiredProof.COPIES if seed % 3 == 0 else RequiredProof.FENCING
     log = "raft" if seed % 4 == 0 else "perfect"
     plan = focused(Settings(seed=seed, requires=requires, detection_ms=5000, limited=False, log=log), FAULTS, 12)

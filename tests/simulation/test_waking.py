@@ -89,6 +89,8 @@ def watch_idle_ticks(monkeypatch):
 
     def wake_fully(self, now_ns, at_ms):
         idle = self.pacer.pace is Pace.IDLE and now_ns < self.pacer._next_full_tick_ns
+        self.now_ns = max(self.now_ns, now_ns)
+        idle = idle and not self.local.preparation.late_owners()
         self.pacer.pace = Pace.BUSY
         effects = wake(self, now_ns, at_ms)
         for effect in effects if idle and not self.missed_nodes() and not self.stalled_ms else ():
