@@ -1,5 +1,6 @@
 """Nobody is fenced for nothing, no device is believed that is wrong, and a fenced server comes back."""
 
+import re
 import time
 from collections.abc import Iterator
 from itertools import pairwise
@@ -111,3 +112,24 @@ def test_a_person_switches_a_server_on(world: World) -> None:
     world.ctl(WITNESS, f"fence on {active}")
     world.until(lambda: world.view(active, WITNESS)["joined"], 40, "it is back as standby")
     assert find(world.refusal(WITNESS, f"fence on {active}"), "order.node_heard", node=active)
+
+
+def test_a_tested_device_ends_the_wait_for_a_server_that_is_off(world: World) -> None:
+    source = world.source()
+    world.apply(re.sub(r"(?m)^detection = .*$", 'detection = "5s"', source))
+    active, spare = world.active, other(world.active)
+    try:
+        world.ctl(WITNESS, f"fence {active} --yes --reason 'a test'")
+        world.until_active(spare, 20)
+        world.until(lambda: not world.view(active, WITNESS)["alive"], 20, "it is missed")
+        world.ctl(WITNESS, f"fence on {active}")
+        world.lab.wait_healthy(60)
+        world.ctl(spare, f"switchover mail --to {active} --yes")
+        world.until_active(active)
+        world.ctl(spare, "fence test", code=None)  # The device must have seen this boot of the server.
+
+        world.lab.cut(active)
+        world.until_active(spare, 20)
+        assert world.recorded("move.owner_off", node=active, device="pdu")
+    finally:
+        world.apply(source, world.active or spare)
