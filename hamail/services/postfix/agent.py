@@ -277,6 +277,8 @@ def kill_orphaned_children(call: Call, settings: PostfixSettings) -> None:
     orphans = find_processes(settings)
     if settings.unit:
         state = systemd_units.query_state(settings.unit)
+        # A process without a program is in the middle of its exit, and is no orphan.
+        wait_gone([process for process in state.processes() if not process.exe()], stretched_s(CHILDREN_WAIT_S))
         orphans += [process for process in state.processes() if process not in orphans]
         if not orphans and state.down:
             return

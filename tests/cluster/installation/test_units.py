@@ -10,8 +10,8 @@ from tests.lab.lab import Lab
 pytestmark = pytest.mark.debian(13)
 
 # A mount namespace of the agents' own would hide the mail store from the services, which rules out most of the options
-# that systemd-analyze counts; see the unit.
-EXPOSURE = {"hamaild.service": 1.5, "hamail-executor.service": 4.0, "hamail-agents.service": 6.0}
+# that systemd-analyze counts; see the unit. The agents also enter the namespaces of a stack's containers.
+EXPOSURE = {"hamaild.service": 1.5, "hamail-executor.service": 4.0, "hamail-agents.service": 6.3}
 
 STAND_IN = """\
 [Service]

@@ -132,6 +132,7 @@ def cut_the_power(site: Site, belongings: Belongings) -> None:
 
 def reconfigure_packages(site: Site, belongings: Belongings) -> None:
     """The packages' scripts run at each upgrade, and expect real folders on both servers."""
+    site.spare.run("umount /var/lib/redis")  # apt lifts the cover for an upgrade, but dpkg-reconfigure has no hook.
     for node in (site.spare, site.active):
         node.run("DPKG_ROOT= dpkg-reconfigure -f noninteractive redis-tools redis-server", timeout_s=180)
     administrator.wait_for_status(site.lab, site.active.name)
