@@ -149,7 +149,11 @@ def test_a_power_cut_during_the_short_stop_of_a_hook_leaves_nothing_stopped(worl
 
 def test_a_reboot_is_no_stop_on_purpose(world: World) -> None:
     before = world.active
-    world.nodes[before].run("systemctl reboot", check=False)
+    node = world.nodes[before]
+    generation = node.generation
+    node.run("systemctl reboot", check=False)
+    # A command that the lab ran there now could make systemd's last step wait for 90 s.
+    world.until(lambda: node.generation > generation, PATIENCE_S, "the node boots again")
     world.until_active(other(before), PATIENCE_S)
     world.wait_healthy(PATIENCE_S)
     assert not world.recorded("event.service_stopped")
