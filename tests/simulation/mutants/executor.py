@@ -151,7 +151,7 @@ def epochs_come_again(m):
 
 
 def restart_outlives_stop(m):
-    def stop(self, why, epoch, *, unplanned=False):
+    def stop(self, why, epoch, **_how):
         self._stop_epoch, self._must_report_failure = epoch, True
         self._replace_operation(lambda: self._stop(why, "planned"))
 
