@@ -51,7 +51,7 @@ def waits_ms(settings: Settings, share: float) -> tuple[float, float, float]:
     )
 
 
-def _print_waits(title: str, detection_ms: int, requires: RequiredProof) -> None:
+def all_waits_ms(detection_ms: int, requires: RequiredProof) -> list[tuple[float, float, float]]:
     is_rented = requires is RequiredProof.COPIES
     runs = []
     for number in range(CUTS):
@@ -65,6 +65,11 @@ def _print_waits(title: str, detection_ms: int, requires: RequiredProof) -> None
             returns_ms={"n1": LIMIT_MS},
         )
         runs.append(waits_ms(settings, number / CUTS))
+    return runs
+
+
+def _print_waits(title: str, detection_ms: int, requires: RequiredProof) -> None:
+    runs = all_waits_ms(detection_ms, requires)
     columns = zip(("lost", "grant", "lease"), zip(*runs, strict=True), strict=True)
     figures = ", ".join(f"{name} {mean(times):.0f} ({min(times):.0f} to {max(times):.0f})" for name, times in columns)
     sys.stdout.write(f"detection {detection_ms} ms, {title}: {figures}\n")

@@ -12,7 +12,7 @@ from functools import partial
 from hamail.admin.setup.config_template import SITE_DETECTION
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.timing import guest_detection_ms, guest_watchdog_s
-from simulator.trial.settings import Settings
+from simulator import waits
 from tests.cluster.two_sites import TwoSites
 from tests.cluster.unfenced import Unfenced
 from tests.lab import cluster, instruments, probe, senders
@@ -25,8 +25,6 @@ from tests.lab.node import Node
 PHYSICAL: dict[str, str] = {}
 PHYSICAL_IN_SITES = tomllib.loads(SITE_DETECTION)
 VIRTUAL = {"detection": f"{guest_detection_ms()}ms", "watchdog_timeout": f"{guest_watchdog_s(guest_detection_ms())}s"}
-SIMULATED_CUTS = 13
-SIMULATED_STEP_MS = 5
 LONG_OUTAGE_PROBE_MS = 20  # The clients of a whole outage return within one second, and must not swamp the spare.
 
 
@@ -87,22 +85,9 @@ def rented(meter: Meter) -> Figures:
 
 
 def rented_simulated(_meter: Meter) -> Figures:
-    """This needs no lab. The cuts are spread over half a second, so that they meet the lease at different ages."""
-    for seed in range(1, SIMULATED_CUTS + 1):
-        choices = {"requires": RequiredProof.COPIES, "levels": 0, "log": "raft", "quick_failover": True}
-        world = Settings(seed=seed, detection_ms=guest_detection_ms(), returns_ms={"n1": 60_000}, **choices).world()
-        world.start_all()
-        world.run_ms(30_000 + 500 * seed / SIMULATED_CUTS)
-        if world.active_on("mail") != "n1":
-            raise LabError(f"mail does not run on n1 in the simulation with seed {seed}")
-        world.power_off("n1")
-        waited_ms = 0
-        while world.machines["n2"].daemon.engine.state.group("mail").owner != "n2":
-            if waited_ms > 1000 * PATIENCE_S:
-                raise LabError(f"mail does not move in the simulation with seed {seed}")
-            world.run_ms(SIMULATED_STEP_MS)
-            waited_ms += SIMULATED_STEP_MS
-        yield GRANT, waited_ms
+    """This needs no lab."""
+    for _lost_ms, grant_ms, _lease_ms in waits.all_waits_ms(guest_detection_ms(), RequiredProof.COPIES):
+        yield GRANT, grant_ms
 
 
 def sites(times: dict[str, str], meter: Meter) -> Figures:
