@@ -185,7 +185,7 @@ def daily(run: Run) -> None:
 def backup(run: Run) -> None:
     with tempfile.TemporaryDirectory() as folder, backups.serving(run.lab, Path(folder)) as server:
         restic = f"{RESTIC} {server.address('bare')}"
-        save = f"{restic} backup /srv/mail /etc /opt"
+        save = f"{restic} backup /srv/mail /etc /opt --exclude '.hamail-*'"
         run.bare("backup setup", f"{restic} init")
         run.bare("first backup and its test", f"{save}; {restic} check")
         run.command("backup setup", f"backup setup {server.address()} --yes")
