@@ -9,7 +9,6 @@ import json
 import os
 import random
 import re
-import resource
 import subprocess
 import sys
 import tempfile
@@ -17,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 
 from tests.cluster import backups
@@ -55,21 +55,29 @@ class Run:
     def users(self) -> list[str]:
         return population.user_names(self.mail, USERS * self.scale)
 
+    @cached_property
+    def commands(self) -> cgroup.Cgroup:
+        """The control group of the commands. They enter a node from outside, and so do not begin in its group."""
+        group = cgroup.Cgroup(f"{self.lab.prefix}-commands")
+        group.create()
+        return group
+
+    def start(self, words: list[str], node: str) -> subprocess.Popen[str]:
+        return self.lab.nodes[node].popen(words, preexec_fn=self.commands.enter, **STREAMS)
+
     def shell(self, command: str, node: str = "n1", codes: tuple[int, ...] = (0,)) -> None:
         """Run a command, and pass on each line as it appears, so that the log shows where the time goes."""
         self.lab.say(f"{node}# {command[:200]}")
         words = ["timeout", str(LIMIT_S), "sh", "-ec", command]
-        with self.lab.nodes[node].popen(words, **STREAMS) as process:
+        with self.start(words, node) as process:
             for line in process.stdout:
                 self.lab.say(line.rstrip())
         assert process.returncode in codes, f"{command} ended with {process.returncode}"
 
     def processor_s(self) -> float:
-        """A command that enters a node from outside is not in its control group, but is a child of this process."""
-        stats = ((cgroup.V2 / node.machine.name / "cpu.stat").read_text() for node in self.lab.nodes.values())
-        children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        inside_s = sum(int(re.search(r"usage_usec (\d+)", text)[1]) for text in stats) / 1e6
-        return inside_s + children.ru_utime + children.ru_stime
+        groups = (self.commands, *(node.machine for node in self.lab.nodes.values()))
+        stats = ((cgroup.V2 / group.name / "cpu.stat").read_text() for group in groups)
+        return sum(int(re.search(r"usage_usec (\d+)", text)[1]) for text in stats) / 1e6
 
     def is_quiet(self) -> bool:
         before_s = self.processor_s()
@@ -145,7 +153,7 @@ def pair(run: Run) -> None:
     joins = []
     with (
         run.timed("init"),
-        run.lab.nodes["n1"].popen(options, **STREAMS) as init,
+        run.start(options, "n1") as init,
     ):
         for line in init.stdout:
             run.lab.say(line.rstrip())
