@@ -57,8 +57,7 @@ esac
 QUICK_POSTFIX = """\
 [Service]
 ExecStartPre=
-ExecStart=
-ExecStart=/usr/lib/postfix/sbin/master -w
+ExecStartPre=+/bin/touch /srv/mail/queue/quick-start
 """
 QUICK_DOVECOT = """\
 [Service]

@@ -12,11 +12,19 @@ from hamail.executor.fencing.agent_calls import ENVIRONMENT, FenceAgentResult
 from hamail.executor.runner.armed import ArmedJobs
 from hamail.executor.runner.job_runner import Job, JobResult, JobRunner, list_pids
 from hamail.executor.runner.process_sets import ProcessSet, ProcessSets
+from hamail.system.programs import read_head
 from hamail.system.sg_persist_calls import SG_PERSIST
 
 METADATA_BYTES_MAX = 512 << 10
 ARMED_MS = 4_000  # How long an armed agent waits for its order.
+# An armed agent's input begins with this, in case the executor dies. The order's own action comes later, and wins.
+HARMLESS_INPUT = b"action=metadata\n"
 RUNS_OF_A_FENCE = 2  # One switches the node off, and one confirms that.
+
+
+def _is_python(program: Path) -> bool:
+    first_line = read_head(program).partition("\n")[0]
+    return first_line.startswith("#!") and "python" in first_line
 
 
 class FenceJobs:
@@ -31,10 +39,13 @@ class FenceJobs:
         self._used: set[Path] = set()
 
     def arm(self, agents: Collection[str]) -> None:
-        """Start these agents for a fence that may follow. Only those that have passed the checks for a run qualify."""
-        for path in (path for path in self._used if path.name in agents):
+        """Start these agents for a fence that may follow, if they have been run before and are written in Python.
+
+        Other programs start quickly. A wrapper may also take a lock before it reads, and so block its second run.
+        """
+        for path in (path for path in self._used if (path.name in agents or str(path) in agents) and _is_python(path)):
             for _ in range(RUNS_OF_A_FENCE):
-                self._armed.arm(self._job(path, ARMED_MS), RUNS_OF_A_FENCE)
+                self._armed.arm(replace(self._job(path, ARMED_MS), stdin=HARMLESS_INPUT), RUNS_OF_A_FENCE)
 
     async def run_agent(self, path: Path, stdin: bytes, timeout_ms: int) -> FenceAgentResult:
         self._used.add(path)

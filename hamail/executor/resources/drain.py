@@ -5,16 +5,21 @@ As with a job, a fault of this resource never keeps its group from starting or s
 The agent holds connections back with firewall rules. A plain stop, which is one without `leaving`, removes them.
 """
 
+import asyncio
 import signal
 from dataclasses import replace
 
-from hamail.core.executor.events import ResourceState
+from hamail.core.executor.events import HistoryNote, ResourceState
 from hamail.executor.resources.job import JobResource
 from hamail.executor.runner.agents import AgentContext
+from hamail.executor.runner.job_runner import list_pids
+
+LOOK_S = 5.0  # How often the executor looks for the recorder of clients.
+RESTART_PAUSE_S = 60.0  # A start also flushes the queue, so a recorder that keeps ending is restarted rarely.
 
 
 class DrainResource(JobResource):
-    """A resource without a monitor. Between its start and its stop, only its recorder of clients runs."""
+    """A resource that never fails. Between its start and its stop, only its recorder of clients runs."""
 
     _needs_plain_stop = False  # True if the agent may have left rules that hold new connections.
 
@@ -22,7 +27,18 @@ class DrainResource(JobResource):
         """Do nothing, because a drain has no runs."""
 
     def begin_monitoring(self, first_after_ms: int) -> None:
-        """Do nothing, because no state of a drain is a failure."""
+        self.end_monitoring()
+        self._monitor = self._tasks.restart_on_failure(f"the recorder of {self.spec.name}", self._keep_recorder)
+
+    async def _keep_recorder(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            is_needed = self._context.addresses and self._context.mounts
+            if is_needed and self.state is ResourceState.UP and list_pids(self._service) == []:
+                note = f"{self.spec.name}: its process that lists the clients has ended, and is started again"
+                self._report(HistoryNote(note, warning=True))
+                await self._start_again()
+                await asyncio.sleep(RESTART_PAUSE_S)
 
     def update_context(self, context: AgentContext) -> None:
         """Take note of the addresses and Postfix instances that the group has now."""

@@ -21,7 +21,7 @@ class ArmedJobs:
         self._waiting: dict[asyncio.Task[JobResult], tuple[Job, Order]] = {}
 
     def arm(self, job: Job, count: int) -> None:
-        """Start the job without input, unless `count` of its kind are waiting already."""
+        """Start the job with only the beginning of its input, unless `count` of its kind are waiting already."""
         if len(self._matching(job)) >= count:
             return
         order = Order()

@@ -154,7 +154,7 @@ class Job:
     processes: ProcessSet
     timeout_ms: int
     stdin: bytes = b""
-    order: Order | None = None  # If it is set, the input stays open until it comes that way.
+    order: Order | None = None  # If it is set, the input stays open after `stdin`, until the rest comes that way.
     keep_children: bool = False
     stdout_bytes_max: int = OUTPUT_BYTES_MAX
     grace_ms: int = GRACE_MS
@@ -591,10 +591,10 @@ class _Streams:
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
             self._child.append(read_end)
             self._input.append(write_end)
+            os.write(write_end, job.stdin)
             if job.order:
                 job.order.streams = self
             else:
-                os.write(write_end, job.stdin)
                 self._close_input()
         else:
             self._child.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))

@@ -20,7 +20,7 @@ from hamail.system.processes import boottime_s, send_signal
 LOOK_S = 0.25  # A new connection is on the list after about this time.
 PAUSE_FACTOR = 30  # With very many clients, the pause is this many times the processor time of a look.
 PROMPT_GAP_S = 0.6  # Linux answers only one prompt in half a second.
-RETRY_S = 30  # The pause after a write has failed.
+RETRY_S = 5  # The pause after a write has failed.
 
 
 class Recorder:

@@ -51,7 +51,6 @@ from hamail.services.postfix.greetings import (
 )
 from hamail.services.postfix.instance import (
     SERVER,
-    STOCK_DAEMONS,
     PostfixSettings,
     cached_settings,
     read_and_cache_settings,
@@ -84,7 +83,7 @@ QUEUE_FOLDERS = (
     *("maildrop", "pid", "private", "public", "saved", "trace"),
 )
 MAIL_QUEUES = ("deferred", "active", "hold", "incoming", "maildrop")
-# The name of the state file that tells Postfix's unit that its chroot is up to date, and that the queue is checked.
+# The name of the state file that tells Postfix's unit that its chroot is up to date.
 CHROOT_MARK = "{service}-chroot-is-current"
 # How long the start action waits for a greeting from postscreen. The wait is short, because postscreen delays its full
 # greeting on purpose.
@@ -223,9 +222,8 @@ def needs_postsuper(call: Call, queue: str) -> bool:
 def launch(call: Call, settings: PostfixSettings) -> None:
     service = drop_in_name(settings.unit)
     mark = CHROOT_MARK.format(service=service)
-    is_stock = bool(service) and settings.daemons == STOCK_DAEMONS  # The drop-in names that folder.
     queue = Path(settings.queue)
-    if is_stock and (not settings.chroot or units_and_chroot.refresh_chroot(queue, settings.authorities)):
+    if service and (not settings.chroot or units_and_chroot.refresh_chroot(queue, settings.authorities)):
         write_note(mark)
     try:
         if not settings.unit:

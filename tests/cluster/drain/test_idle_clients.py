@@ -62,6 +62,16 @@ def test_a_failover_is_noticed(world: World, links: dict[str, socket.socket], fa
     world.until_active(spare)
 
 
+def test_a_recorder_that_was_killed_is_started_again(world: World) -> None:
+    lab, active = world.lab, world.active
+    lab.run(active, "kill -KILL $(cut -d' ' -f1 /run/hamail-agents/*.recorder)")
+    link = idle_clients.idle(lab, lab.addresses.vip, LOGIN)
+    idle_clients.until_listed(lab, active, link)
+    cut_power(world)
+    idle_clients.until_told({"IPv4": link})
+    world.until_active(other(active), 60)
+
+
 def test_a_switchover_is_noticed(world: World, links: dict[str, socket.socket]) -> None:
     former = world.nodes[world.active]
     switch(world)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import sys
 
 import pytest
 
@@ -13,13 +14,17 @@ from tests.unit.executor.world import PATIENCE_S
 
 pytestmark = pytest.mark.root
 
-# Without any input, it acts too, as a careless agent might.
-AGENT = """#!/bin/sh
-echo $$ >>{folder}/started
-order=$(cat)
-echo "$$ $order" >>{folder}/acted
-test "$order" != hang || exec sleep 600
-echo $$
+# Without an action, it acts too, as a careless agent might.
+AGENT = """#!{python} -S
+import os, sys, time
+with open("{folder}/started", "a") as file:
+    file.write(f"{{os.getpid()}}\\n")
+action = dict(line.strip().split("=") for line in sys.stdin).get("action", "reboot")
+if action != "metadata":
+    with open("{folder}/acted", "a") as file:
+        file.write(f"{{os.getpid()}} {{action}}\\n")
+time.sleep(600 * (action == "hang"))
+print(os.getpid())
 """
 LIMIT_MS = int(PATIENCE_S * 1000)
 
@@ -28,7 +33,7 @@ class Room:
     def __init__(self, folder, runner):
         self.folder = folder
         self.path = folder / "fence_x"
-        self.path.write_text(AGENT.format(folder=folder))
+        self.path.write_text(AGENT.format(python=sys.executable, folder=folder))
         self.path.chmod(0o755)
         self.jobs = fence_jobs.FenceJobs(runner, ProcessSets(None, "", f"test-{os.getpid()}"), "fence")
 
@@ -37,7 +42,7 @@ class Room:
         return file.read_text().splitlines() if file.exists() else []
 
     async def run(self, order, limit_ms=LIMIT_MS):
-        return await self.jobs.run_agent(self.path, order, limit_ms)
+        return await self.jobs.run_agent(self.path, b"action=" + order, limit_ms)
 
     async def arm(self):
         """Return the pids of the armed agents."""
@@ -94,6 +99,24 @@ async def test_the_time_limit_is_that_of_the_order(room):
     assert result.exit_code is None
     assert "300 ms" in result.why
     assert sum(map(is_zombie, armed)) == 1
+
+
+async def test_an_input_that_ends_without_an_order_is_harmless(room):
+    armed = await room.arm()
+    for _, order in list(room.jobs._armed._waiting.values()):
+        assert order.give(b"", LIMIT_MS)
+    await until(lambda: all(map(is_zombie, armed)))
+    assert len(room.lines("acted")) == 1
+
+
+async def test_a_wrapper_is_not_armed(room):
+    real = room.path.rename(room.folder / "real")
+    room.path.write_text(f"#!/bin/sh\nexec flock {room.folder}/lock {real}\n")
+    room.path.chmod(0o755)
+    await room.run(b"status")
+    room.jobs.arm([room.path.name])
+    await asyncio.sleep(0)
+    assert not room.jobs._armed._waiting
 
 
 async def test_an_agent_that_has_never_run_is_not_armed(room):
