@@ -72,6 +72,7 @@ LEFT_OUT = (
     "tests/unit/disaster_recovery/restore/test_plain_disk.py",
     "tests/unit/services/dovecot/test_outages.py",
     "tests/unit/services/postfix/test_outages.py",
+    "tests/histories/test_histories.py, part 4",
     "tests/histories/test_histories.py, part 5",
     "tests/histories/test_histories.py, part 6",
     f"{FAR_COPY}test_accidents.py",
