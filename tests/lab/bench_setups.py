@@ -68,7 +68,7 @@ def _test_the_fence(lab: Lab) -> None:
         active = lab.wait_healthy(PATIENCE_S)
         spare = instruments.other(active)
         lab.run(spare, f"hamailctl fence off {active} --reason test --yes")
-        until(partial(_has_replaced, lab, spare, active), f"{spare} has taken over, and misses {active}")
+        until(partial(_has_replaced, lab, spare, active), f"{spare} replaces {active}")
         lab.run(spare, f"hamailctl fence on {active}")
 
 

@@ -17,6 +17,7 @@ from hamail.core.quorum.failure_detector import Membership
 from hamail.core.wording import render_reason
 
 STOPPED_SERVICES_EDITION = 5  # The first edition with `ReportStoppedServices`.
+EARLY_LOSS_EDITION = 5  # The first edition whose history can say that a fence device has ended the wait.
 TEST_ACCOUNT_EDITION = 5  # The first edition in which the step `test-account` can be declined.
 
 
@@ -28,6 +29,11 @@ def knows_test_account_step(state: ClusterState) -> bool:
 def records_stopped_services(state: ClusterState) -> bool:
     """True if all nodes can read a report of stopped services. Until then, only the executor remembers such a stop."""
     return state.edition >= STOPPED_SERVICES_EDITION
+
+
+def records_early_losses(state: ClusterState) -> bool:
+    """True if every node can read the reason for a loss that a fence device has reported."""
+    return state.edition >= EARLY_LOSS_EDITION
 
 
 def why_gate_is_closed(state: ClusterState) -> Reason | None:

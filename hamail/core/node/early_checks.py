@@ -19,7 +19,6 @@ from hamail.core.quorum import failure_detector
 from hamail.core.quorum.lease import MS
 from hamail.core.state import proof_of_stop
 
-FIRST_EDITION = 5  # The first edition of the log whose history can say that a device has ended the wait.
 PAUSE_MS = 10_000  # The least time between two early checks of a device, however often the heartbeats fail.
 # A check must be expected to end this long before the fence could begin, because many devices allow only one session.
 CLEARANCE_MS = 1000
@@ -82,7 +81,7 @@ class EarlyChecker:
         silent = [
             name for name in members.peers if failure_detector.was_long_silent(members, name, ctx.now_ns, ctx.timings)
         ]
-        if not silent or not self.host.connected or not ctx.caught_up or ctx.state.edition < FIRST_EDITION:
+        if not silent or not self.host.connected or not ctx.caught_up:
             return
         if failure_detector.hears_majority(members, frozenset(silent)):
             owners = {group.owner for group in ctx.state.groups.values() if group.phase in proof_of_stop.HELD_PHASES}

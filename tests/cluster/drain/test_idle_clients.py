@@ -88,7 +88,7 @@ def test_clients_that_have_missed_one_failover_are_told_after_the_next(
     world.until_active(other(first), 60)
     lab.on(first)
     world.wait_healthy(60)
-    world.until(world.spares_fit, 60, "the first node can take over")
+    world.until(world.spares_fit, 60, "the first node is fit again")
     world.ctl(WITNESS, "clear mail --yes")
     lab.cut(other(first))
     idle_clients.until_told(links)
@@ -111,7 +111,7 @@ def test_after_an_emergency_stop_only_the_connections_that_have_ended_are_reset(
     lab, active = world.lab, world.active
     world.ctl(WITNESS, f"standby {other(active)} --yes --force")
     lab.isolate(active)
-    world.until(lambda: not world.holds(active), 60, "the node stops its group")
+    world.until(lambda: not world.holds(active), 60, "the node holds nothing")
     lab.heal()
     with links.pop("other port") as survivor:  # Its server is not part of the group, and has kept running.
         wait_until_told(world, links)

@@ -11,7 +11,7 @@ from hamail.executor.resources import process_watch
 from hamail.executor.runner import job_runner
 from hamail.system.disk import RealDisk, write_atomically
 
-JOB = SimpleNamespace(stdin=b"x", stdout_bytes_max=1)
+JOB = SimpleNamespace(stdin=b"x", stdout_bytes_max=1, timeout_ms=1, order=None)
 CASES = {
     "hamail.executor.resources.process_watch.is_alive": lambda _: process_watch.PidWatch(os.getpid(), 0, print),
     "hamail.executor.resources.process_watch.describe_process": lambda _: process_watch.PidWatch(os.getpid(), 0, print),
