@@ -30,6 +30,7 @@ from hamail.core.model.group_parts import GroupParts, has_own_agent
 from hamail.core.model.machine_facts import MachineFacts, StorageFacts, underlying_drbd_devices
 from hamail.core.model.node_report import LinkFacts, NodeReport
 from hamail.core.model.peer_messages import Ping, Pong, ReportAnswer, ReportRequest
+from hamail.core.model.plan import NodeFacts
 from hamail.core.model.silences import Observation
 from hamail.daemon.executor_link import GATHER_ID, ExecutorFailed, ExecutorRpc
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
@@ -148,12 +149,23 @@ class ReportCollector:
     async def node_report(self, node: NodeName, incoming: GroupName = "") -> NodeReport:
         """Return one node's report. If the node does not reply, return a report that contains only the error.
 
-        With `incoming`, the facts about the machine may be limited to the storage of that group.
+        With `incoming`, the facts about the machine may be limited to the storage of that group. The node's flaws have
+        then also reached this node's engine, which judges the order for the move.
         """
         try:
-            return await self._fetch_report(node, incoming)
+            report = await self._fetch_report(node, incoming)
         except PeerUnavailable as error:
             return NodeReport(at_ms=0, machine_problem=error.reason)
+        if incoming:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(patience.stretched_s(TROUBLES_TIMEOUT_S)):
+                    await self._until_heard(node, lambda facts: facts.flaws.get(incoming) == report.flaws.get(incoming))
+        return report
+
+    async def _until_heard(self, node: NodeName, is_current: Callable[[NodeFacts], bool]) -> None:
+        """Wait until a node's heartbeats show what it has replied, because the engine learns only from those."""
+        while not is_current(self._engine.facts().node(node)):  # noqa: ASYNC110
+            await asyncio.sleep(HEARTBEAT_POLL_S)
 
     async def refresh_troubles(self, node: NodeName, age_s: float = 0.0) -> None:
         """Have a node check its storage and addresses now, unless it was asked in the last `age_s` seconds.
@@ -172,10 +184,7 @@ class ReportCollector:
                 elif self._rpc.is_online(node):
                     request = ReportRequest(nonce=0, troubles_only=True)
                     reply = await self._rpc.ask(node, request, ReportAnswer, TROUBLES_TIMEOUT_S)
-                    # Wait until the peer's heartbeats show the same faults as its reply, because the decision engine
-                    # learns of a peer's faults only from heartbeats.
-                    while reply.report.troubles != engine.facts().node(node).troubles:  # noqa: ASYNC110
-                        await asyncio.sleep(HEARTBEAT_POLL_S)
+                    await self._until_heard(node, lambda facts: facts.troubles == reply.report.troubles)
         self._refreshed_s[node] = now_s()
 
     async def own_report(self, incoming: GroupName = "") -> NodeReport:

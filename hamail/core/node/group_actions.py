@@ -123,8 +123,8 @@ def _keep_or_stop(group_state: GroupState, me: NodeName, name: GroupName, held: 
 
 
 def incoming_groups(state: ClusterState, me: NodeName) -> tuple[GroupName, ...]:
-    """Return the groups that are being taken from a lost node and may be assigned to this node."""
-    leaving = (Phase.FENCING, Phase.WAITING)
+    """Return the groups that are being taken from another node and may be assigned to this node."""
+    leaving = (Phase.FENCING, Phase.WAITING, Phase.STOPPING)
     return tuple(
         name
         for name, spec in sorted(state.spec.groups.items())

@@ -372,12 +372,16 @@ class FailoverPreparation:
         self.spare.step()
 
     def _prepare_incoming_groups(self) -> None:
-        """Let the executor prepare the start while the cluster waits for proof that the former owner is off."""
+        """Let the executor prepare the start while the cluster waits for proof that the former owner is off.
+
+        An owner that is still stopping would answer the probe for its address, so nothing is prepared then.
+        """
         state = self.ctx.state
         for name in group_actions.incoming_groups(state, self.ctx.me):
             epoch = state.group(name).epoch
             if (
                 self._prepared_epochs.get(name) != epoch
+                and state.group(name).phase is not Phase.STOPPING
                 and name not in self.host.held
                 and self.cleaning.done
                 and self.host.joined

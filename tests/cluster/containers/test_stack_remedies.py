@@ -32,7 +32,7 @@ def docker(stack: Stack, words: str) -> str:
 def test_a_taken_port_is_a_flaw_and_a_reboot_does_not_strand_mail_there(stack: Stack) -> None:
     lab = stack.lab
     lab.run("n2", OTHER_PROGRAM)
-    assert lab.run("n1", "hamailctl switchover mail --dry-run", check=False).returncode
+    assert lab.run(WITNESS, "hamailctl switchover mail --dry-run", check=False).returncode
     (group,) = administrator.witness(lab).status().groups
     assert [spare.node for spare in group.candidates if spare.flaws] == ["n2"]
     first = lab.nodes["n1"]

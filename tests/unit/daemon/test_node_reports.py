@@ -14,7 +14,7 @@ from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.machine_facts import MachineFacts, StorageFacts
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.peer_messages import AnyMessage, Ping, Pong, ReportAnswer, ReportRequest
-from hamail.core.model.resource_reports import SpareFault
+from hamail.core.model.resource_reports import SpareFault, SpareFlaw
 from hamail.daemon import node_reports as reports_module
 from hamail.daemon import peer_rpc
 from hamail.daemon.executor_link import ExecutorRpc
@@ -195,6 +195,17 @@ async def test_an_interrupted_test_is_repeated_and_finds_a_new_fault(world: Worl
     executor.answer = interrupt_once
     report = await world.daemons["n3"].reports.node_report("n2", incoming="mail")
     assert report.spare == {"mail": "broken"}
+
+
+async def test_a_corrected_flaw_no_longer_counts_once_the_target_has_been_tested(world: World) -> None:
+    engine, spare = world.daemons["n3"].engine, world.daemons["n2"].engine
+    await world.until(lambda: engine.facts().node("n2").spare == {"mail": ""})
+    teach(world, "n2", tells("n2"))
+    spare.local.preparation.spare.flaws = {"mail": (SpareFlaw(resource="smtp", text="its port is taken"),)}
+    spare.request_tick()
+    await world.until(lambda: engine.facts().node("n2").flaws)
+    await world.daemons["n3"].reports.node_report("n2", incoming="mail")
+    assert not engine.facts().node("n2").flaws
 
 
 async def verdict_of_the_spares_test(world: World) -> str:
