@@ -18,6 +18,7 @@ from tests.lab.waiting import until
 from tests.profiles import administrator
 from tests.profiles.administrator import run
 
+FILTER_PORT = 10024
 JOURNEYS = (("single", "lun"), ("several", "lun"), ("several", "drbd-empty"))
 
 
@@ -86,6 +87,9 @@ class Journey:
         server.run("systemctl reboot", check=False)
         until(lambda: server.generation > generation, "it boots again")
         server.wait_booted()
+        # Without hamail, nothing holds senders until the suite's filter listens, and Postfix would defer their mail.
+        sockets = ["docker", "exec", self.stack.layout.smtp, "cat", "/proc/net/tcp"]
+        until(lambda: f":{FILTER_PORT:04X} " in server.run(sockets, check=False).stdout, "the filter listens")
         self.stack.wait_for_mail()
         assert server.run("pgrep hamaild", check=False).returncode
         self.assert_serves(keep)
