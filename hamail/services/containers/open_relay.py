@@ -5,7 +5,7 @@ suite trusts the nodes. Each test has another address, so the suite's fail2ban n
 """
 
 import json
-import secrets
+import os
 import socket
 from contextlib import ExitStack
 from ipaddress import ip_address, ip_network
@@ -56,7 +56,7 @@ class _StrangersSession(MailSession):
     def __init__(self, address: str, port: int) -> None:
         self._place = (address, port)
         strangers = STRANGERS[ip_address(address).version]
-        self.stranger = strangers[1 + secrets.randbelow(strangers.num_addresses - 2)]
+        self.stranger = strangers[1 + int.from_bytes(os.urandom(8)) % (strangers.num_addresses - 2)]
         super().__init__(mail_client.join_endpoint(address, port), SESSION_S)
 
     def _connect(self) -> socket.socket:

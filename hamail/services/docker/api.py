@@ -1,6 +1,5 @@
 """Asks dockerd through its socket. Nothing that proves a stop may use this, because dockerd may hang."""
 
-import http.client
 import json
 import socket
 from contextlib import closing
@@ -24,6 +23,8 @@ class NotFound(DockerError):
 
 def ask(method: str, path: str, body: object = None, limit_s: float = ANSWER_S) -> Any:
     """Return Docker's answer, which is None unless it is JSON. A path without a version gets the newest one."""
+    import http.client  # The agent server imports this module, and must stay small.
+
     connection = http.client.HTTPConnection("docker")
     try:
         with closing(connection):

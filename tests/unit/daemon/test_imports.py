@@ -21,7 +21,7 @@ HEAVY = {"ssl", "_hashlib", "sqlite3", "email", "http.client", "unittest.case", 
 LOADS = {
     "hamaild": {"msgspec", "pysyncobj", "structlog", "h11", "ssl", "_hashlib"},
     "executor": {"msgspec", "psutil", "jeepney"},
-    "agents": {"msgspec", "pyroute2"},
+    "agents": {"msgspec", "pyroute2", "jeepney"},
 }
 
 

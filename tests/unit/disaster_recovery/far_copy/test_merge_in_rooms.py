@@ -440,7 +440,8 @@ def folders_in_conflict(form):
     assert main.tokens("bob") == far.tokens("bob") == ["first", "second"]
     after = names_of_uids(main, "ann")
     assert all(after.get(uid, name) == name for known in seen for uid, name in known.items())
-    assert restore_deleted(sites, "ann") == ["oldA", "oldAgain", "oldB"]
+    restored = restore_deleted(sites, "ann")
+    assert restored == ["oldA", "oldAgain", "oldB"], restored
 
 
 @pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
