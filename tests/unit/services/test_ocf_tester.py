@@ -31,7 +31,8 @@ def installation() -> Iterator[tuple[Path, dict[str, str]]]:
     with open_folder() as folder:
         library = folder / "lib"
         shutil.copytree(ROOT / "hamail", library / "hamail", ignore=shutil.ignore_patterns("*.pyc.*"))
-        shutil.copytree(Path(SITE_PACKAGES) / "pyroute2", library / "pyroute2")
+        for package in ("pyroute2", "jeepney"):
+            shutil.copytree(Path(SITE_PACKAGES) / package, library / package)
         # msgspec is compiled, so the system's Python needs a build of its own.
         for_system = ["--python-version", python_version, "--only-binary=:all:", "--no-deps", "--target", library]
         pip = [sys.executable, "-m", "pip", "install", "-q", *for_system, f"msgspec=={version('msgspec')}"]

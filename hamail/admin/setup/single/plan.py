@@ -27,6 +27,7 @@ from hamail.system import mounts
 from hamail.system.errors import SetupError
 from hamail.system.programs import ProgramError
 from hamail.system.text.names import name_problem
+from hamail.system.text.shell import shell_words
 from hamail.system.trusted_files import Untrusted, trusted_path
 
 DETECTION_MS = 5000  # No other node waits for this one, so a longer time only saves processor time.
@@ -131,7 +132,7 @@ def _require_native_mail_server(machine: Machine) -> None:
             raise SetupError(f"{title} is not installed; nothing was changed", "Set up your mail server first")
         if not (machine.is_unit_enabled(unit) and machine.is_unit_active(unit)):
             problem = f"{title} must run, and must start at boot without hamail; nothing was changed"
-            raise SetupError(problem, f"First: systemctl enable --now {unit}")
+            raise SetupError(problem, f"First: systemctl enable --now {shell_words(unit)}")
 
 
 def _postfix_folders(machine: Machine) -> list[str]:
