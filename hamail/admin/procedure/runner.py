@@ -71,7 +71,11 @@ def carry_out(
             if plan.steps and plan.question and not yes:
                 require_yes(procedure.console, plan.question)
         _run_steps(procedure, plan, before_step)
-        result = procedure.result()
+        try:
+            result = procedure.result()
+        except OSError as error:
+            reason = f"the work is done, but its result cannot be read: {_as_hamail_error(error).reason}"
+            raise CommandFailed(ExitCode.FAILED, reason) from None
         _clean_up(procedure)
         return result
 

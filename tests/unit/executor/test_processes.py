@@ -94,7 +94,9 @@ async def test_time_limit_with_term_ignored(run, expect_message):
 
 
 async def test_grace_lets_a_program_tidy_up(run):
-    done = await run("#!/bin/sh\ntrap 'echo tidied; exit 0' TERM\nwhile :; do sleep 0.05; done\n", timeout_ms=200)
+    # The signal comes through the process, its group and its set, so the script takes only the first one.
+    script = "#!/bin/sh\ntrap 'trap : TERM; echo tidied; exit 0' TERM\nwhile :; do sleep 0.05; done\n"
+    done = await run(script, timeout_ms=200)
     assert done.timed_out and done.stdout == "tidied\n"
 
 
