@@ -56,6 +56,7 @@ class _StrangersSession(MailSession):
     def __init__(self, address: str, port: int) -> None:
         self._place = (address, port)
         strangers = STRANGERS[ip_address(address).version]
+        # The module `secrets` would load OpenSSL into the agent server.
         self.stranger = strangers[1 + int.from_bytes(os.urandom(8)) % (strangers.num_addresses - 2)]
         super().__init__(mail_client.join_endpoint(address, port), SESSION_S)
 
