@@ -7,10 +7,6 @@ from pathlib import Path
 from tests import ROOT
 
 DOCS = ROOT / "docs"
-READING_ORDER = (
-    "install migration mail-settings storage fencing operations troubleshooting failures monitoring drills upgrade "
-    "concepts security comparison nodes recovery"
-).split()
 CUT = "..."
 CONTINUED = "(continued)"  # in place of a command: more of the one that still runs on this node
 PROMPT = re.compile(r"(n[1-4])# (.*)")
@@ -86,17 +82,17 @@ class Command:
 
 @dataclass
 class Part:
-    """A page, or the stretch of it that runs on one lab."""
+    """The stretch of a chapter that runs on one lab."""
 
     page: Path
+    section: str = ""  # the anchor of the heading under which its `lab` step stands
     lab: str = "pair"
     arguments: tuple[str, ...] = ()
-    line: int = 0
     items: list[Step | Command] = field(default_factory=list)
 
     @property
     def name(self) -> str:
-        return name_of(self.page) + ("" if self.lab in ("pair", "bare") else f":{self.lab}:{self.line}")
+        return name_of(self.page) + (f":{self.section}" if self.section else "")
 
     @property
     def commands(self) -> list[Command]:
@@ -108,30 +104,44 @@ def name_of(page: Path) -> str:
 
 
 def all_pages() -> list[Path]:
-    manual = [DOCS / f"{name}.md" for name in READING_ORDER]
-    others = sorted(set(DOCS.glob("*.md")) - {*manual, DOCS / "README.md"})
-    return [page for page in manual if page.exists()] + others + sorted(DOCS.glob("guides/*.md"))
+    """The chapters, in the order of reading."""
+    return sorted(DOCS.glob("[0-9][0-9]-*.md"))
 
 
-def find(name: str) -> Path:
-    """Accepts `drbd`, `guides/drbd` and `docs/guides/drbd.md`."""
-    for page in (DOCS / f"{name}.md", DOCS / f"guides/{name}.md", ROOT / name):
-        if page.is_file():
-            return page
-    raise PageError(f"there is no page {name}")
+def find(name: str) -> list[Part]:
+    """Accepts the number or the name of a chapter, and `:` with the anchor of a heading for one of its parts."""
+    chapter, colon, section = name.partition(":")
+    named = [page for page in all_pages() if chapter in (page.stem, page.stem[:2])]
+    if found := [part for page in named for part in read(page) if not colon or part.section == section]:
+        return found
+    raise PageError(f"there is no chapter or part {name} with commands")
+
+
+def anchor_of(heading: str) -> str:
+    return re.sub(r"[^a-z0-9 -]", "", heading.lower()).replace(" ", "-")
+
+
+def _section_at(text: str, line: int) -> str:
+    above = re.sub(r"(?ms)^ *```.*?^ *```$", "", "\n".join(text.splitlines()[:line]))
+    return anchor_of(["", *re.findall(r"(?m)^##+ (.*)$", above)][-1])
 
 
 def read(page: Path) -> list[Part]:
+    text = page.read_text()
     parts = [Part(page)]
     try:
-        for item in parse(page.read_text()):
+        for item in parse(text):
             if isinstance(item, Step) and item.name == "lab":
-                parts.append(Part(page, item.arguments[0], tuple(item.arguments[1].split()), item.line))
+                lab, arguments = item.arguments
+                parts.append(Part(page, _section_at(text, item.line), lab, tuple(arguments.split())))
             else:
                 parts[-1].items.append(item)
     except PageError as error:
         raise PageError(f"{page}:{error}") from None
-    return [part for part in parts if part.commands or any(isinstance(item, Step) for item in part.items)]
+    parts = [part for part in parts if part.commands or any(isinstance(item, Step) for item in part.items)]
+    if len({part.section for part in parts}) < len(parts):
+        raise PageError(f"{page}: each `lab` step needs a heading of its own, which names its test")
+    return parts
 
 
 def parse(text: str) -> list[Step | Command]:

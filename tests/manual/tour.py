@@ -16,9 +16,9 @@ TRANSCRIPTS = BUILD / "manual"
 
 
 def chosen() -> list[Part]:
-    """The parts of the pages in $PAGES, or of all. Those with a lab of their own come last."""
-    named = [pages.find(name) for name in os.environ.get("PAGES", "").split()]
-    parts = [part for page in named or pages.all_pages() for part in pages.read(page)]
+    """The parts that $PAGES names, or all. Those with a lab of their own come last."""
+    named = [part for name in os.environ.get("PAGES", "").split() for part in pages.find(name)]
+    parts = named or [part for page in pages.all_pages() for part in pages.read(page)]
     return sorted(parts, key=lambda part: part.lab not in SHARED)
 
 

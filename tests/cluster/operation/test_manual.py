@@ -7,7 +7,7 @@ import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab.lab import Lab, Missing
-from tests.manual.pages import Part, name_of
+from tests.manual.pages import Part
 from tests.manual.tour import SHARED, Tour, chosen
 
 PARTS = chosen()
@@ -25,8 +25,8 @@ def tour() -> Iterator[Tour]:
 
 
 def cases(part: Part) -> Iterator[object]:
-    """Pages that share a cluster run in order. A part with a lab of its own can run beside them."""
-    group = "manual" if part.lab in SHARED else f"manual {name_of(part.page)}"
+    """Parts that share a cluster run in order. A part with a lab of its own can run beside them."""
+    group = "manual" if part.lab in SHARED else f"manual {part.name}"
     if part.lab not in RELEASES:
         yield pytest.param(part, id=part.name, marks=pytest.mark.xdist_group(group))
     for release in RELEASES.get(part.lab, ()):
