@@ -93,10 +93,8 @@ RSPAMD = Kind(
     names_address=r"^\s*(bind_socket|\w*smtpd_milters)\s*=",
     needed_by=("postfix",),
     after=("redis", "valkey"),
-    caches=(
-        r"/var/lib/rspamd/((\w{20,}\.(hs\w*|map)|rspamd\.(rrd|history|sock)|stats\.ucl|symbols\.cache)(\.[\w.-]+)?"
-        r"|\w{20,}-\w{10}|hsm[cp]-\w+)"  # The patterns that it is compiling have these names.
-    ),
+    # Its compiled patterns and downloaded maps are named after a hash. Each release has other endings for drafts.
+    caches=r"/var/lib/rspamd/([0-9a-f]{32}|hsm[cp]-|rspamd\.(rrd|history|sock)|stats\.ucl|symbols\.cache)[^/]*",
     keys=("/var/lib/rspamd/dkim", "/var/lib/rspamd/arc"),
     listens_late=True,
     lingers_s=1.0,

@@ -73,10 +73,17 @@ def test_a_redis_that_is_unused_or_replicated_is_not_offered(server, file, text)
     assert "redis-server" not in folders(server, "all")
 
 
+def test_a_map_of_the_administrator_moves_however_long_its_name_is(server):
+    server.path("/var/lib/rspamd/bayes.spam.sqlite").unlink()
+    server.write("var/lib/rspamd/allowed_sender_domains_of_our_customers.map", "example.org")
+    assert "rspamd" in folders(server, "all")
+
+
 def test_an_rspamd_that_has_only_caches_and_keys_stays_on_both_servers_unless_it_is_named(server):
     server.path("/var/lib/rspamd/bayes.spam.sqlite").unlink()
     server.write(f"var/lib/rspamd/{'a1' * 32}.hs", "patterns")
-    for draft in (f"{'b2' * 32}4711-kF3x9aQz0P", "hsmp-kF3x9aQz0PkF3", "symbols.cache.new"):
+    hashed = "b2" * 32
+    for draft in (f"{hashed}4711-kF3x9aQz0P", f"{hashed}.4711.hs.new", "hsmp-kF3x9aQz0PkF3", "symbols.cache.new"):
         server.write(f"var/lib/rspamd/{draft}", "")
     server.write("var/lib/rspamd/dkim/example.org.key", "key")
     assert "rspamd" not in folders(server, "all") and "rspamd" in folders(server, "all", "rspamd")
