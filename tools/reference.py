@@ -4,6 +4,7 @@ The types, limits and defaults of configuration keys come from the code that rea
 hamail/cli/manual/keys.toml. Commands, agents, checks and alerts describe themselves.
 """
 
+import json
 import os
 import re
 import runpy
@@ -142,25 +143,12 @@ def in_plain(template: str) -> str:
     return re.sub(r"\{(\w+):\w+\}", r"{\1}", template).replace("<<", "[").replace(">>", "]").strip()
 
 
-def reasons_page() -> str:
-    from hamail.core.wording.catalogue import TOPICS
+def reason_codes() -> str:
+    """A JSON object with the wording of each reason code. docs/schemas/README.md describes its format."""
+    from hamail.core.wording.catalogue import TEMPLATES
 
-    lines = [
-        "# Reason codes",
-        "",
-        GENERATED,
-        "",
-        "With `--json`, a sentence comes with its reason in a field whose name",
-        "ends in `cause` or `causes`. A reason has a `code`, and may have `values` and a `remedy`, which is another",
-        "reason. Values may be reasons, too. Use the code in scripts, because the wording can change, and expect new",
-        "codes in new versions. Free text has no code.",
-        "",
-        "Below, `{name}` is a value. A part in square brackets is left out when its value is empty.",
-    ]
-    for topic in TOPICS.values():
-        lines += ["", f"## {(topic.__doc__ or '').splitlines()[0].rstrip('.')}", "", "| code | wording |", "|---|---|"]
-        lines += [f"| `{code}` | {in_plain(template)} |" for code, template in sorted(topic.WORDING.items())]
-    return "\n".join(lines) + "\n"
+    wording = {code: in_plain(template) for code, template in TEMPLATES.items()}
+    return json.dumps(wording, indent=2, sort_keys=True, ensure_ascii=False) + "\n"
 
 
 def life() -> str:
@@ -289,7 +277,7 @@ def pages() -> dict[str, str]:
         "hamailctl.md": cli_page(),
         "doctor.md": document(),
         "alerts.md": alerts_page(),
-        "reasons.md": reasons_page(),
+        "reasons.json": reason_codes(),
         "states.md": states_page(),
     }
 

@@ -113,7 +113,7 @@ def test_commands_in_documents_exist(page):
 def test_the_manual_leaves_notes_on_old_versions_to_the_changelog():
     manual = [page for folder in ("docs", "docs/guides", "docs/reference") for page in (ROOT / folder).glob("*.md")]
     with_versions = {page.name for page in manual if re.search(r"(?<![\w.])0\.[1-9]\.\d(?!\.?\d)", page.read_text())}
-    assert with_versions <= {"reasons.md"}  # That page quotes every message.
+    assert not with_versions
 
 
 def test_this_test_can_fail():
