@@ -44,7 +44,7 @@ class Demo:
         world = self._world
         yield _line(world.now_ns, "An operator orders: hamailctl switchover mail --to n1")
         epoch = world.state.group("mail").epoch
-        move = c.RequestMove(
+        move = c.RequestSwitchover(
             at_ms=world.wall_ms, group="mail", target="n1", expected_epoch=epoch, actor="operator", reason="planned"
         )
         world.order(move)

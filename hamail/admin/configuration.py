@@ -18,7 +18,7 @@ from hamail.api.messages import ConfigCheck, OrderResult
 from hamail.config import edits
 from hamail.config.toml_editor import TomlEditError, TomlEditor
 from hamail.core.explain.group_status import pending_changes
-from hamail.core.model.api_requests import ActivateRequest, ConfigRequest
+from hamail.core.model.api_requests import ActivateConfigRequest, ApplyConfigRequest
 from hamail.core.model.cluster_spec import channel_kind
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import ClusterState, Event
@@ -138,7 +138,7 @@ class Configuration:
         if not outcome.changes:
             return None
         order = self._cluster.send_order(
-            ConfigRequest(source=draft.source, expected_revision=draft.revision, reason=reason)
+            ApplyConfigRequest(source=draft.source, expected_revision=draft.revision, reason=reason)
         )
         changed_groups = groups_affected_by(outcome.effect_causes, *CHANGING_EFFECTS)
         interrupted_groups = groups_affected_by(outcome.effect_causes, *INTERRUPTING_EFFECTS)
@@ -155,7 +155,9 @@ class Configuration:
         The groups in `restart` may have their resources restarted for this.
         """
         for group in restart:
-            self._cluster.send_order(ActivateRequest(group=group, expected_revision=order.revision, reason=reason))
+            self._cluster.send_order(
+                ActivateConfigRequest(group=group, expected_revision=order.revision, reason=reason)
+            )
         return self.wait_for_changes(
             order, groups, f"revision {order.revision} is applied, but not all of it is running"
         )

@@ -33,7 +33,7 @@ class CommandChecker:
                 self._stopped[group] = False
             case c.RequestStart(group=group):
                 self._stopped.pop(group, None)
-            case c.RequestMove(group=group, target=node) if command.actor != "hamail":
+            case c.RequestSwitchover(group=group, target=node) if command.actor != "hamail":
                 if (placement := state.spec.placement.get(group)) is not None and placement.failback:
                     self._chosen[group] = node
             case c.ActivateConfig(group=group) | c.RequestRestart(group=group):

@@ -21,7 +21,7 @@ class ExpiryChecker:
         self.wrong_clocks.add(machine.name)
 
     def committed(self, before: ClusterState, command: c.AnyCommand) -> None:
-        if not isinstance(command, c.ExpireSetting | c.RunScheduledMove) or 2 * len(self.wrong_clocks) >= len(
+        if not isinstance(command, c.ExpireSetting | c.RunScheduledSwitchover) or 2 * len(self.wrong_clocks) >= len(
             self._findings.world.machines
         ):
             return

@@ -28,7 +28,10 @@ class GatewayChecker:
             silent_ms[node] = 0 if answered else silent_ms[node] + ROUND_MS
 
     def proposed(self, machine: Machine, command: c.AnyCommand) -> None:
-        if not isinstance(command, c.RequestMove | c.RequestFailover) or reason_code(command.reason) != "gateway.lost":
+        if (
+            not isinstance(command, c.RequestSwitchover | c.RequestFailover)
+            or reason_code(command.reason) != "gateway.lost"
+        ):
             return
         assert isinstance(command.reason, Reason)
         world, owner, target = self._findings.world, machine.name, command.target or ""

@@ -35,7 +35,7 @@ class MaintenanceChecker:
         self._in_progress |= {(node, name) for name in busy}
 
     def committed(self, before: ClusterState, command: c.AnyCommand) -> None:
-        if not isinstance(command, (*ACTIONS, c.GroupFailed, c.RequestMove, c.RequestFence)):
+        if not isinstance(command, (*ACTIONS, c.GroupFailed, c.RequestSwitchover, c.RequestFence)):
             return
         group, what = getattr(command, "group", ""), type(command).__name__
         if before.maintenance.on and isinstance(command, ACTIONS):

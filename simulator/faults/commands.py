@@ -17,7 +17,7 @@ operators = Catalogue()
 )
 def switchover(world: World, group: GroupName, to: NodeName, actor: str = "hamail") -> None:
     epoch, target = world.state.group(group).epoch, resolve_node(world, to)
-    send(world, c.RequestMove(at_ms=world.wall_ms, group=group, target=target, expected_epoch=epoch, actor=actor))
+    send(world, c.RequestSwitchover(at_ms=world.wall_ms, group=group, target=target, expected_epoch=epoch, actor=actor))
 
 
 def _draw_standby(rand: FaultRandom) -> Parameters:
@@ -135,7 +135,7 @@ def _draw_scheduled(rand: FaultRandom) -> Parameters:
 @orders.kind(41, draw=_draw_scheduled, planned=True)
 def scheduled_move(world: World, group: GroupName, to: NodeName | None, in_ms: int, cancelled: bool) -> None:
     due_ms = world.wall_ms + max(1, in_ms)
-    send(world, c.ScheduleMove(at_ms=world.wall_ms, group=group, target=to, due_ms=due_ms))
+    send(world, c.ScheduleSwitchover(at_ms=world.wall_ms, group=group, target=to, due_ms=due_ms))
 
     def cancel() -> None:
         known = [s.id for s in world.state.scheduled if s.group == group]
@@ -157,7 +157,10 @@ def _draw_cancelled(rand: FaultRandom) -> Parameters:
 @orders.kind(41, draw=_draw_cancelled, planned=True)
 def move_turned_back(world: World, group: GroupName, to: NodeName, after_ms: float) -> None:
     epoch = world.state.group(group).epoch
-    send(world, c.RequestMove(at_ms=world.wall_ms, group=group, target=resolve_node(world, to), expected_epoch=epoch))
+    send(
+        world,
+        c.RequestSwitchover(at_ms=world.wall_ms, group=group, target=resolve_node(world, to), expected_epoch=epoch),
+    )
 
     def cancel() -> None:
         move = world.state.group(group).move
@@ -187,14 +190,14 @@ def ban(world: World, group: GroupName, node: NodeName, for_ms: int, lifted: boo
     name, at_ms = resolve_node(world, node), world.wall_ms
     send(world, c.SetBan(at_ms=at_ms, group=group, node=name, until_ms=at_ms + for_ms))
     if lifted:
-        lift = c.LiftBan(at_ms=at_ms, group=group, node=name)
+        lift = c.Unban(at_ms=at_ms, group=group, node=name)
         later(world, for_ms / 2, lambda: send(world, lift))
 
 
 @policies.kind(41, draw=lambda rand: {"node": rand.mail_node()}, planned=True)
 def quarantine(world: World, node: NodeName) -> None:
     """Lift a quarantine at a bad moment. The cluster imposes it automatically on a node that returns too often."""
-    send(world, c.LiftQuarantine(at_ms=world.wall_ms, node=resolve_node(world, node)))
+    send(world, c.ClearQuarantine(at_ms=world.wall_ms, node=resolve_node(world, node)))
 
 
 @policies.kind(41, draw=lambda rand: {"node": rand.choice(*rand.mail), "for_ms": rand.duration_ms()}, planned=True)

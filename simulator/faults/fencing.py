@@ -79,7 +79,7 @@ def unknown_power_supply(world: World, for_ms: float) -> None:
         device.mode = DeviceMode.LIES
     group = next(iter(sorted(world.groups)))
     epoch = world.state.group(group).epoch
-    send(world, c.RequestMove(at_ms=world.wall_ms, group=group, target=target, expected_epoch=epoch))
+    send(world, c.RequestSwitchover(at_ms=world.wall_ms, group=group, target=target, expected_epoch=epoch))
 
     def repair() -> None:
         owner.stop_fails = False

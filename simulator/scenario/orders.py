@@ -9,7 +9,7 @@ from simulator.scenario.settings import changed
 
 def _switchover(scene: Scene, group: str, target: str, reason: str | None) -> None:
     epoch = scene.world.state.group(group).epoch
-    scene.order(c.RequestMove(group=group, target=target, expected_epoch=epoch, **scene.issuer(reason)))
+    scene.order(c.RequestSwitchover(group=group, target=target, expected_epoch=epoch, **scene.issuer(reason)))
 
 
 def _failover(scene: Scene, group: str, target: str) -> None:
@@ -24,7 +24,7 @@ def _restart(scene: Scene, resource: str | None, group: str) -> None:
 
 def _schedule(scene: Scene, group: str, target: str | None, when: str) -> None:
     due_ms = scene.world.wall_ms + int(duration_ms(when))
-    scene.order(c.ScheduleMove(group=group, target=target, due_ms=due_ms, **scene.issuer()))
+    scene.order(c.ScheduleSwitchover(group=group, target=target, due_ms=due_ms, **scene.issuer()))
 
 
 def _cancel(scene: Scene, what: str, group: str) -> None:

@@ -40,8 +40,8 @@ def _preview_end_of_maintenance(scene: Scene, scope: str | None, name: str | Non
 
 COMMANDS: Commands = (
     (r'ban (\S+) (\S+) for (\S+)(?: "(.*)")?', _ban),
-    (r"unban (\S+) (\S+)", lambda scene, g, n: scene.order(c.LiftBan(group=g, node=n, **scene.issuer()))),
-    (r"quarantine clear (\S+)", lambda scene, n: scene.order(c.LiftQuarantine(node=n, **scene.issuer()))),
+    (r"unban (\S+) (\S+)", lambda scene, g, n: scene.order(c.Unban(group=g, node=n, **scene.issuer()))),
+    (r"quarantine clear (\S+)", lambda scene, n: scene.order(c.ClearQuarantine(node=n, **scene.issuer()))),
     (r"standby (\S+) for (\S+)", _standby),
     (r"maintenance on for (\S+)", _maintenance),
     (r"maintenance (on|off) (group|node) (\S+)(?: for (\S+))?", _scoped_maintenance),

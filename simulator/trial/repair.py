@@ -143,7 +143,7 @@ class Administrators:
             if g.maintenance is not None:
                 self._send(c.SetScopedMaintenance(at_ms=at_ms, on=False, group=name))
             for node_name in g.bans:
-                self._send(c.LiftBan(at_ms=at_ms, group=name, node=node_name))
+                self._send(c.Unban(at_ms=at_ms, group=name, node=node_name))
 
     def _restart_failed_daemons(self) -> None:
         """Restart every hamaild that has given up on its disk, if that disk no longer hangs."""
@@ -193,7 +193,7 @@ class Administrators:
             ratings = placement.candidates(state, facts, other)
             targets = [rating.node for rating in ratings if rating.eligible and rating.node != occupant.owner]
             if targets:
-                move = c.RequestMove(
+                move = c.RequestSwitchover(
                     at_ms=world.wall_ms, group=other, target=targets[0], expected_epoch=occupant.epoch, actor="anna"
                 )
                 self._send(move)

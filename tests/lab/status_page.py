@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import mean
 
 from hamail.api.client import ControlClient
-from hamail.core.model.api_requests import MoveRequest
+from hamail.core.model.api_requests import SwitchoverRequest
 from hamail.core.model.state import MOVES_KEPT
 from tests import browser
 from tests.cluster.ask import SOCKET
@@ -64,7 +64,7 @@ def fill_history(lab: Lab) -> None:
     client = ControlClient(f"/proc/{lab.nodes[active].init()}/root/{SOCKET}")
     for _ in range(MOVES_KEPT):
         wait_until(lambda: [group.phase for group in client.status().groups] == ["active"] * 2)
-        client.send_order(MoveRequest(group="extra", force=True))
+        client.send_order(SwitchoverRequest(group="extra", force=True))
     for _ in range(15):
         moves.switchover(lab, active, other(active))
         active = other(active)

@@ -23,7 +23,9 @@ def last_server(active="n1"):
     assert world.run_until(lambda: world.active_on("mail") == "n1" and copies(world)["n2"][0], 10_000)
     world.run_ms(1000)
     if active == "n2":
-        world.order(c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=world.state.group("mail").epoch))
+        world.order(
+            c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=world.state.group("mail").epoch)
+        )
         assert world.run_until(lambda: world.active_on("mail") == "n2", 10_000)
         world.run_ms(3000)
     world.power_off("n3")

@@ -185,7 +185,7 @@ class Attacker:
                 c.RetryStart(at_ms=at_ms, group="mail", expected_epoch=epoch),
                 self._weaker(at_ms),
                 # An operator may give these on any node. They are a nuisance, not a danger.
-                c.RequestMove(at_ms=at_ms, group="mail", target=other, expected_epoch=epoch),
+                c.RequestSwitchover(at_ms=at_ms, group="mail", target=other, expected_epoch=epoch),
                 c.RequestFence(at_ms=at_ms, target=about),
                 c.SetStandby(at_ms=at_ms, node=node, standby=rng.random() < 0.2),
                 c.SetMaintenance(at_ms=at_ms, on=rng.random() < 0.1),

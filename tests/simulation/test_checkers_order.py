@@ -46,7 +46,7 @@ def test_s6_a_start_goes_on_without_a_service_although_it_must_be_whole(monkeypa
     world.machines["n2"].agents.add("postfix", AgentFault.START_EMPTY)
     with pytest.raises(Violation, match="S6"):
         world.order(
-            c.RequestMove(
+            c.RequestSwitchover(
                 at_ms=world.wall_ms, group="mail", target="n2", expected_epoch=world.state.group("mail").epoch
             )
         )

@@ -54,7 +54,7 @@ def test_start_power_cut_switchover(log):
     world.machines[first].power_on()
     world.run_ms(4000)
     epoch = world.state.group("mail").epoch
-    move = c.RequestMove(at_ms=world.wall_ms, group="mail", target=first, expected_epoch=epoch)
+    move = c.RequestSwitchover(at_ms=world.wall_ms, group="mail", target=first, expected_epoch=epoch)
     outcome = world.order(move)
     assert outcome is not None and outcome.accepted
     assert world.run_until(lambda: serves(world, first), 5000), world.recent()

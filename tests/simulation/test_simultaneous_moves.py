@@ -29,7 +29,7 @@ def place_mail(world, rule):
 def scheduled_moves(world):
     due_ms = world.wall_ms + 5000
     for group in GROUPS:
-        world.order(c.ScheduleMove(at_ms=world.wall_ms, group=group, target=None, due_ms=due_ms, actor="anna"))
+        world.order(c.ScheduleSwitchover(at_ms=world.wall_ms, group=group, target=None, due_ms=due_ms, actor="anna"))
 
 
 CAUSES = {

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from hamail.api.client import ControlClient, ControlError
-from hamail.core.model.api_requests import ConfigRequest
+from hamail.core.model.api_requests import ApplyConfigRequest
 from tests.cluster.ask import SOCKET, NoAnswer, ask
 from tests.cluster.world import MASTER_PID
 from tests.lab import drbd
@@ -260,7 +260,7 @@ def apply(node: Node, source: str) -> bool:
         return False
     try:
         client = ControlClient(f"/proc/{node.init()}/root/{SOCKET}", timeout_ms=APPLY_LIMIT_MS)
-        client.send_order(ConfigRequest(source=source, expected_revision=None, reason="soak"))
+        client.send_order(ApplyConfigRequest(source=source, expected_revision=None, reason="soak"))
     except (ControlError, *FAILURES):
         return False
     return True

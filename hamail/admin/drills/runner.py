@@ -23,7 +23,7 @@ from hamail.admin.drills.probe import Probe, services_are_stable
 from hamail.admin.drills.report import Check, DrillReport, Gap, Mails, Told
 from hamail.admin.drills.report import Phase as Span
 from hamail.api.client import BadAnswer, ControlClient, ControlError, OutcomeUnknown, SurelyNotDone
-from hamail.core.model.api_requests import DrillRequest, EndDrillRequest, MoveRequest
+from hamail.core.model.api_requests import DrillRequest, EndDrillRequest, SwitchoverRequest
 from hamail.core.model.base import Milestone
 from hamail.core.model.drills import DRILL_MS_MIN, DrillOrder, Fault
 from hamail.core.model.state import ClusterState, Move, Phase
@@ -212,7 +212,7 @@ class Drill:
         at_ms = self.probe.now_ms()
         if self.plan.name == SWITCHOVER:
             done = self.client.send_order(
-                MoveRequest(group=self.plan.group, to=self.plan.target or None, reason="drill switchover")
+                SwitchoverRequest(group=self.plan.group, to=self.plan.target or None, reason="drill switchover")
             )
             self.fault_ms = at_ms
             self.fault = f"move {done.move} was requested"

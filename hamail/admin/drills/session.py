@@ -30,7 +30,7 @@ from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.admin.procedure.model import Console
 from hamail.admin.procedure.runner import require_yes
 from hamail.api.client import ControlClient, ControlError
-from hamail.core.model.api_requests import DrillRecordRequest
+from hamail.core.model.api_requests import RecordDrillRequest
 from hamail.core.model.drills import TEXT_CHARS_MAX, DrillRecord
 from hamail.core.model.state import ClusterState
 from hamail.system.errors import SetupError
@@ -221,7 +221,7 @@ class DrillSession:
             detail="; ".join(report.failures())[:TEXT_CHARS_MAX],
         )
         try:
-            self._client.send_order(DrillRecordRequest(record=record))
+            self._client.send_order(RecordDrillRequest(record=record))
         except ControlError as error:
             self._problems.append(f"the cluster did not record the result: {error.reason}")
 

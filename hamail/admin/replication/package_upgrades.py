@@ -18,7 +18,7 @@ from pathlib import Path
 from hamail.admin.local_databases import database_from_resource
 from hamail.admin.replication.copy_commands import copies_on
 from hamail.api.client import ControlClient, ControlError
-from hamail.core.model.api_requests import CopyRequest, MoveRequest
+from hamail.core.model.api_requests import CopyRequest, SwitchoverRequest
 from hamail.core.model.log_commands import CopyAction
 from hamail.core.model.resource_reports import Role
 from hamail.core.model.state import ClusterState, CopyRecord, Phase
@@ -137,7 +137,7 @@ class Preparation:
             preflight = self.cluster.preflight("switchover", group.name, examine=examine)
             if objections := (*preflight.refusals, *preflight.warnings):
                 return f"{group.name} cannot be moved now: {'; '.join(objections)}"
-        self.cluster.send_order(MoveRequest(group=group.name, reason=self._reason))
+        self.cluster.send_order(SwitchoverRequest(group=group.name, reason=self._reason))
         self._has_asked_for_move = True
         return f"switching {group.name} over to {preflight.target}"
 

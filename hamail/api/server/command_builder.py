@@ -50,13 +50,13 @@ def validate_request(body: r.AnyOrder) -> None:
             raise http_server.bad_request(
                 f"typed: '{body.typed[:80]}' is not '{body.node[:80]}'; nothing was confirmed"
             )
-        case r.ScheduleRequest() if not _has_exactly_one_time(body):
+        case r.ScheduleSwitchoverRequest() if not _has_exactly_one_time(body):
             raise http_server.bad_request("give either at_ms or in_ms, above 0")
-        case r.ScheduleRequest() if max(body.at_ms, body.in_ms) > NUMBER_MAX:
+        case r.ScheduleSwitchoverRequest() if max(body.at_ms, body.in_ms) > NUMBER_MAX:
             raise http_server.bad_request(f"at_ms and in_ms: {NUMBER_MAX} at most")
         case r.CancelRequest() if not 0 < body.order <= NUMBER_MAX:
             raise http_server.bad_request(f"order: a number from 1 to {NUMBER_MAX}")
-        case r.ActivateRequest() if not 0 <= (body.expected_revision or 0) <= NUMBER_MAX:
+        case r.ActivateConfigRequest() if not 0 <= (body.expected_revision or 0) <= NUMBER_MAX:
             raise http_server.bad_request(f"expected_revision: a number from 1 to {NUMBER_MAX}")
         case r.ScopedMaintenanceRequest() if bool(body.group) == bool(body.node):
             raise http_server.bad_request("name either a group or a node")
@@ -69,7 +69,7 @@ def validate_request(body: r.AnyOrder) -> None:
             validated_text("text", body.text, TEXT_CHARS_MAX)
 
 
-def _has_exactly_one_time(body: r.ScheduleRequest) -> bool:
+def _has_exactly_one_time(body: r.ScheduleSwitchoverRequest) -> bool:
     """True if one of `at_ms` and `in_ms` is above 0, and the other is 0."""
     return min(body.at_ms, body.in_ms) == 0 and max(body.at_ms, body.in_ms) > 0
 
@@ -110,7 +110,7 @@ class CommandBuilder:
         known_group = partial(require_group, state)
         known_node = partial(require_node, state)
         match body:
-            case r.MoveRequest() | r.FailoverRequest():
+            case r.SwitchoverRequest() | r.FailoverRequest():
                 return self._build_move(body)
             case r.RestartRequest():
                 preflight = self._preflight(body, group=known_group(body.group), resource=body.resource)
@@ -119,13 +119,13 @@ class CommandBuilder:
                 )
                 epoch = state.group(body.group).epoch
                 return c.RequestRestart(**head, group=body.group, resource=body.resource, expected_epoch=epoch)
-            case r.StopRequest() | r.StartRequest() | r.ActivateRequest():
+            case r.StopRequest() | r.StartRequest() | r.ActivateConfigRequest():
                 return self._build_group_command(body)
-            case r.ScheduleRequest():
+            case r.ScheduleSwitchoverRequest():
                 name = known_group(body.group)
                 target = None if body.to is None else known_node(body.to)
                 due_ms = body.at_ms or head["at_ms"] + body.in_ms
-                return c.ScheduleMove(**head, group=name, target=target, due_ms=due_ms, force=body.force)
+                return c.ScheduleSwitchover(**head, group=name, target=target, due_ms=due_ms, force=body.force)
             case r.CancelRequest():
                 return c.CancelMove(**head, order=body.order)
             case r.StandbyRequest():
@@ -138,9 +138,9 @@ class CommandBuilder:
                 return self._build_ban(body)
             case r.UnbanRequest():
                 self._refuse_if_set_for_work(body, state.group(known_group(body.group)).bans.get(body.node))
-                return c.LiftBan(**head, group=body.group, node=known_node(body.node))
-            case r.QuarantineRequest():
-                return c.LiftQuarantine(**head, node=known_node(body.node))
+                return c.Unban(**head, group=body.group, node=known_node(body.node))
+            case r.ClearQuarantineRequest():
+                return c.ClearQuarantine(**head, node=known_node(body.node))
             case r.FenceRequest():
                 return self._build_fence(known_node(body.node), body.switch_on)
             case r.FenceConfirmRequest():
@@ -150,7 +150,7 @@ class CommandBuilder:
                 return c.RequestPowerOn(**head, target=body.node)
             case r.TrustFenceRequest():
                 return c.TrustFence(**head, target=known_node(body.node))
-            case r.ConfigRequest():
+            case r.ApplyConfigRequest():
                 return self._build_apply_config(body)
             case r.DrillRequest():
                 return self._build_drill(body)
@@ -160,13 +160,13 @@ class CommandBuilder:
                 raise AssertionError("hamail.api.server.node_changes builds it, after asking the other nodes")
             case r.EndDrillRequest():
                 return c.EndDrill(**head)
-            case r.BackupRequest():
+            case r.RecordBackupRequest():
                 return self._build_backup_report(body)
             case r.ProtectionRequest():
                 if body.step is StepName.TEST_ACCOUNT and not knows_test_account_step(state):
                     raise http_server.bad_request("step: test-account is a step only once all nodes are upgraded")
                 return c.ChangeProtection(**head, what=body.what, step=body.step, items=body.items, place=body.place)
-            case r.DrillRecordRequest():
+            case r.RecordDrillRequest():
                 return c.RecordDrill(**head, record=body.record)
             case r.IncidentRequest():
                 text = validated_text("text", body.text, TEXT_CHARS_MAX)
@@ -189,15 +189,15 @@ class CommandBuilder:
     def _refusal(self, error: Reason, *reasons: Text) -> http_server.ApiError:
         return http_server.refused(error, reasons, self._head["request"])
 
-    def _build_backup_report(self, body: r.BackupRequest) -> c.RecordBackup:
+    def _build_backup_report(self, body: r.RecordBackupRequest) -> c.RecordBackup:
         is_trusted = body.from_spare or backup_reports.has_mail(self._state, self._backend.status().node)
         head = self._head.copy()
         head["at_ms"] = backup_reports.time_of_report(head["at_ms"], doubtful=not is_trusted)
         return c.RecordBackup(**head)
 
-    def _build_move(self, body: r.MoveRequest | r.FailoverRequest) -> AnyCommand:
+    def _build_move(self, body: r.SwitchoverRequest | r.FailoverRequest) -> AnyCommand:
         group = require_group(self._state, body.group)
-        is_switchover = isinstance(body, r.MoveRequest)
+        is_switchover = isinstance(body, r.SwitchoverRequest)
         preflight = self._preflight(body, group=group, to=body.to)
         error = (
             reason("order.no_move", group=group)
@@ -206,15 +206,15 @@ class CommandBuilder:
         )
         enforce_preflight(preflight, body.force, error, self._head)
         assert preflight.target is not None, "a preflight without a target refuses"
-        command = c.RequestMove if is_switchover else c.RequestFailover
+        command = c.RequestSwitchover if is_switchover else c.RequestFailover
         return command(
             **self._head, group=group, target=preflight.target, expected_epoch=self._state.group(group).epoch
         )
 
-    def _build_group_command(self, body: r.StopRequest | r.StartRequest | r.ActivateRequest) -> AnyCommand:
+    def _build_group_command(self, body: r.StopRequest | r.StartRequest | r.ActivateConfigRequest) -> AnyCommand:
         head = self._head
         group = require_group(self._state, body.group)
-        if isinstance(body, r.ActivateRequest):
+        if isinstance(body, r.ActivateConfigRequest):
             revision = body.expected_revision or self._state.config.revision
             return c.ActivateConfig(**head, group=group, expected_revision=revision)
         if isinstance(body, r.StopRequest):
@@ -289,7 +289,7 @@ class CommandBuilder:
             if view.name == node and view.alive:
                 raise self._refusal(error, reason("order.node_heard", node=node, silent_ms=view.silent_ms))
 
-    def _build_apply_config(self, body: r.ConfigRequest) -> AnyCommand:
+    def _build_apply_config(self, body: r.ApplyConfigRequest) -> AnyCommand:
         revision = self._state.config.revision
         if body.expected_revision is not None and body.expected_revision != revision:
             why = reason("order.other_revision", revision=revision, expected_revision=body.expected_revision)

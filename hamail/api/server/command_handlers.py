@@ -216,7 +216,7 @@ class OrderHandlers:
         order = body.request or header
         spec = None
         problems: tuple[str, ...] = ()
-        if isinstance(body, r.ConfigRequest):
+        if isinstance(body, r.ApplyConfigRequest):
             spec, problems, _, _ = await check_config_on_all_nodes(self._backend, body.source)
         group = getattr(body, "group", "")
         node = getattr(body, "node", "")
@@ -255,7 +255,7 @@ def canonical_request(body: r.Request) -> bytes:
 
     Fields that a retry may omit are left out.
     """
-    if isinstance(body, r.ConfigRequest):
+    if isinstance(body, r.ApplyConfigRequest):
         body = msgspec.structs.replace(body, expected_revision=None)
     if isinstance(body, r.NodeRequest):
         body = msgspec.structs.replace(body, expected_revision=None, typed="")

@@ -45,7 +45,7 @@ from hamail.config.machine_checks import check_floating_addresses, local_interfa
 from hamail.config.problem import ConfigError
 from hamail.config.toml_reader import FILE_BYTES_MAX
 from hamail.core.explain.group_status import pending_changes
-from hamail.core.model.api_requests import ActivateRequest, ConfigRequest, StartRequest, StopRequest
+from hamail.core.model.api_requests import ActivateConfigRequest, ApplyConfigRequest, StartRequest, StopRequest
 from hamail.core.model.base import RequestId
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.reason import Reason
@@ -151,7 +151,7 @@ def handle_pending_changes(
             continue
         error = f"{group} does not run as configured"
         if interrupt and state.group(group).phase == "active" and not maintenance_reason(state, group):
-            order = ActivateRequest(group=group, expected_revision=state.config.revision, reason=reason)
+            order = ActivateConfigRequest(group=group, expected_revision=state.config.revision, reason=reason)
             pending += _wait_for_changes(app, app.client.send_order(order), [group], error)
         elif strict and why.values.get("problem"):
             app.abort(ExitCode.FAILED, error, [render_reason(why)], causes=[why])
@@ -253,7 +253,7 @@ def apply_config_text(app: App, options: OrderOptions, source: str, name: str, i
         restart = _ask_to_interrupt(app, name, causes, options.yes, interrupt)
     else:
         app.confirm_retry(options.request, f"Apply {name} to the whole cluster?", options.yes)
-    order = ConfigRequest(source=source, expected_revision=expected)
+    order = ApplyConfigRequest(source=source, expected_revision=expected)
     done = stop_groups_and_apply(
         app, groups_affected_by(causes, "effect.group_stopped"), lambda: send_order(app, options, order)
     )
@@ -348,7 +348,7 @@ def activate(app: App, options: OrderOptions, group: str) -> None:
     elif changes is not None:
         app.confirm_retry(options.request, f"Apply the pending changes to {group} now?", options.yes)
     revision = None if options.request else state.config.revision
-    done = send_order(app, options, ActivateRequest(group=group, expected_revision=revision))
+    done = send_order(app, options, ActivateConfigRequest(group=group, expected_revision=revision))
     if pending := _wait_for_changes(app, done, [group], f"not all changes to {group} could be applied"):
         app.abort(ExitCode.FAILED, f"not all changes to {group} could be applied", pending, done.request)
     print_order_json(app, done)

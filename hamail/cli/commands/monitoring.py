@@ -10,7 +10,7 @@ from hamail.cli.app import App, ExitCode
 from hamail.cli.order_options import OrderOptions
 from hamail.cli.order_progress import print_order_json, send_order
 from hamail.cli.views.layout import Table, Text
-from hamail.core.model.api_requests import BackupRequest
+from hamail.core.model.api_requests import RecordBackupRequest
 from hamail.core.model.backup_reports import has_mail
 from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING, NotifyView
 from hamail.core.model.notifications import SEND_LIMIT_S, TEST_PATH, NotifyTest, NotifyTestRequest
@@ -122,7 +122,7 @@ def done(app: App, options: OrderOptions, from_spare: bool) -> None:
     stack_script.judge_own_run()
     node = app.client.status().node
     is_trusted = from_spare or has_mail(app.client.state(), node)
-    print_order_json(app, send_order(app, options, BackupRequest(from_spare=from_spare)))
+    print_order_json(app, send_order(app, options, RecordBackupRequest(from_spare=from_spare)))
     app.print("The backup is recorded.")
     if not is_trusted:
         click.echo(DOUBTFUL_REPORT.format(node=node), err=True)  # This also shows with --json.

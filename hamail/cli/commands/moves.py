@@ -24,7 +24,7 @@ from hamail.cli.order_progress import (
 )
 from hamail.cli.views.layout import Table
 from hamail.cli.views.text_formatting import format_local_time
-from hamail.core.model.api_requests import CancelRequest, FailoverRequest, MoveRequest, ScheduleRequest
+from hamail.core.model.api_requests import CancelRequest, FailoverRequest, ScheduleSwitchoverRequest, SwitchoverRequest
 from hamail.core.model.client_access import ClientView, describe_outages
 from hamail.core.model.preflight import PhaseBudget
 from hamail.core.model.state import Move
@@ -41,8 +41,10 @@ def switchover(
     if at_ms is not None or in_ms is not None:
         if at_ms is not None and in_ms is not None:
             app.abort(ExitCode.USAGE, "--at and --in cannot be combined")
-        schedule_request = ScheduleRequest(group=group, to=to, at_ms=at_ms or 0, in_ms=in_ms or 0, force=options.force)
-        _schedule_move(app, options, schedule_request)
+        schedule_request = ScheduleSwitchoverRequest(
+            group=group, to=to, at_ms=at_ms or 0, in_ms=in_ms or 0, force=options.force
+        )
+        _schedule_switchover(app, options, schedule_request)
         return
     budget: Sequence[PhaseBudget] = ()
     if options.needs_preflight:
@@ -55,7 +57,7 @@ def switchover(
         app.print(f"{group}: {source} -> {preflight.target}")
     else:
         app.confirm_retry(options.request, f"Stop {group} and start it on {to or 'another node'}?", options.yes)
-    done = send_order(app, options, MoveRequest(group=group, to=to, force=options.force))
+    done = send_order(app, options, SwitchoverRequest(group=group, to=to, force=options.force))
     _wait_for_move(app, options, done, group, budget)
 
 
@@ -93,7 +95,7 @@ def failover(app: App, options: OrderOptions, group: str, to: str | None) -> Non
     _wait_for_move(app, options, done, group, budget)
 
 
-def _schedule_move(app: App, options: OrderOptions, order: ScheduleRequest) -> None:
+def _schedule_switchover(app: App, options: OrderOptions, order: ScheduleSwitchoverRequest) -> None:
     """Schedule a move, and show its preflight checks now. A rerun at the scheduled time decides if the move starts."""
     when = f"at {format_local_time(order.at_ms)}" if order.at_ms else f"in {format_elapsed(order.in_ms)}"
     group = order.group

@@ -25,8 +25,8 @@ from hamail.cli.order_progress import (
 from hamail.cli.views.text_formatting import format_local_time, join_with_and, pluralize
 from hamail.core.model.api_requests import (
     BanRequest,
+    ClearQuarantineRequest,
     MaintenanceRequest,
-    QuarantineRequest,
     ScopedMaintenanceRequest,
     StandbyRequest,
     UnbanRequest,
@@ -256,7 +256,7 @@ def quarantine(app: App, options: OrderOptions, node: str) -> None:
 
     client = app.client
     if node:
-        done = send_order(app, options, QuarantineRequest(node=node))
+        done = send_order(app, options, ClearQuarantineRequest(node=node))
         print_order_json(app, done)
         app.print(f"{node} is out of quarantine, and its count of returns is reset.")
         return

@@ -67,7 +67,7 @@ def network_verdict(state: ClusterState, facts: Facts, group: GroupName) -> Netw
 
 def move_command(
     state: ClusterState, facts: Facts, group: GroupName, silent_ms: int
-) -> c.RequestFailover | c.RequestMove | None:
+) -> c.RequestFailover | c.RequestSwitchover | None:
     """Return the command with which the owner moves the group away after a network loss, or None.
 
     `silent_ms` is how long the owner has received nothing over its main network.
@@ -75,7 +75,7 @@ def move_command(
     verdict = network_verdict(state, facts, group)
     if verdict is None or verdict.target is None or silent_ms < verdict.after_ms:
         return None
-    kind = c.RequestFailover if verdict.forced else c.RequestMove
+    kind = c.RequestFailover if verdict.forced else c.RequestSwitchover
     epoch = state.group(group).epoch
     return kind(at_ms=facts.at_ms, group=group, target=verdict.target, expected_epoch=epoch, reason=verdict.why)
 

@@ -323,7 +323,7 @@ def _proposal_key(command: c.AnyCommand) -> str:
     """Return a key that identifies repeats of the same proposal. By default, it is the name of the command's type."""
     kind = type(command).__name__
     match command:
-        case c.Grant() | c.RetryStart() | c.RunScheduledMove():
+        case c.Grant() | c.RetryStart() | c.RunScheduledSwitchover():
             return f"{kind} {command.group} {command.expected_epoch}"
         case c.OwnerLost() | c.OwnerBack() | c.OwnerStuck() | c.OwnerLostWithoutSpare() | c.OwnerHeardAgain():
             return f"{kind} {command.group} {command.epoch}"

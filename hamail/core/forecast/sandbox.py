@@ -269,7 +269,7 @@ class Sandbox:
                 )
             case HypothesisKind.SWITCHOVER:
                 epoch = self.state.group(hypothesis.group).epoch
-                order = log_commands.RequestMove(
+                order = log_commands.RequestSwitchover(
                     at_ms=self.at_ms, group=hypothesis.group, target=hypothesis.node, expected_epoch=epoch
                 )
                 self.apply_command(replace(order, actor="you", request=f"plan {hypothesis}"))

@@ -41,9 +41,9 @@ ORDERS = (
     OrderDefinition(
         "switchover",
         path="moves",
-        request=r.MoveRequest,
+        request=r.SwitchoverRequest,
         preflight="switchover",
-        command=c.RequestMove,
+        command=c.RequestSwitchover,
         rule="A switchover stops the group where it runs, starts it there, and goes back if that fails.",
     ),
     OrderDefinition(
@@ -65,8 +65,8 @@ ORDERS = (
     OrderDefinition(
         "switchover",
         path="scheduled",
-        request=r.ScheduleRequest,
-        command=c.ScheduleMove,
+        request=r.ScheduleSwitchoverRequest,
+        command=c.ScheduleSwitchover,
         rule="A scheduled move starts when it is due, if its checks pass then.",
     ),
     OrderDefinition(
@@ -88,7 +88,7 @@ ORDERS = (
     OrderDefinition(
         "config activate",
         path="config/activate",
-        request=r.ActivateRequest,
+        request=r.ActivateConfigRequest,
         command=c.ActivateConfig,
         rule="A change to the configuration interrupts a running resource only if an administrator agrees.",
     ),
@@ -140,14 +140,14 @@ ORDERS = (
         "unban",
         path="unban",
         request=r.UnbanRequest,
-        command=c.LiftBan,
+        command=c.Unban,
         rule="An administrator may end a ban early.",
     ),
     OrderDefinition(
         "quarantine --clear",
         path="quarantine",
-        request=r.QuarantineRequest,
-        command=c.LiftQuarantine,
+        request=r.ClearQuarantineRequest,
+        command=c.ClearQuarantine,
         rule="An administrator may end a quarantine early.",
     ),
     OrderDefinition(
@@ -183,7 +183,7 @@ ORDERS = (
     OrderDefinition(
         "config apply",
         path="config",
-        request=r.ConfigRequest,
+        request=r.ApplyConfigRequest,
         command=c.ApplyConfig,
         permission=Permission.MAIL_NODE,
         rule="All nodes apply a configuration at the same log entry, or none does.",
@@ -213,14 +213,14 @@ ORDERS = (
     OrderDefinition(
         "drill",
         path="drills/record",
-        request=r.DrillRecordRequest,
+        request=r.RecordDrillRequest,
         command=c.RecordDrill,
         rule="The result of a drill is kept by the cluster.",
     ),
     OrderDefinition(
         "backup done",
         path="backups",
-        request=r.BackupRequest,
+        request=r.RecordBackupRequest,
         command=c.RecordBackup,
         rule="The time of the last backup is kept by the cluster; it decides nothing.",
     ),
@@ -268,7 +268,7 @@ def as_command_line(order: Struct) -> str:
     definition = ORDER_BY_TYPE.get(type(order))
     name, flags = definition.name if definition else c.recorded_name(order), {"to": "--to "}
     match order:
-        case c.RequestMove() | c.ScheduleMove() | c.RequestFailover() | c.RequestStart():
+        case c.RequestSwitchover() | c.ScheduleSwitchover() | c.RequestFailover() | c.RequestStart():
             flags = {"target": "--to "}
         case r.StandbyRequest(standby=False) | c.SetStandby(standby=False):
             name = "unstandby"

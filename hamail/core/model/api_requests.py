@@ -28,7 +28,7 @@ class RestrictionRequest(Request, frozen=True, kw_only=True):
     work: UnfinishedWork | UnsetType = UNSET  # An administrator's own request leaves this out.
 
 
-class MoveRequest(Request, frozen=True, kw_only=True):
+class SwitchoverRequest(Request, frozen=True, kw_only=True):
     """Switch a group over to another node in a planned way."""
 
     group: GroupName
@@ -82,7 +82,7 @@ class TrustFenceRequest(Request, frozen=True, kw_only=True):
     node: NodeName
 
 
-class ConfigRequest(Request, frozen=True, kw_only=True):
+class ApplyConfigRequest(Request, frozen=True, kw_only=True):
     source: str  # The text of the new cluster.toml.
     # Apply the configuration only if the current one has this revision number. None skips the check.
     expected_revision: int | None = None
@@ -102,8 +102,8 @@ class RestartRequest(Request, frozen=True, kw_only=True):
     force: bool = False
 
 
-class ScheduleRequest(Request, frozen=True, kw_only=True):
-    """Schedule a move, either for the Unix time `at_ms` or after the delay `in_ms`.
+class ScheduleSwitchoverRequest(Request, frozen=True, kw_only=True):
+    """Schedule a switchover, either for the Unix time `at_ms` or after the delay `in_ms`.
 
     The delay is counted on the clock of the node that receives the request.
     """
@@ -135,7 +135,7 @@ class UnbanRequest(RestrictionRequest, frozen=True, kw_only=True):
     node: NodeName
 
 
-class QuarantineRequest(Request, frozen=True, kw_only=True):
+class ClearQuarantineRequest(Request, frozen=True, kw_only=True):
     """A request to take a node out of quarantine."""
 
     node: NodeName
@@ -168,11 +168,11 @@ class EndDrillRequest(Request, frozen=True, kw_only=True):
     pass
 
 
-class DrillRecordRequest(Request, frozen=True, kw_only=True):
+class RecordDrillRequest(Request, frozen=True, kw_only=True):
     record: DrillRecord
 
 
-class BackupRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
+class RecordBackupRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
     """Record that a backup has just succeeded."""
 
     from_spare: bool = False  # This node has fetched the mail from the active node.
@@ -237,7 +237,7 @@ class StartRequest(Request, frozen=True, kw_only=True):
     force: bool = False  # Proceed even if the preflight checks warn.
 
 
-class ActivateRequest(Request, frozen=True, kw_only=True):
+class ActivateConfigRequest(Request, frozen=True, kw_only=True):
     """Restart or stop the resources of the group that still run with an earlier configuration."""
 
     group: GroupName
@@ -246,7 +246,7 @@ class ActivateRequest(Request, frozen=True, kw_only=True):
 
 
 AnyOrder: TypeAlias = (
-    MoveRequest
+    SwitchoverRequest
     | NodeRequest
     | StandbyRequest
     | MaintenanceRequest
@@ -255,23 +255,23 @@ AnyOrder: TypeAlias = (
     | FenceConfirmRequest
     | PowerOnRequest
     | TrustFenceRequest
-    | ConfigRequest
+    | ApplyConfigRequest
     | FailoverRequest
     | RestartRequest
-    | ScheduleRequest
+    | ScheduleSwitchoverRequest
     | CancelRequest
     | BanRequest
     | UnbanRequest
-    | QuarantineRequest
+    | ClearQuarantineRequest
     | ScopedMaintenanceRequest
     | DrillRequest
     | EndDrillRequest
-    | DrillRecordRequest
-    | BackupRequest
+    | RecordDrillRequest
+    | RecordBackupRequest
     | ProtectionRequest
     | IncidentRequest
     | CopyRequest
     | StopRequest
     | StartRequest
-    | ActivateRequest
+    | ActivateConfigRequest
 )

@@ -132,7 +132,7 @@ class ClientService:
         epoch = state.group(group).epoch
         verdict = client_outages.outage_verdict(state, facts, group, view.outages)
         if verdict.target and verdict.is_confirmed and ctx.at_ms >= verdict.due_ms:
-            move = c.RequestMove(
+            move = c.RequestSwitchover(
                 at_ms=ctx.at_ms, group=group, target=verdict.target, expected_epoch=epoch, reason=verdict.why
             )
             ctx.propose(f"move for the clients of {group} {epoch}", move)

@@ -175,7 +175,7 @@ class PlannedShutdown:
             ]
             if targets:
                 self._moved_away[name] = (group_state.epoch, asked_ns if epoch == group_state.epoch else ctx.now_ns)
-                move = c.RequestMove(
+                move = c.RequestSwitchover(
                     at_ms=ctx.at_ms,
                     group=name,
                     target=targets[0],

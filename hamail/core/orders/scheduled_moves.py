@@ -146,9 +146,9 @@ def failback_outlook(
 LATE_LIMIT_MS = 15 * 60_000
 
 
-def due_scheduled_moves(state: ClusterState, facts: Facts, timings: Timings) -> tuple[c.RunScheduledMove, ...]:
+def due_scheduled_moves(state: ClusterState, facts: Facts, timings: Timings) -> tuple[c.RunScheduledSwitchover, ...]:
     """Return a command for each due scheduled move, which either starts the move or records why it was skipped."""
-    commands: list[c.RunScheduledMove] = []
+    commands: list[c.RunScheduledSwitchover] = []
     for order in state.scheduled:
         if facts.at_ms < order.due_ms or not (facts.settled or is_too_late(facts.at_ms, order)):
             continue
@@ -166,7 +166,7 @@ def is_too_late(at_ms: int, order: ScheduledMove) -> bool:
 
 def _scheduled_move_command(
     state: ClusterState, facts: Facts, timings: Timings, order: ScheduledMove
-) -> c.RunScheduledMove:
+) -> c.RunScheduledSwitchover:
     refusal: Text = ""
     target = order.target
     if is_too_late(facts.at_ms, order):
@@ -179,7 +179,7 @@ def _scheduled_move_command(
         if objections := result.causes(order.force):
             explanations = tuple(reason("schedule.objection", why=why, step=why.remedy) for why in objections)
             refusal = reason("schedule.preflight", objections=explanations)
-    return c.RunScheduledMove(
+    return c.RunScheduledSwitchover(
         at_ms=facts.at_ms,
         order=order.id,
         group=order.group,

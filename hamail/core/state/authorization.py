@@ -79,7 +79,7 @@ RULES: dict[type[c.AnyCommand], CommandRule] = {
     c.RestartEnded: CommandRule(
         Permission.SUBJECT, "The node that carried out a requested restart reports the result."
     ),
-    c.RunScheduledMove: CommandRule(
+    c.RunScheduledSwitchover: CommandRule(
         Permission.LEADER, "A scheduled move starts when it is due, if its checks pass then."
     ),
     c.AckMaintenance: CommandRule(Permission.SUBJECT),

@@ -12,7 +12,7 @@ from hamail.admin.drills.report import FAILED, PASSED
 from hamail.admin.mail_store.store import choose_group, join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.api.client import ControlError
-from hamail.core.model.api_requests import DrillRecordRequest
+from hamail.core.model.api_requests import RecordDrillRequest
 from hamail.core.model.drills import TEXT_CHARS_MAX, DrillRecord
 from hamail.core.model.jobs import FarFacts
 from hamail.core.model.status import Status
@@ -141,7 +141,7 @@ class FarDrill(Procedure[FarDrillDocument]):
             detail="; ".join(report.problems)[:TEXT_CHARS_MAX],
         )
         try:
-            self.cluster.send_order(DrillRecordRequest(record=record))
+            self.cluster.send_order(RecordDrillRequest(record=record))
         except ControlError as error:
             self.console.warn(f"The cluster did not record the result: {error.reason}")
 

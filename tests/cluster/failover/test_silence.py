@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from hamail.core.model.api_requests import MoveRequest
+from hamail.core.model.api_requests import SwitchoverRequest
 from tests.cluster.failover.storage_kit import SEEN_S, watched
 from tests.cluster.reasons import find
 from tests.cluster.world import MASTER_PID, World
@@ -68,7 +68,7 @@ def test_the_array_hangs_for_both_servers(watched: World) -> None:
 def test_the_array_hangs_during_a_switchover(watched: World) -> None:
     world, active = watched, watched.active
     with hung_array(world):
-        world.client(WITNESS).send_order(MoveRequest(group="mail", force=True))
+        world.client(WITNESS).send_order(SwitchoverRequest(group="mail", force=True))
         world.until(lambda: not world.view(active)["ready"], 150, "the stop fails")
         world.until(lambda: world.alerts(WITNESS) == ARRAY, 30, "one alert")
         world.never(lambda: world.group()["phase"] != "stopping", 20, "the failed stop is reported")

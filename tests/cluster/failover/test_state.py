@@ -3,7 +3,7 @@
 import re
 import time
 
-from hamail.core.model.api_requests import ConfigRequest
+from hamail.core.model.api_requests import ApplyConfigRequest
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -85,7 +85,7 @@ def test_full_state_disk(world: World) -> None:
             if "No space left on device" not in problems(world, name):
                 large = source + f"# {time.time_ns()}\n" + "# x\n" * LARGE_LINES
                 world.client(active).send_order(
-                    ConfigRequest(source=large, expected_revision=None, reason="larger than the room that is left")
+                    ApplyConfigRequest(source=large, expected_revision=None, reason="larger than the room that is left")
                 )
         world.until(lambda: "No space left on device" in problems(world, name), 5, "the sentence of the full node")
         world.until(lambda: not world.view(name, active)["alive"], 5, "it takes no part any more")

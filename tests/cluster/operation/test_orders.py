@@ -5,7 +5,7 @@ import time
 import pytest
 
 from hamail.api.client import RequestRefused
-from hamail.core.model.api_requests import CancelRequest, MoveRequest
+from hamail.core.model.api_requests import CancelRequest, SwitchoverRequest
 from tests.cluster.reasons import find
 from tests.cluster.world import HEALTHY_S, MASTER_PID, PATIENT_DETECTION, World
 from tests.lab.cluster import WITNESS
@@ -70,7 +70,7 @@ def test_restart_in_place(world: World) -> None:
 def test_a_move_under_way_is_turned_back(world: World) -> None:
     active = world.active
     control = world.client(active)
-    move = control.send_order(MoveRequest(group="mail", to=other(active), reason="a mistake")).move
+    move = control.send_order(SwitchoverRequest(group="mail", to=other(active), reason="a mistake")).move
     control.send_order(CancelRequest(order=move, reason="called off"))
     world.until(lambda: control.move(move).move.result != "running", 30, "the move is over")
     ended = control.move(move).move

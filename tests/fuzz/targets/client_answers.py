@@ -4,7 +4,7 @@ import socket
 
 from hamail.api import client as api_client
 from hamail.api.client import ControlClient, ControlError
-from hamail.core.model.api_requests import MoveRequest
+from hamail.core.model.api_requests import SwitchoverRequest
 
 INSTRUMENT = ("hamail.api.client", "hamail.api.client")
 LENGTH_MAX = 4096
@@ -16,7 +16,7 @@ CALLS = (
     lambda c: c.why("mail"),
     lambda c: c.metrics(),
     lambda c: c.check_config("mail"),
-    lambda c: c.send_order(MoveRequest(group="mail", to="n2", request="ctl-12345678")),
+    lambda c: c.send_order(SwitchoverRequest(group="mail", to="n2", request="ctl-12345678")),
     lambda c: c.config(),
     lambda c: c.timings(),
 )

@@ -337,13 +337,13 @@ class FakeBackend:
         done = {"requests": (*self.st.requests, (command.request, index, ""))}
         who = {"actor": command.actor, "reason": command.reason}
         match command:
-            case c.RequestMove():
+            case c.RequestSwitchover():
                 self.start_move(command, index, Trigger.SWITCHOVER, done)
             case c.RequestFailover():
                 self.start_move(command, index, Trigger.FAILOVER, done)
-            case c.RequestRestart() | c.ScheduleMove() | c.CancelMove():
+            case c.RequestRestart() | c.ScheduleSwitchover() | c.CancelMove():
                 self.carry_out_order(command, index, who, done)
-            case c.SetBan() | c.LiftBan() | c.LiftQuarantine() | c.SetScopedMaintenance() | c.ChangeIncident():
+            case c.SetBan() | c.Unban() | c.ClearQuarantine() | c.SetScopedMaintenance() | c.ChangeIncident():
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()
                 return outcome
@@ -359,7 +359,7 @@ class FakeBackend:
                     events=self.event("standby", text, node=command.node, **who), **done,
                 )  # fmt: skip
                 if command.standby and self.st.group("mail").owner == command.node and not self.st.maintenance.on:
-                    move = c.RequestMove(
+                    move = c.RequestSwitchover(
                         at_ms=0, group="mail", target="n2" if command.node == "n1" else "n1", expected_epoch=0,
                         actor=command.actor, reason=command.reason, request=command.request,
                     )  # fmt: skip
@@ -413,7 +413,7 @@ class FakeBackend:
                     groups={command.group: group}, events=self.event("restart ordered", text, group="mail"), **done
                 )
                 self.later(self.end_restart(command.group))
-            case c.ScheduleMove():
+            case c.ScheduleSwitchover():
                 order = ScheduledMove(
                     id=index, group=command.group, target=command.target, due_ms=command.due_ms, force=command.force,
                     actor=command.actor, reason=command.reason, ordered_at_ms=self.now,

@@ -22,12 +22,12 @@ from hamail.api.server.backend_interface import NotProposed
 from hamail.api.server.command_handlers import OrderSubmitter
 from hamail.core.model import log_commands as c
 from hamail.core.model.api_requests import (
+    ApplyConfigRequest,
     ClearRequest,
-    ConfigRequest,
     FenceConfirmRequest,
     FenceRequest,
-    MoveRequest,
     StandbyRequest,
+    SwitchoverRequest,
 )
 from hamail.core.model.state import Event, Phase
 from hamail.monitoring import metrics
@@ -170,7 +170,7 @@ def test_metrics_escape_labels(backend):
 
 
 def test_move_is_proposed_with_actor_reason_epoch_and_chosen_target(client, backend):
-    done = client.send_order(MoveRequest(group="mail", reason="kernel update", request="req-0001"))
+    done = client.send_order(SwitchoverRequest(group="mail", reason="kernel update", request="req-0001"))
     command = backend.submitted[0]
     assert (command.group, command.target, command.expected_epoch) == ("mail", "n2", 18)
     assert (command.request, command.reason) == ("req-0001", "kernel update")
@@ -179,9 +179,9 @@ def test_move_is_proposed_with_actor_reason_epoch_and_chosen_target(client, back
 
 
 def test_same_request_again_is_answered_and_not_repeated(client, backend):
-    first = client.send_order(MoveRequest(group="mail", request="req-0001"))
+    first = client.send_order(SwitchoverRequest(group="mail", request="req-0001"))
     backend.refusals = {"n2": ("must not be asked again",)}
-    again = client.send_order(MoveRequest(group="mail", request="req-0001"))
+    again = client.send_order(SwitchoverRequest(group="mail", request="req-0001"))
     assert (again.index, again.move, again.repeated) == (first.index, first.move, True)
     assert len(backend.submitted) == 1
 
@@ -190,7 +190,7 @@ def test_refusal_of_apply_is_the_same_for_a_retry(client, backend):
     backend.fate = [c.Outcome(index=21, accepted=False, reasons=("the group has moved on",))]
     for _ in range(2):
         with pytest.raises(api_client.RequestRefused) as caught:
-            client.send_order(MoveRequest(group="mail", request="req-0001"))
+            client.send_order(SwitchoverRequest(group="mail", request="req-0001"))
         assert caught.value.reasons == ("the group has moved on",)
     assert len(backend.submitted) == 1
 
@@ -198,11 +198,11 @@ def test_refusal_of_apply_is_the_same_for_a_retry(client, backend):
 def test_unknown_outcome_carries_the_id_and_the_retry_proposes_the_very_same_command(client, backend):
     backend.fate = [c.UnknownOutcome(why="no coordinator answered within 5 s")]
     with pytest.raises(api_client.OutcomeUnknown) as caught:
-        client.send_order(MoveRequest(group="mail", request="req-0001"))
+        client.send_order(SwitchoverRequest(group="mail", request="req-0001"))
     assert caught.value.request == "req-0001"
     backend.refusals = {"n2": ("a preflight now would refuse",)}
     backend.now += 77
-    assert client.send_order(MoveRequest(group="mail", request="req-0001")).index == 21
+    assert client.send_order(SwitchoverRequest(group="mail", request="req-0001")).index == 21
     assert backend.submitted[0] == backend.submitted[1]
 
 
@@ -287,7 +287,7 @@ def test_id_used_for_something_else_is_refused(client):
 def test_without_quorum_nothing_is_proposed(client, backend, screen):
     backend.quorum = False
     with pytest.raises(api_client.SurelyNotDone) as caught:
-        client.send_order(MoveRequest(group="mail"))
+        client.send_order(SwitchoverRequest(group="mail"))
     assert backend.submitted == []
     screen(caught.value)
 
@@ -295,7 +295,7 @@ def test_without_quorum_nothing_is_proposed(client, backend, screen):
 def test_preflight_reasons_are_a_refusal(client, backend):
     backend.refusals = {"n2": ("n2 is on standby", "its fence device is not ready")}
     with pytest.raises(api_client.RequestRefused) as caught:
-        client.send_order(MoveRequest(group="mail"))
+        client.send_order(SwitchoverRequest(group="mail"))
     assert caught.value.reasons == backend.refusals["n2"]
     check = client.post("moves/check", MoveCheckRequest(group="mail", to="n2"), MoveCheck)
     assert (check.source, check.target, check.reasons) == ("n1", "n2", backend.refusals["n2"])
@@ -332,12 +332,12 @@ def test_fence_needs_a_device(client):
 def test_config_is_checked_and_applied_against_the_seen_revision(client, backend):
     assert client.check_config("x = 1\n").changes == backend.changes
     with pytest.raises(api_client.RequestRefused) as caught:
-        client.send_order(ConfigRequest(source="x = 1\n", expected_revision=2))
+        client.send_order(ApplyConfigRequest(source="x = 1\n", expected_revision=2))
     assert [cause.code for cause in caught.value.causes] == ["order.other_revision"]
-    assert client.send_order(ConfigRequest(source="x = 1\n", expected_revision=3)).revision == 4
+    assert client.send_order(ApplyConfigRequest(source="x = 1\n", expected_revision=3)).revision == 4
     backend.problems = ("nodes.n1.address: '1.2.3' is not an address",)
     with pytest.raises(api_client.RequestRefused) as caught:
-        client.send_order(ConfigRequest(source="y = 1\n"))
+        client.send_order(ApplyConfigRequest(source="y = 1\n"))
     assert caught.value.reasons == backend.problems
 
 
@@ -478,7 +478,7 @@ def test_members_of_the_group_may_look_but_not_act(open_socket, backend, screen)
     client = api_client.ControlClient(open_socket)
     assert as_user(NOBODY, NOBODY, [HAMAIL_GID], lambda: client.status().node) == "n1"
     assert as_user(NOBODY, HAMAIL_GID, [], lambda: client.preflight("switchover", "mail", examine=False).target) == "n2"
-    said = as_user(NOBODY, NOBODY, [7, HAMAIL_GID], lambda: client.send_order(MoveRequest(group="mail")))
+    said = as_user(NOBODY, NOBODY, [7, HAMAIL_GID], lambda: client.send_order(SwitchoverRequest(group="mail")))
     assert said.startswith("RequestRefused: ") and "nobody" in said
     screen(said)
     assert backend.submitted == []

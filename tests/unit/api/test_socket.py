@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from hamail.api import client as api_client
-from hamail.core.model.api_requests import ClearRequest, MoveRequest
+from hamail.core.model.api_requests import ClearRequest, SwitchoverRequest
 from tests.steady import PATIENCE_S
 from tests.unit.api.fake import FakeBackend, serving
 from tests.unit.api.server_kit import backend, client, path
@@ -79,7 +79,7 @@ def test_answer_from_something_else_is_an_error_with_a_sentence(path, screen):
 def test_a_refusal_before_the_log_is_kept_in_the_history(client, backend):
     backend.refusals = {"n2": ("n2 is being fenced",)}
     with pytest.raises(api_client.RequestRefused):
-        client.send_order(MoveRequest(group="mail", to="n2", reason="because"))
+        client.send_order(SwitchoverRequest(group="mail", to="n2", reason="because"))
     ((actor, what, why),) = backend.noted
     assert (actor, what) == ("root", "switchover mail --to n2")
     assert (why.values["what"].code, why.values["why"]) == ("order.no_move", ("n2 is being fenced",))

@@ -42,8 +42,8 @@ QUESTIONS = {
     "standby": (scenes.healthy, "standby n1 --no-wait", "SetStandby"),
     "start": (scenes.stopped, "start mail --no-wait", "RequestStart"),
     "stop": (scenes.healthy, "stop mail --no-wait", "RequestStop"),
-    "switchover": (scenes.healthy, "switchover mail --no-wait", "RequestMove"),
-    "switchover: later": (scenes.healthy, "switchover mail --in 2h", "ScheduleMove"),
+    "switchover": (scenes.healthy, "switchover mail --no-wait", "RequestSwitchover"),
+    "switchover: later": (scenes.healthy, "switchover mail --in 2h", "ScheduleSwitchover"),
 }
 RETRIED = (
     *("ban", "config activate", "config apply", "config edit", "config rollback", "failover", "fence node"),

@@ -1,7 +1,7 @@
 """What this version accepts from the newest release, and from a later one."""
 
 import asyncio
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
@@ -23,6 +23,16 @@ def structs(*kinds: Any) -> dict[str, Any]:
     return {name: part for name, part in parts.items() if "properties" in part}
 
 
+def released_names_of_commands() -> dict[str, str]:
+    """Map the class name of each log command to the one that it had in the newest release. Its tag stays the same."""
+    by_tag = {
+        part["properties"]["kind"]["enum"][0]: name
+        for name, part in NEWEST.reads()["$defs"].items()
+        if {"kind", "at_ms", "basis"} <= set(part.get("properties", ())) and "enum" in part["properties"]["kind"]
+    }
+    return {kind.__name__: by_tag.get(kind.__struct_config__.tag, kind.__name__) for kind in get_args(c.AnyCommand)}
+
+
 def frame_of_a_later_version(value: msgspec.Struct) -> bytes:
     body = msgspec.msgpack.encode({**msgspec.to_builtins(value), "later": {"a": [1]}})
     return len(body).to_bytes(4, "big") + body
@@ -35,8 +45,14 @@ def test_only_fences_and_what_users_type_refuse_unknown_fields() -> None:
 
 def test_every_field_added_since_the_newest_release_has_a_default() -> None:
     then = NEWEST.reads()["$defs"]
+    released_names = released_names_of_commands()
     for name, part in structs(*EXCHANGED).items():
-        assert set(part["required"]) <= set(then.get(name, part)["required"]), name
+        assert set(part["required"]) <= set(then.get(released_names.get(name, name), part)["required"]), name
+
+
+def test_a_renamed_command_keeps_its_name_in_the_history_and_the_audit_trail() -> None:
+    renamed = {name for name, released in released_names_of_commands().items() if name != released}
+    assert renamed <= set(c.RECORDED_NAMES)
 
 
 def test_unknown_fields_of_a_peer_are_ignored() -> None:

@@ -11,7 +11,7 @@ def moved(state, at_ms, why=""):
     to = "n2" if g.owner == "n1" else "n1"
     return run(
         state,
-        c.RequestMove(at_ms=at_ms, group="mail", target=to, expected_epoch=g.epoch, reason=why),
+        c.RequestSwitchover(at_ms=at_ms, group="mail", target=to, expected_epoch=g.epoch, reason=why),
         c.GroupReleased(at_ms=at_ms, group="mail", node=g.owner, epoch=g.epoch),
         c.Grant(at_ms=at_ms, group="mail", node=to, expected_epoch=g.epoch, evidence=Evidence.RELEASED),
         c.GroupStarted(at_ms=at_ms, group="mail", node=to, epoch=start + 2),

@@ -15,4 +15,4 @@ def restart(resource="postfix", epoch=EPOCH, at_ms=0):
     return c.RequestRestart(at_ms=at_ms, group="mail", resource=resource, expected_epoch=epoch, actor="anna")
 
 
-MOVE = c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=EPOCH)
+MOVE = c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=EPOCH)

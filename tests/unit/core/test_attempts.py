@@ -9,7 +9,7 @@ from hamail.core.model.reason import reason_code
 from hamail.core.model.state import EARLIER_POINTS_KEPT, ClusterState, Move
 from tests.unit.core.states import active, run
 
-ORDER = c.RequestMove(at_ms=1000, group="mail", target="n2", expected_epoch=10, actor="anna")
+ORDER = c.RequestSwitchover(at_ms=1000, group="mail", target="n2", expected_epoch=10, actor="anna")
 
 
 def granted(node: str, at_ms: int, expected: int, evidence: Evidence = Evidence.RELEASED) -> c.Grant:

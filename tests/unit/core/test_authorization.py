@@ -64,17 +64,17 @@ COORDINATORS = [
     c.OwnerStuck(at_ms=0, group="mail", node="n1", epoch=2, behind_ms=1),
     c.OwnerBack(at_ms=0, group="mail", node="n1", epoch=2),
     c.OrderFence(at_ms=0, target="n1", device="pdu", by="n2"),
-    c.RunScheduledMove(at_ms=0, order=7, group="mail", target="n2", expected_epoch=0),
+    c.RunScheduledSwitchover(at_ms=0, order=7, group="mail", target="n2", expected_epoch=0),
 ]
 OF_OPERATORS = [
     c.RequestFence(at_ms=0, target="n1"),
-    c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=0),
+    c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=0),
     c.SetStandby(at_ms=0, node="n1", standby=True),
     c.SetMaintenance(at_ms=0, on=True),
     c.ClearFailures(at_ms=0, group="mail"),
     c.RequestFailover(at_ms=0, group="mail", target="n2", expected_epoch=0),
     c.RequestRestart(at_ms=0, group="mail", resource="", expected_epoch=0),
-    c.ScheduleMove(at_ms=0, group="mail", target=None, due_ms=1),
+    c.ScheduleSwitchover(at_ms=0, group="mail", target=None, due_ms=1),
     c.CancelMove(at_ms=0, order=7),
     c.OrderDrill(at_ms=0, fault=Fault.SERVICE_KILL, group="mail", epoch=2, node="n1", duration_ms=5000),
     c.EndDrill(at_ms=0),
@@ -88,8 +88,8 @@ OF_OPERATORS = [
 ]
 OF_OPERATORS += [
     c.SetBan(at_ms=0, group="mail", node="n1", until_ms=1),
-    c.LiftBan(at_ms=0, group="mail", node="n1"),
-    c.LiftQuarantine(at_ms=0, node="n1"),
+    c.Unban(at_ms=0, group="mail", node="n1"),
+    c.ClearQuarantine(at_ms=0, node="n1"),
     c.SetScopedMaintenance(at_ms=0, on=True, node="n1"),
     c.RequestPowerOn(at_ms=0, target="n1"),
 ]

@@ -368,7 +368,7 @@ def test_the_active_node_records_the_outage_and_then_asks_for_an_orderly_move():
         for name in ("n2", "n3"):
             b.hear(name, Heartbeat(sequence=1, incarnation=None, silent_ms={}, applied=0, ready=True, spare=FIT.spare))
         b.did += b.e.tick(b.now * MS, at_ms)
-        return b.take(c.Annotate | c.RequestMove | c.RequestFailover | c.GroupFailed)
+        return b.take(c.Annotate | c.RequestSwitchover | c.RequestFailover | c.GroupFailed)
 
     assert proposed(LASTING_MS - 1) == []
     (note,) = proposed(LASTING_MS)
@@ -377,7 +377,7 @@ def test_the_active_node_records_the_outage_and_then_asks_for_an_orderly_move():
     assert proposed(MOVE_AFTER_MS) == []
     b.e.local.clients.record("mail", b.epoch, ClientAccess(checked=True, retested=("n2",), confirmed_ms=MOVE_AFTER_MS))
     (move,) = proposed(MOVE_AFTER_MS)
-    assert isinstance(move, c.RequestMove) and move.target == "n2" and b.commit(move).accepted
+    assert isinstance(move, c.RequestSwitchover) and move.target == "n2" and b.commit(move).accepted
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def test_a_lost_owner_that_could_not_be_fenced_is_told():
 
 
 def test_the_last_move_is_told_with_who_ordered_it():
-    order = c.RequestMove(at_ms=0, actor="eve", reason="new disks", group="mail", target="n2", expected_epoch=10)
+    order = c.RequestSwitchover(at_ms=0, actor="eve", reason="new disks", group="mail", target="n2", expected_epoch=10)
     lines = why.explain_group(run(active(), order, start=20), facts(), "mail")
     assert any(line == because("why.last_move", trigger="switchover", actor="eve", why="new disks") for line in lines)
 

@@ -112,7 +112,9 @@ def test_an_order_that_nobody_answers_does_not_stay_for_ever():
 
 
 def test_a_restart_is_void_when_the_group_leaves():
-    state = run(active(), restart(), c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=EPOCH), start=20)
+    state = run(
+        active(), restart(), c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=EPOCH), start=20
+    )
     assert state.group("mail").restart is None
     assert any(e.kind == "restart void" for e in state.events)
 
@@ -254,7 +256,7 @@ def test_what_is_being_repaired_is_not_restarted_beside_that():
 
 
 def later(due_ms=60_000, target="n2", **more):
-    return c.ScheduleMove(at_ms=0, group="mail", target=target, due_ms=due_ms, actor="anna", **more)
+    return c.ScheduleSwitchover(at_ms=0, group="mail", target=target, due_ms=due_ms, actor="anna", **more)
 
 
 def test_due_when_the_coordinators_clock_says_so():
@@ -315,7 +317,10 @@ def test_the_log_has_the_last_word_about_a_scheduled_move():
         (later(91 * 86_400_000), because("refused.time_out_of_range", days=90)),
         (later(target="n3"), because("refused.may_not_own")),
         (later(target="n9"), because("refused.may_not_own")),
-        (c.ScheduleMove(at_ms=0, group="news", target=None, due_ms=9), because("refused.unknown_group", group="news")),
+        (
+            c.ScheduleSwitchover(at_ms=0, group="news", target=None, due_ms=9),
+            because("refused.unknown_group", group="news"),
+        ),
         (c.CancelMove(at_ms=0, order=7), because("refused.unknown_order")),
     ],
 )

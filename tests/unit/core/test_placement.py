@@ -24,7 +24,7 @@ def test_the_first_of_the_list_comes_first():
 
 
 def test_an_ordered_target_comes_first():
-    state = run(began(), c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=0))
+    state = run(began(), c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=0))
     assert placement.choose_node(state, facts(), "mail") == "n2"
 
 
@@ -66,7 +66,7 @@ def test_a_node_that_failed_its_test_is_taken_only_if_nobody_better_is_there():
 
 
 def test_who_was_asked_for_is_taken_whatever_its_test_said():
-    state = run(began(), c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=0))
+    state = run(began(), c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=0))
     assert placement.choose_node(state, facts(n2=UNFIT), "mail") == "n2"
 
 

@@ -70,7 +70,7 @@ def strike(world: CheckedWorld, text: str) -> None:
         order = (
             c.SetStandby(at_ms=world.wall_ms, node=value, standby=True, request="order-1")
             if kind == "standby"
-            else c.RequestMove(at_ms=world.wall_ms, group="mail", target=value[-2:], expected_epoch=epoch)
+            else c.RequestSwitchover(at_ms=world.wall_ms, group="mail", target=value[-2:], expected_epoch=epoch)
         )
         world.order(order)
 

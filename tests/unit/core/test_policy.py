@@ -91,7 +91,7 @@ def test_a_failover_is_counted_and_a_switchover_is_not():
     state = fails_over(active(), 1000)
     assert state.group("mail").failovers == (1000,)
     g = state.group("mail")
-    move = c.RequestMove(at_ms=2000, group="mail", target="n1", expected_epoch=g.epoch)
+    move = c.RequestSwitchover(at_ms=2000, group="mail", target="n1", expected_epoch=g.epoch)
     released = c.GroupReleased(at_ms=2000, group="mail", node="n2", epoch=g.epoch)
     grant = c.Grant(at_ms=2000, group="mail", node="n1", expected_epoch=g.epoch, evidence="released")
     assert taken(state, move, released, grant).group("mail").failovers == (1000,)
@@ -197,7 +197,7 @@ def test_a_banned_node_gets_the_group_by_no_path():
     state = taken(began(), c.SetBan(at_ms=0, group="mail", node="n1", until_ms=HOUR_MS))
     grant = c.Grant(at_ms=0, group="mail", node="n1", expected_epoch=0, evidence="never owned")
     assert refused(state, grant) == because("refused.banned", node="n1")
-    assert refused(state, c.RequestMove(at_ms=0, group="mail", target="n1", expected_epoch=0)) == because(
+    assert refused(state, c.RequestSwitchover(at_ms=0, group="mail", target="n1", expected_epoch=0)) == because(
         "refused.banned", node="n1"
     )
     assert placement.choose_node(state, facts(), "mail") == "n2"
@@ -205,7 +205,7 @@ def test_a_banned_node_gets_the_group_by_no_path():
 
 def test_a_ban_of_the_target_of_a_move_lets_it_go_elsewhere():
     state = active()
-    move = c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=state.group("mail").epoch)
+    move = c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=state.group("mail").epoch)
     state = taken(state, move, c.SetBan(at_ms=0, group="mail", node="n2", until_ms=HOUR_MS))
     assert state.group("mail").target is None
     assert state.group("mail").phase is Phase.STOPPING
@@ -265,10 +265,10 @@ def test_the_third_return_within_ten_minutes_is_one_too_many():
     assert term.until_ms == 8 * MIN_MS + HOUR_MS and term.reason == because("term.flapping", count=3, window_ms=600000)
     assert placement.why_ineligible(state, facts(), "mail", "n2") == because("remedy.clear_quarantine", node="n2")
     epoch = state.group("mail").epoch
-    assert refused(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch)) == because(
+    assert refused(state, c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=epoch)) == because(
         "refused.quarantined"
     )
-    assert taken(state, c.LiftQuarantine(at_ms=0, node="n2")).node("n2").returns == ()
+    assert taken(state, c.ClearQuarantine(at_ms=0, node="n2")).node("n2").returns == ()
 
 
 def test_who_comes_back_seldom_or_in_order_is_not_put_there():
@@ -348,7 +348,7 @@ def test_nothing_is_decided_about_what_is_left_alone():
         for order in (
             c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=epoch, silent_ms=9, voters=("n2", "n3")),
             c.GroupFailed(at_ms=0, group="mail", node="n1", epoch=epoch, resource="x", detail="x"),
-            c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch),
+            c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=epoch),
             c.RequestFence(at_ms=0, target="n1"),
             c.SetStandby(at_ms=0, node="n1", standby=True),
             c.SetBan(at_ms=0, group="mail", node="n1", until_ms=10),
@@ -362,7 +362,7 @@ def test_nothing_is_decided_about_what_is_left_alone():
 def test_maintenance_waits_for_the_end_of_a_move():
     state = active()
     epoch = state.group("mail").epoch
-    moving = taken(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch))
+    moving = taken(state, c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=epoch))
     for scope in ({"group": "mail"}, {"node": "n1"}):
         assert refused(moving, c.SetScopedMaintenance(at_ms=0, on=True, **scope)) in (
             because("refused.group_busy"),
@@ -467,14 +467,14 @@ def test_a_long_word_of_a_peer_keeps_no_decision_out_of_the_log():
 
 @pytest.mark.parametrize("nodes", [(), ("n1", "ghost")])
 def test_a_configuration_whose_groups_name_no_nodes_of_the_cluster_is_refused(nodes):
-    """No parser lets it through; forged by a member it made apply raise on every node, for instance in ScheduleMove."""
+    """No parser lets it through; forged by a member it made apply raise on every node, as in ScheduleSwitchover."""
     spec = cluster()
     spec = replace(spec, groups={"mail": replace(spec.groups["mail"], nodes=nodes)})
     assert refused(began(), c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)) == because(
         "refused.bad_group_nodes"
     )
     state = replace(began(), spec=spec)
-    assert refused(state, c.ScheduleMove(at_ms=0, group="mail", target="ghost", due_ms=1)) in (
+    assert refused(state, c.ScheduleSwitchover(at_ms=0, group="mail", target="ghost", due_ms=1)) in (
         because("refused.unknown_node", node="ghost"),
         because("refused.may_not_own", node="ghost"),
     )

@@ -92,7 +92,7 @@ def test_what_the_release_has_stored_is_shown_as_it_is():
     ],
 )
 def test_a_refusal_has_a_code_also_when_it_is_repeated(before, code):
-    order = c.RequestMove(at_ms=0, request="r1", group="mail", target="n1", expected_epoch=10)
+    order = c.RequestSwitchover(at_ms=0, request="r1", group="mail", target="n1", expected_epoch=10)
     after, outcome = apply(run(active(), *before, start=20), 30, order)
     assert [why.code for why in outcome.reasons] == [code]
     assert apply(after, 31, order)[1] == outcome
@@ -104,7 +104,7 @@ def test_history_quotes_the_whole_reason_why_the_target_was_passed_over():
     choice = Reason("grant.chosen", {"node": "n1", "why": "it is ready", "others": others})
     after = run(
         active(),
-        c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=10),
+        c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=10),
         c.GroupReleased(at_ms=0, group="mail", node="n1", epoch=10),
         c.Grant(at_ms=0, group="mail", node="n1", expected_epoch=10, evidence=Evidence.RELEASED, sentence=choice),
         start=20,
@@ -120,6 +120,6 @@ def test_a_huge_reason_from_a_peer_is_cut():
 
 def test_a_client_that_polls_the_state_sees_a_move_change():
     cache = EncodedHistoryCache()
-    ordered = run(active(), c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=10), start=20)
+    ordered = run(active(), c.RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=10), start=20)
     for each in (ordered, run(ordered, LOST, start=30), active()):
         assert json_response(cache.with_encoded_history(each)).body == msgspec.json.encode(with_sentences(each))

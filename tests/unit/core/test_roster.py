@@ -101,7 +101,7 @@ def test_the_only_current_copy_is_not_given_up() -> None:
     ("before", "code"),
     [
         (c.SetMaintenance(at_ms=0, on=True), "refused.nodes_in_maintenance"),
-        (c.ScheduleMove(at_ms=0, group="mail", target="n2", due_ms=10**6), "refused.node_scheduled"),
+        (c.ScheduleSwitchover(at_ms=0, group="mail", target="n2", due_ms=10**6), "refused.node_scheduled"),
     ],
 )
 def test_a_node_stays_while_something_is_expected_of_it(before: c.AnyCommand, code: str) -> None:

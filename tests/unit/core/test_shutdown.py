@@ -61,7 +61,7 @@ def test_a_witness_comes_back_without_joining():
 
 
 def test_nothing_is_sent_to_a_node_that_leaves():
-    move = c.RequestMove(at_ms=6, group="mail", target="n2", expected_epoch=50)
+    move = c.RequestSwitchover(at_ms=6, group="mail", target="n2", expected_epoch=50)
     state, _ = run(active_on_n1(), move, c.Leave(at_ms=7, node="n2", how="reboot"))
     assert state.group("mail").target is None
 

@@ -72,7 +72,7 @@ def test_it_looks_again_while_an_owner_is_missed_and_keeps_the_group(bench, phas
     answer(bench, asked(bench)[0], missing("store"))
     g = bench.e.state.group("mail")
     if phase is Phase.STOPPING:
-        bench.commit(c.RequestMove(at_ms=0, group="mail", target="n1", expected_epoch=g.epoch, actor="anna"))
+        bench.commit(c.RequestSwitchover(at_ms=0, group="mail", target="n1", expected_epoch=g.epoch, actor="anna"))
     else:
         bench.commit(c.GroupReleased(at_ms=0, group="mail", node="n2", epoch=g.epoch))
         again = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=g.epoch, evidence=Evidence.RELEASED)

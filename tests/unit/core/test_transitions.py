@@ -45,7 +45,7 @@ def some_command(rng: random.Random, state: ClusterState) -> c.AnyCommand:
             c.OwnerBack(**about),
             c.FenceConfirmed(at_ms=0, target=node),
             c.RequestFence(at_ms=0, target=node),
-            c.RequestMove(at_ms=0, group=group, target=node, expected_epoch=0),
+            c.RequestSwitchover(at_ms=0, group=group, target=node, expected_epoch=0),
             c.SetStandby(at_ms=0, node=node, standby=rng.random() < 0.2),
             c.SetMaintenance(at_ms=0, on=rng.random() < 0.2),
             c.ClearFailures(at_ms=0, group=group),
@@ -73,7 +73,7 @@ def rare_histories():
     ]
     mail_lost, lists_lost = (c.OwnerLost(group=g, epoch=e, **lost) for g, e in (("mail", 10), ("lists", 12)))
     stuck = c.StopFailed(at_ms=0, group="lists", node="n1", epoch=12, resource="store", detail="x")
-    away = c.RequestMove(at_ms=0, group="lists", target="n2", expected_epoch=12)
+    away = c.RequestSwitchover(at_ms=0, group="lists", target="n2", expected_epoch=12)
     order = c.OrderFence(at_ms=0, target="n1", device="pdu", by="n2")
     off = [order, c.FenceDone(at_ms=0, target="n1", order=0, ok=True, detail="off")]
     on, ended = (c.SetMaintenance(at_ms=0, on=x) for x in (True, False))

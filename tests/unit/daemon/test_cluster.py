@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from hamail.core.decide.placement import why_ineligible
-from hamail.core.model.log_commands import Outcome, RequestMove, SetStandby
+from hamail.core.model.log_commands import Outcome, RequestSwitchover, SetStandby
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.pki.authority import load_authority, new_key, private_pem, public_pem, sign_node_certificate, write
 from hamail.pki.revocations import sign_statement
@@ -19,7 +19,7 @@ async def test_the_preferred_node_gets_the_group_and_a_switchover_moves_it(world
     await world.until_whole()
     epoch = world.daemons["n2"].engine.state.group("mail").epoch
     result: list[object] = []
-    command = RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch, actor="root", reason="test")
+    command = RequestSwitchover(at_ms=0, group="mail", target="n2", expected_epoch=epoch, actor="root", reason="test")
     world.daemons["n2"].shell.propose(command, result.append)
     await world.until(lambda: world.on("n2", "n1"))
     assert isinstance(result[0], Outcome)

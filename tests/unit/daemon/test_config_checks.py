@@ -13,7 +13,7 @@ from hamail.config import rules
 from hamail.config.cluster import parse_cluster
 from hamail.config.node_settings import Allowlist
 from hamail.core.model import executor_messages as a
-from hamail.core.model.api_requests import ConfigRequest
+from hamail.core.model.api_requests import ApplyConfigRequest
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.executor_messages import CheckSpare, SpareChecked
 from hamail.core.model.peer_messages import AnyMessage, ConfigCheckRequest, ConfigCheckResponse
@@ -73,7 +73,7 @@ async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pa
         (problem,) = found.problems
         expect_message(problem, "n2", "groups.mail.resources.x", "lab:thing")
     with pytest.raises(RequestRefused) as caught:
-        await asyncio.to_thread(client(pair, "n1").send_order, ConfigRequest(source=given))
+        await asyncio.to_thread(client(pair, "n1").send_order, ApplyConfigRequest(source=given))
     assert caught.value.reasons[0].startswith("n2: ")
     assert pair.daemons["n1"].engine.state.config.revision == 1, "nothing was applied"
     (pair.root / "n2" / "agents" / "lab" / "thing").unlink()
@@ -113,12 +113,12 @@ async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(
 @pytest.mark.slow
 async def test_a_change_of_comments_is_a_revision(pair: World, expect_message) -> None:
     given = source(pair)
-    done = await asyncio.to_thread(client(pair, "n1").send_order, ConfigRequest(source=given))
+    done = await asyncio.to_thread(client(pair, "n1").send_order, ApplyConfigRequest(source=given))
     assert not (await asyncio.to_thread(client(pair, "n1").check_config, given)).changes
     found = await asyncio.to_thread(client(pair, "n1").check_config, f"# why\n{given}")
     (change,) = found.changes
     expect_message(change)
-    again = await asyncio.to_thread(client(pair, "n1").send_order, ConfigRequest(source=f"# why\n{given}"))
+    again = await asyncio.to_thread(client(pair, "n1").send_order, ApplyConfigRequest(source=f"# why\n{given}"))
     assert again.revision == done.revision + 1
     assert pair.daemons["n1"].engine.state.config.source.startswith("# why")
 

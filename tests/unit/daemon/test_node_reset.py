@@ -7,7 +7,7 @@ import pytest
 from hamail.api.client import ControlClient, RequestRefused
 from hamail.core.model import executor_messages as a
 from hamail.core.model import manual_takeover, node_reset
-from hamail.core.model.log_commands import RequestMove
+from hamail.core.model.log_commands import RequestSwitchover
 from hamail.core.model.manual_takeover import TakeoverPlan, TakeoverProgress, TakeoverRequest
 from hamail.core.model.node_reset import AdoptionPlan, AdoptionRequest, Reservation, ReservationRequest
 from hamail.daemon.consensus.journal import initialise
@@ -175,4 +175,6 @@ async def test_a_log_that_lacks_an_epoch_is_not_adopted(world: World):
 
 def move_to_n2(world):
     engine = world.daemons["n1"].engine
-    return RequestMove(at_ms=engine.at_ms, group="mail", target="n2", expected_epoch=engine.state.group("mail").epoch)
+    return RequestSwitchover(
+        at_ms=engine.at_ms, group="mail", target="n2", expected_epoch=engine.state.group("mail").epoch
+    )

@@ -95,7 +95,7 @@ class SmallCluster:
                 assert self.group.stopped
                 self.change_group(phase=Phase.ACTIVE, owner=self.group.former, stopped=None)
                 self.on_start()
-            case api_requests.ConfigRequest():
+            case api_requests.ApplyConfigRequest():
                 found = self.check_config(order.source)
                 if found.problems or found.refusals or order.expected_revision != found.revision:
                     raise RequestRefused("the configuration is refused")

@@ -54,7 +54,7 @@ from hamail.core.model.log_commands.groups import (
     RestartedInPlace,
     RestartEnded,
     RetryStart,
-    RunScheduledMove,
+    RunScheduledSwitchover,
     StartFailed,
     StopFailed,
 )
@@ -63,11 +63,11 @@ from hamail.core.model.log_commands.moves import (
     CancelMove,
     ClearFailures,
     RequestFailover,
-    RequestMove,
     RequestRestart,
     RequestStart,
     RequestStop,
-    ScheduleMove,
+    RequestSwitchover,
+    ScheduleSwitchover,
 )
 from hamail.core.model.log_commands.nodes import (
     Barrier,
@@ -82,13 +82,13 @@ from hamail.core.model.log_commands.nodes import (
 )
 from hamail.core.model.log_commands.placement import (
     AckMaintenance,
+    ClearQuarantine,
     ExpireSetting,
-    LiftBan,
-    LiftQuarantine,
     SetBan,
     SetMaintenance,
     SetScopedMaintenance,
     SetStandby,
+    Unban,
 )
 from hamail.core.model.log_commands.records import (
     Annotate,
@@ -121,6 +121,7 @@ __all__ = [
     "ChangeProtection",
     "CleanedUp",
     "ClearFailures",
+    "ClearQuarantine",
     "Command",
     "CopyAction",
     "CopyStateCommand",
@@ -141,8 +142,6 @@ __all__ = [
     "GroupStarted",
     "Join",
     "Leave",
-    "LiftBan",
-    "LiftQuarantine",
     "MarkCopyCurrent",
     "MarkCopyOld",
     "NodeBack",
@@ -167,17 +166,17 @@ __all__ = [
     "ReportWatchdogReset",
     "RequestFailover",
     "RequestFence",
-    "RequestMove",
     "RequestPowerOn",
     "RequestRestart",
     "RequestStart",
     "RequestStop",
+    "RequestSwitchover",
     "ResourceChangeEnded",
     "RestartEnded",
     "RestartedInPlace",
     "RetryStart",
-    "RunScheduledMove",
-    "ScheduleMove",
+    "RunScheduledSwitchover",
+    "ScheduleSwitchover",
     "SeedEnded",
     "SetBan",
     "SetMaintenance",
@@ -186,6 +185,7 @@ __all__ = [
     "StartFailed",
     "StopFailed",
     "TrustFence",
+    "Unban",
     "UnknownOutcome",
     "WatchdogReported",
     "recorded_name",
@@ -210,13 +210,13 @@ AnyCommand: TypeAlias = (
     | FenceDone
     | FenceConfirmed
     | RequestFence
-    | RequestMove
+    | RequestSwitchover
     | RequestFailover
     | RequestRestart
     | RestartEnded
     | ReportStoppedServices
-    | ScheduleMove
-    | RunScheduledMove
+    | ScheduleSwitchover
+    | RunScheduledSwitchover
     | CancelMove
     | SetStandby
     | SetMaintenance
@@ -224,8 +224,8 @@ AnyCommand: TypeAlias = (
     | ClearFailures
     | RetryStart
     | SetBan
-    | LiftBan
-    | LiftQuarantine
+    | Unban
+    | ClearQuarantine
     | SetScopedMaintenance
     | ExpireSetting
     | NodeBack
@@ -278,6 +278,7 @@ RECORDED_NAMES = {
     "CancelLeave": "Stay",
     "CancelMove": "Cancel",
     "ClearFailures": "Clear",
+    "ClearQuarantine": "LiftQuarantine",
     "ExpireSetting": "Expire",
     "FenceDeviceReported": "DeviceSaid",
     "GroupFailed": "Failed",
@@ -289,10 +290,13 @@ RECORDED_NAMES = {
     "OwnerLostWithoutSpare": "OwnerAlone",
     "ReportTakeover": "TookOver",
     "ResourceChangeEnded": "ChangeEnded",
+    "RequestSwitchover": "RequestMove",
     "RestartedInPlace": "Restarted",
     "RetryStart": "Retry",
-    "RunScheduledMove": "RunScheduled",
+    "RunScheduledSwitchover": "RunScheduled",
+    "ScheduleSwitchover": "ScheduleMove",
     "SetScopedMaintenance": "HandsOff",
+    "Unban": "LiftBan",
     "WatchdogReported": "WatchdogTold",
 }
 

@@ -196,8 +196,8 @@ class Failback(Command, frozen=True, kw_only=True, tag="failback"):
     expected_epoch: Epoch
 
 
-class RunScheduledMove(Command, frozen=True, kw_only=True, tag="run_scheduled"):
-    """Start a scheduled move that is due, or drop it if `refusal` is set. The move is never retried."""
+class RunScheduledSwitchover(Command, frozen=True, kw_only=True, tag="run_scheduled"):
+    """Start a scheduled switchover that is due, or drop it if `refusal` is set. It is never retried."""
 
     order: LogIndex
     group: GroupName

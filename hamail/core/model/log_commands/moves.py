@@ -14,7 +14,7 @@ from hamail.core.model.base import (
 from hamail.core.model.log_commands.base import Command
 
 
-class RequestMove(Command, frozen=True, kw_only=True, tag="request_move"):
+class RequestSwitchover(Command, frozen=True, kw_only=True, tag="request_move"):
     """Switch the group over to `target`: stop it cleanly on its owner, and then start it there."""
 
     group: GroupName
@@ -30,8 +30,8 @@ class RequestFailover(Command, frozen=True, kw_only=True, tag="request_failover"
     expected_epoch: Epoch
 
 
-class ScheduleMove(Command, frozen=True, kw_only=True, tag="schedule_move"):
-    """Move the group at the Unix time `due_ms`. If `target` is None, the best node at that time is chosen."""
+class ScheduleSwitchover(Command, frozen=True, kw_only=True, tag="schedule_move"):
+    """Switch the group over at the Unix time `due_ms`. If `target` is None, the best node at that time is chosen."""
 
     group: GroupName
     target: NodeName | None
@@ -40,7 +40,7 @@ class ScheduleMove(Command, frozen=True, kw_only=True, tag="schedule_move"):
 
 
 class CancelMove(Command, frozen=True, kw_only=True, tag="cancel"):
-    """Drop a scheduled move of a group, or send a moving group back to the node that it came from."""
+    """Drop a scheduled switchover of a group, or send a moving group back to the node that it came from."""
 
     order: LogIndex
 

@@ -59,12 +59,12 @@ class SetBan(Command, frozen=True, kw_only=True, tag="set_ban"):
     until_ms: int
 
 
-class LiftBan(Command, frozen=True, kw_only=True, tag="lift_ban"):
+class Unban(Command, frozen=True, kw_only=True, tag="lift_ban"):
     group: GroupName
     node: NodeName
 
 
-class LiftQuarantine(Command, frozen=True, kw_only=True, tag="lift_quarantine"):
+class ClearQuarantine(Command, frozen=True, kw_only=True, tag="lift_quarantine"):
     node: NodeName
 
 

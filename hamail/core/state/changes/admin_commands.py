@@ -1,4 +1,4 @@
-"""Applies general commands to the replicated state, such as switchover, standby, maintenance and configuration.
+"""Applies general commands to the replicated state, such as standby, maintenance and configuration.
 
 Each handler takes the `Transaction` and one command from the log. It changes the state, or raises Rejected.
 
@@ -9,9 +9,9 @@ it. Old entries are replayed after each restart, so the rules of older editions 
 from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import EDITION, GroupName, Milestone, NodeName
+from hamail.core.model.base import EDITION
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
-from hamail.core.model.reason import Reason, reason, reason_code
+from hamail.core.model.reason import reason
 from hamail.core.model.state import ConfigRevision, Maintenance, Phase, Severity, TimedSetting, Trigger, trim_revisions
 from hamail.core.state import manual_mount_cleanup
 from hamail.core.state.changes import (
@@ -20,10 +20,10 @@ from hamail.core.state.changes import (
     pending_resource_changes,
     replica_records,
 )
-from hamail.core.state.changes.failure_records import maintenance_refusal, node_refusal
+from hamail.core.state.changes.failure_records import maintenance_refusal
 from hamail.core.state.changes.joins_and_fences import require_node
+from hamail.core.state.changes.moves import initial_milestones, ordered_by_reason
 from hamail.core.state.group_transitions import GroupEvent
-from hamail.core.state.placement_vetoes import FAILED_THERE, QUARANTINED
 from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES, RUNNING_PHASES
 from hamail.core.state.transaction import Rejected, Transaction
 from hamail.core.timing import setting_problems
@@ -33,79 +33,6 @@ NODES_ARE_FIXED = reason("refused.nodes_are_fixed")
 
 def barrier(tx: Transaction, command: c.Barrier) -> None:
     """Apply a no-op entry. A node that sees it applied knows that it has applied all earlier entries."""
-
-
-def request_move(tx: Transaction, command: c.RequestMove) -> None:
-    """Begin a move of the group to the command's target. If the group runs, its owner must now stop it."""
-    name, target = command.group, command.target
-    if name not in tx.spec.groups:
-        raise Rejected(reason("refused.unknown_group", group=name))
-    require_node(tx, target)
-    group_state = tx.group(name)
-    if group_state.epoch != command.expected_epoch:
-        raise Rejected(
-            reason(
-                "refused.moved_meanwhile", group=name, epoch=group_state.epoch, expected_epoch=command.expected_epoch
-            )
-        )
-    require_eligible_target(tx, name, target, command)
-    if group_state.owner == target:
-        raise Rejected(reason("refused.already_owner", node=target, group=name, remedy=reason("remedy.see_candidates")))
-    if group_state.phase not in RUNNING_PHASES and group_state.phase is not Phase.IDLE:
-        raise Rejected(reason("refused.group_busy", group=name, phase=group_state.phase))
-    trigger = Trigger.GATEWAY_LOST if reason_code(command.reason) == "gateway.lost" else Trigger.SWITCHOVER
-    manual_mount_cleanup.require_cleanup_before_retry(tx, name)
-    if tx.edition >= 2 and isinstance(command.reason, Reason) and command.reason.code == "clients.move":
-        _open_move_for_clients(tx, command, command.reason)
-    else:
-        tx.open_move(name, trigger, command, target=target, stamps=initial_milestones(command))
-    tx.set_group(name, target=target, failed_on=())
-    failure_records.record_manual_placement(tx, name, target, command)
-    if group_state.phase in RUNNING_PHASES:
-        tx.transition(
-            name, GroupEvent.ORDERED_AWAY, node=group_state.owner, target=target, why=ordered_by_reason(command)
-        )
-
-
-def _open_move_for_clients(tx: Transaction, command: c.RequestMove, why: Reason) -> None:
-    """Begin a move away from a node on which clients are not served. It counts as a failure and as a failover."""
-    name, group_state = command.group, tx.group(command.group)
-    if group_state.phase is not Phase.ACTIVE or group_state.owner is None:
-        raise Rejected(reason("refused.group_busy", group=name, phase=group_state.phase))
-    # `back` is set if the group returns to the node that a switchover has just taken it from.
-    if why.values.get("back"):
-        what, detail = why.values.get("what"), why.values.get("detail")
-        undone = reason(
-            "clients.not_served", group=name, node=group_state.owner, source=command.target, what=what, detail=detail
-        )
-        tx.reject_last_move(name, undone)
-    tx.open_move(name, Trigger.SERVICE_FAILED, command, target=command.target, stamps=initial_milestones(command))
-    tx.record_move_failure(name, group_state.owner, reason("move.not_kept", why=why))
-    failure_records.record_failure(tx, name, group_state.owner, str(why.values.get("resource", "")))
-    if isinstance(since_ms := why.values.get("since_ms"), int):
-        failure_records.record_outage_start(tx, name, since_ms)
-
-
-def require_eligible_target(
-    tx: Transaction, group: GroupName, target: NodeName, command: c.Command | None = None
-) -> None:
-    """Raise Rejected if the group may not move to `target`.
-
-    A target in quarantine is accepted if the group moves because its owner cannot reach the gateway.
-    """
-    has_lost_gateway = tx.edition >= 2 and command is not None and reason_code(command.reason) == "gateway.lost"
-    ignored_vetoes = {FAILED_THERE, QUARANTINED} if has_lost_gateway else {FAILED_THERE}
-    if why := node_refusal(tx, group, target, ignored_vetoes):
-        raise Rejected(why)
-
-
-def initial_milestones(command: c.Command) -> dict[str, int]:
-    """Return the first timestamps of a move that a command starts, and that is thus decided at once."""
-    return {Milestone.DETECTED: command.at_ms, Milestone.DECIDED: command.at_ms}
-
-
-def ordered_by_reason(command: c.Command) -> Reason:
-    return reason("move.ordered_by", actor=command.actor, note=command.reason)
 
 
 def set_standby(tx: Transaction, command: c.SetStandby) -> None:

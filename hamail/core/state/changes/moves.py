@@ -1,4 +1,4 @@
-"""Applies administrators' failovers, scheduled moves, cancellations and restarts to the replicated state.
+"""Applies switchovers and requested failovers, their scheduling and cancellation, and restarts to the state.
 
 `tx` is the working copy of the state for one log entry, and `tx.edition` is the version of the rules that applies to
 it. Old entries are replayed after each restart, so the rules of older editions must stay.
@@ -8,14 +8,16 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, LogIndex, Milestone, NodeName
 from hamail.core.model.reason import Reason, reason, reason_code
 from hamail.core.model.state import SCHEDULED_MOVES_MAX, Move, Phase, RestartOrder, ScheduledMove, Severity, Trigger
+from hamail.core.state import manual_mount_cleanup
 from hamail.core.state.changes import failure_records, pending_resource_changes
-from hamail.core.state.changes.admin_commands import ordered_by_reason, request_move, require_eligible_target
-from hamail.core.state.changes.failure_records import maintenance_refusal
+from hamail.core.state.changes.failure_records import maintenance_refusal, node_refusal
 from hamail.core.state.changes.group_ownership import seek_proof_of_stop
+from hamail.core.state.changes.joins_and_fences import require_node
 from hamail.core.state.group_transitions import GroupEvent
-from hamail.core.state.placement_vetoes import configuration_veto, stop_veto
+from hamail.core.state.placement_vetoes import FAILED_THERE, QUARANTINED, configuration_veto, stop_veto
 from hamail.core.state.proof_of_stop import (
     DOUBTFUL_PHASES,
+    RUNNING_PHASES,
     choose_proof_method,
     trusted_devices,
     why_lease_expiry_is_no_proof,
@@ -23,8 +25,81 @@ from hamail.core.state.proof_of_stop import (
 )
 from hamail.core.state.transaction import PLANNED_MOVE_TRIGGERS, Rejected, Transaction
 
-# A move can be scheduled at most this far ahead. A later date is probably a typing mistake.
+# A switchover can be scheduled at most this far ahead. A later date is probably a typing mistake.
 SCHEDULE_AHEAD_MS_MAX = 90 * 86_400_000
+
+
+def request_switchover(tx: Transaction, command: c.RequestSwitchover) -> None:
+    """Begin a switchover of the group to the command's target. If the group runs, its owner must now stop it."""
+    name, target = command.group, command.target
+    if name not in tx.spec.groups:
+        raise Rejected(reason("refused.unknown_group", group=name))
+    require_node(tx, target)
+    group_state = tx.group(name)
+    if group_state.epoch != command.expected_epoch:
+        raise Rejected(
+            reason(
+                "refused.moved_meanwhile", group=name, epoch=group_state.epoch, expected_epoch=command.expected_epoch
+            )
+        )
+    require_eligible_target(tx, name, target, command)
+    if group_state.owner == target:
+        raise Rejected(reason("refused.already_owner", node=target, group=name, remedy=reason("remedy.see_candidates")))
+    if group_state.phase not in RUNNING_PHASES and group_state.phase is not Phase.IDLE:
+        raise Rejected(reason("refused.group_busy", group=name, phase=group_state.phase))
+    trigger = Trigger.GATEWAY_LOST if reason_code(command.reason) == "gateway.lost" else Trigger.SWITCHOVER
+    manual_mount_cleanup.require_cleanup_before_retry(tx, name)
+    if tx.edition >= 2 and isinstance(command.reason, Reason) and command.reason.code == "clients.move":
+        _open_move_for_clients(tx, command, command.reason)
+    else:
+        tx.open_move(name, trigger, command, target=target, stamps=initial_milestones(command))
+    tx.set_group(name, target=target, failed_on=())
+    failure_records.record_manual_placement(tx, name, target, command)
+    if group_state.phase in RUNNING_PHASES:
+        tx.transition(
+            name, GroupEvent.ORDERED_AWAY, node=group_state.owner, target=target, why=ordered_by_reason(command)
+        )
+
+
+def _open_move_for_clients(tx: Transaction, command: c.RequestSwitchover, why: Reason) -> None:
+    """Begin a move away from a node on which clients are not served. It counts as a failure and as a failover."""
+    name, group_state = command.group, tx.group(command.group)
+    if group_state.phase is not Phase.ACTIVE or group_state.owner is None:
+        raise Rejected(reason("refused.group_busy", group=name, phase=group_state.phase))
+    # `back` is set if the group returns to the node that a switchover has just taken it from.
+    if why.values.get("back"):
+        what, detail = why.values.get("what"), why.values.get("detail")
+        undone = reason(
+            "clients.not_served", group=name, node=group_state.owner, source=command.target, what=what, detail=detail
+        )
+        tx.reject_last_move(name, undone)
+    tx.open_move(name, Trigger.SERVICE_FAILED, command, target=command.target, stamps=initial_milestones(command))
+    tx.record_move_failure(name, group_state.owner, reason("move.not_kept", why=why))
+    failure_records.record_failure(tx, name, group_state.owner, str(why.values.get("resource", "")))
+    if isinstance(since_ms := why.values.get("since_ms"), int):
+        failure_records.record_outage_start(tx, name, since_ms)
+
+
+def require_eligible_target(
+    tx: Transaction, group: GroupName, target: NodeName, command: c.Command | None = None
+) -> None:
+    """Raise Rejected if the group may not move to `target`.
+
+    A target in quarantine is accepted if the group moves because its owner cannot reach the gateway.
+    """
+    has_lost_gateway = tx.edition >= 2 and command is not None and reason_code(command.reason) == "gateway.lost"
+    ignored_vetoes = {FAILED_THERE, QUARANTINED} if has_lost_gateway else {FAILED_THERE}
+    if why := node_refusal(tx, group, target, ignored_vetoes):
+        raise Rejected(why)
+
+
+def initial_milestones(command: c.Command) -> dict[str, int]:
+    """Return the first timestamps of a move that a command starts, and that is thus decided at once."""
+    return {Milestone.DETECTED: command.at_ms, Milestone.DECIDED: command.at_ms}
+
+
+def ordered_by_reason(command: c.Command) -> Reason:
+    return reason("move.ordered_by", actor=command.actor, note=command.reason)
 
 
 def request_failover(tx: Transaction, command: c.RequestFailover) -> None:
@@ -67,7 +142,7 @@ def why_stop_unprovable(tx: Transaction, group: GroupName, owner: NodeName) -> R
     )
 
 
-def schedule_move(tx: Transaction, command: c.ScheduleMove) -> None:
+def schedule_switchover(tx: Transaction, command: c.ScheduleSwitchover) -> None:
     name, target = command.group, command.target
     if name not in tx.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
@@ -97,8 +172,8 @@ def schedule_move(tx: Transaction, command: c.ScheduleMove) -> None:
     tx.event("scheduled", text, group=name, node=target or "", actor=command.actor, reason=command.reason)
 
 
-def run_scheduled_move(tx: Transaction, command: c.RunScheduledMove) -> None:
-    """Start a scheduled move that is due, and remove it from the schedule even if it cannot start."""
+def run_scheduled_switchover(tx: Transaction, command: c.RunScheduledSwitchover) -> None:
+    """Start a scheduled switchover that is due, and remove it from the schedule even if it cannot start."""
     order = _find_scheduled(tx, command.order)
     if order is None:
         raise Rejected(reason("refused.not_scheduled", order=command.order))
@@ -107,7 +182,7 @@ def run_scheduled_move(tx: Transaction, command: c.RunScheduledMove) -> None:
     _drop_scheduled(tx, order)
     why_not = command.refusal or ("" if command.target else reason("schedule.no_target"))
     if not why_not and command.target:
-        move = c.RequestMove(
+        switchover = c.RequestSwitchover(
             at_ms=command.at_ms,
             request=order.request,
             actor=order.actor,
@@ -117,7 +192,7 @@ def run_scheduled_move(tx: Transaction, command: c.RunScheduledMove) -> None:
             expected_epoch=command.expected_epoch,
         )
         try:
-            request_move(tx, move)
+            request_switchover(tx, switchover)
         except Rejected as e:
             why_not = e.why
     if why_not:
@@ -128,7 +203,7 @@ def run_scheduled_move(tx: Transaction, command: c.RunScheduledMove) -> None:
 
 
 def cancel_move(tx: Transaction, command: c.CancelMove) -> None:
-    """Drop a scheduled move, or turn a planned move that is under way back to its source."""
+    """Drop a scheduled switchover, or turn a planned move that is under way back to its source."""
     order = _find_scheduled(tx, command.order)
     if order is not None:
         _drop_scheduled(tx, order)

@@ -40,7 +40,7 @@ def record_secrets(tx: Transaction, command: c.ReportSecrets) -> None:
     tx.set_node(command.node, machine=record)
 
 
-def change_notes(tx: Transaction, command: c.ChangeProtection) -> None:
+def change_protection(tx: Transaction, command: c.ChangeProtection) -> None:
     """Record that an administrator has declined a step, saved a copy of its items, or reopened the step."""
     declined = {step: who for step, who in tx.protection.declined.items() if step != command.step}
     saved = dict(tx.protection.saved)

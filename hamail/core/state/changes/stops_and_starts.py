@@ -14,10 +14,10 @@ from hamail.core.model.reason import reason
 from hamail.core.model.state import GroupState, NodeShutdown, Phase, Severity, TimedSetting, Trigger
 from hamail.core.state import manual_mount_cleanup, placement_vetoes
 from hamail.core.state.changes import failure_records
-from hamail.core.state.changes.admin_commands import initial_milestones, ordered_by_reason, require_eligible_target
 from hamail.core.state.changes.failure_records import maintenance_refusal
 from hamail.core.state.changes.group_ownership import require_epoch, require_owner
 from hamail.core.state.changes.joins_and_fences import require_node
+from hamail.core.state.changes.moves import initial_milestones, ordered_by_reason, require_eligible_target
 from hamail.core.state.changes.replica_records import record_out_of_date, update_copy, withdraw_accepted_loss
 from hamail.core.state.group_transitions import GroupEvent
 from hamail.core.state.placement_vetoes import stop_veto

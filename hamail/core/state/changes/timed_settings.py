@@ -12,9 +12,9 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.state import ExpiringSetting, Maintenance, Phase, TimedSetting, Trigger
 from hamail.core.state import manual_mount_cleanup
-from hamail.core.state.changes.admin_commands import initial_milestones, ordered_by_reason
 from hamail.core.state.changes.failure_records import maintenance_refusal, record_node_return
 from hamail.core.state.changes.joins_and_fences import require_node
+from hamail.core.state.changes.moves import initial_milestones, ordered_by_reason
 from hamail.core.state.group_transitions import GroupEvent
 from hamail.core.state.placement_vetoes import configuration_veto
 from hamail.core.state.proof_of_stop import RUNNING_PHASES
@@ -56,7 +56,7 @@ def set_ban(tx: Transaction, command: c.SetBan) -> None:
         tx.transition(name, GroupEvent.ORDERED_AWAY, node=node, target=None, why=ordered_by_reason(command))
 
 
-def lift_ban(tx: Transaction, command: c.LiftBan) -> None:
+def unban(tx: Transaction, command: c.Unban) -> None:
     _end_ban(
         tx,
         command.group,
@@ -73,7 +73,7 @@ def _end_ban(tx: Transaction, group: str, node: str, text: Reason) -> None:
     tx.event("ban", text, group=group, node=node)
 
 
-def lift_quarantine(tx: Transaction, command: c.LiftQuarantine) -> None:
+def clear_quarantine(tx: Transaction, command: c.ClearQuarantine) -> None:
     if require_node(tx, command.node).quarantine is None:
         raise Rejected(reason("refused.not_quarantined", node=command.node, remedy=reason("remedy.see_quarantine")))
     tx.set_node(command.node, quarantine=None, returns=())

@@ -13,7 +13,7 @@ from hamail.admin.drills.probe_setup import ProbeOptions, RunningProbe
 from hamail.admin.drills.report import ABORTED
 from hamail.admin.drills.session import DrillOptions, DrillSession
 from hamail.api.messages import OrderResult
-from hamail.core.model.api_requests import DrillRecordRequest, DrillRequest, EndDrillRequest
+from hamail.core.model.api_requests import DrillRequest, EndDrillRequest, RecordDrillRequest
 from hamail.core.model.drills import DrillOrder, Fault
 from hamail.system.errors import SetupError
 from tests.unit.api.fake import FakeBackend
@@ -91,7 +91,7 @@ def test_a_signal_after_the_fault_leads_to_the_clean_up_and_the_report(stage, si
 
     stage.cluster.on_request = lose_session
     result = stage.session.run(yes=True)
-    assert [type(order) for order in stage.cluster.orders[-2:]] == [EndDrillRequest, DrillRecordRequest]
+    assert [type(order) for order in stage.cluster.orders[-2:]] == [EndDrillRequest, RecordDrillRequest]
     assert json.loads((result.folder / "report.json").read_text())["verdict"] == ABORTED
 
 

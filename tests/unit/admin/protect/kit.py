@@ -68,7 +68,7 @@ class Log:
 
     def switch(self, target, ends_on=""):
         group = self.state.group("mail")
-        self.commit(c.RequestMove, group="mail", target=target, expected_epoch=group.epoch, actor="anna")
+        self.commit(c.RequestSwitchover, group="mail", target=target, expected_epoch=group.epoch, actor="anna")
         self.commit(c.GroupReleased, group="mail", node=group.owner, epoch=group.epoch)
         self.start_on(ends_on or target)
 

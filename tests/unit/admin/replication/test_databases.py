@@ -13,7 +13,7 @@ from hamail.admin.replication.databases import AddDatabase, RemoveDatabase
 from hamail.api.client import OutcomeUnknown, RequestRefused
 from hamail.config.cluster import parse_cluster
 from hamail.config.edits import with_database, without_database
-from hamail.core.model.api_requests import ConfigRequest, StartRequest, StopRequest
+from hamail.core.model.api_requests import ApplyConfigRequest, StartRequest, StopRequest
 from hamail.core.model.reason import reason
 from hamail.core.model.state import CopyRecord, Phase, TimedSetting
 from hamail.system import work_records
@@ -87,7 +87,7 @@ def test_a_stop_is_not_recognised_by_its_reason(adding):
 
 
 def test_an_administrators_later_stop_is_not_ended(adding):
-    kill_before(adding, ConfigRequest)
+    kill_before(adding, ApplyConfigRequest)
     adding.cluster.send_order(StartRequest(group="mail"))
     adding.cluster.stop_by_hand()
     adding.run()
@@ -102,7 +102,7 @@ def test_a_stop_that_never_arrived_is_not_confused_with_an_administrators(adding
 
 
 def test_its_own_stop_is_recognised_after_the_cluster_has_forgotten_the_request(adding):
-    kill_before(adding, ConfigRequest)
+    kill_before(adding, ApplyConfigRequest)
     adding.cluster.change(requests=())
     adding.run()
     adding.verify()
@@ -135,13 +135,13 @@ def test_mail_starts_again_if_the_database_cannot_be_prepared(adding):
 
 
 def test_a_refused_configuration_undoes_the_preparation(adding):
-    adding.cluster.failures[ConfigRequest] = RequestRefused("another revision was applied")
+    adding.cluster.failures[ApplyConfigRequest] = RequestRefused("another revision was applied")
     assert exit_code(adding) is ExitCode.REFUSED
     assert adding.cluster.sent() == ["Stop", "Start"] and adding.database.role == "ordinary"
 
 
 def test_the_preparation_stays_while_the_configuration_may_still_change(adding):
-    adding.cluster.failures[ConfigRequest] = OutcomeUnknown("no answer")
+    adding.cluster.failures[ApplyConfigRequest] = OutcomeUnknown("no answer")
     assert exit_code(adding) is ExitCode.FAILED
     assert adding.cluster.sent() == ["Stop", "Start"] and adding.database.role == "primary"
 
@@ -175,20 +175,20 @@ def test_a_start_that_fails_is_no_success(adding):
 
 
 def test_the_node_with_the_data_does_not_become_a_copy_after_an_interruption(adding):
-    kill_before(adding, ConfigRequest)
+    kill_before(adding, ApplyConfigRequest)
     adding.cluster.change_group(phase=Phase.ACTIVE, owner="n2", stopped=None)
     assert exit_code(adding) is ExitCode.REFUSED and adding.database.role == "primary"
 
 
 def test_remove_takes_back_an_interrupted_add(adding):
-    kill_before(adding, ConfigRequest)
+    kill_before(adding, ApplyConfigRequest)
     assert exit_code(adding, RemoveDatabase) is ExitCode.DONE
     assert adding.database.role == "ordinary" and adding.cluster.group.phase is Phase.ACTIVE
     assert not work_records.read_all()
 
 
 def test_unfinished_work_on_another_database_comes_first(adding):
-    kill_before(adding, ConfigRequest)
+    kill_before(adding, ApplyConfigRequest)
     assert exit_code(adding, option="postgresql") is ExitCode.REFUSED and adding.cluster.sent() == ["Stop"]
 
 
