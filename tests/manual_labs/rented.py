@@ -117,3 +117,19 @@ def fail_over(reader: Reader) -> None:
     assert 0 < tunnel <= min(moment(unit, "ExecMainStart") for unit in ("hamail-executor", "hamaild")), (
         "the tunnel is first"
     )
+
+
+def leave_only_an_old_copy(reader: Reader) -> None:
+    """n1 writes while n2 is off. Then n1 fails, and n2 returns."""
+    lab = reader.lab
+
+    def copy_is_old() -> bool:
+        groups = (lab.status("n1") or {}).get("groups", ())
+        return any(copy["node"] == "n2" and not copy["current"] for group in groups for copy in group["copies"])
+
+    lab.cut("n2")
+    until(copy_is_old, "the copy on n2 is old")
+    reader.step_run("n1", "echo new >/srv/mail/only-on-n1 && sync -f /srv/mail")
+    lab.cut("n1")
+    lab.on("n2")
+    reader.step_until("n2", "only-old-copy", "hamailctl status --json")
