@@ -67,7 +67,8 @@ esac
 
 def parameters_in_manual(agent: str) -> dict[str, str]:
     """Return the parameters of the manual's example for this agent."""
-    for block in re.findall(r"```toml\n(.*?)```", (SOURCE / "docs/fencing.md").read_text(), re.DOTALL):
+    chapter = (SOURCE / "docs/05-storage-and-fencing.md").read_text()
+    for block in re.findall(r"```toml\n(.*?)```", chapter, re.DOTALL):
         for device in tomllib.loads(block).get("fencing", {}).values():
             if device["agent"] == agent:
                 return {key: "true" if value is True else str(value) for key, value in device["parameters"].items()}

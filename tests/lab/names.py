@@ -187,7 +187,7 @@ class NameServers:
     def _netns(self, host: str) -> str:
         return f"/run/netns/{self.switch.namespace_of(host)}"
 
-    # The files of each kind of server. docs/dns.md shows the same settings for the key `hamail`.
+    # The files of each kind of server. docs/reference/addresses.md shows the same settings for the key `hamail`.
 
     def _zone(self, zone: str, hidden: bool) -> str:
         """A `hidden` primary is not in the NS records. A secondary that has missed a change asks again after 5 s."""

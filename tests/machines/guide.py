@@ -1,4 +1,4 @@
-"""Types the commands of the guide for rented servers, which it reads from the page itself."""
+"""Types the commands for two rented servers, which it reads from chapter 5 of the manual."""
 
 import re
 from collections.abc import Iterator
@@ -17,7 +17,8 @@ PID_FILE = "/run/typed-command.pid"
 class Guide:
     def __init__(self, rack: Rack) -> None:
         self.lab = rack
-        self._items = [item for part in pages.read(pages.find("rented-servers")) for item in part.items]
+        (part,) = pages.find("05:set-up-the-pair")
+        self._items = part.items
 
     def command(self, node: str, beginning: str) -> Command:
         commands = (item for item in self._items if isinstance(item, Command))

@@ -1,4 +1,4 @@
-"""The name servers for docs/dns.md."""
+"""The name servers for chapter 6."""
 
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.names import NAME, ZONE, NameServers

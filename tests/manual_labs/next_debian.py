@@ -1,4 +1,4 @@
-"""The machines for docs/guides/debian-13.md: a pair on Debian 12, with sync, backups and a far copy.
+"""The machines for chapter 12's upgrade of Debian: a pair on Debian 12, with sync, backups and a far copy.
 
 One client sends and reads mail all the time. It may fail only during the page's moves.
 """

@@ -1,4 +1,4 @@
-"""Three machines with WireGuard, two empty disks and a mock of Hetzner Cloud, for docs/guides/rented-servers.md.
+"""Three machines with WireGuard, two empty disks and a mock of Hetzner Cloud, for chapter 5.
 
 The host's kernel may lack WireGuard, so the nodes have wireguard-go. DRBD runs in the storage machines, on a plain link
 of their own. Each gets its node's address in the tunnel when the tunnel comes up, so DRBD cannot start any earlier.

@@ -1,4 +1,4 @@
-"""Two servers whose Dovecot 2.3 replicate to each other, for docs/guides/replicator.md."""
+"""Two servers whose Dovecot 2.3 replicate to each other, for chapter 12."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

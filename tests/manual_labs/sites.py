@@ -1,4 +1,4 @@
-"""Three machines, 20 ms apart, with two empty disks and two public addresses, for docs/sites.md."""
+"""Three machines, 20 ms apart, with two empty disks and two public addresses, for chapter 6."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

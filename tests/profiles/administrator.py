@@ -1,4 +1,4 @@
-"""What the administrator types and reads, as docs/migration.md and docs/guides/one-server.md describe it."""
+"""What the administrator types and reads, as chapters 4 and 12 of the manual describe it."""
 
 import json
 import subprocess

@@ -151,7 +151,7 @@ def test_from_git_pipx_and_make_install_to_a_cluster_and_on_to_the_package(lab: 
         programs = dict(zip(ways, pool.map(lambda name: ways[name](lab.nodes[name]), ways), strict=True))
     form_cluster(lab, programs)
     for name in ("n1", "n2"):
-        run(lab.nodes[name], "ls /usr/share/doc/hamail/docs/install.md /usr/share/man/man1/hamailctl.1.gz")
+        run(lab.nodes[name], "ls /usr/share/doc/hamail/docs/README.md /usr/share/man/man1/hamailctl.1.gz")
 
     spare, package = lab.nodes["n2"], f"dpkg --force-unsafe-io -i {PACKAGE_PLACE}/hamail_*.deb"
     assert "hamailctl uninstall" in run(spare, package, 1)

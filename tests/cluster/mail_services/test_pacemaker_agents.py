@@ -27,7 +27,7 @@ USER = mail.MAILBOXES[0]
 
 
 def manual_blocks() -> list[str]:
-    section = (SOURCE / "docs/guides/pacemaker.md").read_text().partition("## Keep Pacemaker's agents")[2]
+    section = (SOURCE / "docs/reference/migration.md").read_text().partition("## Keep Pacemaker's agents")[2]
     return re.findall(r"(?s)```toml\n(.*?)```", section)
 
 

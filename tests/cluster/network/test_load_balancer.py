@@ -28,7 +28,14 @@ from tests.lab.instruments import netns, other
 from tests.lab.kernel import in_netns
 from tests.lab.lab import Lab, Missing
 
-GUIDE = (ROOT / "docs/guides/load-balancers.md").read_text()
+SECTIONS = {
+    "docs/06-addresses-and-sites.md": "Load balancers",
+    "docs/reference/addresses.md": "Several groups with their own domains",
+}
+GUIDE = "\n".join(
+    (ROOT / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    for page, heading in SECTIONS.items()
+)
 SAMPLES = "/usr/share/hamail/samples/haproxy"
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "4"))
 WAIT_S = 45.0

@@ -1,4 +1,4 @@
-"""The DRBD guide's recipe brings back the mail that only a diverged disk has."""
+"""The manual's recipe brings back the mail that only a diverged disk has."""
 
 import imaplib
 import re
@@ -12,7 +12,7 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import netns
 from tests.lab.kernel import in_netns
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/drbd.md"
+GUIDE = Path(__file__).parents[3] / "docs/reference/copies.md"
 USER = "rescued@example.test"
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC"
 

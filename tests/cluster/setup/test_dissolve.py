@@ -1,4 +1,4 @@
-"""From a pair back to one server, as docs/guides/one-server.md describes it."""
+"""From a pair back to one server, as chapter 12 of the manual describes it."""
 
 from collections.abc import Iterator
 
