@@ -1,4 +1,4 @@
-"""Pairs with replicated data for docs/recovery.md and docs/storage.md, and the checks of their data."""
+"""Pairs with replicated data for the chapters about storage and emergencies, and the checks of their data."""
 
 import os
 import re
@@ -15,6 +15,7 @@ from tests.lab.lab import Lab
 from tests.lab.node import Node
 from tests.lab.waiting import until
 from tests.manual.reader import Reader
+from tests.manual_labs import machines
 from tests.profiles import administrator
 
 # XFS, because growing a mounted ext4 needs CAP_SYS_RESOURCE, which containers lack. It leaves 16 MiB of the disk free.
@@ -22,6 +23,7 @@ DISK_BYTES = 64 << 20
 MKFS = "mkfs.xfs -q -f --unsupported -m reflink=0 -d size=48m,agcount=2 /dev/lun"
 SHOWN_DEVICE = " --device /dev/vg/mail"
 USER = "bob@example.test"
+CONTACT = "changed-after-init"
 SQL = {"postgresql": "cd /; runuser -u postgres -- psql -XAt webmail -c", "mariadb": "mariadb -N webmail -e"}
 _chosen: dict[str, profile.Profile] = {}
 
@@ -103,7 +105,63 @@ def has_all(reader: Reader, node: str, count: str) -> None:
     assert set(_sql(lab, node, "SELECT name FROM kept").split()) >= wanted
 
 
-def stays_passive(reader: Reader, name: str) -> None:
+def prepare_for_losses(reader: Reader) -> None:
+    """The configuration differs from the one that `init` wrote, n2 has a saved copy of the CA, and there is a mail."""
+    changed = f"(hamailctl config show; printf '[contacts]\\nadmin = \"{CONTACT}\"\\n') >new.toml"
+    reader.step_run("n1", f"{changed}; hamailctl config apply new.toml --yes")
+    reader.step_run("n1", "tar -C /var/lib -czf /root/hamail-ca.tar.gz hamail-issuer")
+    machines.copy(reader, "n1", "n2", "/root/hamail-ca.tar.gz")
+    write(reader, "n1", "1")
+
+
+def lose_two_nodes(reader: Reader) -> None:
+    reader.step_cut("n3")
+    reader.step_cut("n1")
+    reader.step_until("n2", "no-majority", "hamailctl status --json")
+
+
+def reboot_and_let_the_others_return(reader: Reader) -> None:
+    """n2 has taken over by hand. It accepts a mail before its power cut, after it, and with the others back."""
+    write(reader, "n2", "2")
+    reader.step_cut("n2")
+    reader.step_on("n2")
+    reader.step_until("n2", "taken-over", "hamailctl status --json")
+    reader.step_until("n2", "runs mail alone", "hamailctl takeover --i-know-it-is-off n1 --yes")
+    write(reader, "n2", "3")
+    reader.step_on("n1")
+    reader.step_on("n3")
+    _stays_passive(reader, "n1")
+    write(reader, "n2", "4")
+
+
+def check_the_new_cluster(reader: Reader) -> None:
+    active(reader, "n1")
+    has_all(reader, "n1", "5")
+    assert CONTACT in reader.step_run("n1", "hamailctl config show")
+
+
+def check_restored_snapshots(reader: Reader) -> None:
+    """The reference's steps for restored mail files and for a restored server, on a pair without copies."""
+    reader.step_active("n1")
+    reader.step_run("n1", "echo restored >/srv/mail/.hamail-claim")
+    reader.step_until("n1", "storage-claim", "hamailctl status --json")
+    reader.step_run("n1", "hamailctl storage reclaim --yes")
+
+    reader.step_healthy()
+    machines.save_state(reader, "n2")
+    reader.step_active("n2")
+    reader.step_active("n1")
+    machines.restore_state(reader, "n2")
+    for node in ("n1", "n2"):
+        reader.step_until(node, '"quorum": true', "hamailctl status --json")
+    reader.step_healthy()
+    reader.step_run("n1", "hamailctl standby n2 --yes")
+    reader.step_run("n2", "hamailctl node reset --yes")
+    reader.step_run("n1", "hamailctl unstandby n2")
+    reader.step_active("n2")
+
+
+def _stays_passive(reader: Reader, name: str) -> None:
     """The kernel shows nothing mounted or promoted, and the cluster has granted nothing to this node."""
     node = reader.lab.nodes[name]
     until(lambda: _group(reader.lab, name).get("phase") == "idle", f"{name} has rejoined")

@@ -1,4 +1,4 @@
-"""The pages about rare work run on DRBD and PostgreSQL in the manual's test. Here they get the other kinds of data."""
+"""The sections about rare work run on DRBD and PostgreSQL in the manual's test. Here they get other kinds of data."""
 
 import os
 import sys
@@ -14,7 +14,7 @@ from tests.manual.tour import Tour
 from tests.manual_labs import recovery
 
 KINDS = os.environ.get("HAMAIL_RECOVERY_LAB", "lun mariadb").split()
-PARTS = [part for name in ("storage", "recovery") for part in pages.read(pages.find(name)) if part.lab == "recovery"]
+PARTS = [part for page in pages.all_pages() for part in pages.read(page) if part.lab == "recovery"]
 LISTS = """
 [groups.lists]
 nodes = ["n1", "n2"]
@@ -39,8 +39,8 @@ def tour() -> Iterator[Tour]:
         lab.down()
 
 
-@pytest.mark.parametrize("part", PARTS, ids=lambda part: pages.name_of(part.page))
-def test_the_page_works_with_a_shared_disk_and_mariadb(tour: Tour, part: pages.Part) -> None:
+@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
+def test_the_section_works_with_a_shared_disk_and_mariadb(tour: Tour, part: pages.Part) -> None:
     problems = tour._read(part).problems
     assert not problems, "\n\n".join(problems)
 
