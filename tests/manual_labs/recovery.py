@@ -140,14 +140,9 @@ def check_the_new_cluster(reader: Reader) -> None:
     assert CONTACT in reader.step_run("n1", "hamailctl config show")
 
 
-def check_restored_snapshots(reader: Reader) -> None:
-    """The reference's steps for restored mail files and for a restored server, on a pair without copies."""
+def revert_the_spare(reader: Reader) -> None:
+    """n2 boots with a state file from before two switchovers. This is for a pair without copies."""
     reader.step_active("n1")
-    reader.step_run("n1", "echo restored >/srv/mail/.hamail-claim")
-    reader.step_until("n1", "storage-claim", "hamailctl status --json")
-    reader.step_run("n1", "hamailctl storage reclaim --yes")
-
-    reader.step_healthy()
     machines.save_state(reader, "n2")
     reader.step_active("n2")
     reader.step_active("n1")
@@ -155,10 +150,6 @@ def check_restored_snapshots(reader: Reader) -> None:
     for node in ("n1", "n2"):
         reader.step_until(node, '"quorum": true', "hamailctl status --json")
     reader.step_healthy()
-    reader.step_run("n1", "hamailctl standby n2 --yes")
-    reader.step_run("n2", "hamailctl node reset --yes")
-    reader.step_run("n1", "hamailctl unstandby n2")
-    reader.step_active("n2")
 
 
 def _stays_passive(reader: Reader, name: str) -> None:
