@@ -33,9 +33,10 @@ class BareLab(Lab):
 
 
 def documented_steps() -> list[tuple[str, str]]:
-    section = (SOURCE / "docs/recovery.md").read_text().partition("## All three machines are lost")[2]
-    steps = section.partition("### What is left to you")[0]
-    return re.findall(r"(?m)^(n\d)# (.*)", steps)
+    section = (SOURCE / "docs/11-emergencies.md").read_text().partition("### A pair is lost\n")[2].partition("\n#")[0]
+    steps = re.findall(r"(?m)^(n\d)# (.*)", section)
+    assert steps
+    return steps
 
 
 def follow_the_manual(site: Site) -> None:

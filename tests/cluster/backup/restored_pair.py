@@ -209,12 +209,18 @@ def sending(site: Site) -> Iterator[None]:
     site.newer += [digest for (digest,) in found.values() if digest not in site.newer]
 
 
-def follow(node: Node, heading: str) -> None:
-    """Run the commands of a section of the manual's page about recovery."""
-    section = (SOURCE / "docs/recovery.md").read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
-    commands = re.findall(r"(?m)^n\d# (.*)", section)
+def documented_commands(heading: str) -> list[str]:
+    """The chapter on emergencies shows commands after a prompt, and its reference page in numbered lists."""
+    text = "".join((SOURCE / "docs" / page).read_text() for page in ("11-emergencies.md", "reference/recovery.md"))
+    section = text.partition(f"# {heading}\n")[2].partition("\n#")[0]
+    commands = re.findall(r"(?m)^n\d# (.*)", section) or re.findall(r"(?m)^\d+\. Run `([^`]+)`", section)
     assert commands
-    for shown in commands:
+    return commands
+
+
+def follow(node: Node, heading: str) -> None:
+    """Run the commands of a section of the manual."""
+    for shown in documented_commands(heading):
         command = shown.replace("/dev/mapper/mail", "/dev/lun").replace("mkfs.ext4", "mkfs.ext4 -F -i 4096")
         print(node.run(command + " --yes" * command.startswith("hamailctl"), timeout_s=300).stdout)
 

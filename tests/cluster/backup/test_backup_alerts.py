@@ -75,7 +75,7 @@ def test_the_witness_shows_the_alerts_until_their_next_steps_have_ended_them():
         steps = [alert["next_step"] for alert in alerts(backups).values()]
         for command in re.findall(r"(?:hamailctl|journalctl) [^;]*", ";".join(steps)):
             backups.active.run(command, timeout_s=120)
-        backups.active.run("hamailctl restart mail purge --yes", timeout_s=120)  # As docs/troubleshooting.md advises.
+        backups.active.run("hamailctl restart mail purge --yes", timeout_s=120)  # As the manual advises.
         wait(backups, lambda: not alerts(backups))
         assert logged_an_end(witness)
         backups.ctl("status", 0, witness)

@@ -1,4 +1,4 @@
-"""People search docs/troubleshooting.md for the words on their screen, so its messages must be the product's own."""
+"""People search the chapter on emergencies for the words on their screen, so its messages must be the product's own."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ import pytest
 
 from tests import ROOT
 
-PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
+PAGE = (ROOT / "docs" / "11-emergencies.md").read_text()
 ROWS = [row for table in re.findall(r"^\| Message \|.*\n.*\n((?:\|.*\n)+)", PAGE, re.M) for row in table.splitlines()]
 MESSAGES = [message for row in ROWS for message in re.findall(r"`([^`]+)`", row.split("|")[1])]
 
