@@ -12,7 +12,7 @@ from tests.manual.tour import SHARED, Tour, chosen
 
 PARTS = chosen()
 # The labs that choose their Debian releases. Debian 13 has no replicator.
-RELEASES = {"tutorial": (12, 13), "replicator": (12,), "next_debian": (12,)}
+RELEASES = {"tutorial": (12, 13), "replicator": (12,), "next_debian": (12,), "containers": (13,)}
 
 
 @pytest.fixture(scope="module")
