@@ -1,4 +1,4 @@
-"""Debian's Exim becomes a pair by the steps in docs/guides/other-mail-servers.md."""
+"""Debian's Exim becomes a pair by the steps in docs/reference/services.md."""
 
 import re
 import shutil
@@ -22,7 +22,7 @@ from tests.profiles.administrator import SPEED_CHECK, ask
 
 pytestmark = pytest.mark.debian(13)
 
-GUIDE = ROOT / "docs/guides/other-mail-servers.md"
+GUIDE = ROOT / "docs/reference/services.md"
 NOT_SERVED = "clients-not-served"
 SENDER = "friend@client.lab"
 FAR_DOMAIN = "far.test"  # The lab has no DNS, so mail to this domain stays in the queue.
@@ -69,7 +69,8 @@ def configure_exim(lab: Lab, node: str, **settings: str) -> None:
 
 
 def follow_the_guide(lab: Lab) -> None:
-    text = GUIDE.read_text().replace("/dev/mapper/mail", "/dev/lun").replace("10.0.0.100", lab.addresses.vip)
+    section = GUIDE.read_text().partition("## Exim and other mail servers")[2]
+    text = section.replace("/dev/mapper/mail", "/dev/lun").replace("10.0.0.100", lab.addresses.vip)
     stop_exim, copy_mail, link_mailboxes, group, start_hamail = re.findall(r"(?ms)^```\w+\n(.*?)^```$", text)
     for name in MAIL_NODES:
         run_script(lab, name, stop_exim)

@@ -13,7 +13,7 @@ from tests.lab import debian
 from tests.lab.instruments import other
 
 DETECTION = PATIENT_DETECTION
-PAGE = Path(__file__).parents[3] / "docs/mail-settings.md"
+PAGE = Path(__file__).parents[3] / "docs/07-what-moves.md"
 PAIR = ("n1", "n2")
 WAIT_S = 60.0
 INSTANCES = """set -e
@@ -106,7 +106,7 @@ def test_instances_move_with_the_group_and_a_local_one_stays(world: World) -> No
 
 
 def test_system_mail_as_the_manual_describes_it(world: World) -> None:
-    section = PAGE.read_text().partition("## System mail")[2]
+    section = PAGE.read_text().partition("### System mail")[2].partition("\n## ")[0]
     enable, send, disable = re.findall(r"^n2# (.*)", section, re.MULTILINE)
 
     def arrives(node: str, user: str, total: int) -> None:

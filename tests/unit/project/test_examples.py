@@ -39,8 +39,8 @@ def test_an_example_passes_the_check(file: Path) -> None:
     assert all(words in warning for words, warning in zip(expected, found, strict=True)), found
 
 
-def test_the_guide_lists_every_example() -> None:
-    listed = re.findall(r"^\| `(\S+\.toml)`", (ROOT / "docs/guides/examples.md").read_text(), re.MULTILINE)
+def test_the_manual_lists_every_example() -> None:
+    listed = re.findall(r"^\| `(\S+\.toml)`", (ROOT / "docs/07-what-moves.md").read_text(), re.MULTILINE)
     assert sorted(listed) == [file.name for file in EXAMPLES]
 
 
