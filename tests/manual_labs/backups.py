@@ -10,7 +10,7 @@ from tests.lab.lab import Lab
 from tests.lab.waiting import until
 from tests.manual import labs
 from tests.manual.reader import Reader
-from tests.manual_labs import spare
+from tests.manual_labs import sync
 
 USER = "user1@example.test"
 
@@ -45,7 +45,7 @@ def delete_a_folder(reader: Reader) -> None:
 
 def sftp_account(reader: Reader, node: str) -> None:
     """For a pair without backups: `node` gets the account vault, and the users get some mail."""
-    spare.allow_ssh(reader)
+    sync.allow_ssh(reader)
     reader.step_run(node, "useradd -m vault && echo vault:vault-password | chpasswd")
     for user in ("ann", "bob", "ann"):
         reader.step_run("n1", rf"printf 'Subject: Hello\n\nHello\n' | doveadm save -u {user}@example.test")

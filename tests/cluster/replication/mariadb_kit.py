@@ -8,7 +8,7 @@ from tests.lab.node import Node
 SCHEMA = """mariadb -e "CREATE DATABASE mail; CREATE TABLE mail.notes (id BIGINT PRIMARY KEY);
 GRANT ALL ON mail.* TO writer@'%' IDENTIFIED BY 'secret'" """
 CLIENT = ["mariadb", "--skip-ssl", "--user=writer", "--password=secret", "--connect-timeout=1", "--skip-reconnect"]
-# As docs/07-what-moves.md describes it.
+# As docs/reference/services.md describes it.
 SALVAGE = """systemd-run --quiet --unit=kept -p Type=notify mariadbd --no-defaults --user=mysql --datadir={} \
 --socket=/run/mysqld/kept.sock --skip-networking --skip-slave-start --log-bin=binlog --server-id=1
 mariadb --socket=/run/mysqld/kept.sock -N mail -e 'SELECT id FROM notes'; systemctl stop kept"""

@@ -18,7 +18,7 @@ def furnish(node: Node) -> None:
 
 
 def salvage(folder: str) -> str:
-    """As docs/07-what-moves.md describes it."""
+    """As docs/reference/services.md describes it."""
     control = f"runuser -u postgres -- /usr/lib/postgresql/$v/bin/pg_ctl -s -D {folder}"
     options = "-c config_file=/dev/null -c hba_file=/etc/postgresql/$v/main/pg_hba.conf -c listen_addresses= -p 5499"
     return f"""set -e; cd /; v=$(ls /etc/postgresql)
