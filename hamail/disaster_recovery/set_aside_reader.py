@@ -109,8 +109,7 @@ def reveal_hidden_mail(unpacked: Unpacked, mailbox: Mailbox) -> None:
 
     An sdbox is always rebuilt: the lost files of one folder can make up for another's hidden ones, so no count helps.
     """
-    is_sdbox = any(space["mail_driver"] == "sdbox" for space in mailbox.user.namespaces)
-    if not is_sdbox and not unpacked.has_hidden_mail(mailbox.user):
+    if not mailbox.user.has_sdbox and not unpacked.has_hidden_mail(mailbox.user):
         return
     error = mailbox.rebuild()
     if error:

@@ -89,8 +89,7 @@ class Unpacked:
 
         Dovecot leaves such mail out without an error, until the index is rebuilt.
         """
-        is_dbox = any(space["mail_driver"].endswith("dbox") for space in user.namespaces)
-        return is_dbox and Census(self.find).count_user(user).has_hidden_mail
+        return user.has_dbox and Census(self.find).count_user(user).has_hidden_mail
 
     @contextmanager
     def mailbox(self, name: str, user: User, secrets: Mapping[str, str]) -> Iterator[Mailbox]:

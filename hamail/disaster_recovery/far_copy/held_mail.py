@@ -57,7 +57,7 @@ def _may_have_mail(path: str, entry: Entry) -> bool:
 
 
 def _is_sdbox(listing: Listing) -> bool:
-    return any(space["mail_driver"] == "sdbox" for space in listing.user.namespaces)
+    return listing.user.has_sdbox
 
 
 class _Remainder(NamedTuple):
@@ -129,7 +129,7 @@ def with_guids(offer: Offer, guids: Collection[bytes]) -> Offer:
 
 def _repair_if_damaged(live: Mailbox) -> None:
     """Rebuild a dbox whose mail cannot be listed, as after its files were overwritten. No such file is deleted."""
-    if any(space["mail_driver"].endswith("dbox") for space in live.user.namespaces):
+    if live.user.has_dbox:
         live.guids()
         if dbox_files.rename_garbled_files(live.user) or live.error:
             live.rebuild()

@@ -174,15 +174,14 @@ class SavedStates:
         entries = {**listing.files, **listing.others}
         unpacked.links = {path: unescape(entry.target) for path, entry in entries.items() if entry.kind == "link"}
         mailbox = own_resources.enter_context(unpacked.mailbox(self.name, user, self._secrets))
-        is_dbox = any(space["mail_driver"].endswith("dbox") for space in user.namespaces)
-        must_rebuild = is_dbox and (rebuilds or bool(damaged) or unpacked.has_hidden_mail(user))
+        must_rebuild = user.has_dbox and (rebuilds or bool(damaged) or unpacked.has_hidden_mail(user))
         has_met_damage = must_rebuild and bool(mailbox.rebuild())
         if listing.state.label.is_inherited:
             _empty_kept_folders(mailbox)
         guids = mailbox.all_guids()
         if has_met_damage:
             guids = _list_after_repair(mailbox, {})
-        elif is_dbox and mailbox.error:
+        elif user.has_dbox and mailbox.error:
             guids = _list_after_repair(mailbox, guids)
         return OpenState(
             listing=listing,

@@ -120,7 +120,7 @@ def reveal_hidden_mail(live: Mailbox) -> bool:
 
     Without the repair, its hidden mails would be added again, and be there twice once Dovecot repairs it.
     """
-    if not any(space["mail_driver"].endswith("dbox") for space in live.user.namespaces):
+    if not live.user.has_dbox:
         return False
     if versions.doubt():  # The counts come from Dovecot's private files.
         return False

@@ -18,6 +18,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.wire import harmless
 from hamail.core.wording.render import format_bytes
 from hamail.disaster_recovery.far_copy import changes, dsync, protocol, restores
+from hamail.disaster_recovery.far_copy.accidents.mdbox import has_hidden_mail
 from hamail.disaster_recovery.far_copy.merging import (
     doubles,
     dropped_mail,
@@ -130,7 +131,7 @@ def notice_lost_files(job: Job) -> None:
     """
     reveal_hidden_mail(job.live)
     changes.have_maildirs_scanned(job.user)
-    if any(space["mail_driver"].endswith("dbox") for space in job.user.namespaces):
+    if job.user.has_dbox:
         # Reading each header makes Dovecot notice the missing files.
         for _ in job.live.fetch("hdr"):
             pass
@@ -148,6 +149,8 @@ def merge(job: Job, forget_deleted_folders: Callable[[], None]) -> Outcome:
         closed_here = sides.closed
         closed_there = sides.leave_out_closed_there()
         outcome = UserMerge(job._replace(closed=sides.closed), sides, forget_deleted_folders).run()
+        if job.user.has_sdbox and has_hidden_mail(job.user):
+            job.live.remove_unlisted_copies()
         if closed_here:  # The far server's folder of that name may have new mail.
             closed_there |= closed_here & job.comparison(sides).far_folders().keys()
         return Outcome(

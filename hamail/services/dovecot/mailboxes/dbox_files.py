@@ -1,11 +1,15 @@
-"""Reads which external attachments a dbox mail file refers to, and finds files of mdbox that hold no mail any more.
+"""Reads which external attachments a dbox mail file refers to, and finds files that must stay out of a repair.
 
 This is hamail's only reader of these files, and it knows their version 2. Users can write to them.
 """
 
+import hashlib
 import mmap
 import os
 import re
+import stat
+from collections import defaultdict
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -85,3 +89,31 @@ def _is_garbled(folder: int, name: str) -> bool:
             with mmap.mmap(file, 0, prot=mmap.PROT_READ) as content:
                 return _MAIL_HEADER.search(content) is None
     return False
+
+
+def remove_unlisted_copies(place: Path, user: User, listed_among: Callable[[list[int]], Collection[int]]) -> None:
+    """Remove each file of an sdbox folder that Dovecot does not list, if it lists the same bytes under a higher UID.
+
+    Dovecot can leave the old file behind if a mail gets a new UID while another one is saved. A repair would then show
+    that mail twice. A file that is just being saved is safe, because no higher UID is listed before it.
+    """
+    with suppress(OSError), safe_walk.open_folder(place) as folder:
+        for uids in _equal_files(folder, user):
+            listed = listed_among(uids)
+            for uid in uids:
+                if uid not in listed and uid < max(listed, default=0):
+                    os.unlink(f"u.{uid}", dir_fd=folder)
+
+
+def _equal_files(folder: int, user: User) -> list[list[int]]:
+    """Return the UIDs of each set of equal files. They are hard links, except in an unpacked far copy."""
+    by_stamp = defaultdict(list)
+    for name in filter(safe_walk.SDBOX_MAIL.fullmatch, os.listdir(folder)):
+        status = safe_walk.stat_entry(folder, name)
+        if status and stat.S_ISREG(status.st_mode) and status.st_uid == user.uid and status.st_size:
+            by_stamp[status.st_size, status.st_mtime_ns].append(name)
+    by_content = defaultdict(list)
+    for name in (name for names in by_stamp.values() if len(names) > 1 for name in names):
+        with suppress(FileNotFoundError), open(os.open(name, safe_walk.FILE, dir_fd=folder), "rb") as file:
+            by_content[hashlib.file_digest(file, "sha256").digest()].append(int(name.removeprefix("u.")))
+    return [uids for uids in by_content.values() if len(uids) > 1]

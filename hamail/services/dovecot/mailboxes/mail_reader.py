@@ -6,10 +6,12 @@ import re
 import subprocess
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 from typing import IO, NamedTuple
 
 from hamail.services import dovecot_commands
-from hamail.services.dovecot.mailboxes import overrides
+from hamail.services.dovecot.mailboxes import dbox_files, overrides
 from hamail.services.dovecot.mailboxes.folders import Folder, readable_folders
 from hamail.services.dovecot.mailboxes.mails import Mail, queries_for
 from hamail.services.dovecot.mailboxes.users import PUBLIC, KnownUser, User
@@ -91,9 +93,23 @@ class Mailbox:
 
     def rebuild(self) -> str:
         """Have Dovecot make the indexes fit the files. Return its first error, or ""."""
+        self.remove_unlisted_copies()
         patterns = [pattern for pattern in self.user.folder_patterns() if pattern.endswith("*")]
         results = [self.run("force-resync", pattern) for pattern in patterns]
         return next((first_error(done.stderr, done.code) for done in results if done.code), "")
+
+    def remove_unlisted_copies(self) -> None:
+        """Remove the files that an sdbox has kept under the former UIDs of its mails."""
+        if not self.user.has_sdbox:
+            return
+        names = self.run("mailbox list", *self.user.folder_patterns(with_top_folders=True)).stdout.splitlines()
+        for name in filter(self.user.owns, names):
+            if path := self.run("mailbox path -t mailbox", name).stdout.removesuffix("\n"):
+                dbox_files.remove_unlisted_copies(Path(path), self.user, partial(self._listed_among, name))
+
+    def _listed_among(self, folder: str, uids: Iterable[int]) -> set[int]:
+        mails = self.guids("mailbox", folder, "uid", ",".join(map(str, uids)))
+        return set() if self.error else {mail.uid for mail in mails if mail.folder_name == folder}
 
     def guids(self, *query: str) -> dict[Mail, bytes]:
         """List the mails that match a search, with their GUIDs. If `error` is set afterwards, some may be missing."""

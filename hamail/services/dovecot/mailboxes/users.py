@@ -72,6 +72,14 @@ class User(Struct, frozen=True, kw_only=True):
     fields: dict[str, str] = {}  # Those from the user database that decide where the mail is. They have no secret.
     is_suspended: bool = False  # True if Dovecot cannot look the account up. See `stand_in`.
 
+    @property
+    def has_sdbox(self) -> bool:
+        return any(space["mail_driver"] == "sdbox" for space in self.namespaces)
+
+    @property
+    def has_dbox(self) -> bool:
+        return any(space["mail_driver"].endswith("dbox") for space in self.namespaces)
+
     def owns(self, folder: str) -> bool:
         """True if the folder with this name holds the user's own mail, unlike a virtual, shared or public one."""
         path = folder + self.namespaces[0].get("separator", "/")

@@ -23,6 +23,7 @@ from tests.unit.disaster_recovery.far_copy.two_rooms import UNREACHABLE, TwoRoom
 from tests.unit.disaster_recovery.far_copy.usual_server import (
     PUBLIC,
     doveadm_with_input,
+    files_with,
     only,
     restore_deleted,
     save,
@@ -40,6 +41,27 @@ def filled(driver: str) -> tuple[TwoRooms, list[str]]:
     tokens = sites.main.fill(10)["ann"]
     settled(sites)
     return sites, tokens
+
+
+def file_under_a_former_uid() -> None:
+    sites, tokens = filled("sdbox")
+    main = sites.main
+    for token in ("renumbered", "copied", "deleted"):
+        save(sites, main, "ann", token)
+    (old,) = files_with(main, "ann", "renumbered")
+    main.doveadm("move", "-u", "ann", "INBOX", "mailbox", "INBOX", *only("renumbered"))
+    main.doveadm("copy", "-u", "ann", "INBOX", "mailbox", "INBOX", *only("copied"))
+    (new,) = files_with(main, "ann", "renumbered")
+    old.hardlink_to(new)
+    settled(sites)
+    delete(sites, "ann", "deleted")
+    settled(sites)
+    assert restore_deleted(sites, "ann") == ["deleted"]
+    assert main.tokens("ann") == sorted([*tokens, "renumbered", "copied", "copied", "deleted"])
+
+
+def test_a_file_that_sdbox_has_kept_under_a_former_uid_does_not_double_its_mail():
+    inside(file_under_a_former_uid)
 
 
 def times(driver: str) -> None:
