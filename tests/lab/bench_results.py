@@ -168,16 +168,10 @@ class Accepted:
 # docs/dev/figures.md lists these too.
 ACCEPTED = (
     Accepted(
-        figure=with_mail("service_kill"),
-        release="0.3.0",
-        bound=1.5,
-        reason="hamail first asks systemd and the journal whether somebody has stopped Postfix on purpose.",
-    ),
-    Accepted(
-        figure=f"64 groups: {PSS}",
-        release="0.3.0",
-        bound=1.08,
-        reason="It is under 0.1 MB for each group, and no simple saving is known.",
+        figure=PSS,
+        release="0.5.0",
+        bound=1.16,
+        reason="A further process lists the clients, so that the idle ones notice a failover at once.",
     ),
 )
 
