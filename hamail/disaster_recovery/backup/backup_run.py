@@ -23,6 +23,7 @@ from msgspec.structs import asdict
 
 from hamail.admin.mail_store.store import join_store
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
+from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.backup import earlier_counts, rest_of_machine
 from hamail.disaster_recovery.backup.choices import choose_group, choose_resource, command_line, open_repository
 from hamail.disaster_recovery.backup.overwritten import notes
@@ -35,7 +36,7 @@ from hamail.disaster_recovery.backup.run import save_snapshot
 from hamail.disaster_recovery.backup.snapshots.held_snapshot import held_snapshot
 from hamail.disaster_recovery.backup.turns import Turn
 from hamail.disaster_recovery.backup.verification.restore_test import RestoreTest
-from hamail.services.backup.settings import BackupRecord, changing_record, load_record
+from hamail.services.backup.settings import BackupRecord, changing_record, load_record, secret_file
 from hamail.services.dovecot import versions
 from hamail.services.mail import drops, losses
 from hamail.system.errors import HamailError, SetupError
@@ -106,6 +107,9 @@ class BackupRun(Procedure[RunResult]):
         self._all_groups = list(state.spec.groups.values())
         self._store = join_store(self.cluster, choose_group(state, self._options.group))
         self._resource, self._policy = choose_resource(self._store.group, self._options.resource)
+        if not GroupParts(self._store.group).backups and not secret_file(self._resource).exists():
+            hint = "Set one up with: hamailctl backup setup. A suite's own backup command runs only on its schedule"
+            raise SetupError(f"{self._store.group.name} has no repository for backups", hint)
         self._turn = Turn(self._store, self._resource, self.console.progress)
         self._progress = self._turn.progress
         self._repository = open_repository(self._resource, self._progress)

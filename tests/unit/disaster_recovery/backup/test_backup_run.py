@@ -17,6 +17,7 @@ from hamail.disaster_recovery.backup.snapshots import held_snapshot
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.mail import losses
 from hamail.system import locks
+from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.trusted_files import Untrusted
 from tests.unit.disaster_recovery.backup import fake_restic
@@ -176,6 +177,13 @@ def test_a_secret_that_others_could_have_written_is_not_used(pair, monkeypatch):
     monkeypatch.setattr(choices, "trusted_path", refuse)
     assert isinstance(failure_of(pair.back_up), Untrusted)
     assert not pair.restic.calls
+
+
+def test_without_a_repository_no_secret_is_asked_for(pair):
+    (pair.secrets["n1"] / "backup").unlink()
+    assert failure_of(pair.back_up).kind == "secret"
+    pair.cluster.configure(pair.bare_source)
+    assert type(failure_of(pair.back_up)) is SetupError
 
 
 def test_only_the_groups_own_repositories_can_be_named(pair):
