@@ -1,4 +1,4 @@
-"""The machines with which docs/tutorial.md begins, and its checks. Nothing here does a step of the set-up."""
+"""The machines with which docs/04-pair.md begins, and its checks. Nothing here does a step of the set-up."""
 
 import json
 import shutil
