@@ -1,4 +1,4 @@
-"""The far server for docs/far-copy.md."""
+"""The far server for docs/03-far-server.md and docs/11-emergencies.md."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

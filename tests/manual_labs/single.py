@@ -1,4 +1,4 @@
-"""The lab of the single server's page: n1 is an ordinary mail server, and root may log in from there to a bare n3."""
+"""The lab of docs/02-one-server.md: n1 is an ordinary mail server."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,5 +11,4 @@ from tests.lab.lab import Lab
 @contextmanager
 def up(lab: Lab) -> Iterator[None]:
     ordinary.up(lab, kit.SYSTEM_USERS, bare=True)
-    kit.allow_ssh(lab, "n3")
     yield

@@ -1,6 +1,7 @@
 """A link that is away for up to 0.6 times the default `detection` changes nothing.
 
-HAMAIL_ROUNDS=200 measures the tolerance that docs/failures.md states. HAMAIL_SECONDS="0.7 0.8" tries other lengths.
+HAMAIL_ROUNDS=200 measures the tolerance that docs/reference/failures.md states.
+HAMAIL_SECONDS="0.7 0.8" tries other lengths.
 """
 
 import json

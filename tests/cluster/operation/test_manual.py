@@ -1,5 +1,6 @@
 """Every command of the manual, typed on real nodes in the order of reading (docs/dev/manual.md)."""
 
+import copy
 import os
 from collections.abc import Iterator
 
@@ -31,7 +32,8 @@ def cases(part: Part) -> Iterator[object]:
         yield pytest.param(part, id=part.name, marks=pytest.mark.xdist_group(group))
     for release in RELEASES.get(part.lab, ()):
         marks = [pytest.mark.xdist_group(f"{group} {release}"), pytest.mark.debian(release)]
-        yield pytest.param(part, id=f"{part.name}:debian{release}", marks=marks)
+        # A run uses up the part's hidden answers, such as passwords, so each release gets its own copy.
+        yield pytest.param(copy.deepcopy(part), id=f"{part.name}:debian{release}", marks=marks)
 
 
 @pytest.mark.parametrize("part", [case for part in PARTS for case in cases(part)])
