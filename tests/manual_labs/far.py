@@ -1,4 +1,4 @@
-"""The far server for docs/03-far-server.md and docs/11-emergencies.md."""
+"""The far server for docs/03-far-server.md."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -7,7 +7,6 @@ from pathlib import Path
 from tests.cluster.far_copy import bare_far_kit
 from tests.cluster.single.kit import allow_ssh
 from tests.lab.lab import Lab
-from tests.lab.waiting import until
 from tests.manual import labs
 from tests.manual.reader import Reader
 from tests.manual_labs import protect
@@ -38,15 +37,3 @@ def cut_the_link_until_it_is_reported(reader: Reader) -> None:
     assert " ".join(alert["text"].split()).startswith(shown)
     lab.heal()
     bare_far_kit.expect_kinds(*sent, "test", "alert", "resolved")
-
-
-def wait_for_main_site(reader: Reader) -> None:
-    def group() -> dict:
-        return next(iter((reader.lab.status("n1") or {}).get("groups", ())), {})
-
-    def is_whole(seen: dict) -> bool:
-        return seen.get("phase") == "active" and all(candidate["eligible"] for candidate in seen["candidates"][:2])
-
-    until(lambda: is_whole(group()), "mail runs")
-    if group()["owner"] != "n1":
-        reader.step_run("n1", "hamailctl switchover mail --to n1 --yes --force")

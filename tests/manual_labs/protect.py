@@ -11,7 +11,7 @@ from pathlib import Path
 from tests import ROOT
 from tests.lab import ordinary, profile, receivers, waiting
 from tests.lab.lab import Lab
-from tests.profiles.administrator import make_pair, wait_for_status, witness
+from tests.profiles.administrator import make_pair, wait_for_status
 
 PROFILE = replace(profile.load("maildir"), packages=("openssh-server", "restic"))
 PASSWORD = "sftp-canary"
@@ -50,12 +50,3 @@ def new_pair(lab: Lab) -> None:
     key = n1.run("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub").stdout
     lab.nodes["n2"].run("mkdir -p /root/.ssh; cat >>/root/.ssh/authorized_keys", input=key)
     n1.run(f"ssh-keyscan {lab.addresses.v4('n2')} {lab.addresses.v4('n4')} >>/root/.ssh/known_hosts")
-
-
-@contextmanager
-def up(lab: Lab) -> Iterator[None]:
-    new_pair(lab)
-    lab.nodes["n1"].run(f"hamailctl sync enable {lab.addresses.v4('n2')}", timeout_s=120)
-    waiting.until(lambda: witness(lab).status().steps[0].state == "done", "sync is reported")
-    with surroundings(lab):
-        yield
