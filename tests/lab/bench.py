@@ -50,8 +50,6 @@ from tests.released.releases import RELEASES
 BUILD = Path(__file__).resolve().parents[2] / "build"
 IDLE_S = 60.0
 PLAIN_WIDTH = 140  # where the output is no terminal
-# hamail 0.3.0 sometimes cannot start many groups (ADR 73), and its figures are needed for the comparison.
-RELEASE_STARTS_MAX = 3
 
 # What a step of the bench may end with; everything else is a fault of the bench itself.
 FAILURES = (
@@ -179,7 +177,7 @@ class Bench:
         self.say(f"{'FAIL' if failed else 'PASS'}  figures: {self.options.out}", "bold")
         return not failed
 
-    def _measure(self, step: Step, attempt: int = 1) -> None:
+    def _measure(self, step: Step) -> None:
         """After a problem, the bench continues with the next step in a new lab."""
         options = self.options
         results = self.measured.setdefault(step.subject, Results(step.subject))
@@ -196,11 +194,7 @@ class Bench:
         except FAILURES as error:
             self._booted_for = ""
             self.say(f"{step.subject}: {step.part}: {error}", "red")
-            if step.is_released and isinstance(error, bench_groups.GroupsNotStarted) and attempt < RELEASE_STARTS_MAX:
-                self.say("This is a known fault of the release, so the step begins again.", "yellow")
-                self._measure(step, attempt + 1)
-            else:
-                results.problems.append(f"{step.part}: {error}")
+            results.problems.append(f"{step.part}: {error}")
 
     def _lab_for(self, step: Step) -> Lab:
         new_lab = partial(FreshReleasedLab, VERSIONS[self.options.release]) if step.is_released else Lab

@@ -11,7 +11,7 @@ from hamail.core.model.cluster_spec import GROUPS_MAX
 from tests.lab import cluster, instruments
 from tests.lab.bench_clients import PATIENCE_S, Figures, until
 from tests.lab.bench_costs import SETTLE_S, STATUS, Meter
-from tests.lab.lab import Lab, LabError
+from tests.lab.lab import Lab
 
 TRIVIAL_AGENT = """#!/bin/sh
 mark=/run/hamail-agents/trivial-$OCF_RESOURCE_INSTANCE
@@ -31,10 +31,6 @@ nodes = ["{first}", "{second}"]
 [groups.{name}.resources.{name}]
 agent = "lab:trivial"
 """
-
-
-class GroupsNotStarted(LabError):
-    """The added groups did not all start, so nothing has been measured yet."""
 
 
 def idle(meter: Meter) -> Figures:
@@ -66,10 +62,7 @@ def add_groups(lab: Lab) -> str:
     more = (TRIVIAL_GROUP.format(name=f"extra{n:02}", first=active, second=spare) for n in range(1, GROUPS_MAX))
     source = lab.cluster_toml() + "".join(more)
     lab.nodes[active].run("cat >/run/bench.toml; hamailctl config apply /run/bench.toml --yes", input=source)
-    try:
-        until(partial(are_all_on, lab, active), f"all groups run on {active}")
-    except LabError as error:
-        raise GroupsNotStarted(str(error)) from error
+    until(partial(are_all_on, lab, active), f"all groups run on {active}")
     return active
 
 

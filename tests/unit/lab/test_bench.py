@@ -15,7 +15,6 @@ from rich.console import Console
 from tests.lab import bench, bench_results, bench_switchover, imap_crowd
 from tests.lab.bench_clients import Seen
 from tests.lab.bench_costs import Meter, require_safe
-from tests.lab.bench_groups import GroupsNotStarted
 from tests.lab.bench_results import (
     CUT,
     GOALS,
@@ -112,19 +111,11 @@ def test_a_failed_step_fails_the_bench_which_still_continues(tmp_path: Path, sub
     assert saved["fast"] == {"figures": {HELD: 2}, "samples": {HELD: [1, 2, 9]}, "problems": []}
 
 
-@pytest.mark.parametrize(
-    ("subject", "errors", "passes"),
-    [
-        (OLD_DEFAULT, [GroupsNotStarted] * (bench.RELEASE_STARTS_MAX - 1), True),
-        (OLD_DEFAULT, [GroupsNotStarted] * bench.RELEASE_STARTS_MAX, False),
-        (OLD_DEFAULT, [LabError], False),
-        ("default", [GroupsNotStarted], False),
-    ],
-)
-def test_only_the_release_may_start_its_groups_again(tmp_path: Path, subject: str, errors: list, passes: bool) -> None:
-    measure = Mock(side_effect=[*(error("extra07") for error in errors), [(HELD, 1)]])
+@pytest.mark.parametrize("subject", [OLD_DEFAULT, "default"])
+def test_a_step_that_fails_is_not_tried_again(tmp_path: Path, subject: str) -> None:
+    measure = Mock(side_effect=[LabError("extra07"), [(HELD, 1)]])
     passed, output = run(tmp_path, bench.Step(subject, "part", measure, is_released=subject == OLD_DEFAULT))
-    assert passed is passes
+    assert not passed
     assert "extra07" in output
 
 

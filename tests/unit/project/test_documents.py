@@ -111,9 +111,16 @@ def test_commands_in_documents_exist(page):
 
 
 def test_the_manual_leaves_notes_on_old_versions_to_the_changelog():
-    manual = [page for folder in ("docs", "docs/guides", "docs/reference") for page in (ROOT / folder).glob("*.md")]
+    manual = [page for folder in ("docs", "docs/reference") for page in (ROOT / folder).glob("*.md")]
     with_versions = {page.name for page in manual if re.search(r"(?<![\w.])0\.[1-9]\.\d(?!\.?\d)", page.read_text())}
     assert not with_versions
+
+
+def test_the_manual_can_be_read_in_an_evening():
+    chapters = sorted((ROOT / "docs").glob("*.md"))
+    assert sum(len(page.read_text().split()) for page in chapters) <= 30_000
+    linked = re.findall(r"\]\(docs/([^)#]+)", (ROOT / "README.md").read_text())
+    assert {page.name for page in chapters} <= set(linked)
 
 
 def test_this_test_can_fail():

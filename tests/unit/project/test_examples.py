@@ -21,7 +21,7 @@ EXPECTED_WARNINGS = {
     "no-fence-device.toml": ("n1, n2", "no fence device yet"),
     "virtual-machines.toml": ("never_suspended",),
 }
-PAGES = sorted((ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/guides/*.md")))
+PAGES = sorted((ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")))
 BLOCKS = [
     pytest.param(textwrap.dedent(block), id=f"{page.stem}-{number}")
     for page in PAGES

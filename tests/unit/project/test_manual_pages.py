@@ -51,7 +51,7 @@ def test_every_command_that_a_page_names_is_tested(page: Path, tested: set[str])
 
 
 def test_the_commands_of_the_readme_are_those_of_the_installation():
-    parts = [part for page in ("install", "protect", "single-server") for part in pages.read(pages.DOCS / f"{page}.md")]
+    parts = [part for page in pages.all_pages() for part in pages.read(page)]
     typed = [command.text for part in parts for command in part.commands]
     shown = re.findall(r"(?m)^((?:hamailctl|apt) .*?) +#", PAGES[0].read_text())
     assert shown
@@ -60,7 +60,7 @@ def test_the_commands_of_the_readme_are_those_of_the_installation():
 
 
 def test_the_output_in_the_readme_is_that_of_the_tutorial():
-    (tutorial,) = pages.read(pages.DOCS / "tutorial.md")
+    (tutorial,) = pages.read(pages.DOCS / "04-pair.md")
     (readme,) = pages.read(PAGES[0])
     for command in readme.commands:
         tested = [other.shown for other in tutorial.commands if (other.node, other.text) == command.key[:2]]
@@ -74,7 +74,7 @@ def test_the_figures_in_the_readme_are_those_of_their_page():
 
 
 def test_the_tutorial_protects_a_server_with_ten_commands_and_no_hidden_help():
-    (part,) = pages.read(pages.DOCS / "tutorial.md")
+    (part,) = pages.read(pages.DOCS / "04-pair.md")
     steps = [item for item in part.items if isinstance(item, pages.Step) and item.name != "varies"]
     assert [step.arguments[:2] for step in steps[:2]] == [("tutorial", "translate"), ("tutorial", "no_step_is_open")]
     set_up = part.items[: part.items.index(steps[1])]
