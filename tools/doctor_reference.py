@@ -27,7 +27,7 @@ hamailctl doctor --quiet --json                   # for scripts: only the proble
 | verdict | means |
 |---|---|
 | ok | The check passed. |
-| advice | The check passed, but there is a suggestion, such as [another `detection`](../guides/detection.md). It counts as ok, and in JSON it is `ok` with a `remedy`. `--quiet` leaves it out. |
+| advice | The check passed, but there is a suggestion, such as [another `detection`](../05-storage-and-fencing.md#choose-detection). It counts as ok, and in JSON it is `ok` with a `remedy`. `--quiet` leaves it out. |
 | warn | Mail works, but there is less redundancy. |
 | fail | A failover, or the protection against two active nodes, will not work. The exit code is 1. |
 | unknown | The check could not run, for example because a name server did not answer. This alone is not a failure. |

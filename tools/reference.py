@@ -207,7 +207,7 @@ def states_page() -> str:
     parts = (
         "# States, timings and guarantees",
         GENERATED,
-        "[Concepts](../concepts.md) explains the terms on this page.",
+        "[Concepts](../01-promises.md) explains the terms on this page.",
         "## Phases of a group",
         "Every move consists of steps from this table. `hamailctl why` and `hamailctl history` show their messages.",
         "![The phases of a group](../diagrams/life.svg)",
@@ -219,7 +219,7 @@ def states_page() -> str:
         "## What each level of proof guarantees",
         'A group\'s `requires` sets the proof that a failover needs. "Unsafe": two nodes can be active at once.\n'
         'With `"copies"`, "safe" allows a former active node to run on for a while, but not to acknowledge anything:\n'
-        "see [what is promised](../guides/rented-servers.md#what-is-promised).",
+        "see [what is promised](../05-storage-and-fencing.md#what-this-pair-promises).",
         promises(),
     )
     return "\n\n".join(parts) + "\n"
@@ -234,7 +234,7 @@ def alerts_page() -> str:
         GENERATED,
         "",
         "`hamailctl status` shows the current alerts. The metric `hamail_alert` has the same ones, with the labels",
-        "`name`, `severity` and `subject`. [Monitoring](../monitoring.md) explains how to receive them.",
+        "`name`, `severity` and `subject`. [Monitoring](../09-daily-work.md#get-alerts) explains how to receive them.",
     ]
     for severity, words in (
         ("critical", "act now"),

@@ -47,7 +47,7 @@ SETTLE_MS_MIN = 5000  # The shortest time that a cluster waits for missing nodes
 # The usual upper limit on how long a cluster waits for missing nodes after a cold start. Mail is down during this wait.
 SETTLE_MS_USUAL = 10_000
 # The failure detection time that is proposed for virtual machines. It is long enough that a pause of 4 s causes no
-# failover (docs/guides/virtual-machines.md).
+# failover (docs/05-storage-and-fencing.md).
 GUEST_DETECTION_MS = 5000
 # The failure detection time that is proposed at hosting providers which pause virtual machines for longer than usual.
 GUEST_DETECTION_MS_BY_PROVIDER = {"azure": 10_000}

@@ -118,7 +118,8 @@ class NodeResetHandlers:
             if newest.last_term < decision.term or newest.last_index < decision.log_index:
                 return [
                     f"the log of {' and '.join(plan.survivors)} lacks a decision about mail or the nodes, as "
-                    f"{decision.file} shows (entry {decision.log_index}); see /usr/share/doc/hamail/docs/recovery.md"
+                    f"{decision.file} shows (entry {decision.log_index}); "
+                    "see /usr/share/doc/hamail/docs/reference/recovery.md"
                 ]
         return []
 
@@ -131,7 +132,7 @@ def _why_not_needed_here(status: Status, plan: AdoptionPlan) -> list[str]:
     if silent:
         return [f"{name} does not answer, so it may have a newer log or run mail; switch it on" for name in silent]
     if not plan.survivors:
-        return ["no node has kept its state file; see /usr/share/doc/hamail/docs/recovery.md"]
+        return ["no node has kept its state file; see /usr/share/doc/hamail/docs/11-emergencies.md"]
     # The adopters are the nodes that must adopt the log, so that a majority can vote again.
     adopters = node_reset.adopters(status.voters)
     if not adopters:

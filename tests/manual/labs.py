@@ -15,7 +15,7 @@ from tests.lab.node import Node
 
 PATIENCE_S = 120
 PASSWORD_FILE = "root/pdu.password"
-# The same cluster as in docs/install.md.
+# The same cluster as in docs/05-storage-and-fencing.md.
 INIT = (
     "hamailctl init --cluster example --node n1={n1} --node n2={n2} --witness n3={n3} --vip {vip}/24 --device /dev/lun "
     "--mount /srv/mail --fence 'pdu fence_lab kind=power-strip n1=n1 n2=n2 ip={pdu} username=hamail "
@@ -38,7 +38,7 @@ def machines(lab: Lab, *packages: str, newcomer: bool = False, bare: Sequence[st
 
 
 def pair(lab: Lab, *packages: str, newcomer: bool = False, bare: Sequence[str] = ()) -> None:
-    """The state in which docs/install.md leaves the machines, with mail on n1."""
+    """The state in which docs/05-storage-and-fencing.md leaves the machines, with mail on n1."""
     machines(lab, *packages, newcomer=newcomer, bare=bare)
     hosts = {host: lab.addresses.v4(host) for host in ("n1", "n2", "n3", "pdu")}
     init = shlex.split(INIT.format(**hosts, vip=lab.addresses.vip))

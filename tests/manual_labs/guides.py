@@ -1,4 +1,4 @@
-"""Labs and hidden steps for docs/copies.md and the guides."""
+"""Labs and hidden steps for docs/05-storage-and-fencing.md and the guides."""
 
 import shutil
 from collections.abc import Iterator

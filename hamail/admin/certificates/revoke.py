@@ -55,7 +55,8 @@ def check_revocation(cluster: ControlClient, ca: CaNode, node: NodeName) -> Pref
             f"{node} has the certificate authority, and cannot revoke itself",
             "If its key was copied: hamailctl pki rotate, then hamailctl pki rotate --ca. "
             "The copy stops working with\n"
-            "the old CA. If the machine was stolen, so was the CA: see /usr/share/doc/hamail/docs/nodes.md",
+            "the old CA. If the machine was stolen, so was the CA: "
+            "see /usr/share/doc/hamail/docs/reference/security.md",
         )
     try:
         checks = revocation_checks(cluster.status(), node)

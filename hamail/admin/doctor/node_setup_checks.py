@@ -114,7 +114,7 @@ def check_facts_collected(_findings: Findings, node: str, machine: MachineFacts)
         yield ok(node, "has been checked")
 
 
-VM_GUIDE = "/usr/share/doc/hamail/docs/guides/virtual-machines.md"
+VM_GUIDE = "/usr/share/doc/hamail/docs/05-storage-and-fencing.md"
 EDIT_TIMER_COMMAND = "systemctl edit apt-daily-upgrade.timer"
 
 

@@ -80,7 +80,7 @@ def check_data_is_mirrored(findings: Findings) -> CheckResults:
                 if not stored or findings_of_other_groups.is_on_storage(path)
             ]
             if unmirrored_paths:
-                remedy = "move it to the mirrored disk: /usr/share/doc/hamail/docs/mail-settings.md"
+                remedy = "move it to the mirrored disk: /usr/share/doc/hamail/docs/07-what-moves.md"
                 yield fail(
                     subject,
                     f"mail in {', '.join(unmirrored_paths[:4])} is not on the mirrored disk: {UNPROTECTED}",

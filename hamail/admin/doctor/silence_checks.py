@@ -13,7 +13,7 @@ from hamail.core.wording.render import format_exact_duration, format_rough_durat
 from hamail.services.base.checks import CheckResult, CheckResults, Findings, advise, ok, unknown, warn
 
 SUBJECT = "detection"
-GUIDE = "/usr/share/doc/hamail/docs/guides/detection.md"
+GUIDE = "/usr/share/doc/hamail/docs/05-storage-and-fencing.md"
 GAIN_MS_MIN = 1000  # A shorter `detection` is advised only if it shortens the outage by this much.
 
 

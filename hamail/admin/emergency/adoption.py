@@ -34,7 +34,7 @@ class AdoptLog(Procedure[ResetResult]):
             warnings.append(
                 f"The copies of the mail on {rejoining} count as old, and are overwritten from a current one. If a "
                 f"server has accepted mail while {survivors} was away, answer no, and see: "
-                "/usr/share/doc/hamail/docs/recovery.md"
+                "/usr/share/doc/hamail/docs/reference/recovery.md"
             )
         return Plan(
             steps=[

@@ -280,7 +280,7 @@ def clone_advice(agents: str) -> str:
     if kind := DATABASES.get(agents.rpartition(":")[2].lower()):
         return (
             f"hamail:{kind} replicates with settings of its own. Keep the primary as a single server, and add it to "
-            f"the group as /usr/share/doc/hamail/docs/guides/{kind}.md describes; "
+            "the group as /usr/share/doc/hamail/docs/07-what-moves.md describes; "
             "the other node then gets a new copy"
         )
     guide = "/usr/share/doc/hamail/docs/dev/replicated-agents.md"
@@ -300,7 +300,7 @@ def drbd_resource(draft: ClusterDraft, origin: str, name: str, parameters: dict[
         )
     why = (
         "on both nodes, replace Pacemaker's handlers in DRBD's resource file by hamail's "
-        "(/usr/share/doc/hamail/docs/guides/drbd.md). "
+        "(/usr/share/doc/hamail/docs/reference/copies.md). "
         "hamail treats the copy on the group's first node as current: stop Pacemaker only while both are "
         "UpToDate, and put the last primary first in `nodes`"
     )

@@ -450,7 +450,7 @@ secret_files = { password = "/root/pdu.password" }  # on the first server; join 
 # never_suspended = false           # true: nobody suspends, hibernates or saves these virtual machines
 
 # At a hosting provider, with one address in `vip` and with `interface`
-# (/usr/share/doc/hamail/docs/guides/hosting-providers.md):
+# (/usr/share/doc/hamail/docs/06-addresses-and-sites.md):
 # [provider]
 # name = "hetzner-cloud"            # or "hetzner-robot", "ovh", or "command" with move_command and the like
 # servers = "n1=4711 n2=4712"       # what the provider calls each mail server

@@ -270,7 +270,7 @@ class JoinSession:
             raise SetupError(
                 f"join sets up one DRBD resource, and this machine lacks {names}",
                 "Write their resource files and run drbdadm create-md, as described in "
-                "/usr/share/doc/hamail/docs/guides/drbd.md",
+                "/usr/share/doc/hamail/docs/reference/copies.md",
             )
         return next(iter(missing), None)
 

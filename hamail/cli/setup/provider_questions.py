@@ -19,7 +19,7 @@ from hamail.services.vip.provider.routing import PACES
 from hamail.system.errors import SetupError
 
 TOPIC = "Hosting provider"
-GUIDE = "/usr/share/doc/hamail/docs/guides/hosting-providers.md"
+GUIDE = "/usr/share/doc/hamail/docs/06-addresses-and-sites.md"
 SHOWN_WHILE_TYPED = ("user", "endpoint")
 
 

@@ -80,7 +80,7 @@ def require_installable(server: str, machine: Description) -> None:
         raise SetupError(
             f"{server} has another kind of processor ({machine.architecture}), and hamail here is built for {own}",
             f"Install the package for {machine.architecture} there, and repeat the command. "
-            "See /usr/share/doc/hamail/docs/install.md",
+            "See /usr/share/doc/hamail/docs/05-storage-and-fencing.md",
         )
 
 

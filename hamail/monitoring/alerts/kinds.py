@@ -19,7 +19,7 @@ class AlertKind(Struct, frozen=True, kw_only=True):
     # administrator should do. `{subject}` in them is replaced by the alert's subject.
     impact: str
     plan: str
-    step: str  # It has one command. Alternatives and later steps belong in docs/troubleshooting.md.
+    step: str  # It has one command. Alternatives and later steps belong in docs/11-emergencies.md.
 
 
 def make_alert(

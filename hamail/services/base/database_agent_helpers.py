@@ -19,7 +19,7 @@ from hamail.system.processes import boottime_s
 
 WARNING_LIFETIME_S = 60  # The monitor repeats a saved warning for this long.
 WARNINGS_MAX = 8
-KEY_GUIDE = "/usr/share/doc/hamail/docs/guides/databases.md"
+KEY_GUIDE = "/usr/share/doc/hamail/docs/07-what-moves.md"
 
 
 class DatabaseUnreachable(Failure):

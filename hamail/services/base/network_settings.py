@@ -23,7 +23,7 @@ REMEDIES = {
     NETWORK_MANAGER: "find out what keeps bringing its connection up (journalctl -u NetworkManager)",
     IFUPDOWN: "find out what calls ifdown or ifup (journalctl -u networking)",
 }
-OWN_COMMAND = 'provider = "command" in its parameters (/usr/share/doc/hamail/docs/guides/hosting-providers.md)'
+OWN_COMMAND = 'provider = "command" in its parameters (/usr/share/doc/hamail/docs/reference/addresses.md)'
 # The hosting providers whose networks ignore ARP announcements, because they route addresses themselves. Each maps to
 # (the provider's full name, advice on how to move an address there).
 HOSTING_PROVIDERS = {
@@ -36,7 +36,7 @@ HOSTING_PROVIDERS = {
     "alibaba": ("Alibaba Cloud", "the agent heartbeat:aliyun-vpc-move-ip"),
     "hetzner": (
         "Hetzner Cloud",
-        'provider = "hetzner-cloud" in its parameters (/usr/share/doc/hamail/docs/guides/hosting-providers.md)',
+        'provider = "hetzner-cloud" in its parameters (/usr/share/doc/hamail/docs/06-addresses-and-sites.md)',
     ),
     "oracle": ("Oracle Cloud", f"{OWN_COMMAND}, or their load balancer"),
     "digitalocean": ("DigitalOcean", f"{OWN_COMMAND}, or their load balancer"),

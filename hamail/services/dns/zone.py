@@ -23,7 +23,7 @@ class HeldByOther(ProviderMisconfigured):
 
 
 class Program:
-    """The administrator's program for hosted DNS. docs/dns.md describes how it is called."""
+    """The administrator's program for hosted DNS. docs/reference/addresses.md describes how it is called."""
 
     def __init__(self, settings: Settings) -> None:
         # The configuration's rules check this too, but hamaild must not be able to choose what root runs.

@@ -35,7 +35,7 @@ from hamail.services.dovecot.mailbox_paths import mail_roots
 from hamail.services.dovecot.settings import CONFIG, ConfigBlock
 
 NAMED_MAX = 4  # A message lists at most this many names.
-REPLICATOR_GUIDE = "/usr/share/doc/hamail/docs/guides/replicator.md"
+REPLICATOR_GUIDE = "/usr/share/doc/hamail/docs/12-upgrading-arriving-leaving.md"
 _HOSTNAME_COMMENT = (
     "\n# One name on both servers, so that Dovecot does not wait for locks that the other one has left behind.\n"
 )
@@ -376,7 +376,7 @@ def lock_faults(names: dict[str, str]) -> Faults:
     if values_differ(names) or not all(names.values()):
         shown = format_by_node({node: name or "not set" for node, name in names.items()})
         text = f"is not the same on all nodes ({shown}): a lock that is left after a move can block a mailbox"
-        remedy = "set it in import_environment on both nodes; /usr/share/doc/hamail/docs/mail-settings.md"
+        remedy = "set it in import_environment on both nodes; /usr/share/doc/hamail/docs/07-what-moves.md"
         yield Fault(Verdict.WARN, text, remedy, _set_common_lock_hostname)
 
 

@@ -3,7 +3,7 @@
 If a primary acknowledged writes that its peer lacks, a failover to that peer would lose mail. So DRBD freezes all
 writes when the link to the peer fails, and the agent lets them continue only after the cluster's log has recorded the
 other copy as outdated. An outdated copy is promoted only by force. A frozen primary that has to stop fails its pending
-writes instead of completing them. docs/guides/drbd.md has the details.
+writes instead of completing them. docs/reference/copies.md has the details.
 
 The primary is the node whose disk is in use, and its peer is the other node. To promote a node is to make it the
 primary, and to seed its disk is to overwrite that with a full copy of the primary's.

@@ -157,7 +157,7 @@ def unencrypted_path(host: Host, ends: Iterable[str], interfaces: Mapping[str, I
     return Mistake(
         "public",
         f"DRBD sends ALL MAIL UNENCRYPTED over a public network ({' and '.join(public)})",
-        "give the nodes addresses in a WireGuard tunnel: /usr/share/doc/hamail/docs/guides/rented-servers.md",
+        "give the nodes addresses in a WireGuard tunnel: /usr/share/doc/hamail/docs/05-storage-and-fencing.md",
     )
 
 

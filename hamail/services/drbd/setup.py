@@ -164,7 +164,7 @@ def require_stable_name(machine: Machine, device: str) -> None:
     if device.startswith("/dev/drbd") or re.fullmatch(r"drbd\d+", machine.path(device).resolve().name):
         raise SetupError(
             f"{device} is already a DRBD device",
-            "Name the disk below it. To keep that DRBD: /usr/share/doc/hamail/docs/guides/pacemaker.md",
+            "Name the disk below it. To keep that DRBD: /usr/share/doc/hamail/docs/12-upgrading-arriving-leaving.md",
         )
     better = "".join(f"Use: {name}" for name in machine.stable_names(device, HARDWARE_BASED_NAMES)[:1])
     try:
@@ -254,7 +254,7 @@ def plan_joining_disk(machine: Machine, device: str, meta: str, needed: int) -> 
     for path in (path for path in signatures_by_device if "drbd" in signatures_by_device[path]):
         raise SetupError(
             f"{path} has DRBD's meta-data on it, so it may be the one with the mail",
-            "To keep it, see /usr/share/doc/hamail/docs/nodes.md on replacing a server. Only if mail runs on the "
+            "To keep it, see /usr/share/doc/hamail/docs/reference/recovery.md. Only if mail runs on the "
             f"other server, and that server does not see this disk: wipefs --all --force {shell_words(path)}",
         )
     return replace(disk, erase={path: ", ".join(what) for path, what in signatures_by_device.items() if what})

@@ -247,7 +247,7 @@ def create_mail_folders(machine: Machine, device: str, mount: str, fstype: str) 
         raise SetupError(
             f"{device} is not empty: its contents are not touched",
             f"Create {mount}/queue and {mount}/box on it yourself, as described in "
-            "/usr/share/doc/hamail/docs/storage.md",
+            "/usr/share/doc/hamail/docs/05-storage-and-fencing.md",
         )
     if mounted_at := machine.mount_point_of(device):
         raise SetupError(f"{device} is mounted at {mounted_at}", f"umount {shell_words(mounted_at)}")
@@ -356,7 +356,7 @@ def _require_same_size(machine: Machine, storage: Storage, node: str, report: No
     if facts.size_bytes < here:
         raise SetupError(
             f"{storage.device} has {here:,} bytes here but {facts.size_bytes:,} on {node}, which could not mount it",
-            f"Rescan the disk on {node}: see /usr/share/doc/hamail/docs/storage.md",
+            f"Rescan the disk on {node}: see /usr/share/doc/hamail/docs/05-storage-and-fencing.md",
         )
 
 

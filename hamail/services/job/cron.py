@@ -14,7 +14,7 @@ from hamail.services.job.shell_paths import ROOT_HOME, relative_paths, with_home
 from hamail.system.host import Host, is_below, is_below_any
 from hamail.system.programs import read_head
 
-REMEDY = "put `hamailctl is-active &&` before its command; see /usr/share/doc/hamail/docs/guides/jobs.md"
+REMEDY = "put `hamailctl is-active &&` before its command; see /usr/share/doc/hamail/docs/07-what-moves.md"
 CHECKED = "# hamail: backup checked"  # With this comment, a person states that a backup does not lose the mail.
 # The scripts in these folders come with packages. They mention every option, and say nothing about one job.
 PROGRAM_FOLDERS = ("/bin", "/sbin", "/usr/bin", "/usr/sbin", "/usr/lib", "/usr/libexec", "/usr/share")

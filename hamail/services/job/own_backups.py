@@ -25,7 +25,7 @@ SETTINGS = (
 )
 IF_FINE = (
     f"If a backup is right as it is, put the comment `{cron.CHECKED}` at the end of its line in the crontab, or into "
-    "its script, service or settings file. See /usr/share/doc/hamail/docs/guides/jobs.md"
+    "its script, service or settings file. See /usr/share/doc/hamail/docs/07-what-moves.md"
 )
 # Matches the text around a path that a job names, but does not back up.
 _NO_SOURCE = re.compile(

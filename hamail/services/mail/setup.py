@@ -226,7 +226,7 @@ class MailPlanner:
         except ProgramError as error:
             raise SetupError(
                 f"the changed mail settings would not be accepted: {error}",
-                "Change them by hand; see /usr/share/doc/hamail/docs/mail-settings.md",
+                "Change them by hand; see /usr/share/doc/hamail/docs/07-what-moves.md",
             ) from error
         further = (unit for instance in instances[1:] for unit in postfix_facts.unit_names(instance.folder))
         disable = tuple(unit for unit in (*UNITS, *further) if self._starts_at_boot(unit))

@@ -1,4 +1,4 @@
-"""The actions of the resource agent hamail:mariadb, such as start, promote and stop. See docs/guides/mariadb.md.
+"""The actions of the resource agent hamail:mariadb, such as start, promote and stop. See docs/07-what-moves.md.
 
 `Terms` are hamail's instructions for this node's replica, such as which node is the primary. `MariadbPaths` locates the
 server's socket, its data, and the marker files in which hamail records the state of that data.

@@ -383,7 +383,7 @@ def queue_faults(instance: PostfixSurvey, mount: str, node: str = "") -> Faults:
     """Yield a fault if the queue is not on the storage, because accepted mail must move with the group."""
     if not instance.stored:
         text = f"the queue {instance.queue} is on {node}'s own disk: accepted mail stays behind when {node} dies"
-        remedy = f"set queue_directory to a folder in {mount}; /usr/share/doc/hamail/docs/mail-settings.md"
+        remedy = f"set queue_directory to a folder in {mount}; /usr/share/doc/hamail/docs/07-what-moves.md"
         yield Fault(Verdict.FAIL, text, remedy, _move_queue)
 
 

@@ -1,4 +1,4 @@
-"""The actions of the resource agent hamail:postgresql, such as start and promote. See docs/guides/postgresql.md.
+"""The actions of the resource agent hamail:postgresql, such as start and promote. See docs/07-what-moves.md.
 
 In this package, `cluster` has PostgreSQL's meaning: one server with its data, such as "15/main". A standby is a
 read-only server that replicates from the primary, and to promote it is to make it the primary.

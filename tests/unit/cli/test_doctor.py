@@ -231,5 +231,5 @@ def test_advice_is_printed_by_default_and_counts_as_ok(run, backend: Backend) ->
     backend.found = recorded(n3=[gap(GapKind.FENCED, "n1", 1000)]).reports
     result = run("--no-dns")
     assert result.exit_code == 0
-    assert "detection.md" in result.output
+    assert "05-storage-and-fencing.md" in result.output
     assert run("--no-dns", "--quiet").output == usual

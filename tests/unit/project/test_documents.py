@@ -130,7 +130,7 @@ def test_this_test_can_fail():
 
 def test_every_row_of_the_failure_catalogue_has_its_test():
     row = re.compile(r"^\| (?!Failure \|)(.*?) \| (.*)", re.MULTILINE)
-    failures = dict(row.findall((ROOT / "docs/failures.md").read_text()))
+    failures = dict(row.findall((ROOT / "docs/reference/failures.md").read_text()))
     tested = dict(row.findall((ROOT / "docs/dev/failures-tested.md").read_text()))
     assert len(failures) > 20
     assert failures.keys() <= tested.keys()

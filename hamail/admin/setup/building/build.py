@@ -145,7 +145,8 @@ class Build:
             raise SetupError(
                 f"{blueprint.node} runs {blueprint.release} and this machine {dpkg.release()}, "
                 "but join can copy packages and settings only within one release of Debian; nothing was changed",
-                "Install the same release, or prepare this server by hand: /usr/share/doc/hamail/docs/migration.md",
+                "Install the same release, or prepare this server by hand: "
+                "/usr/share/doc/hamail/docs/reference/migration.md",
             )
         if blueprint.missing_accounts and not is_demanded:
             raise SetupError(
@@ -168,7 +169,7 @@ class Build:
         if not self._rest and (certificates := settings.unrenewed_certificates(blueprint.files)):
             self._console.warn(
                 f"certbot will not renew {listed(certificates)} here, and a renewal over HTTP fails on a spare. "
-                "See Certificates in /usr/share/doc/hamail/docs/guides/sync.md"
+                "See Certificates in /usr/share/doc/hamail/docs/08-the-spare.md"
             )
         if self._spec.nodes[self._node].public_address:
             self._console.warn(f"smtp_helo_name is copied too. hamailctl doctor shows the right one for {self._node}")

@@ -115,7 +115,10 @@ def announce_dns_records(console: Console, machine: Machine, spec: ClusterSpec, 
     console.say("\n".join(f"  {record}" for record in records))
     console.say("If a domain has an SPF record, add the addresses to it. The certificate must have both MX names.")
     console.say(f"Set the PTR of each address to its name, and here: postconf -e 'smtp_helo_name = {me}.{domain}'")
-    console.say("For mail programs, let hamail:dns move a name with the mail: /usr/share/doc/hamail/docs/dns.md")
+    console.say(
+        "For mail programs, let hamail:dns move a name with the mail: "
+        "/usr/share/doc/hamail/docs/06-addresses-and-sites.md"
+    )
     return records
 
 

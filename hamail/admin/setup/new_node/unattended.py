@@ -301,7 +301,7 @@ def _require_no_other_cluster(answers: AnswerFile, me: str) -> None:
         if name != me and invitations.is_listening(NodeSpec(name=name, address=node.address)):
             raise SetupError(
                 f"hamail already runs on {name}, and init would create a second cluster; nothing was changed",
-                "To replace a lost first server, see /usr/share/doc/hamail/docs/nodes.md",
+                "To replace a lost first server, see /usr/share/doc/hamail/docs/11-emergencies.md",
             )
 
 

@@ -160,7 +160,7 @@ WORDING = {
     ),
     "minority.no_log": (
         "switch off all nodes but the mail server with the newest mail, and there run hamailctl takeover; then see "
-        "'Two of three nodes are lost' in /usr/share/doc/hamail/docs/recovery.md"
+        "'Two of three nodes are lost' in /usr/share/doc/hamail/docs/11-emergencies.md"
     ),
     "minority.waiting": "{node} is waiting for {nodes:series}",
     "minority.join": (

@@ -93,7 +93,7 @@ def test_something_unknown_is_listed_wherever_it_stands(addition: str) -> None:
         (cib(A + B + C, tag("rsc_colocation id=x rsc=a with-rsc=b score=-5") + TOGETHER), ()),
         (cib(A + B + C, TOGETHER + tag("rsc_order id=o first=a then=b symmetrical=false")), ("symmetrical=false",)),
         (cib(A + DRBD), ()),
-        (cib(A + tag("master id=m", ocf("p", kind="pgsqlms"))), ("docs/guides/postgresql.md",)),
+        (cib(A + tag("master id=m", ocf("p", kind="pgsqlms"))), ("docs/07-what-moves.md",)),
         (cib(A + tag("clone id=c", tag("primitive id=p class=ocf provider=pacemaker type=ping"))), ()),
         (cib(A + tag("primitive id=f class=stonith type=external/ipmi")), ("fence_ipmilan",)),
         (cib(A, at("n9", "5")), ("l", "'n9'")),
