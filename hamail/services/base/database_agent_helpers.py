@@ -19,7 +19,6 @@ from hamail.system.processes import boottime_s
 
 WARNING_LIFETIME_S = 60  # The monitor repeats a saved warning for this long.
 WARNINGS_MAX = 8
-KEY_GUIDE = "/usr/share/doc/hamail/docs/07-what-moves.md"
 
 
 class DatabaseUnreachable(Failure):
@@ -90,7 +89,7 @@ def key_mistakes(pki: Path, database: str) -> Iterator[Mistake]:
     """Yield a finding for doctor if the database has no key of its own, and so uses the node's key."""
     if not (pki / DATABASE_KEY_FILE).exists():
         text = f"{database} has no key of its own yet, so its system user can read this node's key"
-        remedy = f"Upgrade hamail on the node with the CA, and run: systemctl start hamail-renew. See {KEY_GUIDE}"
+        remedy = "Upgrade hamail on the node with the CA, and run: systemctl start hamail-renew"
         yield Mistake("node-key", text, remedy)
 
 

@@ -246,8 +246,8 @@ def create_mail_folders(machine: Machine, device: str, mount: str, fstype: str) 
     if not is_empty(machine, device, fstype):
         raise SetupError(
             f"{device} is not empty: its contents are not touched",
-            f"Create {mount}/queue and {mount}/box on it yourself, as described in "
-            "/usr/share/doc/hamail/docs/05-storage-and-fencing.md",
+            f"Create {mount}/queue for root and {mount}/box for the owner of the mailboxes on it yourself, "
+            "and run: postfix check",
         )
     if mounted_at := machine.mount_point_of(device):
         raise SetupError(f"{device} is mounted at {mounted_at}", f"umount {shell_words(mounted_at)}")

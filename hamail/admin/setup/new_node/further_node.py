@@ -370,7 +370,7 @@ class Join(SetupProcedure[SetupResult]):
             raise SetupError(
                 "this server holds mail of its own, which would be hidden; nothing was changed",
                 f"To join anyway, add {self.chosen.flag_spelling('--set-mail-aside')}. "
-                "Nothing is deleted: see /usr/share/doc/hamail/docs/reference/migration.md",
+                "Nothing is deleted",
                 tuple(own_mail),
             )
         record = replace(plan.record, aside=self.chosen.aside or bool(own_mail))
