@@ -1,40 +1,10 @@
-"""Labs and hidden steps for docs/05-storage-and-fencing.md and the guides."""
+"""Hidden steps for the second network and the load balancer in chapter 6, and for Pacemaker in chapter 12."""
 
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 
-from tests.cluster.databases import Pair
 from tests.cluster.network import load_balancer_kit
-from tests.cluster.replication.postgresql_kit import POSTGRESQL
-from tests.lab.lab import Lab
 from tests.lab.switch import ip_batch
-from tests.manual import labs
 from tests.manual.reader import Reader
-
-
-@contextmanager
-def up(lab: Lab, kind: str) -> Iterator[None]:
-    """`machines`: hamail is installed but not set up. `postgresql`: group mail has a replicated database."""
-    if kind == "machines":
-        labs.machines(lab)
-    else:
-        assert kind == "postgresql", kind
-        Pair(lab, POSTGRESQL).start()
-        labs.settle(lab, "n1")
-    yield
-
-
-def until_copy(reader: Reader, node: str, state: str) -> None:
-    """`state` is current, old or diverged."""
-    pair = Pair(reader.lab, POSTGRESQL)
-    pair.nodes = reader.lab.nodes
-
-    def reached() -> bool:
-        copy = pair.copy(node)
-        return state in str(copy) if state == "diverged" else copy.get("current") is (state == "current")
-
-    pair.until(reached, labs.PATIENCE_S, f"the copy on {node} is {state}")
 
 
 def cable(reader: Reader) -> None:
