@@ -46,7 +46,7 @@ def write_note(name: str, text: str = "") -> None:
 def read_note(name: str) -> str:
     try:
         return note_path(name).read_text()
-    except OSError:
+    except (OSError, UnicodeDecodeError):
         return ""
 
 

@@ -3,13 +3,13 @@
 That version wrote no record of unfinished work (see `work_records`), so /etc/hamail/dissolved.json is read instead.
 """
 
-import msgspec
 from msgspec import Struct
 
 from hamail.core.model.manual_takeover import dissolve_command
 from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.system import work_records
 from hamail.system.host import Host
+from hamail.system.stored_records import HintRecord
 
 NODE_CONFIG = "/etc/hamail/node.toml"
 RECORD_FILE = "/etc/hamail/dissolved.json"
@@ -25,17 +25,20 @@ class RecordHead(Struct, frozen=True, kw_only=True):
     finished: bool = False
 
 
+_HEAD = HintRecord(RecordHead)  # `hamailctl dissolve` itself reports a damaged file.
+
+
 def unfinished_dissolve(machine: Host) -> UnfinishedWork | None:
     """Return the work that /etc/hamail/dissolved.json shows as unfinished, unless the runner has its own record."""
     file = machine.path(RECORD_FILE)
     try:
         if machine.path(NODE_CONFIG).exists():  # The machine is a node, so the record does not count.
             return None
-        head = msgspec.json.decode(file.read_bytes(), type=RecordHead)
+        head = _HEAD.read(file)
         since_ms = int(file.stat().st_mtime * 1000)
-    except (OSError, msgspec.DecodeError):
+    except OSError:
         return None
-    if any(work.procedure in (DISSOLVE, ERASE) for work in work_records.read_all()):
+    if head is None or any(work.procedure in (DISSOLVE, ERASE) for work in work_records.read_all()):
         return None
     if not head.keep:  # An erase keeps no server, and deletes its record when it has finished.
         return UnfinishedWork(procedure=ERASE, command=f"hamailctl {ERASE}", node=head.node, since_ms=since_ms)

@@ -13,12 +13,12 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.core.model.unfinished_work import RESTORE, UnfinishedWork, work_on_group
 from hamail.system import locks
-from hamail.system.disk import RealDisk, read_own_file, write_atomically
+from hamail.system.disk import RealDisk
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 
 FOLDER_NAME = "holds"  # The executor creates this folder in its run folder.
 REQUEST_SUFFIX = ".request"
@@ -57,6 +57,14 @@ class RestoreProgress(Struct, frozen=True):
     uses_mark: bool = False  # True if the restore is of a newer version, which writes a mark itself.
 
 
+_ON_NODE = "End the command that holds the group, and run it again"
+_ON_STORAGE = "hamailctl restore --all --cancel"
+REQUEST = EssentialRecord(Hold, _ON_NODE)
+ANSWER = EssentialRecord(Answer, _ON_NODE, durable=False)
+_MARK = EssentialRecord(Hold, _ON_STORAGE, own_file=True, bytes_max=MARK_BYTES_MAX)
+_PROGRESS = EssentialRecord(RestoreProgress, _ON_STORAGE, own_file=True)
+
+
 def request_file(folder: Path, group: str) -> Path:
     return folder / f"{group}{REQUEST_SUFFIX}"
 
@@ -69,20 +77,17 @@ def read_request(folder: Path, group: str) -> Hold | None:
     """Return the group's request, or None if there is none or its writer has ended."""
     file = request_file(folder, group)
     try:
-        return msgspec.json.decode(file.read_bytes(), type=Hold) if locks.is_locked(file) else None
+        return REQUEST.read(file) if locks.is_locked(file) else None
     except FileNotFoundError:
         return None
 
 
 def read_answer(folder: Path, group: str) -> Answer | None:
-    try:
-        return msgspec.json.decode(answer_file(folder, group).read_bytes(), type=Answer)
-    except FileNotFoundError:
-        return None
+    return ANSWER.read(answer_file(folder, group))
 
 
 def write_mark(mount: Path, work: UnfinishedWork) -> None:
-    write_atomically(RealDisk(), mount / MARK, msgspec.json.encode(Hold(work=work)))
+    _MARK.write(mount / MARK, Hold(work=work))
 
 
 def remove_mark(mount: Path) -> None:
@@ -95,20 +100,19 @@ def read_mark(mounts: Iterable[Path], group: str) -> Hold | None:
     restore = Hold(work=work_on_group(RESTORE, group))
     for mount in mounts:
         try:
-            if (content := read_own_file(mount / MARK, MARK_BYTES_MAX)) is not None:
-                return msgspec.json.decode(content, type=Hold)
+            if hold := _MARK.read(mount / MARK):
+                return hold
             if _is_half_restored_without_mark(mount):
                 return restore
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except UnusableRecord:
             return restore  # The file is damaged. `restore --all --cancel` leads out of that.
     return None
 
 
 def _is_half_restored_without_mark(mount: Path) -> bool:
-    content = read_own_file(mount / RESTORE_JOURNAL, -1)
-    if content is None:
+    progress = _PROGRESS.read(mount / RESTORE_JOURNAL)
+    if progress is None:
         return False
-    progress = msgspec.json.decode(content, type=RestoreProgress)
     # With `loaded`, the restore has come so far that the services may start.
     if progress.loaded or progress.uses_mark:
         return False

@@ -5,12 +5,12 @@ import re
 import sys
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail import __version__
 from hamail.system.errors import SetupError
 from hamail.system.packages.package_manager import FILE_LISTS
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 from hamail.system.text.shell import shell_words
 
 ROOT = Path("/")
@@ -42,6 +42,10 @@ class InstallRecord(Struct, frozen=True, kw_only=True):
     finished: bool = False
 
 
+# `read` gives the remedy, because that names the running program.
+RECORD = EssentialRecord(InstallRecord, remedy="", mode=0o644)
+
+
 def under_root(root: Path, path: str | Path) -> Path:
     return root / Path(path).relative_to("/")
 
@@ -49,11 +53,9 @@ def under_root(root: Path, path: str | Path) -> Path:
 def read(root: Path) -> InstallRecord | None:
     """Return what `hamailctl install` has recorded, or None if it has not been used here. Raises InstallError."""
     try:
-        return msgspec.json.decode(under_root(root, PATH).read_bytes(), type=InstallRecord)
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise InstallError(f"{PATH} cannot be read: {error}", f"Delete it, then run: {install_command()}") from error
+        return RECORD.read(under_root(root, PATH))
+    except (OSError, UnusableRecord) as error:
+        raise InstallError(str(error), f"Delete it, then run: {install_command()}") from error
 
 
 def install_command() -> str:

@@ -5,14 +5,12 @@ tick before a shutdown and the first one after the boot, and starts again if its
 """
 
 import time
-from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 DAY_S = 86_400
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -24,16 +22,14 @@ class _Count(Struct, frozen=True, kw_only=True):
     uptime_s: float = 0  # The time since that boot, at that call.
 
 
+_COUNT = RebuildableRecord(_Count)
+
+
 class RunningTime:
     """A count that is kept in `file`, which may move between machines. The methods raise OSError."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
-
-    def _read(self) -> _Count:
-        with suppress(FileNotFoundError, msgspec.DecodeError):
-            return msgspec.json.decode(self._file.read_bytes(), type=_Count)
-        return _Count()
 
     def seconds(self) -> float:
         """Return the count as it is now, and store nothing."""
@@ -43,11 +39,11 @@ class RunningTime:
         """Store the count as it is now, and return it. Call this regularly. `at_least_s` resumes a lost count."""
         count = self._brought_up_to_date()
         count = replace(count, running_s=max(count.running_s, at_least_s))
-        write_atomically(RealDisk(), self._file, msgspec.json.encode(count))
+        _COUNT.write(self._file, count)
         return count.running_s
 
     def _brought_up_to_date(self) -> _Count:
-        last = self._read()
+        last = _COUNT.read(self._file) or _Count()
         boot_id = BOOT_ID.read_text().strip()
         uptime_s = time.monotonic()
         passed_s = max(0, uptime_s - last.uptime_s) if boot_id == last.boot_id else 0

@@ -11,14 +11,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.core.model.unfinished_work import UnfinishedWork
 from hamail.system import locks
 from hamail.system.disk import RealDisk
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
+from hamail.system.text.shell import shell_words
 
 FOLDER = Path("/var/lib/hamail-work")
+
+_WORK = EssentialRecord(UnfinishedWork, "Remove it")
 
 
 def _file(procedure: str, group: str) -> Path:
@@ -32,7 +35,7 @@ def running(work: UnfinishedWork) -> Iterator[None]:
     FOLDER.mkdir(exist_ok=True)
     FOLDER.chmod(0o755)
     RealDisk().sync_directory(FOLDER.parent)
-    with locks.published(_file(work.procedure, work.group), msgspec.json.encode(work), mode=0o644):
+    with locks.published(_file(work.procedure, work.group), _WORK.encode(work), mode=0o644):
         yield
 
 
@@ -62,9 +65,19 @@ def read_all() -> list[UnfinishedWork]:
     for file in sorted(FOLDER.glob("*.json")):
         try:
             is_running = locks.is_locked(file)
-            work = msgspec.json.decode(file.read_bytes(), type=UnfinishedWork)
-        except (OSError, ValueError):
-            continue  # Records are replaced atomically, so this one has just been removed, or is not hamail's.
+            work = _read(file)
+        except OSError:
+            continue  # Records are replaced atomically, so this one has just been removed.
         if is_running or not work.group:
             unfinished.append(replace(work, running=is_running))
     return unfinished
+
+
+def _read(file: Path) -> UnfinishedWork:
+    """A damaged record still shows that work is unfinished. It gets a name by which no procedure would resume it."""
+    try:
+        return _WORK.require(file)
+    except UnusableRecord:
+        name, _, group = file.stem.partition(".")
+        procedure = f"{name.replace('-', ' ')} (its record is damaged)"
+        return UnfinishedWork(procedure=procedure, command=f"rm {shell_words(file)}", group=group, comes_first=False)
