@@ -7,7 +7,6 @@ and only a stop with that id is ever ended. If the storage has to stay mounted, 
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.orders import StillUnderWay, unsent_order, wait_for_cluster
@@ -21,7 +20,7 @@ from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.proof_of_stop import nodes_needing_cleanup
 from hamail.core.wording import render_reason
 from hamail.system import work_records
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 MOVE_LIMIT_S = 120.0
 CLEANUP_LIMIT_S = 30.0
@@ -32,6 +31,9 @@ class SentStop(Struct, frozen=True, kw_only=True):
 
     request: RequestId
     index: LogIndex = 0  # Its log index, or 0 until known. The cluster remembers only the latest request ids.
+
+
+_SENT_STOP = RebuildableRecord(SentStop)  # Without this proof, a stop counts as an administrator's.
 
 
 class GroupStop:
@@ -139,11 +141,8 @@ class GroupStop:
             wait_for_cluster(self._cluster, self._console, order, is_verified, what="", limit_s=CLEANUP_LIMIT_S)
 
     def _load(self) -> SentStop | None:
-        try:
-            return msgspec.json.decode(self._file.read_bytes(), type=SentStop)
-        except (FileNotFoundError, msgspec.DecodeError):
-            return None  # Without proof, the stop counts as an administrator's.
+        return _SENT_STOP.read(self._file)
 
     def _save(self, sent: SentStop) -> None:
         self._file.parent.mkdir(exist_ok=True)
-        write_atomically(RealDisk(), self._file, msgspec.json.encode(sent))
+        _SENT_STOP.write(self._file, sent)

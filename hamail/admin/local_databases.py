@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Protocol, TypeGuard, cast
 
-import msgspec
 from msgspec import Struct
 
 from hamail import registry, services
@@ -20,6 +19,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec
 from hamail.core.model.group_parts import agent_type, has_own_agent
 from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 from hamail.system.waiting import wait_until
 
 # Each kind of database, with its name in messages.
@@ -27,6 +27,8 @@ TITLES = {name: service.title for name, service in registry.DATABASES.items()}
 # The kinds of database whose new copy stays empty until hamail is told to "seed" it with the primary's data.
 NEED_A_SEED = tuple(name for name, service in registry.DATABASES.items() if service.needs_seed)
 RELEASE_TIMEOUT_S = 120.0  # How long to wait until the executor has stopped a removed database.
+
+_CHECKPOINT = EssentialRecord(Checkpoint, "Reboot this node")
 
 
 class DatabaseSetupModule(Protocol):
@@ -126,10 +128,8 @@ class ReplicatedDatabase(Struct, frozen=True, kw_only=True):
 
     def is_held_by_executor(self, checkpoint: Path) -> bool:
         """True if the executor still runs the database as a copy."""
-        try:
-            copies = msgspec.json.decode(checkpoint.read_bytes(), type=Checkpoint).copies
-        except FileNotFoundError:
-            return False
+        saved = _CHECKPOINT.read(checkpoint)
+        copies = saved.copies if saved else ()
         return any(self.database.is_same(database_from_resource(copy.spec.resources[0])) for copy in copies)
 
 

@@ -7,20 +7,17 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import msgspec
-
 from hamail.config.machine_checks import check_floating_addresses
 from hamail.core.model.base import KEY_GROUP, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.node_report import public_addresses
 from hamail.pki.authority import PkiError
-from hamail.pki.enrolment.messages import MAIL_FOLDERS_FILE, MailFolders
+from hamail.pki.enrolment.messages import MAIL_FOLDERS, MAIL_FOLDERS_FILE, MailFolders
 from hamail.services.base.file_transaction import FileTransaction, NewFile
 from hamail.services.base.setup_host import Machine
 from hamail.services.far.agent import FAR_PLAN
 from hamail.services.shared_settings.shared_files import KEEP_HELO_NAME, RULES
 from hamail.system import programs, safe_walk
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.systemd import systemctl
 
@@ -214,13 +211,8 @@ def load_mail_folders(etc: Path) -> MailFolders:
 
     Raises SetupError, OSError.
     """
-    try:
-        return msgspec.json.decode((etc / MAIL_FOLDERS_FILE).read_bytes(), type=MailFolders)
-    except FileNotFoundError:
-        return MailFolders()
-    except msgspec.MsgspecError as error:
-        raise SetupError(f"{etc / MAIL_FOLDERS_FILE} is damaged: {error}") from error
+    return MAIL_FOLDERS.read(etc / MAIL_FOLDERS_FILE) or MailFolders()
 
 
 def save_mail_folders(etc: Path, published: MailFolders) -> None:
-    write_atomically(RealDisk(), etc / MAIL_FOLDERS_FILE, msgspec.json.encode(published))
+    MAIL_FOLDERS.write(etc / MAIL_FOLDERS_FILE, published)

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 import structlog
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,7 +25,7 @@ from hamail.core.model.cluster_spec import ClusterSpec, NodeSpec
 from hamail.core.model.state import ClusterState
 from hamail.daemon.transport.sockets import address_family
 from hamail.daemon.transport.transport import Transport
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import BackgroundLoop
 
 FILE = "nodes.json"
@@ -50,15 +49,15 @@ class SavedAddresses(Struct, frozen=True, kw_only=True):
     retired: dict[NodeName, int] = {}
 
 
+_BOOK = HintRecord(SavedAddresses)
+
+
 def load(state_dir: Path, configured: dict[NodeName, NodeSpec]) -> SavedAddresses:
     """Read nodes.json. Nodes whose address was edited in cluster.toml (`configured`) since then keep that address."""
     path = state_dir / FILE
-    try:
-        book = msgspec.json.decode(path.read_bytes(), type=SavedAddresses)
-    except FileNotFoundError:
-        return SavedAddresses(nodes=configured, configured=configured)
-    except (OSError, msgspec.MsgspecError) as error:
-        log.warning("the saved list of nodes cannot be read; using cluster.toml", path=str(path), reason=str(error))
+    problem = "the saved list of nodes cannot be read; using cluster.toml"
+    book = _BOOK.read(path, lambda why: log.warning(problem, path=str(path), reason=why))
+    if book is None:
         return SavedAddresses(nodes=configured, configured=configured)
     edited = {
         name: node for name, node in configured.items() if _endpoint(node) != _endpoint(book.configured.get(name))
@@ -222,7 +221,7 @@ class AddressBook(BackgroundLoop):
         in_file = await asyncio.to_thread(_nodes_in_cluster_toml, self._cluster_file)
         book = self._book = with_file_overrides_cleared(self._book, self._saved, in_file)
         try:
-            await asyncio.to_thread(write_atomically, RealDisk(), self._path, msgspec.json.encode(book))
+            await asyncio.to_thread(_BOOK.write, self._path, book)
             self._saved = book
         except OSError as error:
             log.warning("the list of nodes cannot be saved", path=str(self._path), reason=error.strerror)

@@ -13,7 +13,6 @@ import asyncio
 import itertools
 from pathlib import Path
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -41,7 +40,7 @@ from hamail.core.state.replica_eligibility import replicated_resources
 from hamail.daemon.engine_shell import EngineShell, boottime_ns, wall_ms
 from hamail.daemon.executor_link import ExecutorFailed
 from hamail.daemon.saved_logs import ReplayedLog, replay_journal
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 from hamail.system.tasks import Supervisor
 
 POLL_S = 0.5  # The pause between two extensions of the deadlines, and between two checks of the log.
@@ -57,6 +56,10 @@ HARD_DEADLINE_NS = 55 * 60 * 10**9
 FIRST_REQUEST_ID = 1 << 40
 
 log = structlog.get_logger("hamail")
+
+_TAKEOVERS = EssentialRecord(
+    dict[GroupName, TakeoverRecord], "Make sure that no group runs here after a takeover by hand, and remove the file"
+)
 
 
 class ManualTakeover:
@@ -82,15 +85,9 @@ class ManualTakeover:
         self._tasks = Supervisor()
         self._changing = asyncio.Lock()  # It is held while a takeover is planned, overruled or ended.
         try:
-            self._takeover.groups = msgspec.json.decode(
-                (state_dir / RECORD_FILE).read_bytes(), type=dict[GroupName, TakeoverRecord]
-            )
-        except FileNotFoundError:
-            pass
-        except (OSError, msgspec.MsgspecError) as error:
-            raise ValueError(
-                f"{state_dir / RECORD_FILE} records a takeover by hand, and cannot be read: {error}"
-            ) from None
+            self._takeover.groups = _TAKEOVERS.read(state_dir / RECORD_FILE) or {}
+        except (OSError, UnusableRecord) as error:
+            raise ValueError(f"the record of a takeover by hand cannot be read: {error}") from None
         # True while the executor's messages come to this class instead of the engine.
         self._diverted = bool(self._takeover.groups)
 
@@ -399,8 +396,6 @@ class ManualTakeover:
         return self._shell.executor is not None and self._shell.executor.send(request)
 
     async def _save(self, groups: dict[GroupName, TakeoverRecord]) -> None:
-        await asyncio.to_thread(
-            write_atomically, RealDisk(), self._state_dir / RECORD_FILE, msgspec.json.encode(groups)
-        )
+        await asyncio.to_thread(_TAKEOVERS.write, self._state_dir / RECORD_FILE, groups)
         self._takeover.groups = groups
         self._engine.request_tick()

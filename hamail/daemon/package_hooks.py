@@ -20,7 +20,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.installation import written_commands
@@ -38,6 +37,7 @@ from hamail.services.filesystem import places
 from hamail.services.filesystem.places import Places
 from hamail.system import install_record, programs
 from hamail.system.errors import HamailError
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 from hamail.system.systemd.systemctl import Systemctl
 
 CONFIG = Path("/etc/hamail/node.toml")
@@ -90,6 +90,9 @@ class _ExecutorCheckpoint(Struct, frozen=True):
 
     groups: tuple[_HeldGroup, ...] = ()
     maintenance: bool = False
+
+
+_CHECKPOINT = EssentialRecord(_ExecutorCheckpoint, "Reboot this node")
 
 
 def plan_upgrade(daemons: RunningDaemons) -> HookPlan:
@@ -296,10 +299,10 @@ def read_executor_checkpoint(path: Path) -> tuple[tuple[str, ...], bool]:
     running.
     """
     try:
-        checkpoint = msgspec.json.decode(path.read_bytes(), type=_ExecutorCheckpoint)
+        checkpoint = _CHECKPOINT.require(path)
     except FileNotFoundError:
         return (), False
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except (OSError, UnusableRecord):
         return (UNKNOWN_GROUPS,), False
     names = (held.spec.name for held in checkpoint.groups if held.spec.requires != RequiredProof.NOTHING)
     return tuple(names), checkpoint.maintenance

@@ -16,6 +16,7 @@ from hamail.core.model.base import Epoch, GroupName
 from hamail.core.node.last_served import LastServedTracker
 from hamail.system.disk import Disk, RealDisk, write_atomically
 from hamail.system.errors import HamailError
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import BackgroundLoop
 
 _MAGIC = b"hamail-barred-1\n"
@@ -75,14 +76,12 @@ class RevokedEpochsFile:
 SAVE_INTERVAL_S = 10.0
 BYTES_MAX = 1 << 16  # No more than this is read from that file.
 
+_LAST_SERVED = HintRecord(dict[GroupName, int], durable=False, bytes_max=BYTES_MAX)
+
 
 def load_last_served(path: Path) -> dict[GroupName, int]:
     """Return when this node last ran each group, for display in the history. Return {} if the file is unreadable."""
-    try:
-        with path.open("rb") as file:
-            return msgspec.json.decode(file.read(BYTES_MAX), type=dict[str, int])
-    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
-        return {}
+    return _LAST_SERVED.read(path) or {}
 
 
 def save_last_served(path: Path, served: dict[GroupName, int]) -> None:
@@ -91,7 +90,7 @@ def save_last_served(path: Path, served: dict[GroupName, int]) -> None:
     The file is not synced. Frequent syncs would slow down mail, and a crash loses only a few seconds of this record.
     """
     with contextlib.suppress(OSError):  # Ignore write errors, because a separate check already reports a full disk.
-        write_atomically(RealDisk(), path, msgspec.json.encode(served), durable=False)
+        _LAST_SERVED.write(path, served)
 
 
 class LastServedWriter(BackgroundLoop):

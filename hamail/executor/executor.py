@@ -59,12 +59,16 @@ from hamail.executor.watchdog import Watchdog
 from hamail.system import holds
 from hamail.system.disk import Disk, RealDisk, write_atomically
 from hamail.system.patience import stretched_s
+from hamail.system.stored_records import EssentialRecord, HintRecord, UnusableRecord
 from hamail.system.tasks import Supervisor
 
 CHECKPOINT_BYTES_MAX = 4 << 20
 ID_BYTES = 16  # The number of random bytes in each of the two parts of an executor's id.
 
 checkpoint_log = logging.getLogger("hamail.executor.ledger")
+
+_CHECKPOINT = EssentialRecord(Checkpoint, "Reboot this node")
+_LEASE = HintRecord(LeaseTerms)
 
 
 class CheckpointFile:
@@ -90,7 +94,7 @@ class CheckpointFile:
             return
         # Write without fsync, because stopping a group at its deadline must never wait for a disk. A crash of this
         # process loses no data, and after a crash of the machine the checkpoint no longer matters.
-        write_atomically(self._disk, self._path, msgspec.json.encode(checkpoint), durable=False)
+        write_atomically(self._disk, self._path, _CHECKPOINT.encode(checkpoint), durable=False)
         self.checkpoint = checkpoint
 
     def write_lease(self, group: str, terms: LeaseTerms | None) -> None:
@@ -104,20 +108,20 @@ class CheckpointFile:
                 path.unlink(missing_ok=True)
                 self._without_lease_file.add(group)
             else:
-                write_atomically(self._disk, path, msgspec.json.encode(terms), durable=False)
+                write_atomically(self._disk, path, _LEASE.encode(terms), durable=False)
         except OSError as error:
             checkpoint_log.warning("%s cannot be written: %s", path, error)
 
     def _read(self) -> Checkpoint:
         empty = Checkpoint(boot_id=self._boot_id)
         try:
-            checkpoint = msgspec.json.decode(self._disk.read(self._path)[:CHECKPOINT_BYTES_MAX], type=Checkpoint)
+            checkpoint = _CHECKPOINT.decode(self._disk.read(self._path)[:CHECKPOINT_BYTES_MAX], self._path)
         except FileNotFoundError:
             return empty
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        except (OSError, UnusableRecord) as error:
             # The checkpoint file is damaged, so it is unknown which groups were running. A crash cannot have caused the
             # damage, because the file is written atomically.
-            checkpoint_log.critical("%s cannot be read: %s", self._path, error)
+            checkpoint_log.critical("the checkpoint cannot be read: %s", error)
             return Checkpoint(
                 boot_id=self._boot_id, reset_pending=f"{self._path} cannot be read, so what was held is unknown"
             )

@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
 
-import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -41,6 +40,7 @@ from hamail.pki.authority import (
 )
 from hamail.pki.revocations import NODES_MAX, sign_statement
 from hamail.system.disk import DiskFile, RealDisk
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 
 STATE_FILE = "state.json"
 # This file is locked during changes, because both the issuer service and root's commands write the CA's state.
@@ -151,6 +151,9 @@ class CaState(Struct, frozen=True, kw_only=True):
     statement: str = ""
 
 
+_STATE = EssentialRecord(CaState, "Put back the folder of the CA from a copy", indented=True)
+
+
 def fingerprint(certificate: x509.Certificate) -> str:
     return certificate.fingerprint(hashes.SHA256()).hex()
 
@@ -176,9 +179,9 @@ class CaStore:
     @property
     def state(self) -> CaState:
         try:
-            return msgspec.json.decode(read(self.folder / STATE_FILE), type=CaState)
-        except msgspec.DecodeError as error:
-            raise PkiError(f"{self.folder / STATE_FILE}: is damaged: {error}") from error
+            return _STATE.decode(read(self.folder / STATE_FILE), self.folder / STATE_FILE)
+        except UnusableRecord as error:
+            raise PkiError(error.reason, error.hint) from error
 
     def authority(self) -> Authority:
         """Return the CA that currently issues certificates."""
@@ -324,4 +327,4 @@ class CaStore:
         raise OSError(0, "another process has held it for too long")
 
     def _save(self, state: CaState) -> None:
-        write(self.folder / STATE_FILE, msgspec.json.format(msgspec.json.encode(state), indent=2), SECRET_MODE)
+        write(self.folder / STATE_FILE, _STATE.encode(state), SECRET_MODE)

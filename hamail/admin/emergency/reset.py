@@ -12,7 +12,6 @@ import time
 from functools import partial
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin import node_provisioning
@@ -29,9 +28,10 @@ from hamail.core.model.node_reset import Reservation, ReservationRequest
 from hamail.core.model.status import Status
 from hamail.services.base import file_transaction
 from hamail.system import work_records
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import RealDisk
 from hamail.system.dissolve_record import NODE_CONFIG
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 from hamail.system.waiting import wait_until
 
 PROGRESS_FILE = "node-reset.progress"  # It is kept beside the records of unfinished work.
@@ -49,6 +49,9 @@ class ResetProgress(Struct, frozen=True, kw_only=True):
     new_cluster: bool
     source: str  # The configuration with which a new cluster begins, or "".
     restarts_executor: bool  # True if the executor is stopped and started together with hamaild.
+
+
+_PROGRESS = EssentialRecord(ResetProgress, "Remove it, and run the command again")
 
 
 class ResetResult(Struct, frozen=True, kw_only=True):
@@ -122,12 +125,9 @@ class ResetNode(Procedure[ResetResult]):
 
     def _earlier_progress(self) -> ResetProgress | None:
         """Return what an interrupted run has saved, or None. Refuse to finish a reset of the other kind."""
-        if not self._is_repeated or not _progress_file().exists():
+        earlier = _PROGRESS.read(_progress_file()) if self._is_repeated else None
+        if earlier is None:
             return None
-        try:
-            earlier = msgspec.json.decode(_progress_file().read_bytes(), type=ResetProgress)
-        except msgspec.DecodeError as error:
-            raise SetupError(f"{_progress_file()} is damaged: {error}") from None
         if earlier.new_cluster != self._new_cluster and self._set_aside_path("log", earlier).exists():
             raise SetupError("another kind of reset is unfinished here", "hamailctl status shows how to finish it")
         return earlier
@@ -249,7 +249,7 @@ class ResetNode(Procedure[ResetResult]):
 
     def _save_progress(self) -> None:
         work_records.FOLDER.mkdir(exist_ok=True)
-        write_atomically(RealDisk(), _progress_file(), msgspec.json.encode(self._progress))
+        _PROGRESS.write(_progress_file(), self._progress)
 
     def _units(self) -> list[str]:
         return [EXECUTOR, DAEMON] if self._progress.restarts_executor else [DAEMON]

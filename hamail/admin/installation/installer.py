@@ -13,7 +13,6 @@ import os
 import signal
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -24,7 +23,6 @@ from hamail.admin.installation.files import OWN_FOLDERS, InstalledFile
 from hamail.admin.installation.swap import remove, remove_if_empty, staging_path, swapped
 from hamail.entry_points import LAUNCHER, EntryPoint
 from hamail.system import install_record, programs, work_records
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.install_record import HOME, InstallError, InstallRecord, under_root
 from hamail.system.systemd import systemctl
 
@@ -131,8 +129,7 @@ class Installer:
         else:
             # No file has changed. Run postinst anyway: it restores missing users and folders, and restarts nothing.
             notes = self._run_script("postinst", "configure")
-        finished = msgspec.json.encode(replace(new_record, finished=True))
-        write_atomically(RealDisk(), self._rooted(install_record.PATH), finished, mode=0o644)
+        install_record.RECORD.write(self._rooted(install_record.PATH), replace(new_record, finished=True))
         if not is_upgrade and self._rooted("/etc/hamail/node.toml").exists():
             notes += REINSTALL_NOTES
         return replace(changes, notes=notes)
@@ -169,7 +166,7 @@ class Installer:
         has_postinst_begun = False
         try:
             self._stage_files(
-                wanted | {str(install_record.PATH): InstalledFile(msgspec.json.encode(unfinished))}, paths
+                wanted | {str(install_record.PATH): InstalledFile(install_record.RECORD.encode(unfinished))}, paths
             )
             ignore_interruptions()
             with swapped(paths):

@@ -6,7 +6,6 @@ executor starts without node.toml, so hamail and /etc/fstab are never both in ch
 
 from functools import partial
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -26,6 +25,7 @@ from hamail.services.storage_safety import claim_file
 from hamail.system.disk import RealDisk
 from hamail.system.dissolve_record import NODE_CONFIG, RECORD_FILE
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 
 
 class DissolveRecord(Struct, frozen=True, kw_only=True):
@@ -44,6 +44,9 @@ class DissolveRecord(Struct, frozen=True, kw_only=True):
     finished: bool = False
 
 
+_DISSOLVE = EssentialRecord(DissolveRecord, "Put it back from a backup of /etc")
+
+
 def is_node(machine: Machine) -> bool:
     return machine.path(NODE_CONFIG).exists()
 
@@ -51,15 +54,13 @@ def is_node(machine: Machine) -> bool:
 def load_record(machine: Machine) -> DissolveRecord:
     """Return the saved plan. Raises SetupError or OSError."""
     try:
-        return msgspec.json.decode(machine.path(RECORD_FILE).read_bytes(), type=DissolveRecord)
+        return _DISSOLVE.require(machine.path(RECORD_FILE))
     except FileNotFoundError:
         raise SetupError(f"this machine is not a node of a cluster: there is no {NODE_CONFIG}") from None
-    except msgspec.DecodeError as error:
-        raise SetupError(f"{RECORD_FILE} is damaged: {error}") from None
 
 
 def save_record(machine: Machine, record: DissolveRecord) -> None:
-    write_config(machine.path(RECORD_FILE), msgspec.json.encode(record).decode())
+    write_config(machine.path(RECORD_FILE), _DISSOLVE.encode(record).decode())
 
 
 def steps_to_leave(machine: Machine, record: DissolveRecord) -> list[Step]:

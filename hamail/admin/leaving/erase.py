@@ -1,6 +1,5 @@
 """`hamailctl node erase` deletes hamail's configuration, keys and passwords from a machine that has left."""
 
-import json
 from pathlib import Path
 
 from msgspec import Struct
@@ -27,6 +26,7 @@ from hamail.services.storage_safety.claim_file import CLAIM_FILE
 from hamail.system import work_records
 from hamail.system.dissolve_record import ERASE, NODE_CONFIG, RECORD_FILE
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import HintRecord
 
 ERASED_PATTERNS = (
     "etc/hamail/secrets/*",
@@ -42,6 +42,15 @@ ERASED_PATTERNS = (
     "etc/hamail/cluster.toml*",
     "etc/hamail/node.toml.dissolved",
 )
+
+
+class _SavedNodes(Struct):
+    """The part of hamaild's list of nodes that has their names."""
+
+    nodes: dict[str, object]
+
+
+_SAVED_NODES = HintRecord(_SavedNodes)
 
 
 def _backup_secrets(machine: Machine) -> list[Path]:
@@ -176,10 +185,8 @@ class EraseNode(Procedure[ErasedNode]):
         return newest_spec
 
     def _is_removed_in_saved_list(self, me: str) -> bool:
-        try:
-            return me not in json.loads(self.machine.path("/var/lib/hamail/nodes.json").read_bytes())["nodes"]
-        except (OSError, ValueError, KeyError, TypeError):
-            return False
+        saved = _SAVED_NODES.read(self.machine.path("/var/lib/hamail/nodes.json"))
+        return saved is not None and me not in saved.nodes
 
     def _require_unmounted(self, group: GroupSpec) -> None:
         for disk in GroupParts(group).file_systems:

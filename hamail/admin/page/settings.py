@@ -8,10 +8,10 @@ import re
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import msgspec
 from msgspec import Struct
 
 from hamail.api.messages import DEFAULT_SOCKET
+from hamail.system.stored_records import EssentialRecord
 
 SETTINGS_FILE = Path("/etc/hamail/page.json")
 DEFAULT_ADDRESS = "127.0.0.1"
@@ -76,16 +76,15 @@ class PageSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         return f"http://{self.listen_address}/"
 
 
+RECORD = EssentialRecord(PageSettings, "hamailctl page disable, then hamailctl page enable", ends_line=True)
+
+
 def load(file: Path) -> PageSettings | None:
     """Return the settings, or None if the page is not set up. Raises ValueError."""
     try:
-        return msgspec.json.decode(file.read_bytes(), type=PageSettings)
-    except FileNotFoundError:
-        return None
+        return RECORD.read(file)
     except OSError as error:
         raise ValueError(f"{file}: {error.strerror}") from error
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ValueError(f"{file} is damaged: {error}") from error
 
 
 def is_loopback(address: str) -> bool:

@@ -6,8 +6,6 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.page import settings
 from hamail.admin.page.choices import PageChoices, PageState, bind_error, choose
 from hamail.admin.page.settings import PageSettings
@@ -88,7 +86,7 @@ class EnablePage(PageSwitch):
             reason = f"another program listens on {wanted.listen_address}; choose another port with --listen"
             raise CommandFailed(ExitCode.FAILED, reason)
         drop_in = DROP_IN_TEXT.format(address=wanted.listen_address)
-        self._write_files(msgspec.json.encode(wanted) + b"\n", drop_in.encode())
+        self._write_files(settings.RECORD.encode(wanted), drop_in.encode())
 
     def _start(self) -> None:
         self._systemctl("start", SOCKET)

@@ -14,7 +14,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin import local_node
@@ -254,7 +253,7 @@ class GroupHold:
     def _publish_request(self, hold: Hold) -> None:
         """Replace the request to the executor. The former one stays locked, so there is no moment without a request."""
         self._request_id = os.urandom(8).hex()
-        request = msgspec.json.encode(replace(hold, id=self._request_id))
+        request = holds.REQUEST.encode(replace(hold, id=self._request_id))
         self._request.enter_context(locks.published(holds.request_file(request_folder(), self._group), request))
 
     def _withdraw_request(self) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from hamail.core.model.protection import Fingerprints, SecretFacts
 from hamail.services.backup import secret_format
 from hamail.system.programs import is_installed, read_head
+from hamail.system.stored_records import HintRecord
 
 
 def collect(notify_files: Iterable[Path], root: Path = Path("/")) -> SecretFacts:
@@ -72,11 +73,13 @@ class _CaState(msgspec.Struct):
     statement: str = ""  # The signed list of revocations.
 
 
+_CA_STATE = HintRecord(_CaState)
+
+
 def of_ca(folder: Path) -> str:
     """Return a fingerprint of the CA in the folder, or "" if there is none."""
-    try:
-        state = msgspec.json.decode(read_head(folder / "state.json"), type=_CaState)
-    except msgspec.DecodeError:
+    state = _CA_STATE.decode(read_head(folder / "state.json").encode())
+    if state is None:
         return ""
     certificates = [read_head(folder / name / "ca.pem") for name in state.trusted]
     return _digest(state.certifies, state.statement, *certificates)

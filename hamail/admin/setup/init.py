@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -37,7 +36,7 @@ from hamail.core.model.group_parts import GroupParts
 from hamail.pki.authority import new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import drbd_secret_file
-from hamail.pki.enrolment.tunnel_peers import PEERS_FILE, Tunnel
+from hamail.pki.enrolment.tunnel_peers import PEERS, PEERS_FILE, Tunnel
 from hamail.services.base.file_transaction import NewFile, remove
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import setup
@@ -244,8 +243,9 @@ def apply_plan(plan: InitPlan, layout: FileLayout, *, keep: Path = CA_FOLDER) ->
     with contextlib.suppress(OSError):
         keep.rmdir()  # Remove the empty CA folder that systemd may have created for the issuer's service.
     files = partial(node_files, layout, node=plan.node, spec=plan.spec, secrets=plan.secrets, command="init")
-    peers = NewFile(path=layout.etc / PEERS_FILE, content=msgspec.json.encode(plan.tunnel), mode=0o644)
-    tunnel_files = [peers] if plan.tunnel else []
+    tunnel_files = []
+    if plan.tunnel:
+        tunnel_files.append(NewFile(path=layout.etc / PEERS_FILE, content=PEERS.encode(plan.tunnel), mode=0o644))
     planned = files(configuration=plan.configuration, pair="", authorities="")
     with setup_transaction(layout, [*tunnel_files, *planned], [keep]) as write:
         ca_store.create(plan.spec.name)

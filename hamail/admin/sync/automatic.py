@@ -10,13 +10,13 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.sync import peers
 from hamail.admin.sync.server import Server
 from hamail.admin.troubleshooting_archive import Redactor
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 TURN_S = 20  # The length of one turn of the waiting loop in hamail-sync.service.
 RETRY_S = 100  # The time until the next attempt after a failure.
@@ -48,14 +48,15 @@ class MachineRun(Struct, frozen=True, kw_only=True):
             return True
 
 
+_MACHINE_RUN = RebuildableRecord(MachineRun)
+
+
 def last_machine_run() -> MachineRun:
-    with suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode((peers.RUN / MACHINE_RUN).read_bytes(), type=MachineRun)
-    return MachineRun()
+    return _MACHINE_RUN.read(peers.RUN / MACHINE_RUN) or MachineRun()
 
 
 def note_machine_run(run: MachineRun) -> None:
-    (peers.RUN / MACHINE_RUN).write_bytes(msgspec.json.encode(run))
+    (peers.RUN / MACHINE_RUN).write_bytes(_MACHINE_RUN.encode(run))
 
 
 def wake_file() -> Path:

@@ -19,10 +19,11 @@ from typing import Any
 import msgspec
 
 from hamail.system import acls, safe_walk
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import RealDisk
 from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
 from hamail.system.private_folders import former_ownership
+from hamail.system.stored_records import EssentialRecord
 
 DRAFT = ".{}.hamail-sync"  # The name of a new file until it is renamed to its real name, which is {}.
 PATH_CHARS_MAX = 4096
@@ -42,6 +43,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 Entries = dict[str, Entry]  # The keys are paths.
 # For each path, whether a draft takes its place. Otherwise the file is deleted. The journal is this, as JSON.
 Steps = dict[str, bool]
+
+_JOURNAL = EssentialRecord(Steps, "Remove it, and run: hamailctl sync")
 
 
 def is_plain_path(path: str) -> bool:
@@ -186,7 +189,7 @@ def replace_all(entries: Entries, journal: Path) -> None:
     steps = write_drafts(entries)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP, signal.SIGINT, signal.SIGTERM))
     try:
-        write_atomically(RealDisk(), journal, msgspec.json.encode(steps))
+        _JOURNAL.write(journal, steps)
         finish(journal)
     except OSError:
         journal.unlink(missing_ok=True)
@@ -200,7 +203,7 @@ def replace_all(entries: Entries, journal: Path) -> None:
 
 def finish(journal: Path) -> None:
     """Complete the replacement that the journal describes, if there is one, and delete the journal."""
-    if journal.exists():
-        put_in_place(msgspec.json.decode(journal.read_bytes(), type=Steps))
+    if (steps := _JOURNAL.read(journal)) is not None:
+        put_in_place(steps)
         journal.unlink()
         RealDisk().sync_directory(journal.parent)

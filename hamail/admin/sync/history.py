@@ -10,11 +10,10 @@ import stat
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.sync import conflicts, files
@@ -25,6 +24,7 @@ from hamail.system import locks
 from hamail.system import mounts as mount_table
 from hamail.system.host import is_below
 from hamail.system.programs import read_head
+from hamail.system.stored_records import RebuildableRecord
 
 LOCK_WAIT_S = 100
 VERSIONS = "versions.json"
@@ -96,14 +96,14 @@ class History:
             yield
 
     def read(self, name: str, kind: type[Stored], default: Stored) -> Stored:
-        with suppress(FileNotFoundError, msgspec.DecodeError):
-            return msgspec.json.decode((self._folder / name).read_bytes(), type=kind)
-        return default
+        value = RebuildableRecord(kind).read(self._folder / name)
+        return default if value is None else value
 
     def file(self, name: str, value: object) -> Entries:
         """Return a further file of the record, for `record`."""
         owner = (str(os.geteuid()), str(os.getegid()))
-        return {str(self._folder / name): Entry(stat.S_IFREG | 0o600, msgspec.json.encode(value), *owner, time.time())}
+        content = RebuildableRecord(type(value)).encode(value)
+        return {str(self._folder / name): Entry(stat.S_IFREG | 0o600, content, *owner, time.time())}
 
     def versions(self) -> Versions:
         """Return the recorded versions. If they are lost, no item counts as having been equal on two servers."""

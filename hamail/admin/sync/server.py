@@ -19,7 +19,6 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -48,6 +47,7 @@ from hamail.services.shared_settings import release_bound, shared_files
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import Host, is_below
 from hamail.system.packages import dpkg
+from hamail.system.stored_records import EssentialRecord
 from hamail.system.systemd.systemctl import UNIT_NOT_INSTALLED, Systemctl
 from hamail.system.trusted_files import trusted_path
 
@@ -63,6 +63,9 @@ class DueReload(Struct, frozen=True):
 
     groups: list[str]
     paths: list[str]
+
+
+_DUE_RELOAD = EssentialRecord(DueReload, "Reload Postfix and Dovecot")
 
 
 def services_of(group: GroupSpec, *, running: bool = False) -> list[Service]:
@@ -446,9 +449,8 @@ class Server:
         if not file.exists():
             return
         try:
-            due = msgspec.json.decode(file.read_bytes(), type=DueReload)
-            self._reload(due)
-        except (HamailError, msgspec.DecodeError) as error:
+            self._reload(_DUE_RELOAD.require(file))
+        except HamailError as error:
             file.unlink()
             raise SetupError(f"the files were installed, but the reload failed: {error}") from None
         file.unlink()

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.node_provisioning import ETC, STATE
@@ -27,6 +26,7 @@ from hamail.services.base.setup_host import Machine
 from hamail.system import service_files
 from hamail.system.errors import HamailError
 from hamail.system.memory_footprint import forbid_core_dumps
+from hamail.system.stored_records import HintRecord
 
 # The unit starts this program if a list has changed since the time of this file.
 SETTLED_FILE = Path("/run/hamail-tunnel/settled")
@@ -43,6 +43,9 @@ class Members(Struct, frozen=True, kw_only=True):
     def retirements(self) -> dict[NodeName, int]:
         """Return up to which number each name's keys have ended. All keys of a removed node have."""
         return {name: number if name in self.nodes else sys.maxsize for name, number in self.retired.items()}
+
+
+_MEMBERS = HintRecord(Members)
 
 
 def refresh(machine: Machine, me: NodeName, members: Members, fetch: Callable[[Tunnel], Tunnel]) -> float | None:
@@ -74,10 +77,7 @@ def _fetch(tunnel: Tunnel, cluster: str, me: NodeName) -> Tunnel:
 def _refresh_this_node() -> float | None:
     me = load_node(ETC / "node.toml").node
     spec, _ = load_cluster(ETC / "cluster.toml")
-    try:
-        members = msgspec.json.decode(service_files.read(STATE / "nodes.json").text, type=Members)
-    except msgspec.MsgspecError:
-        members = Members(nodes=spec.nodes)
+    members = _MEMBERS.decode(service_files.read(STATE / "nodes.json").text.encode()) or Members(nodes=spec.nodes)
     return refresh(Machine(), me, members, lambda tunnel: _fetch(tunnel, spec.name, me))
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from fnmatch import translate
 from functools import cache, lru_cache
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from typing import IO
 
 import msgspec
@@ -27,9 +27,9 @@ from hamail.services.base import covers
 from hamail.services.base.setup_host import Machine
 from hamail.system import acls, safe_walk
 from hamail.system import mounts as mount_table
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.host import is_below
+from hamail.system.stored_records import HintRecord
 
 DIGESTS = "/var/cache/hamail-twin.json"  # The cache of the files' digests.
 ITEM_FILES_MAX = 100_000
@@ -41,6 +41,8 @@ _SIGNATURES = re.compile(r".*\.(c[lv]d|\wdb)")  # Matches a database of ClamAV, 
 _BINDING = re.compile(rb"(?im)^.*(bind|listen|inet|socket).*$")  # Matches a line that may set where a service listens.
 # Matches an IPv4 or IPv6 address, such as 192.0.2.1 or 2001:db8::1.
 _ADDRESS = re.compile(rb"(?<![\w.])(\d+\.\d+\.\d+\.\d+(?![\w.])|[0-9a-f]{4}:[0-9a-f:]+)")
+
+_DIGESTS = HintRecord(dict[str, tuple[str, str]])
 
 
 class TooLarge(Exception):
@@ -265,13 +267,10 @@ class FileReader:
         return digest
 
     def _load_digests(self) -> dict[str, tuple[str, str]]:
-        with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode(self._machine.path(DIGESTS).read_bytes(), type=dict[str, tuple[str, str]])
-        return {}
+        return _DIGESTS.read(self._machine.path(DIGESTS)) or {}
 
     def keep_digests(self) -> None:
         """Save the digests of a whole comparison, so that the next one reads only the files that have changed."""
         if self._used_digests != self._digests:
             with suppress(OSError):
-                file: Path = self._machine.path(DIGESTS)
-                write_atomically(RealDisk(), file, msgspec.json.encode(self._used_digests), mode=0o600)
+                _DIGESTS.write(self._machine.path(DIGESTS), self._used_digests)

@@ -27,6 +27,7 @@ from hamail.core.model.rehearsals import Releases
 from hamail.core.model.state import Phase
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.system.patience import stretched_s
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import BackgroundLoop, wait_for_event
 from hamail.system.text import lists
 
@@ -61,6 +62,9 @@ class RecordedDigests(Struct):
     release: str = ""
     settings: list[str] = []  # The files that may differ between releases.
     essentials: dict[str, str] = {}  # What those files say about who gets mail, and where it is stored.
+
+
+_DIGESTS = HintRecord(RecordedDigests)
 
 
 def different_releases(active: Digests, spare: Digests) -> Releases | None:
@@ -241,9 +245,9 @@ class DifferenceWatch(BackgroundLoop):
         """Return the recent digests of this node's agents, with the extra keys that apply."""
         digests: Digests = {}
         for resource, file in self._files(group).items():
-            with contextlib.suppress(OSError, ValueError):
-                if abs(time.time() - file.stat().st_mtime) < stretched_s(VALID_S):
-                    recorded = msgspec.json.decode(file.read_bytes(), type=RecordedDigests)
+            with contextlib.suppress(OSError):
+                is_recent = abs(time.time() - file.stat().st_mtime) < stretched_s(VALID_S)
+                if is_recent and (recorded := _DIGESTS.read(file)):
                     digests[resource] = recorded.digests
                     if recorded.release:
                         digests[RELEASE] = {recorded.release: ""}

@@ -9,13 +9,12 @@ import threading
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.core.model.base import GroupName
 from hamail.core.model.good_state import OPEN, Feature, GoodState, port_place
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import run_in_thread
 
 STATE_FILE = "good-state"
@@ -27,6 +26,10 @@ class RememberedPorts(Struct):
 
     expected: dict[GroupName, list[int]] = {}  # They answered on the active node.
     given_up: dict[GroupName, list[int]] = {}  # An administrator has accepted their loss.
+
+
+_STATES = HintRecord(tuple[GoodState, ...])  # The peers have copies.
+_PORTS = HintRecord(RememberedPorts)
 
 
 class GoodRecords:
@@ -73,15 +76,14 @@ class GoodRecords:
     def _save(self) -> None:
         """Write the newest records. Each save has a thread of its own, and they share one temporary file."""
         with self._saving, contextlib.suppress(OSError):  # The peers have copies.
-            write_atomically(RealDisk(), self._file, msgspec.json.encode(self.all()))
+            _STATES.write(self._file, self.all())
             self._file.with_name(PORTS_FILE).unlink(missing_ok=True)
 
 
 def _load(folder: Path) -> tuple[GoodState, ...]:
-    with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((folder / STATE_FILE).read_bytes(), type=tuple[GoodState, ...])
-    with contextlib.suppress(OSError, msgspec.MsgspecError):
-        ports = msgspec.json.decode((folder / PORTS_FILE).read_bytes(), type=RememberedPorts)
+    if (states := _STATES.read(folder / STATE_FILE)) is not None:
+        return states
+    if ports := _PORTS.read(folder / PORTS_FILE):
         return tuple(_migrate(group, ports) for group in ports.expected | ports.given_up)
     return ()
 

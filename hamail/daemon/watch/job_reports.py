@@ -13,7 +13,6 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from hamail.core.model.cluster_spec import ResourceSpec
@@ -22,7 +21,7 @@ from hamail.core.model.jobs import BackupFacts, FarFacts, JobFailure, JobReport,
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.monitoring.alerts.jobs import age_limits
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import HintRecord
 from hamail.system.text.durations import parse_duration
 
 CONFIRM_MS = 60_000  # An unchanged report gets a new time at this interval.
@@ -32,6 +31,8 @@ DEFAULT_INTERVAL_MS = 3_600_000  # This is assumed for a backup whose `every` is
 CALENDAR_INTERVAL_MS = 86_400_000  # This is assumed for a backup with `at`, until its agent reports the real gap.
 
 JobKey = tuple[str, str]  # The names of the group and of the resource.
+
+_REPORTS = HintRecord(tuple[JobReport, ...], durable=False)
 
 
 class ConfiguredJob(NamedTuple):
@@ -73,9 +74,7 @@ class JobReports:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._saved: tuple[JobReport, ...] = ()
-        with suppress(OSError, ValueError):
-            self._saved = msgspec.json.decode(file.read_bytes(), type=tuple[JobReport, ...])
+        self._saved = _REPORTS.read(file) or ()
         self._unsaved = asyncio.Event()
         self._known = {(report.group, report.resource): report for report in self._saved}
         # For each job, the last time at which its report was current, or at which none could be expected.
@@ -133,9 +132,8 @@ class JobReports:
             await self._unsaved.wait()
             self._unsaved.clear()
             reports = self.all()
-            content = msgspec.json.encode(reports)
             with suppress(OSError):
-                await asyncio.to_thread(write_atomically, RealDisk(), self._file, content, durable=False)
+                await asyncio.to_thread(_REPORTS.write, self._file, reports)
                 self._saved = reports
 
     def views(self, state: ClusterState, at_ms: int) -> tuple[JobView, ...]:

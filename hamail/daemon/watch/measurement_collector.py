@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -31,6 +30,7 @@ from hamail.daemon.watch.work_reports import WorkReports
 from hamail.monitoring.alerts import thresholds
 from hamail.monitoring.alerts.jobs import age_readings
 from hamail.monitoring.alerts.resources import STORAGE_FULL
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import BackgroundLoop, Supervisor, wait_for_event
 
 # Extracts the one-minute average from a file in /proc/pressure, such as "some avg10=0.00 avg60=1.25 ...".
@@ -53,6 +53,9 @@ class AgentReadings(Struct, frozen=True, kw_only=True):
     backup: BackupFacts | None = None
     far: FarFacts | None = None  # Its `good_ms` is read from CLOCK_BOOTTIME.
     losses: LossReport | None = None
+
+
+_READINGS = HintRecord(AgentReadings)
 
 
 def disk_readings(usage: os.statvfs_result | None, folder: Path) -> Iterator[Reading]:
@@ -155,12 +158,8 @@ class LocalMeasurementReader:
         except OSError:
             return
         for name in names:
-            try:
-                stored = msgspec.json.decode((self._agents_folder / name).read_bytes(), type=AgentReadings)
-            except (OSError, ValueError):
-                continue
-            is_fresh = now_s < stored.until_s
-            if not is_fresh:
+            stored = _READINGS.read(self._agents_folder / name)
+            if stored is None or now_s >= stored.until_s:
                 continue
             is_of_current_run = epochs.get(stored.group) == stored.epoch
             if is_of_current_run:

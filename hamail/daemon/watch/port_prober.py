@@ -12,8 +12,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
-
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import Epoch, GroupName
 from hamail.core.model.client_access import PortResult, PortState
@@ -22,8 +20,8 @@ from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc
 from hamail.monitoring.probe import connection, port_check
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.patience import stretched_s
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import Supervisor, run_in_thread
 
 REACHED_FILE = "ports"  # The file in the state folder that remembers the groups' ports, and which have worked.
@@ -44,6 +42,9 @@ class SavedPorts(NamedTuple):
 
     reached: set[str]  # The keys of what has worked from this node (see `PortKeys`), or was offered by it.
     last_ports: dict[GroupName, tuple[MailPort, ...]]  # Each group's ports, as its active node named them last.
+
+
+_SAVED_PORTS = HintRecord(SavedPorts)
 
 
 class PortKeys(NamedTuple):
@@ -203,7 +204,7 @@ class PortProber:
     def _save(self) -> None:
         """Write the newest state. Each save has a thread of its own, and they share one temporary file."""
         with self._saving, contextlib.suppress(OSError):
-            write_atomically(RealDisk(), self._file, msgspec.json.encode(self._saved))
+            _SAVED_PORTS.write(self._file, self._saved)
 
 
 def _own_key(port: MailPort) -> str:
@@ -211,7 +212,4 @@ def _own_key(port: MailPort) -> str:
 
 
 def _load(file: Path) -> SavedPorts:
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=SavedPorts)
-    except (OSError, ValueError, msgspec.MsgspecError):
-        return SavedPorts(reached=set(), last_ports={})
+    return _SAVED_PORTS.read(file) or SavedPorts(reached=set(), last_ports={})

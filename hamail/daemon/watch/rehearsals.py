@@ -32,8 +32,8 @@ from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.daemon.watch.rehearsal_schedule import Schedule
 from hamail.monitoring import open_steps
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.patience import stretched_s
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import BackgroundLoop
 
 SOCKET_NAME = "examine.sock"
@@ -52,6 +52,8 @@ WHY_CHARS_MAX = 600
 PEER_REQUESTS_MAX = 4
 NO_ANSWER = "hamail-examine has not answered. See: systemctl status 'hamail-examine*'"
 GAVE_WAY = "it has given way to a move"
+
+_SCHEDULE = HintRecord(Schedule)
 
 
 def _untested(why: str) -> Finding:
@@ -216,7 +218,7 @@ class RehearsalWatch(BackgroundLoop):
         if group in self._engine.state.spec.groups:
             self._schedule.note(what, group, self._with_machine(surroundings), finding, is_wanted=is_wanted)
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(write_atomically, RealDisk(), self._file, msgspec.json.encode(self._schedule))
+                await asyncio.to_thread(_SCHEDULE.write, self._file, self._schedule)
         return finding
 
     async def _ask_examine_service(self, request: ExaminationRequest | None) -> Finding:
@@ -284,7 +286,4 @@ class RehearsalWatch(BackgroundLoop):
 
 
 def _load(file: Path) -> Schedule:
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=Schedule)
-    except (OSError, msgspec.MsgspecError):
-        return Schedule()
+    return _SCHEDULE.read(file) or Schedule()

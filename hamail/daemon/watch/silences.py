@@ -10,7 +10,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import structlog
 from msgspec import Struct
 
@@ -18,7 +17,7 @@ from hamail.core.engine.engine import Engine
 from hamail.core.model.base import NodeName
 from hamail.core.model.silences import Observation
 from hamail.core.node.silence_tracker import SilenceTracker
-from hamail.system.disk import RealDisk, read_own_file, write_atomically
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import run_in_thread
 
 FILE_NAME = "silences"
@@ -34,6 +33,9 @@ class SavedRecord(Struct, frozen=True, kw_only=True):
     cluster: str
     node: NodeName
     days: tuple[Observation, ...]
+
+
+_SILENCES = HintRecord(SavedRecord, own_file=True, bytes_max=BYTES_MAX)
 
 
 class SilenceRecorder:
@@ -76,17 +78,13 @@ class SilenceRecorder:
 
     def _write(self, record: SavedRecord) -> None:
         try:
-            write_atomically(RealDisk(), self._path, msgspec.json.encode(record))
+            _SILENCES.write(self._path, record)
         except OSError as error:
             log.warning("the record of silences cannot be saved", file=str(self._path), why=error.strerror)
 
     def _load(self) -> tuple[Observation, ...]:
-        try:
-            data = read_own_file(self._path, BYTES_MAX)
-            if data is None:
-                return ()
-            record = msgspec.json.decode(data, type=SavedRecord)
-        except (OSError, msgspec.MsgspecError, ValueError, RecursionError) as error:
-            log.warning("the record of silences is unreadable, and begins again", file=str(self._path), why=str(error))
+        problem = "the record of silences is unreadable, and begins again"
+        record = _SILENCES.read(self._path, lambda why: log.warning(problem, file=str(self._path), why=why))
+        if record is None:
             return ()
         return record.days if (record.cluster, record.node) == (self._engine.spec.name, self._engine.me) else ()

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.core.model.cluster_spec import GroupSpec
@@ -32,8 +31,8 @@ from hamail.executor.fencing.agent_calls import (
     describe_result,
 )
 from hamail.executor.fencing.sg_persist import DiskError, DiskState, SgPersist
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.sg_persist_calls import CONFLICT, ILLEGAL_REQUEST
+from hamail.system.stored_records import HintRecord
 
 STEP_TIMEOUT_MS = 15_000  # The time limit for one operation with sg_persist.
 AGENT_TIMEOUT_MS = 60_000  # The time limit for registering through a fence agent.
@@ -48,6 +47,9 @@ class KeyRecord(Struct):
     keys: dict[str, str] = {}  # The key that this node has registered on each disk.
     removed_from: str = ""  # A disk from which another node has removed that key.
     locked_out: set[str] = set()  # The keys of the nodes that were fenced, until they are registered again.
+
+
+_KEY = HintRecord(KeyRecord, durable=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -290,7 +292,7 @@ class OwnKey:
 
     def _save(self) -> None:
         try:
-            write_atomically(RealDisk(), self._host.record_file, msgspec.json.encode(self.record), durable=False)
+            _KEY.write(self._host.record_file, self.record)
         except OSError as error:
             log.critical("%s cannot be written: %s", self._host.record_file, error)
 
@@ -300,10 +302,4 @@ def _load(file: Path) -> KeyRecord:
 
     Without the record, a node still does not register on a reserved disk that it has mounted.
     """
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=KeyRecord)
-    except FileNotFoundError:
-        return KeyRecord()
-    except (OSError, msgspec.DecodeError) as error:
-        log.critical("%s cannot be read: %s", file, error)
-        return KeyRecord()
+    return _KEY.read(file, lambda why: log.critical("the record of the key cannot be read: %s", why)) or KeyRecord()

@@ -13,8 +13,6 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
-
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.core.model.resource_kinds import holdable_resources
@@ -22,7 +20,6 @@ from hamail.core.resource_order import start_batches
 from hamail.executor.resources import kernel_checks
 from hamail.executor.resources.resource import Resource
 from hamail.system import holds, mounts
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.holds import Answer, Hold
 from hamail.system.tasks import Supervisor
 
@@ -137,5 +134,5 @@ class HoldKeeper:
 
     def _answer(self, answer: Answer) -> None:
         file = holds.answer_file(self._folder, self._spec().name)
-        write_atomically(RealDisk(), file, msgspec.json.encode(answer), durable=False)
+        holds.ANSWER.write(file, answer)
         self._answered_id = answer.id

@@ -26,6 +26,7 @@ from hamail.pki.authority import PkiError, public_pem, sign_database_certificate
 from hamail.pki.ca_store import CaStore, CertificateStatus, NodeCertificateReport, RotationPhase, fingerprint
 from hamail.pki.enrolment import tunnel_peers
 from hamail.pki.enrolment.messages import (
+    MAIL_FOLDERS,
     MAIL_FOLDERS_FILE,
     Acknowledged,
     Answer,
@@ -57,6 +58,7 @@ from hamail.pki.enrolment.offers import SecretOffers
 from hamail.pki.enrolment.tokens import OpenToken, TokenRefused, TokenStore
 from hamail.pki.enrolment.tunnel_peers import Peer, Tunnel
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.stored_records import UnusableRecord
 from hamail.system.text.names import did_you_mean
 from hamail.system.text.shell import shell_words
 
@@ -272,13 +274,12 @@ class Issuer:
         return node in self._store.state.joined or node in self._store.state.revoked
 
     def _mail_folders(self, token: OpenToken) -> MailFolders:
-        path = self._cluster_file.with_name(MAIL_FOLDERS_FILE)
-        if token.witness or not path.exists():
+        if token.witness:
             return MailFolders()
         try:
-            return msgspec.json.decode(path.read_bytes(), type=MailFolders)
-        except (OSError, msgspec.MsgspecError) as error:
-            raise EnrolmentRefused(f"the first node's {path} cannot be used: {error}") from error
+            return MAIL_FOLDERS.read(self._cluster_file.with_name(MAIL_FOLDERS_FILE)) or MailFolders()
+        except (OSError, UnusableRecord) as error:
+            raise EnrolmentRefused(f"the first node's list of mail folders cannot be used: {error}") from error
 
     def _join(self, request: Join, peer: Requester) -> JoinAccepted:
         token = self._authenticate_token(request.credential)

@@ -12,6 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from hamail.core.model.base import CERTIFICATE_URI, ISSUER_URI, NAME_PATTERN, NodeName
 from hamail.pki.enrolment.tunnel_peers import PublicKey, Tunnel
+from hamail.system.stored_records import EssentialRecord
 
 # The size limit of a message. An answer may hold the whole configuration, or a symlink for each system user.
 LINE_BYTES_MAX = 8 << 20
@@ -179,6 +180,9 @@ class MailFolders(_Answer, frozen=True, tag="folders", omit_defaults=True):
     users: dict[str, int] = {}
     groups: dict[str, int] = {}
     disk_bytes: int = 0  # The minimum size of a disk that DRBD mirrors.
+
+
+MAIL_FOLDERS = EssentialRecord(MailFolders, "Copy it from another mail server")
 
 
 class JoinAccepted(_Answer, frozen=True, tag="welcome"):

@@ -18,8 +18,8 @@ from msgspec import Struct
 
 from hamail.core.model.base import NAME_PATTERN, NodeName
 from hamail.pki.authority import PkiError
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
+from hamail.system.stored_records import RebuildableRecord
 
 PREFIX = "hamail1."
 TOKEN_CHARACTERS_MAX = 800
@@ -141,6 +141,9 @@ class OpenToken(Struct, frozen=True, kw_only=True):
         return max(0, (self.expires_ns - now_ns) // 1_000_000_000)
 
 
+_TOKEN = RebuildableRecord(OpenToken, durable=False)  # A damaged token admits nobody.
+
+
 class TokenStore:
     """Stores the valid join tokens in a folder. All methods may raise OSError."""
 
@@ -228,16 +231,11 @@ class TokenStore:
 
     def _load(self, name: str) -> OpenToken | None:
         path = self._path(name)
-        if path is None:
-            return None
-        try:
-            return msgspec.json.decode(path.read_bytes(), type=OpenToken)
-        except (FileNotFoundError, msgspec.MsgspecError):
-            return None
+        return None if path is None else _TOKEN.read(path)
 
     def _save(self, token: OpenToken) -> None:
         path = self.folder / f"{token.id}.json"
-        write_atomically(RealDisk(), path, msgspec.json.encode(token), durable=False)
+        _TOKEN.write(path, token)
 
 
 def _hash(text: str) -> str:

@@ -9,15 +9,13 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NAME_PATTERN, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
-from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 
 PEERS_FILE = "tunnel/peers.json"  # This node's copy, in the folder of cluster.toml.
 ARRIVALS_FILE = "tunnel-arrivals.json"  # The issuer's copy, in the folder of the CA.
@@ -75,6 +73,9 @@ class Tunnel(Struct, frozen=True, kw_only=True):
         return next((peer.address for peer in found), endpoint)
 
 
+PEERS = EssentialRecord(Tunnel, "Copy it from another node", mode=0o644)
+
+
 def with_real_addresses(spec: ClusterSpec, tunnel: Tunnel | None) -> ClusterSpec:
     """Return the configuration with the addresses at which the nodes can be reached without the tunnel."""
     peers = tunnel.peers if tunnel else {}
@@ -88,14 +89,9 @@ def with_real_addresses(spec: ClusterSpec, tunnel: Tunnel | None) -> ClusterSpec
 
 def load(path: Path) -> Tunnel | None:
     """Return the saved list, or None if there is no tunnel. Raises SetupError or OSError."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=Tunnel)
-    except FileNotFoundError:
-        return None
-    except msgspec.MsgspecError as error:
-        raise SetupError(f"{path} is damaged: {error}", "Copy it from another node") from None
+    return PEERS.read(path)
 
 
 def save(path: Path, tunnel: Tunnel) -> None:
     path.parent.mkdir(0o750, exist_ok=True)
-    write_atomically(RealDisk(), path, msgspec.json.encode(tunnel), mode=0o644)
+    PEERS.write(path, tunnel)

@@ -17,6 +17,7 @@ from hamail.core.quorum.lease import MS
 from hamail.core.state.apply import empty_state
 from hamail.core.timing import derive
 from hamail.daemon.watch import silences
+from hamail.system import stored_records
 from simulator.spec import cluster
 from tests.lab.waiting import looks
 from tests.steady import PATIENCE_S
@@ -171,13 +172,13 @@ def test_a_disk_that_hangs_and_then_fails_holds_nothing_up(node: Observer, tmp_p
     released = threading.Event()
     writes = []
 
-    def hang(*arguments) -> None:
+    def hang(*arguments, **_options) -> None:
         writes.append(arguments)
         released.wait(PATIENCE_S)
         raise OSError
 
     with monkeypatch.context() as patch:
-        patch.setattr(silences, "write_atomically", hang)
+        patch.setattr(stored_records, "write_atomically", hang)
         for silent_ms in (1000, 2000):
             node.hear(silent_ms)
             node.recorder.save_if_due()

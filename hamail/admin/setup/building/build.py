@@ -9,7 +9,6 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -34,10 +33,10 @@ from hamail.services import dovecot_commands
 from hamail.services.base.setup_host import Machine
 from hamail.services.docker import engine
 from hamail.services.postfix import commands as postfix_commands
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.packages import dpkg
 from hamail.system.packages.dpkg import installed_packages
+from hamail.system.stored_records import EssentialRecord
 
 RECORD = ".build"  # In /etc/hamail. It holds a token.
 PROGRAMS = {"postfix": postfix_commands.POSTCONF, "dovecot": dovecot_commands.DOVECONF}
@@ -54,14 +53,11 @@ class BuildRecord(Struct, frozen=True, kw_only=True):
     is_built: bool = False
 
 
+_BUILD = EssentialRecord(BuildRecord, "Remove it, and join with a new token and --build")
+
+
 def load_record(etc: Path) -> BuildRecord | None:
-    try:
-        return msgspec.json.decode((etc / RECORD).read_bytes(), type=BuildRecord)
-    except FileNotFoundError:
-        return None
-    except msgspec.MsgspecError as error:
-        hint = "Remove it, and join with a new token and --build"
-        raise SetupError(f"{etc / RECORD} is damaged: {error}", hint) from None
+    return _BUILD.read(etc / RECORD)
 
 
 def token_to_use(etc: Path, given: Token | None) -> Token | None:
@@ -112,7 +108,7 @@ class Build:
 
     def _save(self, record: BuildRecord) -> None:
         self._etc.mkdir(0o755, parents=True, exist_ok=True)
-        write_atomically(RealDisk(), self._etc / RECORD, msgspec.json.encode(record), mode=0o600)
+        _BUILD.write(self._etc / RECORD, record)
 
     def _send(self, request: bytes) -> bytes:
         return access.send(self._machine, self.token, self._spec.nodes[self._node].address, request)

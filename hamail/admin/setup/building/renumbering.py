@@ -9,16 +9,15 @@ import contextlib
 import re
 from collections.abc import Mapping, Sequence
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.setup.migration.owner_ids import RENUMBER_SCRIPT, IdChange, affected_units, plan_id_changes
 from hamail.admin.twin import accounts
 from hamail.services.base.setup_host import Machine
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.mounts import NETWORK_FILE_SYSTEMS, parse_line
 from hamail.system.programs import read_head
+from hamail.system.stored_records import EssentialRecord
 from hamail.system.text.shell import shell_words
 
 JOURNAL = "/var/lib/hamail-renumbering.json"
@@ -31,6 +30,11 @@ class Journal(Struct):
     affected: list[str]  # The units that run with an old ID.
     running: list[str]  # The services to start again afterwards, because a restart of D-Bus ends others too.
     disks: list[str] = []  # The mount points that are searched besides the usual ones.
+
+
+_JOURNAL = EssentialRecord(
+    Journal, "Some files may still have the former IDs of their owners. Install this machine again"
+)
 
 
 def plan(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int]) -> list[IdChange]:
@@ -90,15 +94,15 @@ def apply(machine: Machine, uids: Mapping[str, int], gids: Mapping[str, int], di
 
 
 def _save(machine: Machine, journal: Journal) -> None:
-    write_atomically(RealDisk(), machine.path(JOURNAL), msgspec.json.encode(journal))
+    _JOURNAL.write(machine.path(JOURNAL), journal)
 
 
 def _finish(machine: Machine) -> None:
     """Carry out the changes in the journal, restart the affected services, and delete the journal."""
     file = machine.path(JOURNAL)
-    if not file.exists():
+    journal = _JOURNAL.read(file)
+    if journal is None:
         return
-    journal = msgspec.json.decode(file.read_bytes(), type=Journal)
     while journal.changes:
         change = journal.changes.pop(0)
         # With a prefix, usermod accepts an account that a service is using. Stopping the service first would not do,

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.local_databases import ReplicatedDatabase
@@ -17,8 +16,8 @@ from hamail.services.drbd.setup import NewResource
 from hamail.services.filesystem.setup import Storage
 from hamail.services.mail.setup import FolderMove, MailPlan, MailPlanner
 from hamail.system import locks, work_records
-from hamail.system.disk import RealDisk, write_atomically
-from hamail.system.errors import SetupError
+from hamail.system.disk import RealDisk
+from hamail.system.stored_records import EssentialRecord
 
 FILE_NAME = ".migration"
 SETUP_COMMANDS = ("init", "join")
@@ -113,6 +112,11 @@ class MigrationRecord(Struct, frozen=True, kw_only=True):
         return tuple(folder for folder in self.mail.folders if folder.path != folder.target)
 
 
+_MIGRATION = EssentialRecord(
+    MigrationRecord, "It describes an unfinished set-up. Find out where the mail is now, before you remove the file"
+)
+
+
 class RecordStore:
     """Saves, loads and locks the file that records a migration's progress. Methods raise SetupError, OSError."""
 
@@ -120,18 +124,11 @@ class RecordStore:
         self.path = etc / FILE_NAME
 
     def load(self) -> MigrationRecord | None:
-        try:
-            return msgspec.json.decode(
-                self.path.read_bytes(), type=MigrationRecord, dec_hook=lambda kind, text: kind(text)
-            )
-        except FileNotFoundError:
-            return None
-        except msgspec.MsgspecError as error:
-            raise SetupError(f"{self.path}, the record of an unfinished set-up, is damaged: {error}") from error
+        return _MIGRATION.read(self.path)
 
     def save(self, record: MigrationRecord) -> None:
         self.path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        write_atomically(RealDisk(), self.path, msgspec.json.encode(record, enc_hook=str))
+        _MIGRATION.write(self.path, record)
 
     def delete(self) -> None:
         """Delete the record, and the entry that makes `hamailctl status` list the set-up as unfinished."""
