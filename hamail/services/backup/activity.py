@@ -7,10 +7,10 @@ replaces aside in a folder. The program `tidy` regularly measures both, and free
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.system import locks
+from hamail.system.stored_records import HintRecord
 
 RUN = Path("/run/hamail-backup")
 
@@ -22,6 +22,9 @@ class Tidied(Struct, frozen=True, kw_only=True):
     took_s: float = 0  # How long it took to measure that.
     # The size of each entry of set-aside mail. An entry does not change, so it is measured once.
     set_aside_bytes: dict[str, int] = {}
+
+
+TIDIED = HintRecord(Tidied, durable=False)
 
 
 def turn_name(group: str, resource: str) -> str:
@@ -47,9 +50,7 @@ def running(group: str, resource: str) -> str:
 
 
 def last_tidied(group: str) -> Tidied:
-    with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(tidied_file(group).read_bytes(), type=Tidied)
-    return Tidied()
+    return TIDIED.read(tidied_file(group)) or Tidied()
 
 
 def held_bytes(group: str) -> int:

@@ -2,10 +2,9 @@
 
 import shlex
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.ocf.parameters import PREFIX, Kind, Parameter, absolute_path, parse
@@ -13,7 +12,7 @@ from hamail.services.backup.names import FIRST as FIRST  # noqa: PLC0414 - Other
 from hamail.services.base import records
 from hamail.services.job import intervals
 from hamail.system import locks
-from hamail.system.disk import RealDisk, read_own_file, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 from hamail.system.text.durations import parse_interval
 
 AGENT_NAME = "hamail:backup"
@@ -124,6 +123,9 @@ class BackupRecord(Struct, kw_only=True):
     test_warnings: list[str] = []  # What the last test has found to be just as wrong in the live store.
 
 
+_BACKUP_RECORD = RebuildableRecord(BackupRecord, own_file=True)
+
+
 def _record_file(mount: Path, resource: str) -> Path:
     return mount / records.RECORDS / f"{resource}.backup.json"
 
@@ -133,14 +135,12 @@ def load_record(mount: Path, resource: str) -> BackupRecord:
 
     `mount` is the first of the group's mount points in alphabetical order.
     """
-    with suppress(ValueError):
-        return msgspec.json.decode(read_own_file(_record_file(mount, resource), -1) or b"", type=BackupRecord)
-    return BackupRecord()
+    return _BACKUP_RECORD.read(_record_file(mount, resource)) or BackupRecord()
 
 
 def save_record(mount: Path, resource: str, record: BackupRecord) -> None:
     records.make_private_folder(mount / records.RECORDS)
-    write_atomically(RealDisk(), _record_file(mount, resource), msgspec.json.encode(record))
+    _BACKUP_RECORD.write(_record_file(mount, resource), record)
 
 
 @contextmanager

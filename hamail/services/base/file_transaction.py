@@ -4,7 +4,6 @@ The list of files is recorded before they are created. If a set-up is interrupte
 set-up uses this list to undo it first.
 """
 
-import json
 import os
 import shutil
 from pathlib import Path
@@ -13,8 +12,12 @@ from msgspec import Struct
 
 from hamail.system.disk import Owner, RealDisk, write_atomically
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import RebuildableRecord
 
 UNFINISHED_RECORD = ".setup-unfinished"
+
+# Without this list, nothing is removed, and the next set-up refuses to overwrite what is left.
+_CREATED = RebuildableRecord(list[Path], any_value=True)
 
 
 class NewFile(Struct, frozen=True, kw_only=True):
@@ -34,14 +37,9 @@ class FileTransaction:
 
     def recover(self) -> tuple[str, ...]:
         """Remove what an interrupted set-up has left, and return those paths. Raises SetupError."""
-        try:
-            text = self._record.read_text()
-        except FileNotFoundError:
+        if not self._record.exists():
             return ()
-        try:
-            paths = [Path(str(path)) for path in json.loads(text)]
-        except ValueError:
-            paths = []
+        paths = _CREATED.read(self._record) or []
         removed = tuple(str(path) for path in paths if path.exists())
         for path in reversed(paths):
             remove(path)
@@ -67,7 +65,7 @@ class FileTransaction:
             )
         try:
             self._folder.mkdir(mode=0o755, parents=True, exist_ok=True)
-            write_atomically(RealDisk(), self._record, json.dumps([str(path) for path in paths]).encode())
+            _CREATED.write(self._record, paths)
         except OSError as error:
             raise SetupError(f"{self._record}: cannot be written: {error.strerror}") from error
         self._created = paths

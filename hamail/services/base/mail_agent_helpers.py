@@ -9,7 +9,6 @@ A "note" is a small file in which an agent keeps state from one action to the ne
 
 import errno
 import ipaddress
-import json
 import re
 import signal
 import socket
@@ -21,7 +20,8 @@ from hamail.ocf import start_guard, systemd_units, unresponsive
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure, Outage
 from hamail.ocf.commands import require_program, run
-from hamail.ocf.saved_state import delete_note, read_note, write_note
+from hamail.ocf.notes import Note
+from hamail.ocf.saved_state import delete_note
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import FoundCause
 from hamail.services.base import tcp_sockets
@@ -46,6 +46,8 @@ WAITING_SEEN_MS = 15_000  # A waiting client counts for this long, in which the 
 RunProgram = Callable[..., str]  # Takes a program and its arguments, and returns the program's standard output.
 
 BOOT_POLL_S = 0.25
+
+_GREETED = Note(tuple[float, str])  # The time of the last good greeting, and the text "EPOCH OCCASION" from that time.
 
 
 class ProgramRunner:
@@ -168,8 +170,7 @@ class MailServerProfile:
         caller's, such as the last error in the log.
         """
         note = f"{self.note_name(call)}.greeted"
-        # The note has the time of the last good greeting, and the text "EPOCH OCCASION" from that time.
-        greeted_s, last_occasion = json.loads(read_note(note) or "[null, null]")
+        greeted_s, last_occasion = _GREETED.read(note) or (0, "")
         is_recent = last_occasion == f"{call.epoch} {occasion}" and 0 <= boottime_s() - greeted_s < GREETING_EVERY_S
         is_quiet = len(processes) <= QUIET_PROCESSES_MAX and not any(map(Process.is_stopped, processes))
         ports = [endpoint for endpoint in endpoints if not endpoint.startswith("/")]
@@ -180,7 +181,7 @@ class MailServerProfile:
         return True
 
     def record_greeting(self, call: Call, occasion: str = "") -> None:
-        write_note(f"{self.note_name(call)}.greeted", json.dumps([boottime_s(), f"{call.epoch} {occasion}"]))
+        _GREETED.write(f"{self.note_name(call)}.greeted", (boottime_s(), f"{call.epoch} {occasion}"))
 
     def fail_if_halted(self, master: Process, effect: str = "") -> None:
         if master.is_stopped():

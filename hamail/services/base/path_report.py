@@ -3,7 +3,6 @@
 A "path" is one way in which mail is used, such as receiving it or logging in.
 """
 
-import json
 from collections.abc import Callable
 
 from msgspec import to_builtins
@@ -11,7 +10,7 @@ from msgspec import to_builtins
 from hamail.core.model.resource_reports import CAUSE_OVERLOADED, CAUSE_REFUSING, CAUSES_THAT_PREVENT_A_START, PathFault
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Outage
-from hamail.ocf.saved_state import read_note, write_note
+from hamail.ocf.notes import Note
 from hamail.ocf.trouble import Trouble, combine, decode, encode
 from hamail.system.processes import boottime_s
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
@@ -22,6 +21,8 @@ UNCHECKED_S = 180.0  # After this long without a result of the check, the servic
 LEADING_CAUSES = ("storage-full", "logins-used-up")
 # These causes get no remedy, so they must not hide the other faults.
 TRAILING_CAUSES = (CAUSE_OVERLOADED, CAUSE_REFUSING)
+
+_LAST_CHECK = Note(tuple[float, str])  # The time of the last result, and its encoded troubles.
 
 
 class PathReport:
@@ -89,12 +90,11 @@ def check_in_child(call: Call, note: str, check: Callable[[], Trouble | None], s
         result = run_with_deadline(lambda: encode(filter(None, [check()])), seconds)
     except (ProbeFailed, ProbeHung) as error:
         call.warn(f"the check of what clients get has no result: {error}")
-        last_check = json.loads(read_note(note) or "null")
         # Without an earlier result, the time counts from now. "[]" is the encoded form of no trouble.
-        checked_s, result = last_check or (boottime_s(), "[]")
-        write_note(note, json.dumps([checked_s, result]))
+        checked_s, result = _LAST_CHECK.read(note) or (boottime_s(), "[]")
+        _LAST_CHECK.write(note, (checked_s, result))
         if boottime_s() - checked_s > UNCHECKED_S:
             return Trouble("unwatched", f"hamail cannot check whether its clients are served: {error}")
     else:
-        write_note(note, json.dumps([boottime_s(), result]))
+        _LAST_CHECK.write(note, (boottime_s(), result))
     return next(iter(decode(result)), None)

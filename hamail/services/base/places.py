@@ -14,8 +14,8 @@ import msgspec
 
 from hamail.services.base.records import RECORD_LOCK_WAIT_S, RECORDS, make_private_folder
 from hamail.system import locks
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.private_folders import is_own_folder
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 
 RECORD = f"{RECORDS}/places.json"
 
@@ -72,14 +72,17 @@ class _Record(msgspec.Struct):
     places: list[str]
 
 
+_PLACES = EssentialRecord(_Record, "Repair or remove it", indented=True, ends_line=True)
+
+
 def recorded(mount: Path) -> Places | None:
     """Return the places that a mount point has recorded, or None if it is no plain disk. Raises OSError."""
     file = mount / RECORD
     try:
-        stored = msgspec.json.decode(file.read_bytes(), type=_Record) if is_own_folder(file.parent) else None
+        stored = _PLACES.read(file) if is_own_folder(file.parent) else None
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, UnusableRecord) as error:
         problem = f"the list of mail folders is damaged, so repair or remove {file}: {error}"
         raise OSError(errno.EBADMSG, problem) from None
     return Places(stored.places) if stored and Path(stored.mount) == mount else None
@@ -95,7 +98,7 @@ def record(mount: Path, paths: Iterable[Path]) -> None:
     make_private_folder(file.parent)
     with locks.locked(file.with_suffix(".lock"), wait_s=RECORD_LOCK_WAIT_S):
         stored = _Record(str(mount), sorted(map(str, wanted.union(recorded(mount) or ()))))
-        write_atomically(RealDisk(), file, msgspec.json.format(msgspec.json.encode(stored)) + b"\n")
+        _PLACES.write(file, stored)
 
 
 def forget(mount: Path) -> None:

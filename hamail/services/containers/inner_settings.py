@@ -3,12 +3,12 @@
 doctor's own inspection is too confined to enter a container.
 """
 
-import json
 from collections.abc import Iterator
 from contextlib import suppress
 
 from hamail.core.model.machine_facts import TEXT_CHARS_MAX, ProgramFacts
-from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
+from hamail.ocf.notes import Note
+from hamail.ocf.saved_state import delete_note, read_note_time_s, write_note
 from hamail.services import dovecot_commands
 from hamail.services.containers import mail_queue
 from hamail.services.docker import inside, running
@@ -24,6 +24,8 @@ PROBLEM = "problem"
 KEY_STORES = ("redis-server", "valkey-server")
 _NOTE = "containers-settings"
 _NOTED = "containers-settings-time"
+
+_VALUES = Note(dict[str, str])
 
 
 def forget() -> None:
@@ -48,7 +50,7 @@ def record_if_due(containers: list[Container], postfix: mail_queue.Postfix | Non
         pass  # The suite has another program for its mailboxes.
     except ProgramError as error:
         values[PROBLEM] = f"Dovecot's settings cannot be read: {error}"
-    write_note(_NOTE, json.dumps(values))
+    _VALUES.write(_NOTE, values)
 
 
 def _forgetful_stores(containers: list[Container]) -> Iterator[str]:
@@ -70,5 +72,5 @@ def _lacks_log(process: Process) -> bool:
 
 def noted() -> ProgramFacts:
     """Return no settings unless the stack runs on this node."""
-    values = json.loads(read_note(_NOTE) or "{}")
+    values = _VALUES.read(_NOTE) or {}
     return ProgramFacts(settings={name: value[:TEXT_CHARS_MAX] for name, value in values.items()})

@@ -4,7 +4,6 @@ A "back end" is a port or socket that Postfix connects to, such as that of a fil
 suspends that route for five minutes. A flush ends that at once.
 """
 
-import json
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -13,7 +12,8 @@ from typing import NamedTuple
 
 from hamail.ocf import measurements
 from hamail.ocf.agent import Call
-from hamail.ocf.saved_state import delete_note, read_note, write_note
+from hamail.ocf.notes import Note
+from hamail.ocf.saved_state import delete_note
 from hamail.services.containers import memory
 from hamail.services.docker import running
 from hamail.services.postfix import commands, diagnose, facts, settings, waiting_mail
@@ -30,6 +30,8 @@ _TCP_LISTENS, _UNIX_LISTENS = "0A", "00010000"  # The state in /proc/net/tcp, an
 _SETTINGS = "containers-postfix"  # The note with the cached settings.
 _FLUSHED = "containers-flushed"  # The note with the occasion of the last flush.
 
+_OCCASION = Note(tuple[str, list[str], bool])  # The reasons for the last flush.
+
 
 class Postfix(NamedTuple):
     """What the agent needs to know of the running Postfix."""
@@ -40,6 +42,9 @@ class Postfix(NamedTuple):
     back_ends: list[str]
     paused: str  # The setting with which an administrator keeps mail in the queue, or "".
     soft_bounce: str
+
+
+_POSTFIX = Note(Postfix)
 
 
 def forget() -> None:
@@ -55,13 +60,13 @@ def find_postfix(max_age_s: float = READ_AGAIN_S) -> Postfix | None:
     """Return None while no container runs a Postfix whose settings can be read."""
     with suppress(ProgramError, OSError):
         master = str(commands.installation().server)
-        known = Postfix(*json.loads(read_note(_SETTINGS))) if read_note(_SETTINGS) else None
+        known = _POSTFIX.read(_SETTINGS)
         if known is None or known.master != master or boottime_s() - known.read_s >= max_age_s:
             instance = settings.read_instance(ask, commands.config_in_use())
             paused = waiting_mail.pausing_setting(instance)
             back_ends = sorted({POSTFIX_ITSELF, *back_ends_of(instance)})
             known = Postfix(master, boottime_s(), instance.queue, back_ends, paused, instance.value("soft_bounce"))
-            write_note(_SETTINGS, json.dumps(known))
+            _POSTFIX.write(_SETTINGS, known)
         return known
     return None
 
@@ -111,9 +116,9 @@ def tend(call: Call, postfix: Postfix, processes: Iterable[Process], *, is_well:
     The reasons are a start of Postfix, a change among its back ends, and a test mail that `is_late` or no longer is.
     """
     listening = sorted(listeners(processes).intersection(postfix.back_ends))
-    occasion = json.dumps([postfix.master, listening, is_late])
-    if read_note(_FLUSHED) != occasion:
-        write_note(_FLUSHED, occasion)
+    occasion = (postfix.master, listening, is_late)
+    if _OCCASION.read(_FLUSHED) != occasion:
+        _OCCASION.write(_FLUSHED, occasion)
         flush()
     elif is_well and not is_late:
         memory.change(call, back_ends=listening)

@@ -9,9 +9,9 @@ from msgspec import Struct
 from hamail.ocf.agent import Call
 from hamail.services.base.records import RECORDS
 from hamail.services.docker.blueprint import Blueprint
-from hamail.system.disk import RealDisk, read_own_file, write_atomically
 from hamail.system.errors import HamailError
 from hamail.system.private_folders import make_private_folder
+from hamail.system.stored_records import HintRecord
 
 FILE = "containers-agent"
 
@@ -26,16 +26,16 @@ class Memory(Struct, frozen=True, kw_only=True):
     old_ids: list[str] = []  # The containers that these replace. It is empty once the new ones exist.
 
 
+_MEMORY = HintRecord(Memory, own_file=True)
+
+
 def folder(call: Call) -> Path | None:
     return next((Path(point, RECORDS) for point in call.meta("hamail_mounts").splitlines()), None)
 
 
 def load(call: Call) -> Memory:
     records = folder(call)
-    try:
-        return msgspec.json.decode((records and read_own_file(records / FILE, -1)) or b"{}", type=Memory)
-    except (OSError, msgspec.MsgspecError):
-        return Memory()
+    return (_MEMORY.read(records / FILE) if records else None) or Memory()
 
 
 def change(call: Call, **values: object) -> bool:
@@ -46,5 +46,5 @@ def change(call: Call, **values: object) -> bool:
     if records and new != old:
         with suppress(HamailError, OSError):
             make_private_folder(records)
-            write_atomically(RealDisk(), records / FILE, msgspec.json.encode(new))
+            _MEMORY.write(records / FILE, new)
     return load(call) == new

@@ -4,7 +4,6 @@ The active node asks itself, and NAT gives that one connection a foreign address
 suite trusts the nodes. Each test has another address, so the suite's fail2ban never counts enough refusals for a ban.
 """
 
-import json
 import os
 import socket
 from contextlib import ExitStack
@@ -15,6 +14,7 @@ from hamail.core.model.resource_reports import CAUSE_OPEN_RELAY
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Failure
+from hamail.ocf.notes import Note
 from hamail.ocf.trouble import Trouble
 from hamail.services.containers import network
 from hamail.services.docker import engine, mail_ports
@@ -48,6 +48,9 @@ class Answer(NamedTuple):
     def refuses(self) -> bool:
         """False also for a refusal with another reason, such as greylisting, which could hide an open relay."""
         return self.code >= 400 and "relay" in self.text.lower()
+
+
+_LAST_ANSWER = Note(Answer)
 
 
 class _StrangersSession(MailSession):
@@ -114,11 +117,8 @@ def _addresses(call: Call) -> list[str]:
 
 
 def last_answer() -> Answer | None:
-    try:
-        answer = Answer(*json.loads(saved_state.read_note(_ANSWER)))
-    except ValueError:
-        return None
-    return answer if boottime_s() - answer.at_s < FRESH_S else None
+    answer = _LAST_ANSWER.read(_ANSWER)
+    return answer if answer and boottime_s() - answer.at_s < FRESH_S else None
 
 
 def _current_answer(call: Call) -> Answer:
@@ -128,7 +128,7 @@ def _current_answer(call: Call) -> Answer:
     elif answer.is_open or boottime_s() - answer.at_s >= EVERY_S:
         answers = map(ask, _addresses(call))
         answer = max(answers, key=lambda one: (one.is_open, bool(one.code), not one.refuses), default=answer)
-    saved_state.write_note(_ANSWER, json.dumps(answer))
+    _LAST_ANSWER.write(_ANSWER, answer)
     return answer
 
 

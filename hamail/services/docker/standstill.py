@@ -5,7 +5,6 @@ before the first change until after the last. It goes by names, which outlast a 
 HamailError or OSError, and can be repeated.
 """
 
-import json
 from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,7 +13,8 @@ from typing import NamedTuple
 from hamail.ocf import unit_inhibit
 from hamail.services.docker import api, running
 from hamail.services.docker.engine import Container
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import RealDisk
+from hamail.system.stored_records import EssentialRecord
 
 RECORD = unit_inhibit.STOPPED / "containers.json"
 NEVER = "no"  # The restart policy with which Docker never starts a container.
@@ -27,11 +27,13 @@ class Former(NamedTuple):
     was_running: bool
 
 
+_POLICIES = EssentialRecord(
+    dict[str, Former], "Remove it, and create the containers again, which restores their restart policies"
+)
+
+
 def recorded() -> dict[str, Former]:
-    try:
-        return {name: Former(*former) for name, former in json.loads(RECORD.read_bytes()).items()}
-    except FileNotFoundError:
-        return {}
+    return _POLICIES.read(RECORD) or {}
 
 
 def begin(containers: Collection[Container], limit_s: float) -> None:
@@ -45,7 +47,7 @@ def begin(containers: Collection[Container], limit_s: float) -> None:
         now = Former(container.restart_policy, container in to_stop or not container.is_stopped_by_hand)
         if container.name not in record or container.restart_policy != NEVER:
             record[container.name] = record.get(container.name, now)._replace(policy=now.policy)
-    write_atomically(RealDisk(), RECORD, json.dumps(record).encode())
+    _POLICIES.write(RECORD, record)
     for container in (*lasting, *to_stop):
         _set_policy(container.name, NEVER)
 

@@ -4,11 +4,10 @@ Sessions can outlive their master process and keep writing to mailboxes. So a st
 left, and only then can the storage move.
 """
 
-import json
 import re
 import signal
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -26,7 +25,6 @@ from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import PREPARE_STORAGE, Code, Failure
 from hamail.ocf.commands import require_program, run
 from hamail.ocf.parameters import Kind, Parameter, Value, absolute_path
-from hamail.ocf.saved_state import read_note, write_note
 from hamail.services.base import mail_agent_helpers, spare_memory
 from hamail.services.base.mail_agent_helpers import CONNECTION_FAILURES, KILL_WAIT_S
 from hamail.services.dovecot import diagnose, uid_raise
@@ -36,13 +34,13 @@ from hamail.services.dovecot.greetings import check_greeting, listeners_to_check
 from hamail.services.dovecot.instance import (
     FOLDER_KEYS,
     MASTER_PROGRAMS,
+    SAVED_SETTINGS,
     SERVER,
     STOCK_IMAP,
     UNIT,
     DovecotSettings,
     cached_settings,
     check_session,
-    decode_settings,
     drop_in_name,
     find_master,
     find_processes,
@@ -170,7 +168,7 @@ def start(call: Call) -> None:
     settings = cached_settings(call) or read_settings(call)
     SERVER.wait_for_systemd(call, settings.unit)
     master = find_master(settings)
-    former_settings = decode_settings(read_note(SERVER.note_name(call))) or settings
+    former_settings = SAVED_SETTINGS.read(SERVER.note_name(call)) or settings
     if master is not None and SERVER.is_started_externally(call, [master]):
         stop_all_processes(call, former_settings)
         master = None
@@ -188,7 +186,7 @@ def start(call: Call) -> None:
     master = find_master(settings)
     if master is None:
         raise Failure(Code.GENERIC, f"Dovecot's port answers, but no master runs in {settings.base}")
-    write_note(SERVER.note_name(call), json.dumps(asdict(replace(settings, group=master.group()))))
+    SAVED_SETTINGS.write(SERVER.note_name(call), replace(settings, group=master.group()))
     mail_agent_helpers.report_to_executor(call, [master], settings.unit)
 
 
@@ -381,7 +379,7 @@ def read_and_cache_settings(call: Call) -> DovecotSettings:
 
 
 def cache_settings(call: Call, settings: DovecotSettings, mark: str) -> DovecotSettings:
-    saved_state.cache_result(SERVER.settings_cache_name(call), json.dumps(asdict(settings)), mark)
+    saved_state.cache_result(SERVER.settings_cache_name(call), SAVED_SETTINGS.as_text(settings), mark)
     return settings
 
 

@@ -5,7 +5,6 @@ leaves an empty lock that shuts the user out for two minutes. So the program is 
 outlives the check, and that counts as a part of the service for the executor. Only one runs at a time.
 """
 
-import json
 import os
 import re
 import select
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.ocf import saved_state
+from hamail.ocf.notes import Note
 from hamail.system.patience import stretched_s
 from hamail.system.processes import Process, boottime_s, find, wait_gone
 from hamail.system.programs import CLEAN_ENVIRONMENT, Result
@@ -27,6 +27,8 @@ STUCK_S = 300.0  # After this time a session gets SIGTERM, on which Dovecot ends
 OUTPUT_BYTES = 16 << 10
 CANNOT_RUN = 127  # The exit code that is reported if the program cannot be started.
 _REPLY = re.compile(rb"(?m)^a \w+ .*\n")  # The tagged IMAP reply to the request, such as "a OK done".
+
+_PROGRAM = Note(tuple[int, int, str, float])  # Its pid and start ticks, the mailbox, and when the session began.
 
 
 class NoSession(TimeoutError):
@@ -76,8 +78,8 @@ class CheckSession(NamedTuple):
         return [process for process in candidates if process and process.alive()]
 
     def unfinished(self) -> Unfinished | None:
-        with suppress(ValueError):
-            pid, start_ticks, folder, began_s = json.loads(saved_state.read_note(self._program_note))
+        if noted := _PROGRAM.read(self._program_note):
+            pid, start_ticks, folder, began_s = noted
             return Unfinished(Process(pid, start_ticks), folder, began_s)
         return None
 
@@ -104,8 +106,7 @@ class CheckSession(NamedTuple):
             return
         with child:
             if process := find(child.pid):
-                noted = [process.pid, process.start_ticks, folder, boottime_s()]
-                saved_state.write_note(self._program_note, json.dumps(noted))
+                _PROGRAM.write(self._program_note, (process.pid, process.start_ticks, folder, boottime_s()))
             output = _follow(child, request)
         self.forget()
         os.write(answer, b"%d\n%s" % (child.returncode, output))

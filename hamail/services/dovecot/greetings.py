@@ -1,16 +1,21 @@
 """Chooses the listeners that the Dovecot agent checks, and checks their greetings."""
 
-import json
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 
 from hamail.ocf import measurements
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Failure
-from hamail.ocf.saved_state import write_note
 from hamail.services.base.mail_agent_helpers import REFUSED_RETRY_S
-from hamail.services.dovecot.instance import SERVER, STOCK_IMAP, DovecotSettings, find_master, read_settings
+from hamail.services.dovecot.instance import (
+    SAVED_SETTINGS,
+    SERVER,
+    STOCK_IMAP,
+    DovecotSettings,
+    find_master,
+    read_settings,
+)
 from hamail.services.dovecot.login import pop3_command
 from hamail.services.dovecot.settings import Listener
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, expect_220, expect_imap_ok, wait_for
@@ -54,7 +59,7 @@ def check_greeting(
             # Both the old and the newly configured listeners failed. If the old listener was merely busy, report its
             # error, because Dovecot may not have loaded the edited configuration yet.
             raise (second_error if error.kind in retried_kinds else error) from None
-        write_note(SERVER.note_name(call), json.dumps(asdict(reread)))
+        SAVED_SETTINGS.write(SERVER.note_name(call), reread)
         return reread
     return settings
 

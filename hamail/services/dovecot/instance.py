@@ -1,13 +1,12 @@
 """Finds the settings and the processes of the Dovecot that the agent runs."""
 
-import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from hamail.ocf import saved_state, systemd_units
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
-from hamail.ocf.saved_state import read_note
+from hamail.ocf.notes import Note
 from hamail.services.base import mail_agent_helpers
 from hamail.services.base.mail_agent_helpers import MailServerProfile, ProgramRunner
 from hamail.services.dovecot import settings as dovecot_settings
@@ -45,6 +44,11 @@ class DovecotSettings:
     listeners: tuple[Listener, ...] = (Listener("imap", STOCK_IMAP),)
 
 
+# Settings that an older hamail saved have no listeners, so they get the default listener. `check_greeting` reads the
+# real listeners if the default one does not answer.
+SAVED_SETTINGS = Note(DovecotSettings)
+
+
 def read_settings(call: Call) -> DovecotSettings:
     return settings_in(call, read_config(call, *FOLDER_KEYS, *LISTENER_KEYS))
 
@@ -80,24 +84,9 @@ def mark_of_settings(call: Call) -> str:
     return "" if ask.last.code else printed
 
 
-def decode_settings(text: str | None) -> DovecotSettings | None:
-    """Return the settings that were saved as JSON, or None if the text is missing or damaged.
-
-    Settings that an older hamail saved have no listeners, so they get the default listener. `check_greeting` reads the
-    real listeners if the default one does not answer.
-    """
-    try:
-        values = dict(json.loads(text or ""))
-        values.pop("ports", None)
-        settings = DovecotSettings(**values)
-        return replace(settings, listeners=tuple(Listener(*fields) for fields in settings.listeners))
-    except (ValueError, TypeError):
-        return None
-
-
 def cached_settings(call: Call) -> DovecotSettings | None:
     """Return the cached settings, or None if the configuration has changed since they were read."""
-    return decode_settings(
+    return SAVED_SETTINGS.from_text(
         saved_state.cached_result(SERVER.settings_cache_name(call), Path(call.text("config_file")).parent)
     )
 
@@ -107,7 +96,7 @@ def settings_or_fallback(call: Call) -> DovecotSettings:
 
     The settings that were saved at the last start are preferred, because reading them is fast.
     """
-    if saved := decode_settings(read_note(SERVER.note_name(call))):
+    if saved := SAVED_SETTINGS.read(SERVER.note_name(call)):
         return saved
     if call.probe:
         # Use the cache instead of running doveconf, because this check runs twice a minute on a spare node.

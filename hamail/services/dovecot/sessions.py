@@ -11,11 +11,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-import msgspec
 from msgspec import Struct, field
 
 from hamail.ocf.codes import Failure, Outage
-from hamail.ocf.saved_state import read_note, write_note
+from hamail.ocf.notes import Note
 from hamail.ocf.trouble import Trouble
 from hamail.services.base import mail_log, outcomes
 from hamail.services.base.mail_log import LogLine, Position, quote
@@ -66,6 +65,9 @@ class Memory(Struct):
     failures: list[Attempt] = []  # The sessions that have failed since the last one that worked.
     users_with_errors: list[str] = []  # The users whose latest sessions have logged an error.
     regulars: RegularUsers = field(default_factory=RegularUsers)  # The record of refused logins.
+
+
+_MEMORY = Note(Memory)
 
 
 class Sessions(NamedTuple):
@@ -194,7 +196,7 @@ def check_sessions(
         earlier = [user for user in memory.users_with_errors if user not in reader.users_with_errors]
         with_errors = [*earlier, *reader.users_with_errors] if reader.users_with_errors else []
         memory.users_with_errors = with_errors[-USERS_WITH_ERRORS_KEPT:]
-    write_note(note, msgspec.json.encode(memory).decode())
+    _MEMORY.write(note, memory)
     troubles = _judge(memory, has_trial_failed)
     return Sessions(troubles, reader.has_errors, memory.users_with_errors, memory.served_s, reader.completed_s)
 
@@ -206,13 +208,11 @@ def note_explained(note: str) -> None:
     """
     memory = _load(note)
     memory.is_explained = True
-    write_note(note, msgspec.json.encode(memory).decode())
+    _MEMORY.write(note, memory)
 
 
 def _load(note: str) -> Memory:
-    with suppress(msgspec.MsgspecError):
-        return msgspec.json.decode(read_note(note), type=Memory)
-    return Memory()
+    return _MEMORY.read(note) or Memory()
 
 
 def _new_lines(memory: Memory, unit: str, log: str) -> list[LogLine]:

@@ -5,7 +5,6 @@ The copier is the process that copies changed mailboxes to a distant server, the
 
 import ipaddress
 import re
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -28,6 +27,7 @@ from hamail.services.job.schedule import Job
 from hamail.system.host import Host
 from hamail.system.packages import package_manager
 from hamail.system.processes import boottime_s
+from hamail.system.stored_records import HintRecord
 
 FAR_PLAN = Path("/var/lib/hamail-far/plan.json")  # This file exists only on a far server.
 INSTALLED_FILE = Path(hamail.__file__)  # Each installation of hamail replaces this file.
@@ -43,6 +43,9 @@ class CopierNote(Struct, frozen=True):
     facts: FarFacts
     at_s: float  # When the copier wrote this note.
     failing_s: float = 0  # When the current error began, or 0.
+
+
+COPIER_NOTE = HintRecord(CopierNote, durable=False)
 
 
 def server_problem(text: str) -> str:
@@ -82,10 +85,9 @@ def start(call: Call) -> None:
 
 def _last_note(job: Job, server: str) -> CopierNote:
     """Return the copier's latest report, with an error in it if the copier has been silent for too long."""
+    note = COPIER_NOTE.read(scheduler.note_file(job, "far"))
     # Until the copier has written a report, its silence counts from the start of the resource.
-    note = CopierNote(FarFacts(server=server), scheduler.started_s(job))
-    with suppress(OSError, ValueError):
-        note = msgspec.json.decode(scheduler.note_file(job, "far").read_bytes(), type=CopierNote)
+    note = note or CopierNote(FarFacts(server=server), scheduler.started_s(job))
     if boottime_s() - note.at_s > 2 * PATIENCE_S:
         facts = replace(note.facts, error="the copier does not report", merge_running=False)
         return CopierNote(facts, at_s=note.at_s, failing_s=note.at_s)

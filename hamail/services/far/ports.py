@@ -16,7 +16,6 @@ from enum import Enum
 from ipaddress import ip_address
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -34,6 +33,7 @@ from hamail.system.errors import HamailError
 from hamail.system.host import Host
 from hamail.system.processes import boottime_s
 from hamail.system.programs import read_head
+from hamail.system.stored_records import EssentialRecord
 
 DAEMON_USER = "hamail"
 LEASE_S = 90  # The kernel ends a closure for a handover after this time, unless it is renewed.
@@ -54,6 +54,9 @@ class MailPorts(Struct, frozen=True, kw_only=True):
     numbers: list[int]
     addresses: list[str] = []  # If this is empty, the ports are closed at all addresses.
     are_forwarded: bool = False  # True if Docker passes their connections on to containers.
+
+
+_PORTS = EssentialRecord(MailPorts, "Remove it, and the copier will write it again")
 
 
 def folder_on(mount: Path) -> Path:
@@ -172,13 +175,10 @@ class Closure:
 
     @property
     def ports(self) -> MailPorts:
-        try:
-            return msgspec.json.decode(self._ports_file.read_bytes(), type=MailPorts)
-        except msgspec.DecodeError:
-            raise HamailError(f"{self._ports_file} is damaged") from None
+        return _PORTS.require(self._ports_file)
 
     def describe(self, ports: MailPorts) -> None:
-        _write_if_changed(self._ports_file, msgspec.json.encode(ports).decode())
+        _write_if_changed(self._ports_file, _PORTS.encode(ports).decode())
 
     @property
     def reason(self) -> Reason | None:

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-import msgspec
-
 from hamail.ocf import commands
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
@@ -21,8 +19,8 @@ from hamail.services.base import flag_files
 from hamail.services.companions import bind_mounts
 from hamail.services.storage_safety import containers
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.mounts import Mount, mounted_at
+from hamail.system.stored_records import HintRecord
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 
@@ -32,6 +30,9 @@ class KeptBind(NamedTuple):
     source: str  # The folder's path within the storage.
     options: str
     covers_mount: bool = False  # True if it lay over another file system, as when /home has a partition of its own.
+
+
+_BINDS = HintRecord(dict[str, KeptBind])
 
 
 def is_in_place(point: str, storage: Mount | None) -> bool:
@@ -97,11 +98,9 @@ def _file(device: str) -> Path:
 
 
 def _load(device: str) -> dict[str, KeptBind]:
-    with suppress(OSError, ValueError):
-        return msgspec.json.decode(_file(device).read_bytes(), type=dict[str, KeptBind])
-    return {}
+    return _BINDS.read(_file(device)) or {}
 
 
 def _save(device: str, binds: dict[str, KeptBind]) -> None:
     flag_files.PERSISTENT_FOLDER.mkdir(mode=0o700, exist_ok=True)
-    write_atomically(RealDisk(), _file(device), msgspec.json.encode(binds))
+    _BINDS.write(_file(device), binds)

@@ -16,7 +16,6 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
-import msgspec
 from msgspec import Struct
 
 from hamail.ocf import saved_state
@@ -25,9 +24,9 @@ from hamail.services.companions import bind_mounts
 from hamail.services.filesystem import mail_folders, rsync_runs
 from hamail.services.filesystem.mail_folders import MailFolder
 from hamail.system import mounts, real_paths
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.packages.package_manager import is_package_manager_running
+from hamail.system.stored_records import HintRecord
 
 PAUSE_NOTE = "places-paused"
 # The node itself needs what is below these folders, such as the settings in /etc/redis, so nothing there is covered.
@@ -66,7 +65,7 @@ class Places(Struct, frozen=True):
             return problems
         try:
             _saved_folder().mkdir(0o700, parents=True, exist_ok=True)
-            write_atomically(RealDisk(), self._file, msgspec.json.encode(self))
+            _PLACES.write(self._file, self)
         except OSError as error:
             return [f"{self._file}: {error.strerror}"]
         return []
@@ -135,6 +134,9 @@ class Places(Struct, frozen=True):
         return _saved_folder() / quote(self.mount_point, safe="")
 
 
+_PLACES = HintRecord(Places)  # The agent writes it again.
+
+
 def _for_paths(folders: Iterable[str], work: Callable[[Path], None]) -> list[str]:
     problems = []
     for folder in folders:
@@ -158,13 +160,7 @@ def _remove_mount_point(path: Path) -> None:
 
 def saved() -> list[Places]:
     """Return the places of all storages that this node has had, or has been a spare for."""
-    found = []
-    for file in sorted(_saved_folder().glob("%2F*")):
-        try:
-            found.append(msgspec.json.decode(file.read_bytes(), type=Places))
-        except (OSError, msgspec.DecodeError):
-            continue  # The agent writes it again.
-    return found
+    return [places for file in sorted(_saved_folder().glob("%2F*")) if (places := _PLACES.read(file)) is not None]
 
 
 def for_all_saved(work: Callable[[Places], list[str]]) -> list[str]:

@@ -6,8 +6,6 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.ocf import systemd_units
 from hamail.ocf.codes import Code, Failure
 from hamail.services.job import schedule, scheduler, units
@@ -99,4 +97,4 @@ def _attempt(job: Job) -> str:
 
 
 if __name__ == "__main__":
-    run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job))
+    run(schedule.SETTINGS.require(Path(sys.argv[1])))

@@ -7,21 +7,19 @@ systemd, such as "Sun 03:30".
 import os
 import re
 import time
-from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 from msgspec import Struct
 
 from hamail.ocf import commands
 from hamail.ocf.codes import Code, Failure
 from hamail.services.base.records import RECORDS
-from hamail.system.disk import RealDisk, read_own_file, write_atomically
 from hamail.system.open_files import open_descriptor
 from hamail.system.private_folders import former_ownership, protect_entries
+from hamail.system.stored_records import EssentialRecord, RebuildableRecord
 from hamail.system.text.times import utc_offset_s
 
 DAY_S = 86_400
@@ -78,6 +76,11 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def file(self) -> Path:
         return Path(self.mounts[0], RECORDS, f"{self.name}.job.json")
+
+
+_RECORD = RebuildableRecord(Record, own_file=True)
+RECORD_IN_RUN = RebuildableRecord(Record, durable=False)
+SETTINGS = EssentialRecord(Job, "The agent writes it again when it starts the job")
 
 
 class Calendar(NamedTuple):
@@ -195,9 +198,7 @@ def is_due(job: Job, record: Record, now: float, up_since: float) -> bool:
 
 def load(file: Path) -> Record | None:
     """Read a job's record, or return None if it is missing or damaged."""
-    with suppress(ValueError):
-        return msgspec.json.decode(read_own_file(file, -1) or b"", type=Record)
-    return None
+    return _RECORD.read(file)
 
 
 def save(job: Job, record: Record) -> None:
@@ -212,4 +213,4 @@ def save(job: Job, record: Record) -> None:
         os.fchmod(folder, 0o700)
         file = Path(f"/proc/self/fd/{folder}", job.file.name)
         file.with_name(f"{file.name}.new").unlink(missing_ok=True)
-        write_atomically(RealDisk(), file, msgspec.json.encode(record))
+        _RECORD.write(file, record)

@@ -23,7 +23,6 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.services.job import schedule, units
 from hamail.services.job.schedule import Job, Record
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.mounts import is_subvolume, mounted_at
 from hamail.system.packages import package_manager
 from hamail.system.processes import boottime_s
@@ -61,7 +60,7 @@ def note_file(job: Job, topic: str) -> Path:
 
 def remember(job: Job, record: Record) -> None:
     """Write the copy of the job's record in /run."""
-    write_atomically(RealDisk(), note_file(job, "record"), msgspec.json.encode(record), durable=False)
+    schedule.RECORD_IN_RUN.write(note_file(job, "record"), record)
 
 
 def started_s(job: Job) -> float:
@@ -202,7 +201,7 @@ def _launch_if_due(job: Job, record: Record, now: float) -> None:
 
 def launch(job: Job, program: EntryPoint = EntryPoint.JOB) -> None:
     """Start the runner. It writes the record to the mail disk, and runs the job if an attempt is noted there."""
-    note_file(job, "settings").write_bytes(msgspec.json.encode(job))
+    note_file(job, "settings").write_bytes(schedule.SETTINGS.encode(job))
     saved_state.write_note(note(job, "launched"))
     command = transient.job(
         f"hamail-job-{job.group}:{job.name}.service",

@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeAlias
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -21,7 +20,7 @@ from hamail.core.wording.render import format_bytes
 from hamail.services.base.records import RECORD_LOCK_WAIT_S, RECORDS, make_private_folder
 from hamail.services.mail.drop_advice import advise
 from hamail.system import locks
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 ACCEPT_COMMAND = lost_mail.ACCEPT_COMMAND
 BACKUPS = "backups"
@@ -114,6 +113,11 @@ class Marker(Struct, kw_only=True):
 
     histories: dict[str, History] = {}
     fluctuating: list[str] = []  # The parts whose users fetch and delete their mail. Only their users are compared.
+
+
+# Each observer fills an empty history again, from the earlier backups or from the far copy's states.
+_MARKER = RebuildableRecord(Marker)
+_USER_PEAKS = RebuildableRecord(dict[str, UserPeak])
 
 
 def is_sharp(before: Tally, now: Tally, *, is_domain: bool = False) -> bool:
@@ -255,14 +259,12 @@ def _user_peaks_file(mount: Path, observer: str) -> Path:
 
 
 def _user_peaks(mount: Path, observer: str) -> dict[str, UserPeak]:
-    with suppress(FileNotFoundError, ValueError):
-        return msgspec.json.decode(_user_peaks_file(mount, observer).read_bytes(), type=dict[str, UserPeak])
-    return {}
+    return _USER_PEAKS.read(_user_peaks_file(mount, observer)) or {}
 
 
 def _save_user_peaks(mount: Path, observer: str, peaks: dict[str, UserPeak]) -> None:
     with suppress(OSError):  # They only make the advice better.
-        write_atomically(RealDisk(), _user_peaks_file(mount, observer), msgspec.json.encode(peaks))
+        _USER_PEAKS.write(_user_peaks_file(mount, observer), peaks)
 
 
 def _note_user_peaks(mount: Path, observer: str, mails: Mapping[str, int], today: int) -> None:
@@ -317,9 +319,7 @@ def _marker_file(mount: Path) -> Path:
 
 
 def _load(mount: Path) -> Marker:
-    with suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
-        return msgspec.json.decode(_marker_file(mount).read_bytes(), type=Marker)
-    return Marker()
+    return _MARKER.read(_marker_file(mount)) or Marker()
 
 
 @contextmanager
@@ -331,13 +331,12 @@ def _changing(mount: Path, *, may_fail: bool = False) -> Iterator[Marker]:
     make_private_folder(mount / RECORDS)
     with locks.locked(mount / RECORDS, wait_s=RECORD_LOCK_WAIT_S):
         marker = _load(mount)
-        stored = msgspec.json.encode(marker)
+        stored = _MARKER.encode(marker)
         yield marker
-        changed = msgspec.json.encode(marker)
-        if changed == stored:
+        if _MARKER.encode(marker) == stored:
             return
         try:
-            write_atomically(RealDisk(), _marker_file(mount), changed)
+            _MARKER.write(_marker_file(mount), marker)
         except OSError as error:
             if not may_fail or error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise

@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -22,9 +21,9 @@ from hamail.services.base.records import RECORD_LOCK_WAIT_S, RECORDS, make_priva
 from hamail.services.mail import missed_mails
 from hamail.services.mail.missed_mails import MissedMails
 from hamail.system import locks
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.private_folders import is_own_folder, is_private_folder
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 from hamail.system.text.shell import shell_words
 
 FAR_COPY = lost_mail.FAR_COPY
@@ -83,6 +82,11 @@ class Loss(Struct, frozen=True, kw_only=True):
         verb = "are" if self.mails > 1 else "is"
         purpose = "To restore that" if self.kept_in else "To search for a copy"
         return f"{amount}{owner} {verb} {self.whereabouts}, because {self.cause}. {purpose}, run: {self.remedy}"
+
+
+# These need no remedy, because damage is reported as a loss of unknown mail, which ends like any other.
+_NOTES = EssentialRecord(list[Loss], remedy="")
+_SENTENCES = EssentialRecord(dict[str, str], remedy="")
 
 
 def note(mount: Path, loss: Loss, missed: MissedMails | None = None) -> None:
@@ -151,9 +155,9 @@ def note_in(folder: Path, loss: Loss) -> None:
     loss = replace(loss, noticed_at=loss.noticed_at or time.time())
     if loss == earlier:
         return
-    _write(folder / NOTES, [*(known for known in notes if known is not earlier), loss])
+    _NOTES.write(folder / NOTES, [*(known for known in notes if known is not earlier), loss])
     if is_entry(loss.kept_in):
-        _write(folder / SENTENCES, _sentences(folder) | {loss.key: loss.describe()})
+        _SENTENCES.write(folder / SENTENCES, _sentences(folder) | {loss.key: loss.describe()})
 
 
 def end(mount: Path, kept_in: str, key: str) -> None:
@@ -168,9 +172,11 @@ def end(mount: Path, kept_in: str, key: str) -> None:
 def _end(mount: Path, kept_in: str, key: str) -> None:
     folder = _folder_of(mount, kept_in)
     if is_entry(kept_in):
-        _write(folder / SENTENCES, {other: text for other, text in _sentences(folder).items() if other != key})
+        _SENTENCES.write(
+            folder / SENTENCES, {other: text for other, text in _sentences(folder).items() if other != key}
+        )
     else:
-        _write(folder / NOTES, [loss for loss in _read(folder, kept_in) if not _is_about(loss, kept_in, key)])
+        _NOTES.write(folder / NOTES, [loss for loss in _read(folder, kept_in) if not _is_about(loss, kept_in, key)])
         missed_mails.remove(mount, kept_in, key)
 
 
@@ -240,26 +246,18 @@ def _locked(mount: Path) -> AbstractContextManager[int]:
     return locks.locked(mount / RECORDS, wait_s=RECORD_LOCK_WAIT_S)
 
 
-def _write(file: Path, content: list[Loss] | dict[str, str]) -> None:
-    write_atomically(RealDisk(), file, msgspec.json.encode(content))
-
-
 def _sentences(folder: Path) -> dict[str, str]:
     try:
-        return msgspec.json.decode((folder / SENTENCES).read_bytes(), type=dict[str, str])
-    except FileNotFoundError:
-        return {}
-    except ValueError:
+        return _SENTENCES.read(folder / SENTENCES) or {}
+    except UnusableRecord:
         return {"": f"Some mail may be only in {folder}."}
 
 
 def _read(folder: Path, name: str) -> list[Loss]:
     """Return all notes in the folder that has those about `name`."""
     try:
-        notes = msgspec.json.decode((folder / NOTES).read_bytes(), type=list[Loss])
-    except FileNotFoundError:
-        notes = []
-    except ValueError:
+        notes = _NOTES.read(folder / NOTES) or []
+    except UnusableRecord:
         notes = [Loss(kept_in=NOWHERE, cause="the notes about lost mail are damaged")]
     if not is_entry(name):
         return notes

@@ -10,10 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
-import msgspec
-
 from hamail.services.base.records import RECORDS, make_private_folder
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 FOLDER = "missed-mails"
 
@@ -21,6 +19,9 @@ FOLDER = "missed-mails"
 class MissedMail(NamedTuple):
     guid: str  # It is empty if it is not known.
     folder: str = ""  # If this is set, the mail counts only in this folder, because another one has kept a copy.
+
+
+_MISSED = RebuildableRecord(list[MissedMail])
 
 
 MissedMails: TypeAlias = Counter[MissedMail]
@@ -35,9 +36,7 @@ def _file(mount: Path, kept_in: str, key: str) -> Path:
 
 def read(mount: Path, kept_in: str, key: str) -> MissedMails:
     """Return the mails of a loss. The result is empty if they are not known."""
-    with suppress(FileNotFoundError, ValueError):
-        return Counter(msgspec.json.decode(_file(mount, kept_in, key).read_bytes(), type=list[MissedMail]))
-    return Counter()
+    return Counter(_MISSED.read(_file(mount, kept_in, key)) or ())
 
 
 def is_complete(mails: MissedMails) -> bool:
@@ -51,7 +50,7 @@ def save(mount: Path, kept_in: str, key: str, mails: MissedMails) -> None:
         with suppress(OSError):
             if mails != read(mount, kept_in, key):
                 make_private_folder(file.parent)
-                write_atomically(RealDisk(), file, msgspec.json.encode(sorted(mails.elements())))
+                _MISSED.write(file, sorted(mails.elements()))
             return
     remove(mount, kept_in, key)
 

@@ -5,11 +5,10 @@ only if its queue is on the file system that `mount` names. A stop succeeds only
 left, so that nothing writes to the queue once the storage moves to another node.
 """
 
-import json
 import os
 import signal
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -50,6 +49,7 @@ from hamail.services.postfix.greetings import (
     listener_to_check,
 )
 from hamail.services.postfix.instance import (
+    SAVED_SETTINGS,
     SERVER,
     PostfixSettings,
     cached_settings,
@@ -156,7 +156,7 @@ def start(call: Call) -> None:
         units_and_chroot.start_wrapper_unit(settings.unit)
     memory.forget_since_start(call.text("config_dir"))
     delete_note(f"{SERVER.note_name(call)}.verdict")
-    write_note(SERVER.note_name(call), json.dumps(asdict(settings)))
+    SAVED_SETTINGS.write(SERVER.note_name(call), settings)
     report_masters(call, settings, find_masters(settings))
 
 

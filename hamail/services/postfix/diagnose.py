@@ -2,7 +2,6 @@
 
 import errno
 import ipaddress
-import json
 import os
 import re
 import socket
@@ -11,16 +10,17 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 from hamail.ocf import saved_state, unmounted_paths
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import require_program, run
 from hamail.ocf.disk_space import find_full_disk, free_space
 from hamail.ocf.measurements import Values
+from hamail.ocf.notes import Note
 from hamail.ocf.unresponsive import NO_CAUSE, FoundCause, first_cause
 from hamail.services.base import mail_agent_helpers
 from hamail.services.base.mail_agent_helpers import (
@@ -65,6 +65,10 @@ JOURNAL_LINES = 500
 _COMPLAINT = re.compile(r"(warning|error|fatal):(?!.*(overriding earlier entry|unused parameter))")
 # Matches the master's log line about an SMTP server that has died at its start.
 THROTTLED = re.compile(r"/(smtpd|postscreen): bad command startup")
+
+T = TypeVar("T")
+
+_INSTANCE = Note(tuple[dict[str, str], tuple[MasterService, ...]])  # The settings and the services.
 
 
 class RunningPostfix(NamedTuple):
@@ -363,36 +367,37 @@ def config_sources(folder: str) -> tuple[Path, ...]:
 
 def settings_in_use(folder: str, seconds: float) -> dict[str, str]:
     """Return Postfix's explicit settings."""
-    return dict(_cached(folder, "in-use", seconds, read_settings_in_use))
+    return _cached(folder, "in-use", Note(dict[str, str]), seconds, read_settings_in_use)
 
 
 def configured_instance(folder: str) -> PostfixInstance:
     """Return all settings and services. They are empty if the configuration cannot be read."""
 
-    def read(ask: ProgramRunner, folder: str) -> object:
+    def read(ask: ProgramRunner, folder: str) -> tuple[dict[str, str], tuple[MasterService, ...]]:
         instance = read_instance(ask, folder)
         networks = {"mynetworks": read_trusted_networks(ProgramRunner(POSTCONF_S), folder)}
         complete = not any(done.code for done in ask.results)
-        return (instance.settings | networks, list(map(asdict, instance.services))) if complete else ({}, [])
+        return (instance.settings | networks, instance.services) if complete else ({}, ())
 
     try:
-        settings, services = _cached(folder, "instance", POSTCONF_S, read)
+        settings, services = _cached(folder, "instance", _INSTANCE, POSTCONF_S, read)
     except Failure:
         settings = {}
-        services = []
-    return PostfixInstance(folder, settings, tuple(MasterService(**service) for service in services))
+        services = ()
+    return PostfixInstance(folder, settings, services)
 
 
-def _cached(folder: str, name: str, seconds: float, read: Callable[[ProgramRunner, str], object]) -> Any:
+def _cached(folder: str, name: str, kind: Note[T], seconds: float, read: Callable[[ProgramRunner, str], T]) -> T:
     """Return the result of `read`, cached until the configuration, Postfix or the host name changes."""
     note = f"postfix-{folder}.{name}-{socket.gethostname()}"
-    if remembered := saved_state.cached_result(note, *config_sources(folder)):
-        return json.loads(remembered)
+    remembered = kind.from_text(saved_state.cached_result(note, *config_sources(folder)))
+    if remembered is not None:
+        return remembered
     fingerprint = saved_state.fingerprint(*config_sources(folder))
     ask = ProgramRunner(seconds)
     result = read(ask, folder)
     if not any(done.code for done in ask.results):
-        saved_state.cache_result(note, json.dumps(result), fingerprint)
+        saved_state.cache_result(note, kind.as_text(result), fingerprint)
     return result
 
 

@@ -1,17 +1,15 @@
 """The agent's check of the SMTP listener: its banner and, in a deep check, one recipient."""
 
-import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 
 from hamail.ocf import measurements
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Failure
-from hamail.ocf.saved_state import write_note
 from hamail.services.base.mail_agent_helpers import DEEP_CHECK_LEVEL, REFUSED_RETRY_S
 from hamail.services.postfix import dependency_probes, diagnose, flaws
 from hamail.services.postfix.dependency_probes import Late
-from hamail.services.postfix.instance import SERVER, PostfixSettings, read_settings
+from hamail.services.postfix.instance import SAVED_SETTINGS, SERVER, PostfixSettings, read_settings
 from hamail.services.postfix.settings import Listener, choose_listener
 from hamail.services.postfix.trials import SYSTEM_ERROR
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, expect_220, wait_for
@@ -55,7 +53,7 @@ def check_greeting(call: Call, settings: PostfixSettings) -> None:
             # Both the old and the newly configured listener failed. Report the old listener's error, because Postfix
             # may still be using the old configuration. But if the old port is closed, report the new listener's error.
             raise (second_error if error.kind is NoAnswerKind.REFUSED else error) from None
-        write_note(SERVER.note_name(call), json.dumps(asdict(reread)))
+        SAVED_SETTINGS.write(SERVER.note_name(call), reread)
 
 
 def probe_smtp(call: Call, settings: PostfixSettings) -> None:

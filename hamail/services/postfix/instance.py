@@ -1,14 +1,14 @@
 """The settings that Postfix's agent needs. They are read with postconf, cached, and saved at each start."""
 
-import json
 import os
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
+from hamail.ocf.notes import Note
 from hamail.ocf.saved_state import read_note
 from hamail.services.base import mail_agent_helpers
 from hamail.services.base.mail_agent_helpers import MailServerProfile, ProgramRunner
@@ -54,20 +54,17 @@ class PostfixSettings:
     unit: str = ""  # The systemd unit, or "" if Postfix is started with its own commands.
     folder: str = ""  # The path of the queue with symbolic links resolved.
     config: str = ""  # The configuration folder.
-    listeners: Sequence[Listener] = (Listener("127.0.0.1:25"),)
+    listeners: tuple[Listener, ...] = (Listener("127.0.0.1:25"),)
     chroot: bool = True  # True if any service runs in the chroot.
     authorities: Sequence[str] = ()  # The folders of CA certificates that must be copied into the chroot.
 
 
+SAVED_SETTINGS = Note(PostfixSettings)
+
+
 def decode_settings(text: str | None) -> PostfixSettings | None:
     """Return the settings that were saved as JSON, or None if the text is missing or damaged."""
-    try:
-        saved = dict(json.loads(text or ""))
-        saved.pop("has_siblings", None)  # hamail 0.3.0 has saved this too.
-        settings = PostfixSettings(**saved)
-        return replace(settings, listeners=tuple(Listener(*fields) for fields in settings.listeners))
-    except (ValueError, TypeError):
-        return None
+    return SAVED_SETTINGS.from_text(text)
 
 
 def read_settings(call: Call) -> PostfixSettings:
@@ -145,5 +142,5 @@ def unit_name(call: Call) -> str:
 def read_and_cache_settings(call: Call) -> PostfixSettings:
     mark = saved_state.fingerprint(*diagnose.config_sources(call.text("config_dir")))
     settings = read_settings(call)
-    saved_state.cache_result(SERVER.settings_cache_name(call), json.dumps(asdict(settings)), mark)
+    saved_state.cache_result(SERVER.settings_cache_name(call), SAVED_SETTINGS.as_text(settings), mark)
     return settings

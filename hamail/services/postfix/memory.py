@@ -11,15 +11,15 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 from msgspec import Struct, field
 
-from hamail.ocf.saved_state import delete_note, read_note, write_note
+from hamail.ocf.notes import Note
+from hamail.ocf.saved_state import delete_note
 from hamail.services.base.mail_log import Position
 from hamail.services.base.outcomes import Attempt
 from hamail.services.base.regular_users import RegularUsers
 from hamail.services.postfix.settings import PostfixInstance
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import HintRecord
 
 LEARNT_FILE = "hamail-paths"
 
@@ -108,6 +108,10 @@ class Memory(Struct, kw_only=True):
     owners: dict[str, str] = {}  # The systemd unit behind each service that Postfix needs.
 
 
+_MEMORY = Note(Memory)
+_LEARNT = HintRecord(Learnt, durable=False)
+
+
 def _note_name(folder: str) -> str:
     return f"postfix-{folder}.paths"
 
@@ -118,18 +122,15 @@ def forget_since_start(folder: str) -> None:
 
 def load(instance: PostfixInstance, started_s: float) -> Memory:
     """Return the memory. After a start, it has only what was learnt. This hangs if the storage is dead."""
-    with suppress(msgspec.MsgspecError):
-        return msgspec.json.decode(read_note(_note_name(instance.folder)), type=Memory)
-    learnt = Learnt()
-    with suppress(OSError, msgspec.MsgspecError):
-        learnt = msgspec.json.decode(Path(instance.queue, LEARNT_FILE).read_bytes(), type=Learnt)
+    if memory := _MEMORY.read(_note_name(instance.folder)):
+        return memory
+    learnt = _LEARNT.read(Path(instance.queue, LEARNT_FILE)) or Learnt()
     served_s = {path: started_s for path in MailPath if path not in learnt.broken}
     return Memory(learnt=learnt, position=Position(started_s), failures=dict(learnt.broken), served_s=served_s)
 
 
 def save(instance: PostfixInstance, memory: Memory, *, has_learnt: bool) -> None:
-    write_note(_note_name(instance.folder), msgspec.json.encode(memory).decode())
+    _MEMORY.write(_note_name(instance.folder), memory)
     if has_learnt:
         with suppress(OSError):  # On a full disk, the next node has to learn it again.
-            learnt = msgspec.json.encode(memory.learnt)
-            write_atomically(RealDisk(), Path(instance.queue, LEARNT_FILE), learnt, durable=False)
+            _LEARNT.write(Path(instance.queue, LEARNT_FILE), memory.learnt)

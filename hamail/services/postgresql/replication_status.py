@@ -4,12 +4,12 @@ The WAL is PostgreSQL's write-ahead log, which the primary streams to its replic
 offset in it. A note is a small file in /run that keeps a fact from one run of the agent to the next.
 """
 
-import json
 from typing import NamedTuple
 
 from hamail.ocf.codes import Code, Failure
+from hamail.ocf.notes import Note
 from hamail.ocf.replica import CopyReport, Link, Peer, Role, Terms
-from hamail.ocf.saved_state import delete_note, note_path, read_note, write_note
+from hamail.ocf.saved_state import delete_note, note_path
 from hamail.services.postgresql import server as postgresql_server
 from hamail.services.postgresql import settings
 from hamail.services.postgresql.client import QueryFailed, Session
@@ -79,6 +79,11 @@ class CopyProgress(NamedTuple):
     goal_s: float
 
 
+# Each note begins with the run of the server that it belongs to.
+_SYNC_SETTING = Note(tuple[str, str, int | None])
+_PROGRESS = Note(tuple[str, dict[str, CopyProgress]])
+
+
 def note_promotion(cluster: PostgresCluster) -> None:
     """Record that a promotion has begun. From now on `demote` must stop the server, even if it is still a standby."""
     note_path(_note_name(cluster, "promoted")).touch()
@@ -96,14 +101,11 @@ def forget_notes(cluster: PostgresCluster) -> None:
 
 
 def record_sync_setting(server: Server, names: str, since: int | None) -> None:
-    write_note(_note_name(server.cluster, "order"), json.dumps([_run_id(server), names, since]))
+    _SYNC_SETTING.write(_note_name(server.cluster, "order"), (_run_id(server), names, since))
 
 
 def recorded_sync_setting(server: Server) -> SyncSetting | None:
-    try:
-        run, names, since = json.loads(read_note(_note_name(server.cluster, "order")))
-    except ValueError:
-        return None
+    run, names, since = _SYNC_SETTING.read(_note_name(server.cluster, "order")) or ("", "", None)
     return SyncSetting(names, since) if run == _run_id(server) else None
 
 
@@ -197,7 +199,7 @@ def _primary_report(server: Server, session: Session, terms: Terms, names: str, 
             lag_ms = max(round((now_s - progress.goal_s) * 1000), sender.lag_ms if sender else 0) if lag_bytes else 0
             peers[peer] = Peer(link=link, lag_bytes=lag_bytes, lag_ms=lag_ms)
     if terms.peers:
-        write_note(_note_name(server.cluster, "progress"), json.dumps([_run_id(server), known]))
+        _PROGRESS.write(_note_name(server.cluster, "progress"), (_run_id(server), known))
     hangs = waits == "t" and any(peers[peer].link is not Link.IN_STEP for peer in terms.wait_for)
     generation = str(int(timeline, 16))
     return CopyReport(role=Role.PRIMARY, generation=generation, waiting=hangs, peers=peers, detail=detail)
@@ -235,11 +237,8 @@ def link_state(
 
 
 def _recorded_progress(server: Server) -> dict[str, CopyProgress]:
-    try:
-        run, known = json.loads(read_note(_note_name(server.cluster, "progress")))
-    except ValueError:
-        return {}
-    return {peer: CopyProgress(*values) for peer, values in known.items()} if run == _run_id(server) else {}
+    run, known = _PROGRESS.read(_note_name(server.cluster, "progress")) or ("", {})
+    return known if run == _run_id(server) else {}
 
 
 def _run_id(server: Server) -> str:

@@ -4,7 +4,6 @@ The agents call this in each monitor and in each test of the spare. Files are re
 """
 
 import grp
-import json
 import math
 import os
 import pwd
@@ -16,12 +15,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from hamail.ocf import measurements, saved_state
 from hamail.ocf.agent import Call
 from hamail.services.shared_settings import release_bound, shared_files
 from hamail.system import service_files
 from hamail.system.packages import dpkg
 from hamail.system.processes import boottime_s
+from hamail.system.stored_records import HintRecord
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 LIMIT_S = 3.0  # The time limit for computing the digests.
@@ -34,6 +36,17 @@ DIGEST_CHARS = 4  # Two bytes are enough to show a difference, but too few to te
 EXACT_CHARS = 16  # The length of an exact digest of a file that everybody may read.
 EXACT_BYTES_MAX = 8 << 20
 MAIL_OWNERS = ("vmail", "mail")
+
+
+class _Validity(Struct):
+    """The part of the digests' file that shows whether they are still current."""
+
+    until_s: float
+    mark: str
+    watched: list[str]
+
+
+_VALIDITY = HintRecord(_Validity, any_value=True)
 
 
 class Needs(NamedTuple):
@@ -84,11 +97,11 @@ def record(call: Call, find_needs: Callable[[set[str]], Needs]) -> None:
     path = measurements.file_for_hamaild(call, "digests")
     if path is None or call.probe or call.is_single or call.remaining_s(measurements.RESERVE_S) < LIMIT_S:
         return
-    with suppress(OSError, ValueError, KeyError):
-        last = json.loads(path.read_bytes())
+    last = _VALIDITY.read(path)
+    with suppress(OSError, ValueError):
         # If no watched file has changed, only the file's time is renewed, which shows hamaild that it is still
         # current.
-        if boottime_s() < last["until_s"] and last["mark"] == _change_mark(last["watched"], spare=call.spare):
+        if last and boottime_s() < last.until_s and last.mark == _change_mark(last.watched, spare=call.spare):
             os.utime(path)
             return
     if saved_state.find_background(path.name):

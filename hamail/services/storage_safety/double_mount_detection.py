@@ -21,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from hamail.ocf.notes import Note
 from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.services.storage_safety.claim_file import (
     CLAIM_BYTES,
@@ -56,6 +57,9 @@ class DiskOffsets(msgspec.Struct, frozen=True, kw_only=True):
     ours: Claim | None = None
 
 
+_OFFSETS = Note(DiskOffsets)
+
+
 def record_offsets(directory: str, device: str, fstype: str, ours: Claim | None) -> None:
     """Save the disk offsets of the journal and of the claim file, for later reads from the raw device.
 
@@ -66,7 +70,7 @@ def record_offsets(directory: str, device: str, fstype: str, ours: Claim | None)
         claim=_disk_offset(str(Path(directory) / CLAIM_FILE)) if ours is not None else None,
         ours=ours,
     )
-    write_note(_offsets_note_name(directory), msgspec.json.encode(places).decode())
+    _OFFSETS.write(_offsets_note_name(directory), places)
 
 
 def forget_mount(directory: str) -> None:
@@ -149,10 +153,7 @@ def _cached_journal_state(device: str, at: int) -> bytes:
 
 
 def _recorded_offsets(directory: str) -> DiskOffsets:
-    try:
-        return msgspec.json.decode(read_note(_offsets_note_name(directory)) or "{}", type=DiskOffsets)
-    except msgspec.MsgspecError:
-        return DiskOffsets()
+    return _OFFSETS.read(_offsets_note_name(directory)) or DiskOffsets()
 
 
 def _offsets_note_name(directory: str) -> str:

@@ -9,26 +9,23 @@ A lease is the time-limited permission, given by a majority of the nodes, to run
 
 import time
 
-import msgspec
-
 from hamail.core.model.resource_reports import LEASE_FILE_PREFIX, LeaseTerms
 from hamail.ocf import unit_inhibit
 from hamail.ocf.agent import Call
 from hamail.system.processes import boottime_s
+from hamail.system.stored_records import HintRecord
 
 POLL_S = 0.02
 RESERVE_S = 2.0  # The part of the action's time that a wait leaves unused.
 NOT_RENEWED = "this node cannot renew its lease, and may have been replaced"
 
+_LEASE = HintRecord(LeaseTerms)
+
 
 def terms(call: Call) -> LeaseTerms | None:
     """Return the terms of the latest renewal, or None if the group does not rely on its copies."""
-    try:
-        text = (unit_inhibit.FOLDER / f"{LEASE_FILE_PREFIX}{call.meta('hamail_group')}").read_bytes()
-        lease_terms = msgspec.json.decode(text, type=LeaseTerms)
-    except (OSError, msgspec.DecodeError):
-        return None
-    return lease_terms if lease_terms.epoch == call.epoch else None
+    lease_terms = _LEASE.read(unit_inhibit.FOLDER / f"{LEASE_FILE_PREFIX}{call.meta('hamail_group')}")
+    return lease_terms if lease_terms and lease_terms.epoch == call.epoch else None
 
 
 def is_peer_absent(call: Call) -> bool:

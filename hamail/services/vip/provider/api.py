@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-import msgspec
 from msgspec import Struct
 
 from hamail.ocf.agent import Call
-from hamail.ocf.saved_state import note_path, read_note, write_note
+from hamail.ocf.notes import Note
+from hamail.ocf.saved_state import note_path
 from hamail.system.errors import HamailError
 from hamail.system.processes import boottime_s
 from hamail.system.trusted_files import Untrusted, read_secret
@@ -74,10 +74,7 @@ class Seen(Struct):
 
 def load_note(name: str, kind: type[T]) -> T:
     """Return the saved record of this `kind`, or a new one if it is missing or damaged."""
-    try:
-        return msgspec.json.decode(read_note(f"{name}.{kind.__name__}"), type=kind)
-    except msgspec.MsgspecError:
-        return kind()
+    return Note(kind).read(f"{name}.{kind.__name__}") or kind()
 
 
 def load_all_notes(kind: type[T]) -> dict[str, T]:
@@ -88,7 +85,7 @@ def load_all_notes(kind: type[T]) -> dict[str, T]:
 
 def save_notes(name: str, *records: Struct) -> None:
     for record in records:
-        write_note(f"{name}.{type(record).__name__}", msgspec.json.encode(record).decode())
+        Note(type(record)).write(f"{name}.{type(record).__name__}", record)
 
 
 IP = ipaddress.IPv4Address | ipaddress.IPv6Address

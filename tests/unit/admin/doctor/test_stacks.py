@@ -13,6 +13,7 @@ from hamail.config.problem import KeyLineIndex, ProblemCollector
 from hamail.config.rules.stacks import check_one_stack_per_node
 from hamail.core.model.resource_reports import Trouble
 from hamail.daemon.mail_checks import probe_targets
+from hamail.ocf import saved_state
 from hamail.services.base.checks import Verdict
 from hamail.services.containers import facts, open_relay
 from hamail.system.host import Host
@@ -86,7 +87,7 @@ def test_a_server_that_reports_nothing_about_docker_is_unknown():
 )
 def test_only_a_fresh_refusal_to_relay_passes(tmp_path, monkeypatch, code, text, age_s, verdict):
     answer = json.dumps(open_relay.Answer(code, text, VIP, boottime_s() - age_s))
-    monkeypatch.setattr(open_relay.saved_state, "read_note", lambda _: answer)
+    monkeypatch.setattr(saved_state, "read_note", lambda _: answer)
     found = with_stack(docker=facts.collect_facts(Host(tmp_path)))
     found = replace(found, status=SimpleNamespace(groups=[SimpleNamespace(name="mail", owner="n1")]))
     assert verdicts("containers-relay", found) == {verdict}

@@ -97,7 +97,7 @@ def test_an_address_that_is_not_on_this_node_is_not_asked() -> None:
 
 
 def test_the_note_of_an_older_version_is_understood() -> None:
-    settings = load("dovecot").decode_settings(
+    settings = load("dovecot").SAVED_SETTINGS.from_text(
         '{"base": "/run/x", "libexec": "/x", "group": 7, "ports": ["143", "993"]}'
     )
     assert (settings.base, settings.group) == ("/run/x", 7)
