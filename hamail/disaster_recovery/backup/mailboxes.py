@@ -8,8 +8,6 @@ import glob
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import find_accounts
 from hamail.disaster_recovery.backup.manifest import FOLDER, MANIFEST, Manifest
@@ -22,8 +20,11 @@ from hamail.system import safe_walk
 from hamail.system.host import is_below
 from hamail.system.programs import ProgramError
 from hamail.system.real_paths import real_path
+from hamail.system.stored_records import RebuildableRecord
 
 SET_ASIDE = "set-aside mail"  # In a manifest, this stands in the place of a user's name.
+
+LAST_MANIFEST = RebuildableRecord(Manifest, durable=False)
 
 
 def describe_users(store: Store, manifest: Manifest) -> None:
@@ -101,10 +102,7 @@ def is_in_backup(manifest: Manifest, path: str) -> bool:
 
 def last_manifest(store: Store) -> Manifest:
     """Return the manifest of the last snapshot, or an empty one."""
-    try:
-        return msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest)
-    except (FileNotFoundError, ValueError, msgspec.DecodeError):
-        return Manifest.of(store)
+    return LAST_MANIFEST.read(store.mounts[0] / FOLDER / MANIFEST) or Manifest.of(store)
 
 
 def _has_mail_outside(manifest: Manifest, path: str) -> bool:

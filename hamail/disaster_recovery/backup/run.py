@@ -9,13 +9,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.mail_store.packages import server_packages
 from hamail.admin.mail_store.store import Progress, Store
 from hamail.core.model.unfinished_work import RESTORE
 from hamail.disaster_recovery.backup import contents, databases, mailboxes, saved_stack, service_data
 from hamail.disaster_recovery.backup.coverage import Coverage
+from hamail.disaster_recovery.backup.mailboxes import LAST_MANIFEST
 from hamail.disaster_recovery.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.disaster_recovery.backup.repositories.cache import CACHE
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup, Counts
@@ -87,7 +86,7 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress, folder:
     coverage.compare()
     first_folder = store.mounts[0] / FOLDER
     write_atomically(RealDisk(), first_folder / CONFIGURATION, store.source.encode(), durable=False)
-    write_atomically(RealDisk(), first_folder / MANIFEST, msgspec.json.encode(manifest), durable=False)
+    LAST_MANIFEST.write(first_folder / MANIFEST, manifest)
     return manifest
 
 

@@ -11,8 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.mail_store.store import common_lock_of
 from hamail.disaster_recovery.backup.snapshots.held_space import HeldSpace
 from hamail.disaster_recovery.backup.snapshots.snapshot_locks import tidy_idle_folders
@@ -20,7 +18,6 @@ from hamail.disaster_recovery.mailbox import scratch
 from hamail.disaster_recovery.set_aside import entries
 from hamail.services.backup import activity
 from hamail.system import locks, safe_walk
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.mounts import is_subvolume, mounted_at
@@ -59,7 +56,7 @@ def _measure(group: str, mounts: Sequence[Path]) -> None:
     took_s = time.monotonic() - began_s
     set_aside_bytes = _measure_set_aside(mounts, activity.last_tidied(group).set_aside_bytes)
     tidied = activity.Tidied(deleted_bytes=deleted_bytes, took_s=took_s, set_aside_bytes=set_aside_bytes)
-    write_atomically(RealDisk(), activity.tidied_file(group), msgspec.json.encode(tidied), durable=False)
+    activity.TIDIED.write(activity.tidied_file(group), tidied)
 
 
 def _measure_set_aside(mounts: Sequence[Path], known: Mapping[str, int]) -> dict[str, int]:

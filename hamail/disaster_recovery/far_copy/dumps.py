@@ -7,14 +7,15 @@ import os
 import time
 from contextlib import suppress
 
-import msgspec
-
 from hamail.admin.local_databases import Database
 from hamail.admin.mail_store import databases, room, sql_scripts
-from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.disaster_recovery.far_copy.state import FarState
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.stored_records import EssentialRecord
 
 BACKUPS = "/var/backups/hamail"
+
+_DATABASE = EssentialRecord(Database, "Remove it. The next dump from the main site writes it again", makes_folder=True)
 
 
 def _open_privately(path: str, flags: int) -> int:
@@ -52,9 +53,8 @@ class Dumps:
         if not record.exists():  # The first load replaces what this machine had before it became a far server.
             self._keep(database, "before-far")
         self._part_file.replace(self._whole_file)
-        description = msgspec.json.encode(database)
-        write_file(record, description)
-        write_file(self._loading_file, description)
+        _DATABASE.write(record, database)
+        _DATABASE.write(self._loading_file, database)
         self._load()
 
     def finish_load(self) -> bool:
@@ -64,14 +64,14 @@ class Dumps:
         return not self._loading_file.exists()
 
     def _load(self) -> None:
-        database = msgspec.json.decode(self._loading_file.read_bytes(), type=Database)
+        database = _DATABASE.require(self._loading_file)
         sql_scripts.server(database.kind, database.parameters).load(self._whole_file)
         self._loading_file.unlink()
 
     def keep_databases(self) -> None:
         """Save the present content of the databases, which the next dumps will replace."""
         for file in self._state.folder.glob("*.database"):
-            self._keep(msgspec.json.decode(file.read_bytes(), type=Database), "far")
+            self._keep(_DATABASE.require(file), "far")
 
     def _keep(self, database: Database, prefix: str) -> None:
         folder = self._state.machine.path(BACKUPS)

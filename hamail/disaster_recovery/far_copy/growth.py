@@ -37,6 +37,7 @@ from hamail.services.mail.setup import FolderMove
 from hamail.system import locks, safe_walk
 from hamail.system.errors import SetupError
 from hamail.system.exchange import exchange_atomically
+from hamail.system.stored_records import EssentialRecord
 
 PURPOSE = "to give the history the new paths"
 OLD_SUFFIX = ".before-far"
@@ -45,6 +46,9 @@ OLD_SUFFIX = ".before-far"
 class _Record(msgspec.Struct):
     old_mounts: list[str]
     plan: FarPlan  # That of the pair.
+
+
+_GROWTH = EssentialRecord(_Record, "Remove it, and repeat `hamailctl far add` on the main site", makes_folder=True)
 
 
 def is_due(state: FarState, plan: FarPlan) -> bool:
@@ -99,7 +103,7 @@ def follow(state: FarState, plan: FarPlan) -> None:
             history = own_tree.history_of(state)
             with history.locked():
                 older_states.record(state, history)  # Its notes name states by their IDs, which change.
-            write_file(state.growth_file, msgspec.json.encode(_Record(state.plan.mounts, replace(plan, files={}))))
+            _GROWTH.write(state.growth_file, _Record(state.plan.mounts, replace(plan, files={})))
     finish(state)
 
 
@@ -108,9 +112,9 @@ def finish(state: FarState) -> None:
     if not state.growth_file.exists():
         return
     with state.locked():
-        if not state.growth_file.exists():
+        record = _GROWTH.read(state.growth_file)
+        if record is None:
             return
-        record = msgspec.json.decode(state.growth_file.read_bytes(), type=_Record)
         old_mounts = list(map(Path, record.old_mounts))
         mounts = list(map(Path, record.plan.mounts))
         for mount in mounts:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Progress
@@ -20,10 +19,11 @@ from hamail.admin.ssh.wire import harmless
 from hamail.disaster_recovery.far_copy import protocol
 from hamail.disaster_recovery.far_copy.merging.queue_transfer import ArrivingMail
 from hamail.disaster_recovery.far_copy.protocol import HandoverProgress, HandoverStage, StoreRecord
-from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file
 from hamail.system import locks
 from hamail.system.errors import SetupError
 from hamail.system.patience import ExactLimit
+from hamail.system.stored_records import RebuildableRecord
 from hamail.system.waiting import wait_until
 
 ALIVE_S = 30.0  # A main site that has not reported for this long counts as lost.
@@ -34,16 +34,15 @@ ACTIVITIES = {
     HandoverStage.CLOSED: "Waiting for the last mail of the main site, which has closed its ports",
 }
 
+_PROGRESS = RebuildableRecord(HandoverProgress, makes_folder=True)  # The main site reports it again.
+
 
 def _progress_file(state: FarState) -> Path:
     return state.folder / "handover-progress.json"
 
 
 def _progress(state: FarState) -> HandoverProgress:
-    try:
-        return msgspec.json.decode(_progress_file(state).read_bytes(), type=HandoverProgress)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return HandoverProgress(id="")
+    return _PROGRESS.read(_progress_file(state)) or HandoverProgress(id="")
 
 
 def forget(state: FarState) -> None:
@@ -161,7 +160,7 @@ class HandoverSession:
 
     def _note(self, progress: HandoverProgress) -> None:
         numbered = replace(progress, turn=_progress(self._state).turn + 1)
-        write_file(_progress_file(self._state), msgspec.json.encode(numbered))
+        _PROGRESS.write(_progress_file(self._state), numbered)
 
     def hand_over(self, progress: HandoverProgress) -> StoreRecord:
         record = self._state.store_record()

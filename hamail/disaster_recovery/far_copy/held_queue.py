@@ -5,22 +5,26 @@ it lies in Postfix's own hold queue, where an administrator finds it even withou
 """
 
 import stat
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.mail_store.store import Store
 from hamail.admin.ssh.session import Session
 from hamail.disaster_recovery.far_copy import changes, protocol
-from hamail.disaster_recovery.far_copy.state import remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import remove_file
 from hamail.services.base.setup_host import Machine
 from hamail.services.postfix import commands as postfix_commands
 from hamail.services.postfix.diagnose import queue_files
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 
 ROUNDS = 3  # A mail that Postfix moves between its folders just then can escape one round of holding.
 IDS_MAX = 500  # The most mails that one command or request names.
+
+_HELD = EssentialRecord(
+    dict[str, set[str]], "Its mail stays on hold. To release all: postsuper -H ALL", makes_folder=True
+)
 
 
 def _whole_mails(queue: str, folders: Sequence[str]) -> Iterator[Path]:
@@ -44,8 +48,9 @@ class HeldQueue:
 
     def _held(self) -> dict[str, set[str]]:
         try:
-            return msgspec.json.decode(self._file.read_bytes(), type=dict[str, set[str]])
-        except (FileNotFoundError, msgspec.DecodeError):
+            return _HELD.read(self._file) or {}
+        except UnusableRecord as error:  # Raising it would stop the copier, and with it the copy of all new mail.
+            sys.stderr.write(f"{error}. {error.hint}\n")
             return {}
 
     def _queues(self, store: Store) -> list[tuple[str, str]]:
@@ -65,7 +70,7 @@ class HeldQueue:
             }
             for config, ids in waiting.items():
                 held.setdefault(config, set()).update(ids)
-            write_file(self._file, msgspec.json.encode(held))
+            _HELD.write(self._file, held)
             if not any(waiting.values()):
                 return
             for config, ids in waiting.items():

@@ -6,16 +6,13 @@ its holds, so the far server knows them even if the main site is lost. Only a se
 
 import secrets
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
-
-import msgspec
 
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import link
 from hamail.disaster_recovery.far_copy.history.format import Hold
 from hamail.disaster_recovery.far_copy.sending.sender import Sender
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 # For each kind, the mail in question is that of the state `before` which the state `after` lacks.
 LOSS = "loss"  # Mail has vanished or changed, although no client has deleted it.
@@ -34,21 +31,21 @@ LOST_ON_FAR_SERVER = "it has vanished or changed on the far server after a takeo
 
 ENDED = "ended-hold-"
 
+_ENDED = RebuildableRecord(list[tuple[str, Hold]])  # A damaged file ends no hold.
+
 
 def _files(store: Store) -> list[Path]:
     return sorted(link.folder_path(store).glob(f"{ENDED}*.json"))
 
 
 def _read(file: Path) -> list[tuple[str, Hold]]:
-    with suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode(file.read_bytes(), type=list[tuple[str, Hold]])
-    return []
+    return _ENDED.read(file) or []
 
 
 def end(store: Store, holds: Iterable[tuple[str, Hold]]) -> None:
     """Have the copier end these holds, each of a unit, because their mail is back or given up."""
     file = link.own_folder(store) / f"{ENDED}{secrets.token_hex(8)}.json"
-    write_atomically(RealDisk(), file, msgspec.json.encode(list(holds)))
+    _ENDED.write(file, list(holds))
 
 
 def ended(store: Store) -> set[tuple[str, Hold]]:

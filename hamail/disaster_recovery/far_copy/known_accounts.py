@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.mail_store import user_list
 from hamail.admin.mail_store.store import Store
 from hamail.admin.mail_store.user_list import Accounts
@@ -29,16 +27,17 @@ from hamail.system import locks
 from hamail.system.errors import SetupError
 from hamail.system.private_folders import is_private_folder
 from hamail.system.real_paths import real_path
+from hamail.system.stored_records import RebuildableRecord
 
 RECORD = "accounts.json"
 SUSPENDED_NAMES = "suspended"
 LOCK_WAIT_S = 60.0
 
+_ACCOUNTS = RebuildableRecord(dict[str, User], makes_folder=True)
+
 
 def _read(folder: Path) -> dict[str, User]:
-    with suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode((folder / RECORD).read_bytes(), type=dict[str, User])
-    return {}
+    return _ACCOUNTS.read(folder / RECORD) or {}
 
 
 def find(store: Store) -> Accounts:
@@ -61,7 +60,7 @@ def remember(store: Store, users: Mapping[str, User]) -> None:
     """Save the copier's list of accounts on the storage, if it has changed."""
     folder = link.own_folder(store)
     if users != _read(folder):
-        write_file(folder / RECORD, msgspec.json.encode(users))
+        _ACCOUNTS.write(folder / RECORD, dict(users))
 
 
 def remembered(store: Store) -> dict[str, User]:
@@ -96,7 +95,7 @@ def _change_far_record(folder: Path, change: Callable[[dict[str, User]], dict[st
         present = _read(folder)
         users = change(present)
         if users != present:
-            write_file(folder / RECORD, msgspec.json.encode(users))
+            _ACCOUNTS.write(folder / RECORD, dict(users))
         names = "".join(f"{name}\n" for name, user in sorted(users.items()) if user.is_suspended).encode()
         file = folder / SUSPENDED_NAMES
         stored_names = file.read_bytes() if file.exists() else b""

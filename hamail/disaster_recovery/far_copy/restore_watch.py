@@ -6,9 +6,7 @@ with --exact, it gets no hold at all, and the newer mail simply stays in the his
 
 import time
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -21,7 +19,7 @@ from hamail.disaster_recovery.far_copy.history.messages import BEFORE_MERGE
 from hamail.disaster_recovery.far_copy.newer_mail import ACCIDENTS, is_mailbox
 from hamail.disaster_recovery.far_copy.restores import RestoreNote
 from hamail.disaster_recovery.far_copy.sending.sender import Sender, Step
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 PROGRESS = "restore-progress.json"
 CAUSE = "the storage has gone back to older data"
@@ -32,6 +30,9 @@ class _Progress(Struct, frozen=True):
 
     stamp: str  # That of the restore's note.
     awaited: frozenset[str]
+
+
+_PROGRESS = RebuildableRecord(_Progress)
 
 
 def _hold_after(head: State) -> Hold:
@@ -64,14 +65,13 @@ class RestoreWatch:
         self._sender = sender
 
     def _stored_progress(self, note: RestoreNote, sender: Sender) -> Collection[str]:
-        with suppress(FileNotFoundError, ValueError):
-            progress = msgspec.json.decode(self._file.read_bytes(), type=_Progress)
-            if progress.stamp == note.stamp:
-                return progress.awaited
+        progress = _PROGRESS.read(self._file)
+        if progress and progress.stamp == note.stamp:
+            return progress.awaited
         return [unit for unit in sender.heads if not unit.startswith(BEFORE_MERGE)]
 
     def _set_awaited(self, note: RestoreNote, units: Collection[str]) -> None:
-        write_atomically(RealDisk(), self._file, msgspec.json.encode(_Progress(note.stamp, frozenset(units))))
+        _PROGRESS.write(self._file, _Progress(note.stamp, frozenset(units)))
         self.awaited = frozenset(units)
 
     def _prepare_holds(self, sender: Sender, unit: str, note: RestoreNote) -> None:

@@ -8,7 +8,6 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -21,6 +20,7 @@ from hamail.services.dovecot.uid_raise import LAST_RAISE
 from hamail.system.disk import RealDisk, read_own_file, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
+from hamail.system.stored_records import EssentialRecord, RebuildableRecord, UnusableRecord
 
 NOTE = "restored.json"
 STAMP = "rollback-stamp"  # The last `_rollback_stamp` that the copier has seen. It is empty if any will do.
@@ -36,6 +36,10 @@ class _ReleasedRecord(Struct):
     rollback: str = ""
 
 
+_NOTE = EssentialRecord(RestoreNote, remedy="")  # A damaged one counts as a restore that is not exact.
+_RELEASED = RebuildableRecord(_ReleasedRecord)
+
+
 def _note_file(store: Store) -> Path:
     return link.folder_path(store) / NOTE
 
@@ -48,7 +52,7 @@ def note_restore(store: Store, *, exact: bool) -> None:
     """
     link.own_folder(store)
     note = RestoreNote(stamp=secrets.token_hex(8), exact=exact)
-    write_atomically(RealDisk(), _note_file(store), msgspec.json.encode(note))
+    _NOTE.write(_note_file(store), note)
 
 
 def note_merge(store: Store) -> None:
@@ -60,7 +64,7 @@ def note_merge(store: Store) -> None:
     write_atomically(RealDisk(), link.own_folder(store) / STAMP, b"")
     note = pending_restore(store)
     if note is not None and note.exact:
-        write_atomically(RealDisk(), _note_file(store), msgspec.json.encode(replace(note, exact=False)))
+        _NOTE.write(_note_file(store), replace(note, exact=False))
 
 
 def describe_for_plan(group: GroupSpec, *, exact: bool) -> list[str]:
@@ -100,10 +104,8 @@ def advice_after_restore(store: Store) -> list[str]:
 def pending_restore(store: Store) -> RestoreNote | None:
     """Return the note of a restore that the far copy has not yet followed completely."""
     try:
-        return msgspec.json.decode(_note_file(store).read_bytes(), type=RestoreNote)
-    except FileNotFoundError:
-        return None
-    except ValueError:
+        return _NOTE.read(_note_file(store))
+    except UnusableRecord:
         return RestoreNote(stamp="damaged", exact=False)
 
 
@@ -117,9 +119,8 @@ def _last_stamp(store: Store) -> str:
     folder = link.folder_path(store)
     with suppress(FileNotFoundError):
         return (folder / STAMP).read_text(errors="replace")
-    with suppress(FileNotFoundError, ValueError):
-        return msgspec.json.decode((folder / RELEASED_RECORD).read_bytes(), type=_ReleasedRecord).rollback
-    return ""
+    released = _RELEASED.read(folder / RELEASED_RECORD)
+    return released.rollback if released else ""
 
 
 def notice_rollback(store: Store, *, has_taken_over: bool) -> None:

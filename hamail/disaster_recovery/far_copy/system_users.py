@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -21,12 +20,13 @@ from hamail.admin.sync import files
 from hamail.admin.twin import accounts, passwords
 from hamail.admin.twin.survey import RULES_OF_USERS
 from hamail.disaster_recovery.far_copy.protocol import DeliveryRules, SystemUser, SystemUsers
-from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.disaster_recovery.far_copy.state import FarState
 from hamail.services.base.places import Places
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.system.errors import HamailError
 from hamail.system.host import HUMAN_UIDS
+from hamail.system.stored_records import EssentialRecord
 
 RECORD = "system-users.json"
 RULE_BYTES_MAX = 1 << 20
@@ -39,6 +39,11 @@ class Followed(Struct, frozen=True, kw_only=True):
 
     was_created: bool  # False if it was here before, and so is never removed.
     last: SystemUser | None = None  # What the main site has last sent. A change made here since then stays.
+
+
+_FOLLOWED = EssentialRecord(
+    dict[str, Followed], "Remove it. Accounts with the main site's password then follow again", makes_folder=True
+)
 
 
 def describe(machine: Machine, mail_users: Mapping[str, User], places: Places) -> SystemUsers:
@@ -105,12 +110,10 @@ class FarAccounts:
         self._administrators = accounts.read_members(self._machine.root).get(accounts.ADMINISTRATORS, [])
         self._present = accounts.read_users(self._machine.root)
         self._hashes = accounts.read_passwords(self._machine.root)
-        self.followed: dict[str, Followed] = {}
-        with suppress(FileNotFoundError):
-            self.followed = msgspec.json.decode(self._file.read_bytes(), type=dict[str, Followed])
+        self.followed = _FOLLOWED.read(self._file) or {}
 
     def _save(self) -> None:
-        write_file(self._file, msgspec.json.encode(self.followed))
+        _FOLLOWED.write(self._file, self.followed)
 
     def expect(self, names: Iterable[str]) -> None:
         """Let those of these accounts follow the main site that a build is about to create."""

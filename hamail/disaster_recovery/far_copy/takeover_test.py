@@ -7,8 +7,6 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
-import msgspec
-
 from hamail.disaster_recovery.far_copy import changes
 from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.readiness import examination, expectation
@@ -20,16 +18,20 @@ from hamail.services.dovecot.mailtest import Doveadm
 from hamail.services.mail.mailtest import MESSAGE_ID_PREFIX, RecipientResolver
 from hamail.services.postfix.mailtest import run_checked
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.stored_records import RebuildableRecord
 
 CLOCK_MARGIN_S = 3600  # The search for test mails begins this much earlier, in case the clock has changed.
 REPEAT_S = 3.0
 PAUSE_S = 120  # The recovery repeats a failed test this seldom, because each one may send a mail to a user.
 
+# Without this record, a test mail may stay in a mailbox. That must not hold up a takeover.
+_TEST_MAILS = RebuildableRecord(dict[str, int], makes_folder=True)
+
 
 def _expectation(state: FarState) -> Expectation:
     """Return what the main site last expected of this server, or a guess if it has never tested it."""
-    with suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode(state.expectation_file.read_bytes(), type=Expectation)
+    if expected := expectation.RECORD.read(state.expectation_file):
+        return expected
     users: dict[str, User] = {}
     with suppress(HamailError, OSError):  # The test then chooses a recipient, or names what is wrong.
         users = changes.list_users(state.store)
@@ -66,9 +68,7 @@ def test_live(state: FarState) -> Readiness:
 
 def _noted_test_mails(state: FarState) -> dict[str, int]:
     """Map each user who may have a test mail to the time before the first one."""
-    if not state.test_mail_file.exists():
-        return {}
-    return msgspec.json.decode(state.test_mail_file.read_bytes(), type=dict[str, int])
+    return _TEST_MAILS.read(state.test_mail_file) or {}
 
 
 def _note_test_mail(state: FarState, address: str) -> None:
@@ -78,7 +78,7 @@ def _note_test_mail(state: FarState, address: str) -> None:
     )
     with suppress(HamailError):  # The test fails in the same way, before it sends anything.
         user = (resolver.resolve(address) if address else resolver.choose()).user
-        write_file(state.test_mail_file, msgspec.json.encode({user: int(time.time())} | _noted_test_mails(state)))
+        _TEST_MAILS.write(state.test_mail_file, {user: int(time.time())} | _noted_test_mails(state))
 
 
 def _remove_test_mails(state: FarState, *, is_final: bool) -> None:

@@ -4,25 +4,22 @@ The list lies on the storage, so that the copier, `hamailctl sync` and the next 
 """
 
 from collections.abc import Iterable
-from contextlib import suppress
-
-import msgspec
 
 from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.far_copy import link
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 FILE = "unsent-files.json"
 
+_PATHS = RebuildableRecord(list[str])  # Each sync with the far server finds them again.
+
 
 def read(store: Store) -> list[str]:
-    with suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode((link.folder_path(store) / FILE).read_bytes(), type=list[str])
-    return []
+    return _PATHS.read(link.folder_path(store) / FILE) or []
 
 
 def note(store: Store, paths: Iterable[str]) -> None:
     """Record the files that wait for a manual sync. The caller has the lock of the sync with the far server."""
     listed = sorted(set(paths))
     if listed != read(store):
-        write_atomically(RealDisk(), link.own_folder(store) / FILE, msgspec.json.encode(listed))
+        _PATHS.write(link.own_folder(store) / FILE, listed)

@@ -18,16 +18,17 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.services.base.records import make_private_folder
 from hamail.services.dovecot.mailboxes.users import User, with_paths
 from hamail.services.mail import losses
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.disk import RealDisk
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.running_time import DAY_S, RunningTime
+from hamail.system.stored_records import RebuildableRecord
 
 FOLDER = losses.SET_ASIDE
 DESCRIPTION = "entry.json"
@@ -63,6 +64,9 @@ class Entry(Struct, frozen=True, kw_only=True):
         return self.folder(mount) / (RELEASED_TREE if self.expires_ms is None else TREE)
 
 
+_DESCRIPTION = RebuildableRecord(Entry)  # `_describe` makes one up for a folder that has lost it.
+
+
 def new_name() -> str:
     """Return a unique name from the time in UTC, such as "20260131-120000-a1b2c3"."""
     return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(3)}"
@@ -89,13 +93,13 @@ def begin_tree(mounts: Sequence[Path], reason: str, users: Mapping[str, User], n
         for folder in (mount / FOLDER, entry.folder(mount), entry.tree(mount)):
             make_private_folder(folder)
             RealDisk().sync_directory(folder.parent)
-        write_atomically(RealDisk(), entry.folder(mount) / DESCRIPTION, _encode(entry, mount))
+        _DESCRIPTION.write(entry.folder(mount) / DESCRIPTION, replace(entry, mount=str(mount)))
     return entry
 
 
 def publish(mount: Path, entry: Entry, draft: Path) -> None:
     """Make an entry of a folder on the same file system that holds its tree. It appears whole and durably."""
-    (draft / DESCRIPTION).write_bytes(_encode(entry, mount))
+    (draft / DESCRIPTION).write_bytes(_DESCRIPTION.encode(replace(entry, mount=str(mount))))
     draft.chmod(0o700)
     make_private_folder(mount / FOLDER)
     with safe_walk.open_folder(draft) as descriptor:
@@ -104,16 +108,11 @@ def publish(mount: Path, entry: Entry, draft: Path) -> None:
     RealDisk().sync_directory(mount / FOLDER)
 
 
-def _encode(entry: Entry, mount: Path) -> bytes:
-    return msgspec.json.encode(msgspec.structs.replace(entry, mount=str(mount)))
-
-
 def _read(folder: Path) -> Entry | None:
-    try:
-        entry = msgspec.json.decode((folder / DESCRIPTION).read_bytes(), type=Entry)
-    except (FileNotFoundError, msgspec.DecodeError):
+    entry = _DESCRIPTION.read(folder / DESCRIPTION)
+    if entry is None:
         return None
-    return msgspec.structs.replace(entry, name=folder.name, users=_users_today(entry, folder), mount="")
+    return replace(entry, name=folder.name, users=_users_today(entry, folder), mount="")
 
 
 def _users_today(entry: Entry, folder: Path) -> dict[str, User]:

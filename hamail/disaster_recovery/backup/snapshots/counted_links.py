@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.disaster_recovery.backup.manifest import Manifest
@@ -19,8 +18,8 @@ from hamail.services.backup.snapshot_folder import TREE, discard_tree
 from hamail.services.dovecot.mailboxes import mail_files
 from hamail.services.dovecot.mailboxes.users import ATTACHMENTS, Dovecot
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.real_paths import real_path
+from hamail.system.stored_records import RebuildableRecord
 
 NOTE = "counted.json"  # The file in a snapshot folder that records those files.
 HASHES = "hashes"  # Dovecot's folder with one link to each shared attachment, named after its hash.
@@ -50,18 +49,20 @@ class Counted(Struct, kw_only=True):
                 self.attachments.add(real_path(value))
 
 
+_COUNTED = RebuildableRecord(Counted, durable=False)
+
+
 def note(mount: Path, name: str, counted: Counted) -> None:
     """Write NOTE into the snapshot folder `name`, if Dovecot counts any links."""
     if counted.attachments or counted.all_mail:
-        write_atomically(RealDisk(), mount / name / NOTE, msgspec.json.encode(counted), durable=False)
+        _COUNTED.write(mount / name / NOTE, counted)
 
 
 def let_go(mount: Path, name: str) -> None:
     """Remove the noted links of a snapshot folder, and the attachments that they have kept Dovecot from deleting."""
     file = mount / name / NOTE
-    try:
-        counted = msgspec.json.decode(file.read_bytes(), type=Counted)
-    except (FileNotFoundError, msgspec.DecodeError):
+    counted = _COUNTED.read(file)
+    if counted is None:
         return
     if counted.all_mail:
         discard_tree(mount, name)

@@ -12,7 +12,6 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.mail_store.store import Store
@@ -22,8 +21,8 @@ from hamail.disaster_recovery.far_copy.history.format import Entry, Hold, unesca
 from hamail.disaster_recovery.far_copy.sending.file_list import UnitFiles
 from hamail.disaster_recovery.far_copy.sending.units import Unit
 from hamail.services.dovecot.index_log import LOG
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.private_folders import make_private_folder
+from hamail.system.stored_records import RebuildableRecord
 
 FOLDER = "given-up"
 RULES = "accepted-folders.json"
@@ -42,6 +41,11 @@ class Acceptance(Struct, kw_only=True):
     narrowed: list[tuple[Hold, Hold]] = []  # Holds of which some folders are given up, each with what is left of it.
 
 
+# A damaged file accepts nothing.
+_RULES = RebuildableRecord(list[Rule])
+_ACCEPTANCE = RebuildableRecord(Acceptance)
+
+
 def is_named(folder: str, patterns: Collection[str]) -> bool:
     """True if the folder's name matches one of the patterns, in which only a star has a special meaning."""
     return any(fnmatchcase(folder, pattern.replace("[", "[[]").replace("?", "[?]")) for pattern in patterns)
@@ -55,13 +59,11 @@ def is_among(user: str, names: Collection[str]) -> bool:
 
 
 def rules(store: Store) -> set[Rule]:
-    with suppress(FileNotFoundError, ValueError):
-        return msgspec.json.decode((link.folder_path(store) / RULES).read_bytes(), type=set[Rule])
-    return set()
+    return set(_RULES.read(link.folder_path(store) / RULES) or ())
 
 
 def save_rules(store: Store, new: Collection[Rule]) -> None:
-    write_atomically(RealDisk(), link.own_folder(store) / RULES, msgspec.json.encode(sorted(new)))
+    _RULES.write(link.own_folder(store) / RULES, sorted(new))
 
 
 def _key_of(unit: str) -> str:
@@ -72,14 +74,14 @@ def add(store: Store, acceptance: Acceptance) -> None:
     folder = link.own_folder(store) / FOLDER
     make_private_folder(folder)
     file = folder / f"{_key_of(acceptance.unit)}.{secrets.token_hex(8)}.json"
-    write_atomically(RealDisk(), file, msgspec.json.encode(acceptance))
+    _ACCEPTANCE.write(file, acceptance)
 
 
 def waiting(store: Store, unit: str = "") -> Iterator[tuple[Path, Acceptance]]:
-    """Yield the acceptances of one unit or of all, each with its file. A damaged file accepts nothing."""
+    """Yield the acceptances of one unit or of all, each with its file."""
     for file in (link.folder_path(store) / FOLDER).glob(f"{_key_of(unit) if unit else '*'}.*.json"):
-        with suppress(FileNotFoundError, ValueError):
-            yield file, msgspec.json.decode(file.read_bytes(), type=Acceptance)
+        if (acceptance := _ACCEPTANCE.read(file)) is not None:
+            yield file, acceptance
 
 
 class Accepted:

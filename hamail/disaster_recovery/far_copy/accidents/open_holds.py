@@ -6,9 +6,7 @@ The list serves the commands that must work while the far server is unreachable.
 
 from collections import Counter
 from collections.abc import Mapping
-from contextlib import suppress
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -18,7 +16,7 @@ from hamail.disaster_recovery.far_copy.history.format import Hold, State
 from hamail.disaster_recovery.far_copy.sending.units import UnitKind
 from hamail.services.mail import losses
 from hamail.services.mail.losses import FAR_COPY, Loss
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 from hamail.system.text.shell import shell_words
 
 FILE = "open-holds.json"
@@ -35,11 +33,12 @@ class Held(Struct, frozen=True, kw_only=True):
     former_until: int = 0  # As in the unit's label.
 
 
+_HOLDS = RebuildableRecord(dict[str, Held])  # The holds themselves are in the far server's history.
+
+
 def read(store: Store) -> dict[str, Held]:
     """Return the holds of each unit that has any, as the copier has last seen them."""
-    with suppress(FileNotFoundError, ValueError):
-        return msgspec.json.decode((link.folder_path(store) / FILE).read_bytes(), type=dict[str, Held])
-    return {}
+    return _HOLDS.read(link.folder_path(store) / FILE) or {}
 
 
 def _command_for(unit: str, held: Held) -> str:
@@ -80,7 +79,7 @@ def follow(store: Store, now: Mapping[str, Held], since: Mapping[str, float]) ->
         if _loss_of(unit, held) and not _loss_of(unit, now.get(unit)):
             losses.end(mount, FAR_COPY, held.owner)
     if now != earlier:
-        write_atomically(RealDisk(), link.own_folder(store) / FILE, msgspec.json.encode(now))
+        _HOLDS.write(link.own_folder(store) / FILE, dict(now))
     for unit, held in now.items():
         loss = _loss_of(unit, held)
         if loss is None:

@@ -6,21 +6,21 @@ The functions raise HamailError or OSError.
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 
-import msgspec
-
 from hamail.admin.mail_store.store import Store
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy.history.format import escape, unescape
 from hamail.disaster_recovery.far_copy.sending.units import Unit, UnitKind
-from hamail.disaster_recovery.far_copy.state import write_file
 from hamail.services.base.records import RECORDS, make_private_folder
 from hamail.services.docker import members
 from hamail.services.docker.engine import Container
 from hamail.system.host import Host, is_below
+from hamail.system.stored_records import RebuildableRecord
 
 LOGS = "/var/log"
 RECORD = f"{RECORDS}/containers-data.json"
+
+_FOLDERS = RebuildableRecord(list[list[str]])
 
 
 def containers_of(group: GroupSpec) -> list[Container]:
@@ -46,16 +46,14 @@ def _overlaps(folder: str, paths: Collection[str]) -> bool:
 def _data_folders(store: Store, mail: Collection[str]) -> list[list[str]]:
     """Return the folders that belong together. A record keeps a database among them while its container is gone."""
     file = store.mounts[0] / RECORD
-    recorded: list[list[str]] = []
-    with suppress(FileNotFoundError, msgspec.DecodeError):
-        recorded = msgspec.json.decode(file.read_bytes(), type=list[list[str]])
+    recorded = _FOLDERS.read(file) or []
     groups = [data.paths for data in members.data_folders(Host(), containers_of(store.group), mail)]
     taken = [*mail, *(path for paths in groups for path in paths)]
     groups += filter(None, ([path for path in paths if not _overlaps(path, taken)] for paths in recorded))
     if sorted(groups) != recorded:
         with suppress(OSError):  # Mail must be copied from a full disk too.
             make_private_folder(file.parent)
-            write_file(file, msgspec.json.encode(sorted(groups)))
+            _FOLDERS.write(file, sorted(groups))
     return sorted(groups)
 
 

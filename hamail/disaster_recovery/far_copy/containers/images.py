@@ -8,19 +8,21 @@ import re
 from contextlib import suppress
 from urllib.parse import urlencode
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.mail_store import room
-from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.disaster_recovery.far_copy.state import FarState
 from hamail.services.docker import api, blueprint, engine, mail_ports
 from hamail.services.docker.blueprint import Blueprint, SavedContainer
 from hamail.system import programs
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 
 # An image's ID depends on Docker's image store. So each image is tagged here with the ID that it has on the main site.
 REPOSITORY = "hamail-far"
 _ID = re.compile(r"sha256:([0-9a-f]{64})")
+
+_BLUEPRINT = EssentialRecord(Blueprint, "Remove it. The main site then sends it again", makes_folder=True)
 
 
 def _tag_of(main_id: str) -> str:
@@ -59,7 +61,7 @@ class Images:
     @property
     def blueprint(self) -> Blueprint:
         """The containers that a takeover starts. There are none until the first images have arrived."""
-        return msgspec.json.decode(self._file.read_bytes(), type=Blueprint) if self._file.exists() else Blueprint()
+        return _BLUEPRINT.read(self._file) or Blueprint()
 
     def receive(self, described: Blueprint) -> list[str]:
         """Return the IDs of the missing images. If there are none, keep the description, and drop all other images."""
@@ -75,7 +77,7 @@ class Images:
             for network in earlier.networks:
                 with suppress(api.NotFound):
                     api.ask("DELETE", f"/networks/{network['Name']}")
-            write_file(self._file, msgspec.json.encode(own))
+            _BLUEPRINT.write(self._file, own)
         # Docker resets the owner of a new volume's folder, so this must come before a takeover completes the tree.
         blueprint.create_missing(replace(own, containers=[]))
         tags = {tag for image in api.ask("GET", "/images/json") for tag in image["RepoTags"] or ()}

@@ -5,7 +5,6 @@ import shutil
 from collections.abc import Iterable, Set
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.mail_store.store import Store
@@ -13,6 +12,7 @@ from hamail.disaster_recovery.far_copy import link, restores
 from hamail.disaster_recovery.far_copy.protocol import MailId
 from hamail.services.base.records import make_private_folder
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import RebuildableRecord
 
 FOLDER = "merging"
 RESTORE = "restore"  # The file with the stamp of the full restore that was pending when the merge began.
@@ -52,13 +52,16 @@ class Survivors(Struct, frozen=True, kw_only=True):
     states: list[tuple[str, int]]  # The unit and the number of each state in the history that has them.
 
 
+_ORIGINS = RebuildableRecord(Origins)
+_SURVIVORS = RebuildableRecord(Survivors)
+
+
 def _folder(store: Store) -> Path:
     return link.folder_path(store) / FOLDER
 
 
-def _write(store: Store, file: Path, content: bytes) -> None:
+def _make_folder(store: Store) -> None:
     make_private_folder(link.own_folder(store) / FOLDER)
-    write_atomically(RealDisk(), file, content)
 
 
 def _origins_file(store: Store, name: str) -> Path:
@@ -66,14 +69,12 @@ def _origins_file(store: Store, name: str) -> Path:
 
 
 def load_origins(store: Store, name: str) -> Origins | None:
-    try:
-        return msgspec.json.decode(_origins_file(store, name).read_bytes(), type=Origins)
-    except (FileNotFoundError, ValueError):
-        return None
+    return _ORIGINS.read(_origins_file(store, name))
 
 
 def save_origins(store: Store, name: str, origins: Origins) -> None:
-    _write(store, _origins_file(store, name), msgspec.json.encode(origins))
+    _make_folder(store)
+    _ORIGINS.write(_origins_file(store, name), origins)
 
 
 def forget_origins(store: Store, name: str) -> None:
@@ -85,14 +86,12 @@ def _survivors_file(store: Store, name: str) -> Path:
 
 
 def load_survivors(store: Store, name: str) -> Survivors | None:
-    try:
-        return msgspec.json.decode(_survivors_file(store, name).read_bytes(), type=Survivors)
-    except (FileNotFoundError, ValueError):
-        return None
+    return _SURVIVORS.read(_survivors_file(store, name))
 
 
 def save_survivors(store: Store, name: str, survivors: Survivors) -> None:
-    _write(store, _survivors_file(store, name), msgspec.json.encode(survivors))
+    _make_folder(store)
+    _SURVIVORS.write(_survivors_file(store, name), survivors)
 
 
 def forget_survivors(store: Store, name: str) -> None:
@@ -103,7 +102,8 @@ def note_beginning(store: Store) -> None:
     file = _folder(store) / RESTORE
     if not file.exists():
         restore = restores.pending_restore(store)
-        _write(store, file, (restore.stamp if restore else "").encode())
+        _make_folder(store)
+        write_atomically(RealDisk(), file, (restore.stamp if restore else "").encode())
 
 
 def is_restored_since_beginning(store: Store) -> bool:

@@ -2,14 +2,14 @@
 
 import time
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.disaster_recovery.far_copy.merging import removals
 from hamail.disaster_recovery.far_copy.protocol import FarDeletions, MailId
-from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.disaster_recovery.far_copy.state import FarState
 from hamail.services.dovecot.mailboxes.expunges import Marks, Reader, mark_logs, read_deletions
+from hamail.system.stored_records import RebuildableRecord
 
 FILE = "takeover-marks.json"
 
@@ -29,11 +29,11 @@ class TakeoverMarks(Struct, frozen=True, kw_only=True):
         return self.at_ms / 1000 or self.logs.time_s
 
 
+_MARKS = RebuildableRecord(TakeoverMarks, makes_folder=True)  # Without them, a merge deletes no mail.
+
+
 def load(state: FarState) -> TakeoverMarks | None:
-    try:
-        return msgspec.json.decode((state.folder / FILE).read_bytes(), type=TakeoverMarks)
-    except (FileNotFoundError, ValueError):
-        return None
+    return _MARKS.read(state.folder / FILE)
 
 
 def are_current(state: FarState, marks: TakeoverMarks) -> bool:
@@ -59,7 +59,7 @@ def mark(state: FarState) -> list[str]:
             at_ms=at_ms,
             scripts_and_acls=removals.read_store(state.store.mounts),
         )
-        write_file(state.folder / FILE, msgspec.json.encode(marks))
+        _MARKS.write(state.folder / FILE, marks)
     except OSError as error:
         return [f"Mail that users delete here will come back in the merge: {error}"]
     return []
@@ -72,7 +72,7 @@ def note_merged(state: FarState) -> None:
     """
     marks = load(state)
     if marks is not None:
-        write_file(state.folder / FILE, msgspec.json.encode(replace(marks, is_merged=True)))
+        _MARKS.write(state.folder / FILE, replace(marks, is_merged=True))
 
 
 def deletions_since(marks: TakeoverMarks, mailbox: Reader, mails: list[MailId]) -> FarDeletions:

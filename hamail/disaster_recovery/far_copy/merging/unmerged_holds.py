@@ -9,8 +9,6 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from itertools import filterfalse
 
-import msgspec
-
 from hamail.disaster_recovery.far_copy import holds
 from hamail.disaster_recovery.far_copy.history.format import ATTACHMENTS_UNIT, Hold, State, unescape
 from hamail.disaster_recovery.far_copy.history.replay import Replay, listing_files
@@ -18,11 +16,13 @@ from hamail.disaster_recovery.far_copy.history.store import History
 from hamail.disaster_recovery.far_copy.history.tree import Tree, TreeWriter, is_in_tree
 from hamail.disaster_recovery.far_copy.sending.sender import Sender, Step
 from hamail.disaster_recovery.far_copy.sending.units import UnitKind
-from hamail.disaster_recovery.far_copy.state import FarState, remove_file, write_file
-from hamail.system.errors import SetupError
+from hamail.disaster_recovery.far_copy.state import FarState, remove_file
+from hamail.system.stored_records import EssentialRecord
 
 FILE = "holds-of-merge.json"  # For each unit, the number of its unmerged mails, 0 if not known, or None if merged.
 CAUSE = "a merge has left it there"
+
+_UNITS = EssentialRecord(dict[str, int | None], "Remove it, and run: hamailctl far merge", makes_folder=True)
 
 
 def _is_unmerged(hold: Hold) -> bool:
@@ -40,18 +40,13 @@ def _exists(path: str) -> bool:
 
 
 def _read(state: FarState) -> dict[str, int | None]:
-    try:
-        return msgspec.json.decode((state.folder / FILE).read_bytes(), type=dict[str, int | None])
-    except FileNotFoundError:
-        return {}
-    except ValueError:
-        raise SetupError(f"{state.folder / FILE} is damaged", "Remove it, and run: hamailctl far merge") from None
+    return _UNITS.read(state.folder / FILE) or {}
 
 
 def note(state: FarState, unmerged: Mapping[str, int], merged: Collection[str]) -> None:
     """Note which units a merge has left behind, each with its number of mails, and which it has merged."""
     units = _read(state) | dict.fromkeys(merged) | dict(unmerged)
-    write_file(state.folder / FILE, msgspec.json.encode(units))
+    _UNITS.write(state.folder / FILE, units)
 
 
 def apply(state: FarState, history: History, sender: Sender) -> None:

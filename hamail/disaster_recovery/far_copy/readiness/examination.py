@@ -6,17 +6,16 @@ That is a rehearsal, the test that a spare gets, and checks of its disk, ports, 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.sync import trial
 from hamail.admin.sync.server import services_of
 from hamail.disaster_recovery.far_copy import keeper, own_tree
 from hamail.disaster_recovery.far_copy.containers.services import StackServices
-from hamail.disaster_recovery.far_copy.readiness import rehearsal, surroundings
+from hamail.disaster_recovery.far_copy.readiness import expectation, rehearsal, surroundings
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation, Readiness
 from hamail.disaster_recovery.far_copy.sending.units import OTHER_FILES
-from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.disaster_recovery.far_copy.state import FarState
 from hamail.system.errors import HamailError
 
 
@@ -25,7 +24,7 @@ def examine(state: FarState, main_site: str, expected: Expectation) -> Readiness
     with state.locked_as_copy():
         readiness = try_containers(state) if state.plan.is_stack else _examine_programs(state, main_site, expected)
         if not expected.is_drill:
-            write_file(state.expectation_file, msgspec.json.encode(with_best_mailbox_first(expected, readiness)))
+            expectation.RECORD.write(state.expectation_file, with_best_mailbox_first(expected, readiness))
     readiness.flaws += _results(partial(surroundings.name_problems, state))
     return readiness
 

@@ -17,6 +17,7 @@ from hamail.services.mail.mailtest import RecipientResolver, UnsuitableRecipient
 from hamail.services.postfix.mailtest import PostfixTools, run_checked
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import HamailError
+from hamail.system.stored_records import RebuildableRecord
 
 SAMPLE = 100  # How many random users a regular test covers.
 ALIASES = 20  # The most aliases that are tested.
@@ -25,6 +26,8 @@ DRILL_MAILBOXES = 5
 MAILBOXES_TRIED = 20  # The most candidates that are examined to find those addresses.
 _ADDRESS = re.compile(r"\w[\w.+'=-]*@\w[\w.-]*", re.ASCII)  # Matches "ann@example.org".
 _DOMAIN = re.compile(r"\w[\w-]*\.[\w.-]+", re.ASCII)  # Matches "example.org".
+
+RECORD = RebuildableRecord(Expectation, makes_folder=True)  # The far server keeps the last one for a takeover.
 
 
 def postfix_instances(store: Store) -> list[PostfixTools]:

@@ -7,7 +7,6 @@ must hold the lock of the server's state. The functions raise HamailError or OSE
 import errno
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.admin.mail_store.store import Progress
@@ -22,11 +21,12 @@ from hamail.disaster_recovery.far_copy.history.tree import Tree
 from hamail.disaster_recovery.far_copy.sending.sender import read_description
 from hamail.disaster_recovery.far_copy.sending.units import UnitKind
 from hamail.disaster_recovery.far_copy.serving import choice, held_files, older_states
-from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.users import public_folders
 from hamail.system import locks
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.stored_records import EssentialRecord
 from hamail.system.text import lists
 
 FILE = "additions.json"
@@ -51,17 +51,21 @@ class Additions(Struct, kw_only=True):
         return [unit for unit in self.spans if unit not in self.failures]
 
 
+_ADDITIONS = EssentialRecord(
+    Additions, "Remove it. Mail of other states may then be missing here, but stays in the history", makes_folder=True
+)
+
+
 def file_of(state: FarState) -> Path:
     return state.folder / FILE
 
 
 def load(state: FarState) -> Additions:
-    file = file_of(state)
-    return msgspec.json.decode(file.read_bytes(), type=Additions) if file.exists() else Additions()
+    return _ADDITIONS.read(file_of(state)) or Additions()
 
 
 def _save(state: FarState, additions: Additions) -> None:
-    write_file(file_of(state), msgspec.json.encode(additions))
+    _ADDITIONS.write(file_of(state), additions)
 
 
 def forget(state: FarState) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-import msgspec
 from msgspec import Struct
 
 from hamail.core.wording.render import format_time
@@ -23,6 +22,7 @@ from hamail.disaster_recovery.far_copy.sending.sender import read_description
 from hamail.disaster_recovery.far_copy.sending.units import Layout, Unit, UnitKind
 from hamail.disaster_recovery.far_copy.state import FarState
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 
 ACCIDENTS = (holds.LOSS, holds.DROP, holds.RESTORE, holds.UNMERGED)  # The kinds of holds whose mail is served.
 SKEW_MS = 600_000  # The removal of an attachment may reach the history this much sooner than that of its mail.
@@ -34,10 +34,13 @@ class TakeoverRecord(Struct, frozen=True, kw_only=True):
     at_ms: int | None = None  # The Unix time whose states are served, if the administrator has chosen one.
 
 
+TAKEOVER = EssentialRecord(TakeoverRecord, "Empty the file, and run the takeover again")
+
+
 def chosen_time(state: FarState) -> int | None:
     """Return the time that an unfinished takeover serves. The file of an earlier release is empty."""
     content = state.takeover_file.read_bytes() if state.takeover_file.exists() else b""
-    return msgspec.json.decode(content, type=TakeoverRecord).at_ms if content else None
+    return TAKEOVER.decode(content, state.takeover_file).at_ms if content else None
 
 
 @dataclass

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.disaster_recovery.far_copy import holds
@@ -23,8 +22,9 @@ from hamail.disaster_recovery.far_copy.history.replay import Replay, listing_fil
 from hamail.disaster_recovery.far_copy.history.store import History
 from hamail.disaster_recovery.far_copy.history.tree import Tree
 from hamail.disaster_recovery.far_copy.sending.units import UnitKind
-from hamail.disaster_recovery.far_copy.state import FarState, remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import FarState, remove_file
 from hamail.system.errors import SetupError
+from hamail.system.stored_records import EssentialRecord
 
 FILE = "older-states.json"
 CAUSE = "a takeover has served an older state"
@@ -36,11 +36,16 @@ class _Noted(NamedTuple):
     newest_id: str  # The state that it replaces.
 
 
+_NOTED = EssentialRecord(
+    dict[str, _Noted], "Remove it. Mail that is newer than the served states then expires as usual", makes_folder=True
+)
+
+
 def note(state: FarState, history: History, numbers: Mapping[str, int]) -> None:
     """Note the older states with which the tree is about to become the far server's own."""
     newest = {unit: history.newest(unit) for unit in numbers}
     noted = {unit: _Noted(numbers[unit], head.id) for unit, head in newest.items() if head}
-    write_file(state.folder / FILE, msgspec.json.encode(noted))
+    _NOTED.write(state.folder / FILE, noted)
 
 
 class _Differences:
@@ -70,7 +75,7 @@ def record(state: FarState, history: History) -> None:
         return
     proposals = []
     with listing_files(), Replay(history) as newest, Replay(history) as served:
-        for unit, noted in msgspec.json.decode(file.read_bytes(), type=dict[str, _Noted]).items():
+        for unit, noted in _NOTED.require(file).items():
             head = history.newest(unit)
             if head is not None and head.id == noted.newest_id:
                 newest.add(unit, head.number)

@@ -5,15 +5,14 @@ The journal is a file on the storage, from just before the first change until al
 
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.mailbox.missing_mail import LostMail
-from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.private_folders import is_private_folder
+from hamail.system.stored_records import EssentialRecord
 
 WORK = Path(RESTORE_JOURNAL).parent.name  # Each mount point has this folder for what is unpacked.
 UNPACKED = "unpacked"  # This subfolder of WORK is removed at the end, together with the notes in it.
@@ -93,14 +92,12 @@ class Journal(Struct, kw_only=True):
         return self.surplus is None
 
 
+JOURNAL = EssentialRecord(Journal, "Remove it, and start the restore again")
+
+
 def read_journal(mount: Path) -> Journal | None:
     """Return the journal of an unfinished restore, or None. Raises SetupError if it is damaged."""
     file = mount / RESTORE_JOURNAL
     if not is_private_folder(file.parent):  # The owner of the mount point may have made it.
         return None
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=Journal)
-    except FileNotFoundError:
-        return None
-    except msgspec.DecodeError as error:
-        raise SetupError(f"{file} is damaged: {error}", "Remove it, and start the restore again") from None
+    return JOURNAL.read(file)

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.census import is_mail_file, stored_paths
@@ -34,8 +33,8 @@ from hamail.services.dovecot.mailboxes.mails import Mail
 from hamail.services.dovecot.mailboxes.reader_config import ReaderConfig
 from hamail.services.dovecot.mailboxes.users import PUBLIC, User, has_dotted_folders
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.stored_records import EssentialRecord
 from hamail.system.text.shell import shell_words
 
 # Matches an index or its log, such as "dovecot.map.index.log", whose stem is "dovecot.map.index".
@@ -45,6 +44,8 @@ INDEX_FILE = re.compile(r"(?P<stem>dovecot(\.map|\.list)?\.index)(\.log)?")
 BOOKKEEPING = re.compile(r"dovecot(\..*index.*|\.mailbox\.log.*|-uid.*|-keywords)|maildirsize|maildirfolder")
 # Matches one mail in the output of `doveadm fetch`: "mailbox-guid=<32 hex digits> uid=17".
 _INDEXED = re.compile(r"mailbox-guid=([0-9a-f]{32})\suid=(\d+)")
+
+_LISTING = EssentialRecord(list[Mail], "Remove it, and run the restore again")
 
 
 def mend(swap: StorageSwap, progress: Progress) -> None:
@@ -176,8 +177,8 @@ def _first_listing(swap: StorageSwap, mailbox: Mailbox) -> list[Mail]:
     """
     file = swap.mounts[0] / WORK / UNPACKED / hashlib.sha256(mailbox.name.encode()).hexdigest()
     if not file.exists():
-        write_atomically(RealDisk(), file, msgspec.json.encode(list(indexed_mails(mailbox))))
-    return msgspec.json.decode(file.read_bytes(), type=list[Mail])
+        _LISTING.write(file, list(indexed_mails(mailbox)))
+    return _LISTING.require(file)
 
 
 @contextmanager

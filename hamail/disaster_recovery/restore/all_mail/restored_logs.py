@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from hamail.disaster_recovery.restore.all_mail.journal import UNPACKED, WORK
 from hamail.services.dovecot.mailboxes.expunges import Marks, mark_logs
+from hamail.system.stored_records import RebuildableRecord
+
+_MARKS = RebuildableRecord(Marks)  # Without them, no mail counts as deleted.
 
 
 def _file(mounts: Sequence[Path]) -> Path:
@@ -26,12 +27,9 @@ def mark(mounts: Sequence[Path]) -> None:
     file.unlink(missing_ok=True)
     with suppress(OSError):
         file.parent.mkdir(0o700, exist_ok=True)
-        file.write_bytes(msgspec.json.encode(mark_logs(mounts)))
+        file.write_bytes(_MARKS.encode(mark_logs(mounts)))
 
 
 def load(mounts: Sequence[Path]) -> Marks | None:
     """Return the saved marks, or None if they are missing or damaged."""
-    try:
-        return msgspec.json.decode(_file(mounts).read_bytes(), type=Marks)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return None
+    return _MARKS.read(_file(mounts))

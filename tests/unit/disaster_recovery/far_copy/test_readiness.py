@@ -59,6 +59,11 @@ def test_the_recovery_does_not_send_one_test_mail_after_another(sites):
         takeover_test.require_passed(sites.state)
 
 
+def test_a_damaged_list_of_test_mails_holds_up_no_takeover(sites):
+    sites.as_copy().state.test_mail_file.write_bytes(b"{")
+    assert takeover_test._noted_test_mails(sites.state) == {}
+
+
 def test_force_moves_the_names_and_reports_the_failure(sites):
     sites.as_copy().rehearsal_failures = sites.live_failures = ["550"]
     assert sites.take_over(force=True).failures == ["550"]

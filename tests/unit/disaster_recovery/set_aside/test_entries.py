@@ -11,7 +11,7 @@ from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.set_aside import entries
 from hamail.disaster_recovery.set_aside.entries import begin_tree, expire, list_entries
 from hamail.disaster_recovery.set_aside_reader import has_mail_of
-from hamail.system import running_time
+from hamail.system import running_time, stored_records
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
 from tests.unit.disaster_recovery.far_copy.sites import user_at, write
@@ -95,7 +95,7 @@ def test_an_entry_expires_on_a_full_disk(mounts):
     expire(mounts)
     newer = begin_tree(mounts, "a test", {})
     no_room = OSError(errno.ENOSPC, "no room")
-    with patch.object(running_time, "write_atomically", side_effect=no_room), pytest.raises(OSError):
+    with patch.object(stored_records, "write_atomically", side_effect=no_room), pytest.raises(OSError):
         expire_after(30, mounts)
     assert list_entries(mounts) == [newer]
 
