@@ -23,7 +23,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypedDict, TypeVar, Unpack
+from typing import Any, Generic, TypedDict, TypeVar, Unpack
 
 import msgspec
 
@@ -175,7 +175,5 @@ def _from_path(value: object) -> str:
     return str(value)
 
 
-def _to_path(kind: type, text: str) -> Path:
-    if kind is not Path:
-        raise NotImplementedError(kind)
-    return Path(text)
+def _to_path(kind: type, value: Any) -> Any:
+    return Path(value) if kind is Path else value  # msgspec checks the result against `kind`.
