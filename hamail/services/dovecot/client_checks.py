@@ -22,7 +22,7 @@ from hamail.ocf.unresponsive import find_overload
 from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, cause_in_log
 from hamail.services.dovecot import pam, remote_clients, sessions, settings
 from hamail.services.dovecot.check_session import CheckSession
-from hamail.services.dovecot.diagnose import BUSY, RunningDovecot, logged_errors
+from hamail.services.dovecot.diagnose import BUSY, CheckResult, RunningDovecot, logged_errors
 from hamail.services.dovecot.error_log import LoggedError, read_errors
 from hamail.services.dovecot.login import Account, ServerFault, logged_in
 from hamail.services.dovecot.settings import Listener
@@ -165,11 +165,11 @@ class ClientChecks(NamedTuple):
         return loaded
 
     def _if_due(
-        self, name: str, loaded: LoadedSettings, period: str, check: Callable[[], bool], seconds: float
+        self, name: str, loaded: LoadedSettings, period: str, check: Callable[[], CheckResult], seconds: float
     ) -> list[Trouble]:
         """Run a check, unless it has passed with the same settings in the same period.
 
-        A check without a clear result returns False. That does not end an outage that was found a moment ago.
+        An inconclusive check does not end an outage that was found a moment ago.
         """
         note = f"{self.note}.{name}"
         occasion = f"{loaded.pids} {period}"
@@ -177,7 +177,7 @@ class ClientChecks(NamedTuple):
             return []
 
         def check_and_note() -> None:
-            if check():
+            if check() is CheckResult.PASSED:
                 write_note(note, occasion)
 
         delete_note(note)
@@ -195,12 +195,14 @@ class ClientChecks(NamedTuple):
         # Dovecot notices a change to a password file up to a second late, so a check that soon has to be repeated.
         return f"{fingerprint(*files)} {[time.time() - file.stat().st_ctime < 2 for file in files]}"
 
-    def _tls(self, loaded: LoadedSettings) -> bool:
+    def _tls(self, loaded: LoadedSettings) -> CheckResult:
         from hamail.services.dovecot.tls_check import check_tls
 
         return check_tls(loaded.listeners, self.socket)
 
-    def _users(self, loaded: LoadedSettings, errors: list[LoggedError], real_sessions: sessions.Sessions) -> bool:
+    def _users(
+        self, loaded: LoadedSettings, errors: list[LoggedError], real_sessions: sessions.Sessions
+    ) -> CheckResult:
         imap = f"{self.libexec}/imap" if "imap" in loaded.protocols else ""
         probe = UserProbe(self.running, self.socket, imap, loaded.memory, self.session)
         probe.users_with_errors = real_sessions.users_with_errors
@@ -209,7 +211,7 @@ class ClientChecks(NamedTuple):
         probe.doubts_hashes = self._hashes_are_in_doubt(errors)
         if missing := next(pam.missing_modules(loaded.pam), None):
             raise Trouble.in_server("Dovecot", missing.cause, missing.reason, missing.outage)
-        served = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
+        result = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
         is_server_error = error and (isinstance(error, ServerFault) or error.kind is NoAnswerKind.BROKEN)
         if self.greeted and is_server_error:
             lines = logged_errors(self.socket, CRASH_LOG_WINDOW_S)
@@ -221,7 +223,7 @@ class ClientChecks(NamedTuple):
         # Dovecot logs a login as soon as the password is right, so only a logout shows that a session has worked.
         if self.has_login_hung and time.time() - real_sessions.completed_s >= SERVED_S:
             self._report_hanging_logins(probe)
-        return served
+        return result
 
     def _report_hanging_logins(self, probe: UserProbe) -> None:
         """Raise Trouble, unless the test account's own data or a limit on the number of clients may be the cause."""

@@ -8,6 +8,7 @@ import pwd
 import re
 import time
 from collections.abc import Sequence
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,6 +37,13 @@ UNKNOWN_USER = "hamail-check"  # A made-up user, whose lookup tests the user dat
 EX_TEMPFAIL = 75  # doveadm's exit code for a temporary failure.
 BUSY = frozenset({"busy", "logins-used-up", "overloaded"})  # These causes are never an outage.
 DEFAULT_PROCESS_LIMIT = 100
+
+
+class CheckResult(Enum):
+    """The result of a check that has found no fault. A check that finds one raises Trouble."""
+
+    PASSED = auto()
+    INCONCLUSIVE = auto()  # The check has proven nothing, as on a busy server, and has to be repeated soon.
 
 
 class RunningDovecot(NamedTuple):

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from hamail.ocf.codes import Outage
 from hamail.ocf.trouble import Trouble
-from hamail.services.dovecot.diagnose import logged_errors
+from hamail.services.dovecot.diagnose import CheckResult, logged_errors
 from hamail.services.dovecot.settings import Listener
 from hamail.system.mail_client import LINES_MAX, MailSession, NoAnswer, NoAnswerKind
 
@@ -32,29 +32,26 @@ DIALOGUES = {
 }
 
 
-def check_tls(listeners: Sequence[Listener], config: str) -> bool:
-    """Raise Trouble if TLS fails. Return False if a listener gave no clear answer, as on a busy server."""
-    tcp = [listener for listener in listeners if ":" in listener.endpoint]
-    # One listener is enough for each port. The order is reversed, so that the first one overwrites the others.
-    first_by_port = {listener.endpoint.rpartition(":")[2]: listener for listener in reversed(tcp)}
+def check_tls(listeners: Sequence[Listener], config: str) -> CheckResult:
+    """Raise Trouble if TLS fails. The check is inconclusive if a listener gives no clear answer."""
     errors = {}
     working_protocols = set()
-    for listener in filter(Listener.is_reachable, reversed(first_by_port.values())):
+    for listener in filter(Listener.is_reachable, _first_of_each_port(listeners)):
         try:
             if _shake_hands(listener):
                 working_protocols.add(listener.protocol)
         except NoAnswer as error:
             if error.kind is NoAnswerKind.LATE:
-                return False
+                return CheckResult.INCONCLUSIVE
             if error.kind in (NoAnswerKind.BROKEN, NoAnswerKind.SAID):
                 errors[listener] = str(error)
     if not errors:
-        return True
+        return CheckResult.PASSED
     logged = [line for line in logged_errors(config, LOG_WINDOW_S) if re.search(r"(Error|Fatal): .*(SSL|TLS)", line)]
     # A closed connection alone proves nothing, because Dovecot also closes connections when it has too many.
     reasons = logged or [text for text in errors.values() if "ALERT" in text]
     if not reasons:
-        return False
+        return CheckResult.INCONCLUSIVE
     # It is an outage only if a protocol of users has no listener at which TLS works.
     failing_protocols = {listener.protocol for listener in errors} - working_protocols - {"lmtp"}
     endpoints = ", ".join(listener.endpoint for listener in errors)
@@ -62,6 +59,16 @@ def check_tls(listeners: Sequence[Listener], config: str) -> bool:
     raise Trouble.in_server(
         "Dovecot", "tls", f"TLS fails at {endpoints}: {reason}", Outage.TLS if failing_protocols else None
     )
+
+
+def _first_of_each_port(listeners: Sequence[Listener]) -> list[Listener]:
+    """Return one listener for each TCP port, which is enough to check it. Unix sockets are left out."""
+    by_port: dict[str, Listener] = {}
+    for listener in listeners:
+        _, colon, port = listener.endpoint.rpartition(":")
+        if colon:
+            by_port.setdefault(port, listener)
+    return list(by_port.values())
 
 
 def _shake_hands(listener: Listener) -> bool:

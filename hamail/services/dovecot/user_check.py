@@ -16,7 +16,7 @@ from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, wri
 from hamail.ocf.trouble import Trouble
 from hamail.services.dovecot import user_probe
 from hamail.services.dovecot.check_session import CheckSession
-from hamail.services.dovecot.diagnose import UNKNOWN_USER
+from hamail.services.dovecot.diagnose import UNKNOWN_USER, CheckResult
 from hamail.services.dovecot.mailbox_paths import mailbox_owners
 from hamail.services.dovecot.settings import password_files
 from hamail.services.dovecot.user_probe import MAILBOX_MARKS, Misplaced, Skipped, UserProbe, Vanished, Working
@@ -44,8 +44,8 @@ class Memory:
     search_s: float = 0  # When to search for more users.
 
 
-def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) -> bool:
-    """Raise Trouble if all users are shut out. Return True if a user is remembered, so that the next check can wait.
+def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) -> CheckResult:
+    """Raise Trouble if all users are shut out. The check has passed only if a working user is remembered.
 
     If all is well, only one remembered user is tried. The test account does not count, as it may have its own database.
     """
@@ -58,7 +58,7 @@ def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) 
     # With nobody to try, only a made-up user is looked up. If the user database answers that, the check ends here.
     if not has_users_to_try and not isinstance(probe.visit(UNKNOWN_USER), Trouble):
         delete_note(_hanging_note(note))
-        return False
+        return CheckResult.INCONCLUSIVE
     if read_note_time_s(_hanging_note(note)) is None:
         # This note records since when checks have hung. It is deleted below, unless this check hangs or is killed.
         write_note(_hanging_note(note))
@@ -81,12 +81,12 @@ def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) 
         # A busy server is no outage. The users' order is reversed, in case the first one's mailbox is locked.
         memory.users = dict(reversed(known.items()))
         is_hanging = bool(probe.session.processes())
-        return False
+        return CheckResult.INCONCLUSIVE
     finally:
         write_note(note, json.dumps(asdict(memory)))
         if not is_hanging:
             delete_note(_hanging_note(note))
-    return bool(memory.users)
+    return CheckResult.PASSED if memory.users else CheckResult.INCONCLUSIVE
 
 
 def report_hang(session: CheckSession, note: str) -> None:

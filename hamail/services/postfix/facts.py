@@ -53,6 +53,13 @@ _ROUTE = re.compile(r"content_filter|\w+_transport")  # Matches the settings who
 _PEER = re.compile(r"(?<![\w/-])(unix|local|inet):([^\s,{}:\[]+(?::\d+)?|\[[^\]]+\]:\d+)")
 # Captures the source file of a lookup table, as in hash:/etc/aliases.
 _TEXT_TABLE = re.compile(r"\b(?:hash|btree|lmdb|cdb|texthash|regexp|pcre|cidr):(/[^\s,{}]+)")
+# Captures the route in a line of a lookup table, as in "example.org smtp:[relay]".
+_TABLE_ROUTE = re.compile(r"(?m)^[^#\n]*\s([\w.-]+:\S*)[ \t]*$")
+# Captures a route in an inline table, which has the form inline:{ key = transport:nexthop }.
+_INLINE_ROUTE = re.compile(r"=\s*(?:FILTER\s+)?([\w.-]+:[^\s,{}]*)")
+# Matches the parts of an aliases file whose paths are not mailboxes: comments, pipes to programs and :include: lists.
+_NO_MAILBOX = re.compile(r'(?m)^\s*#.*|"\|[^"]*"|\|.*|:include:\s*\S+')
+_ALIAS_PATH = re.compile(r'[:,\s]"?(/[^\s,"]+)')  # Captures a path that an alias delivers to.
 # Shows which Postfix program reads a setting, as pairs of (pattern for the setting's name, program). The first match
 # counts. The program matters because a socket path in the setting is relative to the chroot if that program runs in the
 # chroot.
@@ -92,10 +99,9 @@ def reported_settings(groups: tuple[GroupSpec, ...]) -> dict[str, str]:
 def alias_files(alias_maps: str) -> list[str]:
     """Return the files and Maildirs that aliases deliver to, as real paths."""
     text = "\n".join(read_head(Path(table)) for table in _TEXT_TABLE.findall(alias_maps))
-    # Remove comments, pipes to programs and :include: lists, whose paths are not mailboxes.
-    text = re.sub(r'(?m)^\s*#.*|"\|[^"]*"|\|.*|:include:\s*\S+', "", text)
-    paths = (real_path(path) for path in re.findall(r'[:,\s]"?(/[^\s,"]+)', text))
-    return sorted({path for path in paths if not path.startswith("/dev/")})[:PATHS_MAX]
+    paths = {real_path(path) for path in _ALIAS_PATH.findall(_NO_MAILBOX.sub("", text))}
+    mailboxes = sorted(path for path in paths if not path.startswith("/dev/"))
+    return mailboxes[:PATHS_MAX]
 
 
 def read_instances(host: Host, *folders: str) -> list[PostfixInstance]:
@@ -133,9 +139,8 @@ def _find_routes(host: Host, instance: PostfixInstance) -> tuple[str, ...]:
             routes.append(value)
         elif key.endswith(("transport_maps", "_restrictions", "_checks")):
             tables = "\n".join(read_head(host.path(file)) for file in _TEXT_TABLE.findall(value))
-            routes += re.findall(r"(?m)^[^#\n]*\s([\w.-]+:\S*)[ \t]*$", tables)
-            # Also collect the routes from inline tables, which have the form inline:{ key = transport:nexthop }.
-            routes += re.findall(r"=\s*(?:FILTER\s+)?([\w.-]+:[^\s,{}]*)", value)
+            routes += _TABLE_ROUTE.findall(tables)
+            routes += _INLINE_ROUTE.findall(value)
     return tuple(dict.fromkeys(routes))
 
 
@@ -150,12 +155,12 @@ def split_address(address: str) -> tuple[str, str]:
 
 def is_reachable_from_outside(instance: PostfixInstance) -> bool:
     """True if mail can come in from outside, directly or through a proxy on this machine."""
-    hosts = " ".join(
-        split_listener(service.name)[0] or instance.value("inet_interfaces")
-        for service in instance.listening_services()
-    )
-    proxied = any(value for key, value, _ in instance.all_assignments() if key.endswith("_upstream_proxy_protocol"))
-    return proxied or not all(map(is_loopback, split_list(hosts)))
+    for service in instance.listening_services():
+        own_host, _ = split_listener(service.name)
+        hosts = split_list(own_host or instance.value("inet_interfaces"))
+        if not all(map(is_loopback, hosts)):
+            return True
+    return any(value for key, value, _ in instance.all_assignments() if key.endswith("_upstream_proxy_protocol"))
 
 
 def own_socket_paths(instance: PostfixInstance) -> list[str]:
@@ -164,27 +169,44 @@ def own_socket_paths(instance: PostfixInstance) -> list[str]:
     return [f"{instance.queue}/{folder}/{name}" for name in names for folder in ("private", "public")]
 
 
+def _next_hops(instance: PostfixInstance, service: MasterService) -> list[str]:
+    """Return the next hop of each route that names this transport. It is "" if the route names no host."""
+    hops = []
+    for route in instance.routes:
+        transport, _, hop = route.partition(":")
+        if transport == service.name:
+            hops.append(hop)
+    return hops
+
+
+def _host_of_hop(instance: PostfixInstance, hop: str) -> str:
+    """Return the host that gets the mail for a next hop. Without a next hop, that is the relayhost, if any."""
+    host, _ = split_address(hop or instance.value("relayhost"))
+    return host
+
+
 def destinations(instance: PostfixInstance, service: MasterService) -> list[str]:
     """Return the hosts that an SMTP client is configured to send to. "" stands for the recipient's MX."""
-    hops = [hop for name, _, hop in (route.partition(":") for route in instance.routes) if name == service.name]
-    return [split_address(hop or instance.value("relayhost"))[0] for hop in hops or [""]]
+    hops = _next_hops(instance, service) or [""]
+    return [_host_of_hop(instance, hop) for hop in hops]
 
 
 def sends_to_local_filter(instance: PostfixInstance, service: MasterService) -> bool:
     """True if this SMTP client sends to a local filter or relay, which would refuse mail from the floating address."""
     if any(map(is_loopback, destinations(instance, service))):
         return True
-    # True if no known route names this transport. An SQL table may still route mail to it, so the transport's name and
-    # options are then used to guess whether it feeds a filter.
-    unnamed = not any(route.partition(":")[0] == service.name for route in instance.routes)
-    like_filter = "amavis" in service.name or service.options.get("smtp_send_xforward_command") == "yes"
-    return is_loopback(instance.value("smtp_bind_address", service)) or (unnamed and like_filter)
+    if is_loopback(instance.value("smtp_bind_address", service)):
+        return True
+    if _next_hops(instance, service):
+        return False
+    # No known route names this transport, but an SQL table may. So guess from its name and options.
+    return "amavis" in service.name or service.options.get("smtp_send_xforward_command") == "yes"
 
 
 def sends_outside(instance: PostfixInstance, service: MasterService) -> bool:
-    name, _, hop = instance.value("default_transport").partition(":")
-    if name == service.name:
-        return not is_loopback(split_address(hop or instance.value("relayhost"))[0])
+    default_transport, _, hop = instance.value("default_transport").partition(":")
+    if default_transport == service.name:
+        return not is_loopback(_host_of_hop(instance, hop))
     filters = {value.partition(":")[0] for key, value, _ in instance.all_assignments() if key == "content_filter"}
     return not sends_to_local_filter(instance, service) and service.name not in filters
 
@@ -196,11 +218,14 @@ def peer_services(instance: PostfixInstance) -> list[PeerService]:
         for peer in _peers_in_setting(instance, key, value, service)
     ]
     for service in instance.services_running("smtpd"):
-        enabled, kind, path = (instance.value(f"smtpd_sasl_{key}", service) for key in ("auth_enable", "type", "path"))
-        if enabled == "yes" and kind == "dovecot" and ":" not in path:
+        has_sasl = instance.value("smtpd_sasl_auth_enable", service) == "yes"
+        asks_dovecot = has_sasl and instance.value("smtpd_sasl_type", service) == "dovecot"
+        path = instance.value("smtpd_sasl_path", service)
+        if asks_dovecot and ":" not in path:
             peers.append(PeerService("smtpd_sasl_path", path, _socket_path(instance, path, service.chroot)))
     # List each socket or address only once, even if several services inherit the setting that names it.
-    return list({peer[1:]: peer for peer in peers}.values())
+    by_endpoint = {(peer.written, peer.socket, peer.address): peer for peer in peers}
+    return list(by_endpoint.values())
 
 
 def _peers_in_setting(
@@ -216,7 +241,8 @@ def _peers_in_setting(
                 yield PeerService(key, written, _socket_path(instance, place, reader.chroot))
     if key in ("content_filter", "smtpd_proxy_filter") and not _PEER.search(value):
         address = value.partition(":")[2] if key == "content_filter" else value
-        if split_address(address)[1].isdigit():
+        _, port = split_address(address)
+        if port.isdigit():
             yield PeerService(key, value, address=address)
 
 
@@ -229,8 +255,11 @@ def _readers(instance: PostfixInstance, key: str, service: MasterService | None)
 
 def clients_of(instance: PostfixInstance, peer: PeerService) -> list[MasterService]:
     """Return the services that connect to this peer."""
-    naming = ((key, service) for key, value, service in instance.all_assignments() if peer.written in value)
-    return [reader for key, service in naming for reader in _readers(instance, key, service)]
+    clients = []
+    for key, value, service in instance.all_assignments():
+        if peer.written in value:
+            clients += _readers(instance, key, service)
+    return clients
 
 
 def _socket_path(instance: PostfixInstance, path: str, chroot: bool) -> str:
@@ -280,14 +309,11 @@ def surveys_for_doctor(
     Each summary shows which local filters are listening. Postfix's and Dovecot's own sockets always count as listening,
     because neither program runs on a spare node. The `store_` arguments describe where Dovecot listens.
     """
-    ports = {
-        *map(str, host.listening_ports()),
-        *(split_listener(service.name)[1] for instance in instances for service in instance.listening_services()),
-        *store_ports,
-    }
-    sockets = set(
-        map(host.real_path, (*store_sockets, *(path for instance in instances for path in own_socket_paths(instance))))
-    )
+    ports = {*map(str, host.listening_ports()), *store_ports}
+    sockets = set(map(host.real_path, store_sockets))
+    for instance in instances:
+        ports.update(split_listener(service.name)[1] for service in instance.listening_services())
+        sockets.update(map(host.real_path, own_socket_paths(instance)))
     base = host.real_path(store_folder)
     socket_names = {line.rpartition("/")[2] for line in read_head(host.path("/proc/net/unix")).split("\n") if line}
 
@@ -316,36 +342,44 @@ def offered_ports(instances: Sequence[PostfixInstance], floating: Sequence[str])
             family = ipaddress.ip_address(address).version
             if family not in ip_versions(instance.value("inet_protocols")):
                 continue
-            for listener in replace(
-                instance, settings=instance.settings | {"inet_protocols": f"ipv{family}"}
-            ).listeners():
+            in_this_family = replace(instance, settings=instance.settings | {"inet_protocols": f"ipv{family}"})
+            for listener in in_this_family.listeners():
                 bound, number = split_endpoint(listener.endpoint)
                 if listener.everywhere or is_reachable_at(bound, address):
-                    if listener.tls:
-                        service = "submissions"
-                    elif number == SUBMISSION:
-                        service = "submission"
-                    else:
-                        service = "smtp"
+                    service = _service_name(number, has_implicit_tls=listener.tls)
                     yield MailPort(address, number, service, listener.proxy, delay_s=listener.delay_s)
+
+
+def _service_name(port: int, *, has_implicit_tls: bool) -> str:
+    if has_implicit_tls:
+        return "submissions"
+    return "submission" if port == SUBMISSION else "smtp"
 
 
 def configured_certificate(main: Mapping[str, str]) -> CertificateFacts | None:
     """Read the certificate that main.cf names, if there is one."""
     paths = split_list(main.get(CHAIN_SETTING, "")) or [main.get("smtpd_tls_cert_file", "")]
-    return certificates.read_first_certificate(list(map(Path, paths))) if paths[0] not in ("", "none") else None
+    if paths[0] in ("", "none"):
+        return None
+    return certificates.read_first_certificate(list(map(Path, paths)))
 
 
 def measure_certificate_expiry(folder: str, *, active: bool) -> Values:
     """Measure how long the certificates of the smtpd services that use TLS remain valid. Raises ProgramError."""
     instance = settings.read_instance(output, folder, CHAIN_SETTING, *CERTIFICATE_FILES, *USES_TLS)
     der_by_path = {}
-    for service_settings in (instance.settings | service.options for service in instance.services_running("smtpd")):
-        if any(service_settings.get(name, "") not in ("", "no", "none") for name in USES_TLS):
-            chain = [Path(path) for path in settings.split_list_value(service_settings.get(CHAIN_SETTING, ""))]
-            chains = [chain] if chain else [[Path(service_settings.get(name, ""))] for name in CERTIFICATE_FILES]
-            for paths in chains:
-                if paths[0].is_absolute():
-                    facts = certificates.read_first_certificate(paths)
-                    der_by_path[facts.path] = facts.der
+    for service in instance.services_running("smtpd"):
+        for paths in _certificate_chains(instance.settings | service.options):
+            facts = certificates.read_first_certificate(paths)
+            der_by_path[facts.path] = facts.der
     return certificates.earliest_expiry_reading([(der, path) for path, der in der_by_path.items()], active=active)
+
+
+def _certificate_chains(values: Mapping[str, str]) -> list[list[Path]]:
+    """Return the files of each certificate that an smtpd with these settings presents."""
+    if all(values.get(name, "") in ("", "no", "none") for name in USES_TLS):
+        return []
+    chain = [Path(path) for path in settings.split_list_value(values.get(CHAIN_SETTING, ""))]
+    # Postfix ignores the older settings, each of which names a single file, if a chain is set.
+    chains = [chain] if chain else [[Path(values.get(name, ""))] for name in CERTIFICATE_FILES]
+    return [paths for paths in chains if paths[0].is_absolute()]
