@@ -346,9 +346,9 @@ def _omit_defaults(value: Any) -> Any:
     if isinstance(value, Struct):
         config = type(value).__struct_config__
         encoded: dict[str, Any] = {config.tag_field: config.tag} if config.tag_field else {}
-        for name, default in _field_defaults(type(value)):
+        for name, encoded_name, default in _field_defaults(type(value)):
             if (part := getattr(value, name)) != default:
-                encoded[name] = _omit_defaults(part)
+                encoded[encoded_name] = _omit_defaults(part)
         return encoded
     if isinstance(value, dict):
         return {key: _omit_defaults(part) for key, part in value.items()}
@@ -356,8 +356,10 @@ def _omit_defaults(value: Any) -> Any:
 
 
 @cache
-def _field_defaults(kind: type[Struct]) -> tuple[tuple[str, Any], ...]:
-    return tuple(
-        (field.name, field.default_factory() if field.default_factory is not msgspec.NODEFAULT else field.default)
-        for field in msgspec.structs.fields(kind)
-    )
+def _field_defaults(kind: type[Struct]) -> tuple[tuple[str, str, Any], ...]:
+    """Return each field's name in the code, its encoded name and its default."""
+    defaults = []
+    for field in msgspec.structs.fields(kind):
+        default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+        defaults.append((field.name, field.encode_name, default))
+    return tuple(defaults)
