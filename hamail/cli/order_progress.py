@@ -267,7 +267,7 @@ def wait_for_clients(app: App, move: Move) -> tuple[Move, ClientView | None]:
             if view.state == "served":
                 return move, None
             unserved = view
-            if view.state == "not served" and view.stays is not None and not _awaits_test(view.stays):
+            if view.state == "not served" and view.why_not_moved is not None and not _awaits_test(view.why_not_moved):
                 break
             if view.state != "checking" and not warned:
                 warned = True

@@ -214,7 +214,9 @@ class SpareChecks:
             if resource_kind(spec) is ResourceKind.JOB and not proposed and not is_dns_name(spec):
                 return None  # A fault would hold up a move, although the group can run without its jobs.
             may_need_storage = resource_kind(spec) is ResourceKind.STORAGE or not has_own_agent(spec)
-            fault = await self._test_resource(group, spec, blind=may_need_storage and spec.name in lacking_storage)
+            fault = await self._test_resource(
+                group, spec, lacks_storage=may_need_storage and spec.name in lacking_storage
+            )
             if fault is None:
                 fault = await self._test_counterpart(group, spec, lacks_storage=spec.name in lacking_storage)
             if fault is not None and is_dns_name(spec):
@@ -249,19 +251,19 @@ class SpareChecks:
                 return None  # Its device appears only when the group starts here.
         elif lacks_storage and is_configured_on_storage(group, spec):
             return None
-        result = await self._test_resource(group, counterpart, blind=False)
+        result = await self._test_resource(group, counterpart, lacks_storage=False)
         return replace(result, lasting=False) if isinstance(result, SpareFault) else result
 
     async def _test_resource(
-        self, group: GroupSpec, spec: ResourceSpec, *, blind: bool
+        self, group: GroupSpec, spec: ResourceSpec, *, lacks_storage: bool
     ) -> SpareFault | SpareFlaw | None:
         """Test whether one resource could start on this node. Return its fault, or None if it could.
 
-        `blind` means that the agent may need storage that is not mounted here, so `validate-all` may fail for that
-        reason alone. A probe (a one-time monitor) then decides instead. Probes must work without the storage, so a
+        `lacks_storage` means that the agent may need storage that is not mounted here, so `validate-all` may fail for
+        that reason alone. A probe (a one-time monitor) then decides instead. Probes must work without the storage, so a
         failed probe shows a real fault, which would rule out this node under other cluster managers too.
 
-        For hamail's own agents, `blind` is set only for a file system on a volume that another resource activates.
+        For hamail's own agents, it is set only for a file system on a volume that another resource activates.
         """
         action = "validate-all"
         name = _process_set_name(group, spec)
@@ -277,7 +279,7 @@ class SpareChecks:
                 return _describe_degraded(spec, ended)
             if ended.exit_code == UNIMPLEMENTED or severity(ended.exit_code) is Severity.OK:
                 return None
-            if blind:
+            if lacks_storage:
                 action = "monitor"
                 ended = await self._run_agent(group, spec, action)
                 if severity(ended.exit_code) not in (Severity.HARD, Severity.FATAL):

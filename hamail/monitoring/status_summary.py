@@ -374,7 +374,7 @@ def _failover_caveat(group: GroupView, spares: tuple[str, ...]) -> tuple[str, st
         return f"some mail would be hidden on {' and '.join(unlinked)}", "mail-not-linked"
     if group.clients is not None and all(candidate.node in group.clients.access.closed for candidate in candidates):
         return "clients could not connect there", "spare-ports-closed"
-    match group.clients and group.clients.stays:
+    match group.clients and group.clients.why_not_moved:
         case Reason("clients.followed", {"source": source}) if spares == (source,):
             return "did not serve clients either", ""
     if all(candidate.flaws for candidate in candidates):
@@ -449,7 +449,11 @@ def _note_lines(status: Status) -> Iterator[SummaryLine]:
         yield from _missed_objective_lines(group.name, status)
         if not groups.requested_state_text(group, status):
             yield from _cannot_start_lines(group, status)
-        if group.clients is not None and group.clients.access.blind and (clients.UNCHECKED, group.name) not in alerted:
+        if (
+            group.clients is not None
+            and group.clients.access.all_unchecked
+            and (clients.UNCHECKED, group.name) not in alerted
+        ):
             nobody = "hamail cannot" if group.is_single else "no other node can"
             text = f"{nobody} check whether clients reach {group.name}"
             yield SummaryLine(level=Level.NOTE, text=text, step="hamailctl doctor --only nodes")

@@ -146,7 +146,7 @@ LYING = (
     AgentFault.START_FALSE_FAILURE,
     AgentFault.UNKNOWN_EXIT,
     AgentFault.FALSE_ALARM,
-    AgentFault.BLIND,
+    AgentFault.MISSES_FAILURE,
     AgentFault.STOP_LIES,
 )
 HANGING = (
@@ -181,7 +181,7 @@ def _break_agent(world: World, node: NodeName, resource: ResourceName, fault: st
 @agents.kind(27, 32, draw=_draw_agent(*LYING))
 def lying_agent(world: World, node: NodeName, resource: ResourceName, fault: str, for_ms: float) -> None:
     """Make an agent report something other than what it did."""
-    if AgentFault(fault) is AgentFault.BLIND:
+    if AgentFault(fault) is AgentFault.MISSES_FAILURE:
         world.hazards.add(Hazard.MONITOR_LIES)
     _break_agent(world, node, resource, fault, for_ms)
 

@@ -33,7 +33,7 @@ class AgentFault(StrEnum):
     UNKNOWN_EXIT = "every action ends with an exit code that does not exist"
     UNKILLABLE = "its process survives SIGKILL"  # This also stands for a busy mount, or an address that comes back.
     FALSE_ALARM = "monitor says failed though it works"
-    BLIND = "monitor says well though it is gone"
+    MISSES_FAILURE = "monitor says well though it is gone"
     DEGRADED = "monitor says that it runs, but not as it should"
     WRONG_DEVICE = "its device leads to the storage of another cluster"
 
@@ -215,7 +215,7 @@ class Agents:
             return "monitor exited with code 177, which does not exist"
         if self.has(spec.name, AgentFault.FALSE_ALARM):
             return "monitor exited with code 1"
-        if self.has(spec.name, AgentFault.BLIND):
+        if self.has(spec.name, AgentFault.MISSES_FAILURE):
             return ""
         instance = self._host.host_state.of(group).get(spec.name)
         if instance is None:

@@ -140,8 +140,8 @@ def _repair_hidden_faults(world: CheckedWorld) -> None:
     for device in world.devices.values():
         device.takes_ms, device.mode = 200, device.mode if device.mode in VISIBLE_MODES else DeviceMode.WORKS
     for lun in world.luns.values():
-        for trouble in (lun.cut_off, lun.hung, lun.mounted_read_only):
-            trouble.clear()
+        for affected_nodes in (lun.cut_off, lun.hung, lun.mounted_read_only):
+            affected_nodes.clear()
     for machine in world.machines.values():
         machine.returns_ms = None
         if machine.shutting_down or not machine.powered:

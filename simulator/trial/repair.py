@@ -43,8 +43,8 @@ def repair_machine(world: CheckedWorld, machine: Machine) -> None:
     if given_up or (machine.daemon is not None and machine.daemon.engine.fatal_problem):
         repair_or_replace_disk(world, machine)
     for lun in world.luns.values():
-        for trouble in (lun.cut_off, lun.hung, lun.mounted_read_only):
-            trouble.discard(machine.name)
+        for affected_nodes in (lun.cut_off, lun.hung, lun.mounted_read_only):
+            affected_nodes.discard(machine.name)
     world.switch.cut_off.discard(machine.name)
     world.switch.drops_announcements = False
 

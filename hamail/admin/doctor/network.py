@@ -76,11 +76,11 @@ def check_clients(findings: Findings) -> CheckResults:
             continue
         if view.outages:
             yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")
-        elif view.access.unchecked or view.access.blind:  # `blind` means that no port at all can be checked.
-            which = "its mail ports" if view.access.blind else describe_ports(view.access.unchecked)
+        elif view.access.unchecked or view.access.all_unchecked:
+            which = "its mail ports" if view.access.all_unchecked else describe_ports(view.access.unchecked)
             text = f"no other node can check {which}, so a fault there goes unnoticed"
             remedy = _remedy_for_unchecked_ports(findings.status, group, view.access.unchecked)
-            yield warn(group.name, text, remedy) if view.access.blind else unknown(group.name, text, remedy)
+            yield warn(group.name, text, remedy) if view.access.all_unchecked else unknown(group.name, text, remedy)
         elif _has_stack(findings.spec.groups.get(group.name)):
             if not view.access.other_server:
                 yield unknown(group.name, "no other node has checked a port of its containers yet", "hamailctl status")
@@ -117,10 +117,12 @@ def check_own_ports(findings: Findings) -> CheckResults:
             yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")
         elif down:  # Their closed ports do not count as an outage, because another alert reports them.
             yield fail(group.name, f"it runs without {' and '.join(down)}", "hamailctl status")
-        elif view.access.unchecked or view.access.blind:
-            which = "its mail ports" if view.access.blind else describe_ports(view.access.unchecked)
+        elif view.access.unchecked or view.access.all_unchecked:
+            which = "its mail ports" if view.access.all_unchecked else describe_ports(view.access.unchecked)
             text = f"hamail cannot check {which}, so a fault there goes unnoticed"
-            yield (warn if view.access.blind else unknown)(group.name, text, "to see what listens, run ss -ltnp")
+            yield (warn if view.access.all_unchecked else unknown)(
+                group.name, text, "to see what listens, run ss -ltnp"
+            )
         elif view.state == "served":
             text = "its ports answer, but the server itself cannot see whether a firewall keeps clients out"
             yield advise(group.name, text, "to watch from outside, run hamailctl probe on another machine")

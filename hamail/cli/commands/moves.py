@@ -193,7 +193,7 @@ def _abort_not_served(app: App, done: OrderResult, move: Move, view: ClientView)
     if not view.outages:
         error = f"{move.group} is active on {move.target}, but no check has shown yet that its users are served"
         app.abort(ExitCode.UNKNOWN, error, request=done.request, hint="What to do: hamailctl status")
-    then = f"it moves on to {view.target}" if view.target else f"it stays there: {render_reason(view.stays)}"
+    then = f"it moves on to {view.target}" if view.target else f"it stays there: {render_reason(view.why_not_moved)}"
     reasons = (*(outage.text for outage in view.outages), then)
     if app.json:
         print_order_json(app, done, "not served", move=move_document(move), reasons=reasons)

@@ -85,11 +85,11 @@ def _derive_timings(app: App, detection_ms: int, watchdog_ms: int, short_lease: 
 
 def version(app: App) -> None:
     running: str | None = None
-    trouble = ""
+    why_unknown = ""
     try:
         running = app.client.status().version
     except ControlError as error:
-        trouble = error.reason
-    app.print_json(VersionDocument(hamailctl=hamail.__version__, hamaild=running, error=trouble))
+        why_unknown = error.reason
+    app.print_json(VersionDocument(hamailctl=hamail.__version__, hamaild=running, error=why_unknown))
     app.print(f"hamailctl {hamail.__version__}")
-    app.print(f"hamaild   {running or f'unknown: {trouble}'}")
+    app.print(f"hamaild   {running or f'unknown: {why_unknown}'}")

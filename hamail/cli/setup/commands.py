@@ -98,7 +98,7 @@ def _cancel_init(app: App, choices: SetupChoices, *, dry_run: bool, yes: bool) -
     make = _at_terminal(app, lambda context, terminal: CancelInit(context, choices, terminal), yes=yes)
     if dry_run:
         node = show_plan(app, make).node
-        app.print_json(InitDocument(result="planned", changed=False, node=node, join={}, troubles=(), configuration=""))
+        app.print_json(InitDocument(result="planned", changed=False, node=node, join={}, problems=(), configuration=""))
     else:
         conclusions.print_cancel_result(app, run_procedure(app, make, yes=yes))
 

@@ -11,10 +11,10 @@ def print_setup_result(app: App, result: SetupResult) -> None:
     document = result.document
     start_command = f"systemctl enable --now {shell_words(*result.units)}"
     _end_if_json(app, document)
-    if document.troubles:
+    if document.problems:
         next_command = "hamailctl test mail" if result.daemon_runs else start_command
         hint = f"See: hamailctl status. Then: {next_command}"
-        app.abort(ExitCode.FAILED, "it is set up, but does not work yet", document.troubles, hint=hint)
+        app.abort(ExitCode.FAILED, "it is set up, but does not work yet", document.problems, hint=hint)
     where = "here" if isinstance(document, InitDocument) else "on the first server"
     app.print(f"\nWhen all nodes have joined, finish the set-up {where}: hamailctl protect")
     app.print(f"\nTo start it: {start_command}" if result.starts_later else "\nSee: hamailctl status", "bold")
@@ -23,9 +23,9 @@ def print_setup_result(app: App, result: SetupResult) -> None:
 def print_single_result(app: App, result: SetupResult) -> None:
     """Print the next step after `init --single`, or end with an error if the test mail has failed."""
     _end_if_json(app, result.document)
-    if result.document.troubles:
+    if result.document.problems:
         hint = "See: hamailctl status. Then: hamailctl test mail"
-        app.abort(ExitCode.FAILED, "hamail is set up, but mail does not work", result.document.troubles, hint=hint)
+        app.abort(ExitCode.FAILED, "hamail is set up, but mail does not work", result.document.problems, hint=hint)
     app.print(f"{result.document.node} is set up.", "bold green")
     app.print("\nNow set up alerts and backups: hamailctl protect", "bold")
 
@@ -41,18 +41,18 @@ def print_unattended_result(app: App, result: SetupResult, file: LoadedFile) -> 
     if isinstance(document, InitDocument) and document.waiting:
         for name in document.waiting:
             app.print(f"{name} has not joined yet. For its token: hamailctl token create --node {name}")
-    if document.troubles:
-        app.abort(ExitCode.FAILED, document.troubles[0])
+    if document.problems:
+        app.abort(ExitCode.FAILED, document.problems[0])
 
 
 def _end_if_json(app: App, document: InitDocument | JoinDocument) -> None:
     if app.json:
         app.print_json(document)
-        raise SystemExit(int(ExitCode.FAILED if document.troubles else ExitCode.DONE))
+        raise SystemExit(int(ExitCode.FAILED if document.problems else ExitCode.DONE))
 
 
 def print_cancel_result(app: App, result: CancelResult) -> None:
-    app.print_json(InitDocument(result="cancelled", node=result.node, join={}, troubles=(), configuration=""))
+    app.print_json(InitDocument(result="cancelled", node=result.node, join={}, problems=(), configuration=""))
     app.print(f"Cancelled. {result.server_state}", "bold green")
     for name in result.joined:
         app.print(
@@ -64,7 +64,7 @@ def print_checked_file(app: App, file: LoadedFile) -> None:
     """Print a summary of a valid answer file, for `init --check`."""
     answers = file.answers
     app.print_json(
-        InitDocument(result="checked", changed=False, node=answers.first, join={}, troubles=(), configuration="")
+        InitDocument(result="checked", changed=False, node=answers.first, join={}, problems=(), configuration="")
     )
     app.print(f"{file.path} can be used. Disks and secret files were not checked.", "bold green")
     if len(answers.addresses(witness=True)) > 1:

@@ -97,16 +97,17 @@ def client_view(state: ClusterState, facts: Facts, group: GroupName) -> ClientVi
     is_unchecked = unended is not None and not given_up and access.passed_since_ms != unended.since_ms
     if unended and is_unchecked and all(outage.partial for outage in outages):
         service_state = "doubt" if faults or access.doubt else "checking"
-        return ClientView(state=service_state, outages=(unended,), stays=reason("clients.rechecking"), access=access)
+        return ClientView(
+            state=service_state, outages=(unended,), why_not_moved=reason("clients.rechecking"), access=access
+        )
     if outages:
         verdict = outage_verdict(state, facts, group, outages)
-        stays = None if verdict.target else verdict.why
         return ClientView(
             state="not served",
             outages=outages,
             target=verdict.target,
             due_ms=verdict.due_ms,
-            stays=stays,
+            why_not_moved=None if verdict.target else verdict.why,
             restart=verdict.restart,
             access=access,
         )

@@ -264,15 +264,17 @@ def describe_ongoing_repairs(state: ClusterState, facts: Facts, group: GroupName
         return ()
     repairs = []
     if verdict := network_loss_moves.network_verdict(state, facts, group):
-        stays = reason("gateway.stays", node=group_state.owner, what=verdict.lost, group=group, why=verdict.why)
-        repairs.append(reason("gateway.moves", group=group, why=verdict.why) if verdict.target else stays)
+        not_moved = reason("gateway.stays", node=group_state.owner, what=verdict.lost, group=group, why=verdict.why)
+        repairs.append(reason("gateway.moves", group=group, why=verdict.why) if verdict.target else not_moved)
     view = client_outages.client_view(state, facts, group)
     if view is not None and view.outages:
         what = describe_outages(view.outages)
-        stays = reason("clients.stays", what=what, group=group, why=view.stays)
+        not_moved = reason("clients.stays", what=what, group=group, why=view.why_not_moved)
         if state.spec.is_single:
-            stays = reason("clients.single", what=what, resource=view.restart.resource if view.restart else "")
-        repairs.append(reason("clients.moves", what=what, group=group, target=view.target) if view.target else stays)
+            not_moved = reason("clients.single", what=what, resource=view.restart.resource if view.restart else "")
+        repairs.append(
+            reason("clients.moves", what=what, group=group, target=view.target) if view.target else not_moved
+        )
     if placement_vetoes.maintenance_reason(state, group):
         return tuple(repairs)
     troubles = facts.node(group_state.owner).troubles.get(group, {})

@@ -7,7 +7,7 @@ agents, which monitor the services, find faults from inside. The other nodes fin
 from collections.abc import Iterator
 from enum import StrEnum
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from hamail.core.model.base import NodeName, ResourceName
@@ -87,8 +87,9 @@ class ClientAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
     doubt: bool = False  # True if a port fails, but has not failed for long enough to count as an outage.
     outage: ClientOutage | None = None
     unchecked: tuple[int, ...] = ()  # The ports that no other node can check.
-    blind: bool = False  # True if that applies to all ports.
-    blind_since_ms: int = 0  # Since when that has been so although other nodes could be asked, or 0.
+    all_unchecked: bool = field(default=False, name="blind")  # True if that applies to all ports.
+    # Since when that has been so although other nodes could be asked, or 0.
+    all_unchecked_since_ms: int = field(default=0, name="blind_since_ms")
     other_server: tuple[int, ...] = ()  # The ports that belong to a mail server other than Postfix and Dovecot.
     # For each node, the ports to which it can no longer connect, although another node can.
     shut_out: dict[NodeName, tuple[int, ...]] = {}
@@ -124,7 +125,7 @@ class ClientView(Struct, frozen=True, kw_only=True):
     outages: tuple[ClientOutage, ...] = ()  # While checking or in doubt, this is an earlier outage that has not ended.
     target: NodeName | None = None  # The spare to which hamail is about to move the group.
     due_ms: int = 0  # When that move begins, if the outage is confirmed once more.
-    stays: Reason | None = None  # Why the outage does not move the group.
+    why_not_moved: Reason | None = field(default=None, name="stays")  # Why the outage does not move the group.
     restart: OutageRestart | None = None
     access: ClientAccess = ClientAccess()
 

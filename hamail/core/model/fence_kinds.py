@@ -84,12 +84,12 @@ def why_agent_does_not_fence(agent: str) -> str:
 # The fence agents that do not notice when the hypervisor refuses a power-off. They send the request, and then only wait
 # for the state "off". If the hypervisor refused because it was suspending the machine, they mistake the suspension for
 # success. Agents for libvirt are not listed, because libvirt never refuses.
-AGENTS_BLIND_TO_REFUSAL = frozenset({"fence_pve", "fence_vmware_soap", "fence_vmware_vcloud"})
+AGENTS_THAT_MISS_A_REFUSAL = frozenset({"fence_pve", "fence_vmware_soap", "fence_vmware_vcloud"})
 
 
 def detects_refused_power_off(agent: str) -> bool:
     """True if the agent's action `off` fails when the hypervisor refuses to switch the machine off."""
-    return agent_basename(agent) not in AGENTS_BLIND_TO_REFUSAL
+    return agent_basename(agent) not in AGENTS_THAT_MISS_A_REFUSAL
 
 
 # These agents only cut a machine off from its storage or network, so heartbeats after the fence are normal.

@@ -61,7 +61,7 @@ class ClientService:
         return replace(access, disturbed_ms=ended_ms) if access.disturbed_ms < ended_ms <= self.ctx.at_ms else access
 
     def _has_obstacle_just_ended(self, group: GroupName, view: ClientView) -> bool:
-        if reason_code(view.stays) in OBSTACLES:
+        if reason_code(view.why_not_moved) in OBSTACLES:
             self._obstructed.add(group)
             return False
         if group not in self._obstructed:

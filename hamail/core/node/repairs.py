@@ -204,7 +204,7 @@ class RepairManager:
         # When each resource went down. The entry is removed once the resource is repaired.
         self._down_ns: dict[tuple[GroupName, ResourceName], int] = {}
         # For each failed resource, the last reason in the history why its group stays here, to avoid duplicates.
-        self._recorded_stays: dict[tuple[GroupName, ResourceName], str] = {}
+        self._recorded_stay_reasons: dict[tuple[GroupName, ResourceName], str] = {}
         # Resources being restarted after another program stopped them. These restarts do not count as failures.
         self._uncounted: set[tuple[GroupName, ResourceName]] = set()
 
@@ -334,9 +334,9 @@ class RepairManager:
     def _record_why_group_stays(self, notice: a.ResourceFailed, stay: StayReason) -> None:
         """Record once in the history that the failure policy keeps the group from moving."""
         ctx, key = self.ctx, (notice.group, notice.resource)
-        if not stay.kind or self._recorded_stays.get(key) == stay.kind:
+        if not stay.kind or self._recorded_stay_reasons.get(key) == stay.kind:
             return
-        self._recorded_stays[key] = stay.kind
+        self._recorded_stay_reasons[key] = stay.kind
         patience_ms, give_up_ms = self._move_delay_ms(notice), ctx.state.spec.groups[notice.group].give_up_ms
         sentence = reason(
             "repair.held",
@@ -356,7 +356,7 @@ class RepairManager:
         """Reset the group's failure counts on an administrator's command."""
         self.giving_up.resume(group)
         self._restarts = {key: at for key, at in self._restarts.items() if key[0] != group}
-        self._recorded_stays = {key: why for key, why in self._recorded_stays.items() if key[0] != group}
+        self._recorded_stay_reasons = {key: why for key, why in self._recorded_stay_reasons.items() if key[0] != group}
         self._stay_since_ns = {key: at for key, at in self._stay_since_ns.items() if key[0] != group}
 
     def _is_pause_over(self, key: tuple[GroupName, ResourceName], notice: a.ResourceFailed) -> bool:
@@ -392,7 +392,7 @@ class RepairManager:
         if stay_reason is not None and (n.fatal or count >= spec.restarts):
             self._record_why_group_stays(n, stay_reason)
         else:
-            self._recorded_stays.pop(key, None)
+            self._recorded_stay_reasons.pop(key, None)
         ctx.note(
             "warning",
             f"{n.resource} of {n.group} failed: {render_reason(_why_failed(n))}; {render_reason(decision.why)}",

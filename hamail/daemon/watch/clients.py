@@ -583,17 +583,17 @@ class GroupWatch:
         # A node that may only knock on a port does not know it in rounds with a conversation, so look at two rounds.
         known = _numbers([*checked, *self._checked_ports])
         self._checked_ports = checked
-        is_blind = not known and (
+        are_all_unchecked = not known and (
             bool(self._ports) or offers_mail(self._spec, self._public_addresses(), self._other_groups())
         )
-        could_be_checked = is_blind and bool(self._checking_nodes())
+        could_be_checked = are_all_unchecked and bool(self._checking_nodes())
         self._publish(
             doubt=bool(failed_now) and not lasting,
             outage=self._describe_outage(checked) if failing and lasting else None,
             unchecked=_numbers(port for port in results if port.number not in known and port in self._ports),
             other_server=_numbers(port for port in results if not resource_of(self._spec, port)),
-            blind=is_blind,
-            blind_since_ms=(self._access.blind_since_ms or began_ms) if could_be_checked else 0,
+            all_unchecked=are_all_unchecked,
+            all_unchecked_since_ms=(self._access.all_unchecked_since_ms or began_ms) if could_be_checked else 0,
         )
 
     def _has_lasted(self, now_ms: int) -> bool:

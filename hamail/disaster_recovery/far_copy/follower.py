@@ -53,7 +53,7 @@ class Follower:
         return not self._above.isdisjoint(self._changed_paths.unwatched)
 
     @property
-    def _is_blind(self) -> bool:
+    def _may_miss_mailboxes(self) -> bool:
         """True if only Dovecot's list of users shows new mail outside the known places of a plain disk."""
         store = self.to_copy.store
         return self.is_polling and store.is_plain and not store.is_stack  # A stack has all its mail in its volumes.
@@ -67,7 +67,7 @@ class Follower:
     def turn(self, sender: Sender, settled_s: float, left_alone: Collection[str] = ()) -> None:
         """Give the sender a turn. `settled_s` is a boot time before this call, and `left_alone` has names of units."""
         self.notice_changes(sender)
-        sender.turn(min(settled_s, self.to_copy.searched_s) if self._is_blind else settled_s, left_alone)
+        sender.turn(min(settled_s, self.to_copy.searched_s) if self._may_miss_mailboxes else settled_s, left_alone)
 
     def notice_changes(self, sender: Sender) -> None:
         """Bring the sender's units up to date, and make those due that have changed."""
@@ -131,7 +131,7 @@ class Follower:
         if boottime_s() < self._next_listing_s:
             return
         try:
-            self.to_copy.refresh(is_blind=self._is_blind)
+            self.to_copy.refresh(may_miss_mailboxes=self._may_miss_mailboxes)
             self.listing_error = ""
         except HamailError as error:
             if not self.to_copy.users:

@@ -19,7 +19,7 @@ from hamail.system.text import lists
 
 LIST_USERS_S = 300  # How often Dovecot is asked for its users, unless a new mailbox is a reason to ask at once.
 LIST_EACH_USER_S = 0.18  # With many users, the interval is this long for each of them.
-BLIND_SPEED_UP = 10  # It is asked this many times as often if nothing else would show a new user's mail.
+POLLING_SPEED_UP = 10  # It is asked this many times as often if nothing else would show a new user's mail.
 NAMES_SHOWN = 5
 SIGN_NAMES = (*mail_walk.MAILDIR, mail_walk.SDBOX)
 NEW_MAILBOX = ("/cur", f"/{mail_walk.SDBOX}")  # Each new mailbox gets a folder whose path ends like this.
@@ -76,16 +76,18 @@ class UsersToCopy:
         if path.endswith(NEW_MAILBOX) and f"/{OWN_PREFIX}" not in path and self.store.is_plain:
             self.make_due()
 
-    def refresh(self, *, is_blind: bool = False) -> None:
+    def refresh(self, *, may_miss_mailboxes: bool = False) -> None:
         """Ask Dovecot for its users regularly, and when the mail that belongs to no known user has changed.
 
-        `is_blind` says that `note_changed_elsewhere` is not told of new mailboxes.
+        `may_miss_mailboxes` means that `note_changed_elsewhere` is not told of new mailboxes.
         """
         paths = self._changed_paths
         self._changed_paths = set()
         digest = self._ownerless_digest
         self.make_due()  # If anything fails here, the next turn lists the users.
-        interval_s = max(LIST_USERS_S, LIST_EACH_USER_S * len(self._listed)) / (BLIND_SPEED_UP if is_blind else 1)
+        interval_s = max(LIST_USERS_S, LIST_EACH_USER_S * len(self._listed)) / (
+            POLLING_SPEED_UP if may_miss_mailboxes else 1
+        )
         is_recent = boottime_s() - self._listed_s < interval_s
         if digest and is_recent and not self._has_ownerless_changed(digest, paths):
             self._ownerless_digest = digest

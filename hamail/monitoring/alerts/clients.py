@@ -4,6 +4,7 @@ They report that clients are shut out, that this could go unnoticed, or that it 
 
 An "outage" means that users are shut out of something, such as logins, although the group runs. It is "partial" if
 only one port is closed and clients have another. The other nodes check the group's ports from outside.
+A "trouble" is what the active node reports about one resource that is degraded or down. It may cause an outage.
 """
 
 from collections.abc import Iterator
@@ -83,20 +84,19 @@ def client_alerts(group: GroupView, owner: str, status: Status) -> Iterator[Aler
         blocked = " and ".join(f"{describe_ports(ports)} on {node}" for node, ports in closed.items())
         why = f"a firewall blocks {blocked}, but not on {owner}"
         yield make_alert("spare-ports-closed", group.name, why, nodes=" and ".join(closed))
-    if _stays_unchecked(group, view, status):
-        lasted = format_rough_duration(status.at_ms - view.access.blind_since_ms)
+    if _is_unchecked_for_too_long(group, view, status):
+        lasted = format_rough_duration(status.at_ms - view.access.all_unchecked_since_ms)
         nobody = "hamail has not" if group.is_single else "no other node has"
         why = f"{nobody} been able to check the ports of {group.name} for {lasted}"
         yield make_alert(UNCHECKED, group.name, why, node=owner)
 
 
-def _stays_unchecked(group: GroupView, view: ClientView, status: Status) -> bool:
+def _is_unchecked_for_too_long(group: GroupView, view: ClientView, status: Status) -> bool:
     """True if no other node has been able to check the ports for so long that it needs an alert.
 
     `hamailctl clear` ends the alert, until the checks have worked again or the group moves.
     """
-    # `blind_since_ms` is when the checks became impossible, or 0. `cleared_ms` is the time of the last `clear`.
-    since_ms = view.access.blind_since_ms
+    since_ms = view.access.all_unchecked_since_ms
     if not since_ms or view.access.cleared_ms >= since_ms:
         return False
     is_in_maintenance = group.policy is not None and bool(group.policy.hands_off)
@@ -119,8 +119,7 @@ def _outages_without_other_alert(group: GroupView, view: ClientView) -> tuple[Cl
 
 
 def _outage_alert(group: GroupView, view: ClientView, outages: tuple[ClientOutage, ...], status: Status) -> Alert:
-    # `view.stays` is the reason why the outage does not move the group.
-    if reason_code(view.stays) == "clients.rechecking":
+    if reason_code(view.why_not_moved) == "clients.rechecking":
         return _recheck_alert(group, view, outages[0])
     why = explain_outages(outages, group)
     if any(outage.queued for outage in outages):
@@ -129,7 +128,7 @@ def _outage_alert(group: GroupView, view: ClientView, outages: tuple[ClientOutag
         NOT_SERVED,
         group.name,
         why,
-        view.stays,
+        view.why_not_moved,
         impact=describe_outages(tuple(sorted(outages, key=_distance_from_cause))),
         plan=_plan(group, view, status),
         step=_next_step(group, view, min(outages, key=_distance_from_cause)),
@@ -146,7 +145,7 @@ def _recheck_alert(group: GroupView, view: ClientView, outage: ClientOutage) -> 
         NOT_SERVED,
         group.name,
         f"the checks have not passed since the error {quote(outage.text)}",
-        view.stays,
+        view.why_not_moved,
         impact="users may still be shut out",
         plan=f"hamail is repeating the checks on {group.owner}, and ends this alert when they pass",
         step="wait a moment, then run hamailctl status",
@@ -186,8 +185,8 @@ def _plan(group: GroupView, view: ClientView, status: Status) -> str:
     """
     stopped = dict.fromkeys(outage.resource for outage in view.outages if outage.stopped)
     if view.target is None and stopped:
-        stays = "" if group.is_single else f", and leaves {group.name} on {group.owner}"
-        return f"hamail does not start {' or '.join(stopped)}{stays}"
+        not_moved = "" if group.is_single else f", and leaves {group.name} on {group.owner}"
+        return f"hamail does not start {' or '.join(stopped)}{not_moved}"
     prevent = f"hamailctl maintenance on --group {group.name}"
     if view.restart:
         when = _describe_time(view.restart.due_ms, status) or "now"
@@ -197,7 +196,8 @@ def _plan(group: GroupView, view: ClientView, status: Status) -> str:
         return "hamail keeps checking, and ends this alert when users are served again"
     if view.target is None:
         # The details of a risk are an outage that this alert quotes already, or have an alert of their own.
-        why = "a move would be risky" if reason_code(view.stays) == "clients.risky" else render_statement(view.stays)
+        is_risky = reason_code(view.why_not_moved) == "clients.risky"
+        why = "a move would be risky" if is_risky else render_statement(view.why_not_moved)
         return f"hamail leaves {group.name} on {group.owner} for now" + (f", because {why}" if why else "")
     move = f"hamail moves {group.name} from {group.owner} to {view.target}"
     if when := _describe_time(view.due_ms, status):
@@ -218,7 +218,7 @@ def _next_step(group: GroupView, view: ClientView, outage: ClientOutage) -> str:
         return f"meanwhile, {repair}"
     spare = _good_spare(group, view)
     is_deliberate = outage.stopped or paused_settings(group) or (group.policy is not None and group.policy.hands_off)
-    if spare and not (is_deliberate or outage.partial or reason_code(view.stays) in NO_SWITCHOVER_HELPS):
+    if spare and not (is_deliberate or outage.partial or reason_code(view.why_not_moved) in NO_SWITCHOVER_HELPS):
         return f"if the cause may be only on {group.owner}, run hamailctl switchover {group.name} --to {spare}"
     return repair
 

@@ -71,7 +71,7 @@ def wait_for_checks_from_outside(lab: Lab, active: str) -> None:
         view = group.clients
         if group.owner != active or view is None or not view.access.checked:
             return False
-        return view.state == "served" and not view.access.blind and not view.access.unchecked
+        return view.state == "served" and not view.access.all_unchecked and not view.access.unchecked
 
     until(are_on, f"{active} is watched from outside")
 

@@ -106,7 +106,7 @@ def test_an_ordinary_server_becomes_a_pair_in_two_sites(lab: Lab) -> None:
     found = f"doveadm search -u {PROFILE.users[0]} body from-the-spare"
     until(lambda: lab.nodes["n2"].run(found).stdout, "the spare's own mail has arrived")
     (group,) = administrator.witness(lab).status().groups
-    assert group.clients and not group.clients.access.blind
+    assert group.clients and not group.clients.access.all_unchecked
 
     lab.nodes["n2"].run(["nft", FIREWALL])
     witness = administrator.witness(lab)

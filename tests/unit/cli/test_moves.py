@@ -292,7 +292,7 @@ def test_a_refusal_has_its_code_in_json(run, backend):
 
 def test_a_switchover_after_which_clients_are_not_served_fails(run, backend, screen):
     outage = ClientOutage(kind="login", text="the user database does not answer", resource="dovecot", since_ms=T0)
-    view = ClientView(state="not served", outages=(outage,), stays=reason("clients.shared"))
+    view = ClientView(state="not served", outages=(outage,), why_not_moved=reason("clients.shared"))
     backend.group_changes = {"clients": view, "epoch": 0}
     code, _, err = run("switchover", "mail", "--yes")
     assert code == 1 and outage.text in err

@@ -55,7 +55,11 @@ def facts(*troubles, spare=FIT, owner="n1", at_ms=BEGAN + LASTING_MS, **access):
 def stays(state, known):
     view = client_view(state, known, "mail")
     assert view.state == "not served" and view.target is None
-    return view.stays.values["whys"][0].code if view.stays.code == "gateway.no_target" else view.stays.code
+    return (
+        view.why_not_moved.values["whys"][0].code
+        if view.why_not_moved.code == "gateway.no_target"
+        else view.why_not_moved.code
+    )
 
 
 def noted(state, at_ms, why):
@@ -431,7 +435,7 @@ def test_an_outage_is_one_critical_alert_that_quotes_the_error(screen):
     assert (alert.name, alert.severity) == ("clients-not-served", "critical") and MILTER.text in alert.text
     assert summarize(now).headlines[0].level is Level.CRITICAL
     assert 'hamail_group_clients_served{cluster="mail-pair",group="mail"} 0' in metrics.render(now)
-    others = (facts(outage=replace(BLOCKED, partial=True)), facts(closed={"n2": (25, 993)}), facts(blind=True))
+    others = (facts(outage=replace(BLOCKED, partial=True)), facts(closed={"n2": (25, 993)}), facts(all_unchecked=True))
     summaries = map(summarize, (now, *map(shown, others)))
     screen(*("\n".join(f"{x.level}: {x.text} | {x.step}" for x in (*s.headlines, *s.causes)) for s in summaries))
 
@@ -444,7 +448,7 @@ def test_an_outage_is_one_critical_alert_that_quotes_the_error(screen):
         (facts(Trouble(text="MAC 02:00:00:00:00:09", cause="address-conflict")), ["address-conflict"]),
         (facts(closed={"n2": (25,)}), ["spare-ports-closed"]),
         (facts(shut_out={"n3": (25,)}), ["ports-restricted"]),
-        (facts(filtered={"n2": (25,)}, blind=True), []),
+        (facts(filtered={"n2": (25,)}, all_unchecked=True), []),
     ],
 )
 def test_one_cause_gives_one_alert(known, names):

@@ -326,7 +326,7 @@ async def test_clear_accepts_a_closed_port_but_not_the_loss_of_all_ports(net):
 
 async def test_ports_that_nobody_reaches_are_reported_as_unchecked(net):
     net.sees = fails(PortState.UNKNOWN, 25, 143, 993)
-    assert (await net.rounds()).blind and net.access.unchecked == (25, 143, 993) and net.access.outage is None
+    assert (await net.rounds()).all_unchecked and net.access.unchecked == (25, 143, 993) and net.access.outage is None
 
 
 async def test_a_spare_is_closed_only_where_the_active_node_is_open(net):

@@ -54,6 +54,8 @@ QUARANTINE = replace(LONG, until_ms=NOW + 3_600_000)
 WRONG = {"pdu": "pdu reported n2 as off while n2 was running"}
 UNSETTLED = replace(QUARANTINE, reason=Reason("term.fence_unsettled"))
 SHARED = Reason("clients.unrehearsed", {"node": "n2", "why": ""})
+UNTESTED = Reason("clients.untested", {"node": "n2"})
+TEST_FAILED = Reason("stay.test_failed", {"node": "n2", "detail": "a: b: c"})
 POSTGREY = ClientOutage(
     kind="mail",
     text="451 4.3.5 Server configuration problem",
@@ -105,8 +107,8 @@ def outages(*found: ClientOutage, **view) -> dict:
 
 
 def unchecked(since_ms: int, **access) -> dict:
-    blind = ClientAccess(checked=True, blind=True, blind_since_ms=since_ms, **access)
-    return {"group": {"clients": ClientView(state="served", access=blind)}}
+    all_unchecked = ClientAccess(checked=True, all_unchecked=True, all_unchecked_since_ms=since_ms, **access)
+    return {"group": {"clients": ClientView(state="served", access=all_unchecked)}}
 
 
 def no_failover(why: Reason) -> dict:
@@ -213,7 +215,7 @@ SAMPLES = [
      "address-conflict", "mail", ("02:00:00:00:00:09",)),
     ({"group": {"troubles": {"postfix": Trouble(text="port 25 accepts a stranger's mail", cause="open-relay")}}},
      "open-relay", "mail", ("n1", "stranger")),
-    ({"group": {"clients": ClientView(state="not served", outages=(NO_LOGIN,), stays=SHARED)}},
+    ({"group": {"clients": ClientView(state="not served", outages=(NO_LOGIN,), why_not_moved=SHARED)}},
      "clients-not-served", "mail", ("n1", "ldap")),
     ({"group": {"clients": ClientView(state="served", access=ClientAccess(closed={"n2": (25, 993)}))}},
      "spare-ports-closed", "mail", ("n2", "993")),
@@ -222,8 +224,8 @@ SAMPLES = [
     *reading_samples.JOBS,
     ({"unfinished": (work_on_group(RESTORE, "mail"),)}, "work-unfinished", "mail", ()),
     (outages(POSTGREY, target="n2", due_ms=NOW + 25_000), NOT_SERVED, "mail", ("postgrey.service", "10023", "25 s")),
-    (outages(NO_LOGIN, QUEUED, stays=Reason("clients.untested", {"node": "n2"})), NOT_SERVED, "mail", ("ldap",)),
-    (outages(NO_LOGIN, stays=Reason("clients.rechecking")), NOT_SERVED, "mail", ("ldap",)),
+    (outages(NO_LOGIN, QUEUED, why_not_moved=UNTESTED), NOT_SERVED, "mail", ("ldap",)),
+    (outages(NO_LOGIN, why_not_moved=Reason("clients.rechecking")), NOT_SERVED, "mail", ("ldap",)),
     ({"nodes": {"n2": {"quarantine": UNSETTLED}}}, "quarantined", "n2", ("fence",)),
     ({"group": {"clients": ClientView(state="served", access=ClientAccess(lost=(443,)))}},
      "ports-lost", "mail", ("n1", "443")),
@@ -233,10 +235,10 @@ SAMPLES = [
     (lost("mail:587:example.org", "the header X-Virus-Scanned", ""), "header-lost", "mail", ("X-Virus-Scanned",)),
     ({"nodes": {"n2": {**SILENT, "quarantine": UNSETTLED}}}, "node-not-heard", "n2", ()),
     (outages(STOPPED), NOT_SERVED, "mail", ("dovecot",)),
-    (outages(BLOCKED, stays=Reason("stay.test_failed", {"node": "n2", "detail": "a: b: c"})), NOT_SERVED, "mail", ()),
-    (outages(replace(BLOCKED, missing=True), stays=Reason("clients.removed")), NOT_SERVED, "mail", ("143",)),
-    (outages(replace(NO_LOGIN, busy=True), stays=SHARED), NOT_SERVED, "mail", ()),
-    (outages(SLOW_DISK, stays=Reason("clients.risky", {"details": (SLOW_DISK.text,)})), NOT_SERVED, "mail", ()),
+    (outages(BLOCKED, why_not_moved=TEST_FAILED), NOT_SERVED, "mail", ()),
+    (outages(replace(BLOCKED, missing=True), why_not_moved=Reason("clients.removed")), NOT_SERVED, "mail", ("143",)),
+    (outages(replace(NO_LOGIN, busy=True), why_not_moved=SHARED), NOT_SERVED, "mail", ()),
+    (outages(SLOW_DISK, why_not_moved=Reason("clients.risky", {"details": (SLOW_DISK.text,)})), NOT_SERVED, "mail", ()),
     ({"group": {"troubles": {"postfix": PAUSED}}}, "mail-paused", "mail", ("n1", "defer_transports")),
     (unchecked(NOW - UNCHECKED_AFTER_MS), "ports-unchecked", "mail", ("3 min",)),
     ({"group": no_failover(MAY_BE_SUSPENDED)}, "no-standby", "mail", ("n1", "vm")),

@@ -110,7 +110,7 @@ def test_the_error_of_an_agent_is_quoted_in_full_but_without_its_introduction(ca
 
 
 def test_what_a_stranger_has_put_into_an_error_stays_a_quotation():
-    now = alerted(**outages(replace(NO_LOGIN, text=ATTACK), stays=SHARED))
+    now = alerted(**outages(replace(NO_LOGIN, text=ATTACK), why_not_moved=SHARED))
     (alert,) = now.alerts
     assert "fence" in alert.why and alert.text.isprintable()
     assert "fence" not in own_words(alert.text) + alert.next_step

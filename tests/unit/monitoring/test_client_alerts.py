@@ -59,7 +59,7 @@ def test_the_countdown_of_a_move_changes_the_plan_but_not_the_step_that_is_notif
     assert mentions(moves[0].plan, "n2", "25 s", "12:07:05") and mentions(moves[1].plan, "9 s")
     assert len({alert.plan for alert in moves}) == 3
     (step,) = {alert.next_step for alert in moves}
-    staying = only(outages(POSTGREY, stays=FOLLOWED))
+    staying = only(outages(POSTGREY, why_not_moved=FOLLOWED))
     assert all(alert.plan.endswith(PREVENT) for alert in moves) and PREVENT not in staying.text
     assert commands(step) == commands(staying.next_step)
     assert step != staying.next_step, "only a new step is notified, and the announcement must be"
@@ -67,13 +67,13 @@ def test_the_countdown_of_a_move_changes_the_plan_but_not_the_step_that_is_notif
 
 def test_only_the_error_that_is_closest_to_the_cause_is_quoted():
     same = replace(POSTGREY, kind="sending")
-    why = only(outages(NO_LOGIN, POSTGREY, same, stays=SHARED)).why
+    why = only(outages(NO_LOGIN, POSTGREY, same, why_not_moved=SHARED)).why
     assert [why.count(outage.text) for outage in (NO_LOGIN, POSTGREY)] == [0, 1] and why.count('"') == 2
 
 
 def test_several_errors_of_one_service_read_as_one_report(screen):
     no_tls = replace(NO_LOGIN, kind="tls", text="Dovecot: the key does not fit")  # not wording: input
-    now = status(**outages(NO_LOGIN, no_tls, QUEUED, stays=SHARED))
+    now = status(**outages(NO_LOGIN, no_tls, QUEUED, why_not_moved=SHARED))
     now = replace(now, alerts=pending_alerts(now))
     assert_reads_well(now)
     screen(printout(now))
@@ -81,7 +81,7 @@ def test_several_errors_of_one_service_read_as_one_report(screen):
 
 def test_the_error_that_makes_a_move_risky_is_quoted_once():
     risky = Reason("clients.risky", {"details": (SLOW_DISK.text,)})
-    assert only(outages(SLOW_DISK, stays=risky)).text.count(SLOW_DISK.text) == 1
+    assert only(outages(SLOW_DISK, why_not_moved=risky)).text.count(SLOW_DISK.text) == 1
 
 
 @pytest.mark.parametrize(
@@ -93,16 +93,16 @@ def test_the_error_that_makes_a_move_risky_is_quoted_once():
     ],
 )
 def test_the_command_fits_the_outage(found, command):
-    assert command in only(outages(*found, stays=FOLLOWED)).next_step
-    assert command not in only(outages(NO_LOGIN, stays=FOLLOWED)).next_step
+    assert command in only(outages(*found, why_not_moved=FOLLOWED)).next_step
+    assert command not in only(outages(NO_LOGIN, why_not_moved=FOLLOWED)).next_step
 
 
 def test_a_switchover_is_offered_whenever_it_might_help():
-    for stays in (USED_UP, SHARED):
-        assert only(outages(NO_LOGIN, stays=stays)).next_step.endswith(SWITCHOVER)
-    assert SWITCHOVER not in only(outages(NO_LOGIN, stays=FOLLOWED)).next_step
+    for why in (USED_UP, SHARED):
+        assert only(outages(NO_LOGIN, why_not_moved=why)).next_step.endswith(SWITCHOVER)
+    assert SWITCHOVER not in only(outages(NO_LOGIN, why_not_moved=FOLLOWED)).next_step
     assert SWITCHOVER not in only(outages(STOPPED)).next_step
-    alone = pending_alerts(status(**changed(outages(NO_LOGIN, stays=SHARED), candidates=())))
+    alone = pending_alerts(status(**changed(outages(NO_LOGIN, why_not_moved=SHARED), candidates=())))
     assert not any(SWITCHOVER in alert.next_step for alert in alone)
 
 
@@ -114,7 +114,7 @@ def test_a_restart_is_announced_with_its_time_and_the_way_to_prevent_it():
 
 @pytest.mark.parametrize(("more", "level", "served"), [((), Level.WARNING, 1), ((NO_LOGIN,), Level.CRITICAL, 0)])
 def test_a_closed_port_with_an_alternative_is_a_warning(more, level, served, screen):
-    now = status(**outages(replace(BLOCKED, partial=True), *more, stays=Reason("clients.partial")))
+    now = status(**outages(replace(BLOCKED, partial=True), *more, why_not_moved=Reason("clients.partial")))
     now = replace(now, alerts=pending_alerts(now))
     assert [alert.severity for alert in now.alerts] == [level] == [summarize(now).level]
     assert f'hamail_group_clients_served{{cluster="mail-pair",group="mail"}} {served}\n' in metrics.render(now)
@@ -130,7 +130,9 @@ def test_a_stopped_service_is_not_called_failed():
 
 
 def test_no_other_alert_advises_what_would_release_paused_mail():
-    seen = changed(outages(QUEUED, stays=USED_UP), troubles={"postfix": replace(PAUSED, cause="", outage="delivery")})
+    seen = changed(
+        outages(QUEUED, why_not_moved=USED_UP), troubles={"postfix": replace(PAUSED, cause="", outage="delivery")}
+    )
     outage, paused = pending_alerts(status(readings=(QUEUE,), **seen))
     assert (paused.name, paused.severity) == ("mail-paused", "warning")
     assert FLUSH not in outage.next_step and SWITCHOVER not in outage.next_step

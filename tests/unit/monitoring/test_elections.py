@@ -56,6 +56,6 @@ def test_it_is_critical_at_once_unless_mail_is_known_to_run(seen):
 
 
 def test_a_short_election_hides_no_outage():
-    now = status(quorum=False, **outages(NO_LOGIN, stays=SHARED))
+    now = status(quorum=False, **outages(NO_LOGIN, why_not_moved=SHARED))
     (headline,) = summarize(replace(now, alerts=pending_alerts(now, leaderless_ms=0))).headlines
     assert (headline.level, headline.alert) == (Level.CRITICAL, "clients-not-served")

@@ -240,13 +240,13 @@ class Migration:
             # Reload the migration's progress from disk. If `save_record` was interrupted, the file may be newer than
             # `self.record`.
             self.record = self._records.load() or self.record
-            trouble = self._start_hamail(watch) if self.record.phase is Phase.HANDED_OVER else ""
+            start_error = self._start_hamail(watch) if self.record.phase is Phase.HANDED_OVER else ""
             if self.record.phase is Phase.RETURNING:
                 self._stop_hamail_for_rollback()
             if self.record.phase is Phase.SWITCHING:
                 self._roll_back()
             service_control.remove_mail_recovery_unit(self._machine)
-            return trouble
+            return start_error
 
     def _start_hamail(self, watch: StartWatcher) -> str:
         """Start hamail and end the migration, or enter the phase RETURNING if a watched start fails.
@@ -255,13 +255,13 @@ class Migration:
         """
         machine = self._machine
         record = self.record
-        trouble = ""
+        start_error = ""
         if record.start:
             service_control.stop_watchdog_feeder(machine)
             try:
                 node_provisioning.start_units(machine, record.start)
             except SetupError as error:
-                trouble = error.reason
+                start_error = error.reason
         elif record.first and record.was_mounted and filesystem_setup.is_mounted(machine, record.storage):
             # Stop the certificate issuer, which an earlier attempt may have started, so that no second server can join.
             # A second server would form a majority with the witness and mount the disk, although the disk is still
@@ -269,7 +269,7 @@ class Migration:
             machine.systemd.stop(*ISSUER_UNITS, check=False)
             machine.systemd.start(*record.running)
         if record.detection_ms:
-            self.failure = trouble or watch(record.detection_ms)
+            self.failure = start_error or watch(record.detection_ms)
             if self.failure:
                 self.save_record(replace(record, phase=Phase.RETURNING))
                 return ""
@@ -281,7 +281,7 @@ class Migration:
             growth.finish(record.storage.mount)
         self._flush_settings()
         self._records.delete()
-        return trouble
+        return start_error
 
     def _stop_hamail_for_rollback(self) -> None:
         """Stop hamail after it has failed to start the mail services, and prepare the rollback.

@@ -428,7 +428,7 @@ class Init(SetupProcedure[SetupResult]):
             node=self.node,
             join=self._invitations.join_commands,
             waiting=self._waiting,
-            troubles=tuple(self.problems),
+            problems=tuple(self.problems),
             configuration=self._configuration,
             test_mail=self._test,
             dns_records=self._dns_records,
@@ -438,7 +438,7 @@ class Init(SetupProcedure[SetupResult]):
     def preview(self) -> InitDocument:
         """Return the document for a dry run."""
         return InitDocument(
-            result="planned", changed=False, node=self.node, join={}, troubles=(), configuration=self._configuration
+            result="planned", changed=False, node=self.node, join={}, problems=(), configuration=self._configuration
         )
 
 

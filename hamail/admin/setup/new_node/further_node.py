@@ -544,7 +544,7 @@ class Join(SetupProcedure[SetupResult]):
         document = JoinDocument(
             result="done",
             node=self.node,
-            troubles=tuple(self.problems),
+            problems=tuple(self.problems),
             test_mail=self._test,
             dns_records=self._dns_records,
         )
@@ -552,7 +552,7 @@ class Join(SetupProcedure[SetupResult]):
 
     def preview(self) -> JoinDocument:
         """Return the document for a dry run."""
-        return JoinDocument(result="planned", changed=False, node=self.node, troubles=())
+        return JoinDocument(result="planned", changed=False, node=self.node, problems=())
 
 
 def _seed_command(replicated: ReplicatedDatabase) -> str:

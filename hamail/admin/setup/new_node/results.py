@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Struct, UnsetType, field
 
 from hamail.core.model.base import NodeName
 from hamail.core.model.mailtest import MailTest
@@ -17,7 +17,7 @@ class InitDocument(Struct, frozen=True, kw_only=True):
     # The `hamailctl join` command line for each of the other machines. It is empty if --answers was used.
     join: dict[NodeName, str]
     waiting: tuple[NodeName, ...] | UnsetType = UNSET  # The nodes that have not joined yet.
-    troubles: tuple[str, ...]
+    problems: tuple[str, ...] = field(name="troubles")
     configuration: str
     test_mail: MailTest | UnsetType | None = UNSET
     dns_records: tuple[str, ...] | UnsetType = UNSET  # What to publish for a pair without a floating address.
@@ -29,7 +29,7 @@ class JoinDocument(Struct, frozen=True, kw_only=True):
     result: str
     changed: bool = True
     node: NodeName
-    troubles: tuple[str, ...]
+    problems: tuple[str, ...] = field(name="troubles")
     test_mail: MailTest | None = None
     dns_records: tuple[str, ...] | UnsetType = UNSET
 

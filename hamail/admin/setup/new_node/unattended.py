@@ -105,7 +105,7 @@ class InitFromFile(Init):
             node=self.node,
             join={},
             waiting=self.ca.nodes_not_joined(existing.spec, self.node),
-            troubles=existing.problems,
+            problems=existing.problems,
             configuration=existing.configuration,
         )
         return Plan(steps=())
@@ -172,7 +172,7 @@ class JoinFromFile(Join):
         existing = _compare_with_existing_node(self, self._file)
         if existing is None:
             return super().plan_new()
-        self._unchanged = JoinDocument(result="unchanged", changed=False, node=self.node, troubles=existing.problems)
+        self._unchanged = JoinDocument(result="unchanged", changed=False, node=self.node, problems=existing.problems)
         return Plan(steps=())
 
     def check_cluster(self, spec: ClusterSpec, tunnel: Tunnel | None) -> None:

@@ -108,7 +108,7 @@ class InitSingle(SetupProcedure[SetupResult]):
             result="done",
             node=self.node,
             join={},
-            troubles=tuple(self.problems),
+            problems=tuple(self.problems),
             configuration=self._configuration,
             test_mail=self._test,
         )
@@ -117,5 +117,5 @@ class InitSingle(SetupProcedure[SetupResult]):
     def preview(self) -> InitDocument:
         """Return the document for a dry run."""
         return InitDocument(
-            result="planned", changed=False, node=self.node, join={}, troubles=(), configuration=self._configuration
+            result="planned", changed=False, node=self.node, join={}, problems=(), configuration=self._configuration
         )

@@ -69,8 +69,8 @@ def why_needs_manual_power_on(spec: ClusterSpec, node: NodeState, target: NodeNa
             if last_fence.actor
             else reason("power.shut_down", remedy=manual_step)
         )
-    if blind_device := _device_blind_to_suspension(spec, target, last_fence.devices):
-        return reason("power.maybe_suspended", device=blind_device, node=target, step=manual_step)
+    if device := _device_that_may_miss_a_suspension(spec, target, last_fence.devices):
+        return reason("power.maybe_suspended", device=device, node=target, step=manual_step)
     if not spec.power_on_after_fence:
         return reason("power.disabled", remedy=manual_step)
     if recent_power_ons(node.power_ons, at_ms) >= POWER_ONS_MAX:
@@ -78,7 +78,7 @@ def why_needs_manual_power_on(spec: ClusterSpec, node: NodeState, target: NodeNa
     return None
 
 
-def _device_blind_to_suspension(spec: ClusterSpec, target: NodeName, devices: tuple[DeviceName, ...]) -> str:
+def _device_that_may_miss_a_suspension(spec: ClusterSpec, target: NodeName, devices: tuple[DeviceName, ...]) -> str:
     """Return a fence device that may have reported a successful power-off when the target was only being suspended.
     Return "" if there is none.
 

@@ -413,7 +413,7 @@ class Sender:
             is_copied=lambda path: layout.unit_of(path) is not None,
             read_again_s=self._read_again_s,
             all_must_rest=is_service,
-            is_blind=work.paths is None,
+            may_miss_changes=work.paths is None,
             has_dumps=layout.has_dumps,
         )
         is_everywhere = is_mailbox or work.paths is None or work.is_thorough or name in self.unreadable

@@ -86,8 +86,8 @@ class Survey:
 
     `foreign` has the paths below the unit's tops that are not its own. With `only_known`, no path is added that the
     history lacks. `read_again_s` is the sender's record of the large files that were read recently. With
-    `all_must_rest`, any file counts, and not only those of Dovecot. `is_blind` says that the kernel may not have
-    named each changed file. `is_copied` tells whether any unit has a path.
+    `all_must_rest`, any file counts, and not only those of Dovecot. `may_miss_changes` means that the kernel may not
+    have named each changed file. `is_copied` tells whether any unit has a path.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class Survey:
         is_copied: Callable[[str], bool],
         read_again_s: dict[str, float],
         all_must_rest: bool,
-        is_blind: bool,
+        may_miss_changes: bool,
         has_dumps: bool = True,
     ) -> None:
         self._files = files
@@ -113,7 +113,7 @@ class Survey:
         self._only_known = only_known
         self._is_copied = is_copied
         self._all_must_rest = all_must_rest
-        self._is_blind = is_blind
+        self._may_miss_changes = may_miss_changes
         self._has_dumps = has_dumps  # False if nothing else brings a database server's data to the history.
         self._read_again_s = read_again_s
         self.has_put_off = False  # True if a large file has been left for later.
@@ -220,7 +220,7 @@ class Survey:
         if seen is not None and seen.encoded_entry != _encode(entry):
             self._files.doubt_all_in(path)  # A chown of many files is more than the kernel can report.
         # sdbox uses the names of a deleted folder's mails again, and the file system their inodes.
-        is_thorough = self._is_thorough or (self._is_blind and name == "dbox-Mails")
+        is_thorough = self._is_thorough or (self._may_miss_changes and name == "dbox-Mails")
         seen = self._set(path, status, "", entry, seen, doubt=True)  # It gets its stamp once all in it is listed.
         watched = self._files.watched_in(path)
         with os.scandir(folder) as listing:

@@ -222,7 +222,7 @@ class StorageSwap:
     def _places_on(self, mount: Path) -> list[Path]:
         """Return the places on one disk that the restore may replace."""
         own = (place for place in self.places if self._mount_of(place) == mount)
-        return [place for place in own if place == mount or not self._stays(place)]
+        return [place for place in own if place == mount or not self._is_left_alone(place)]
 
     def present_files(self, mounts: Iterable[Path] = ()) -> Iterator[StoredFile]:
         """Yield each file that a restore replaces in these mount points, or in all."""
@@ -238,9 +238,9 @@ class StorageSwap:
     def _files_in(self, place: Path, parent: int) -> Iterator[StoredFile]:
         for inner, folders, files, descriptor in os.fwalk(place.name, dir_fd=parent):
             where = place.parent / inner
-            folders[:] = [name for name in folders if not self._stays(where / name)]
+            folders[:] = [name for name in folders if not self._is_left_alone(where / name)]
             for name in files:
-                if inner == place.name and self._stays(place / name):
+                if inner == place.name and self._is_left_alone(place / name):
                     continue
                 try:
                     status = os.lstat(name, dir_fd=descriptor)
@@ -248,7 +248,7 @@ class StorageSwap:
                     continue  # It has just been deleted, or the file system is damaged.
                 yield StoredFile(f"{where}/{name}", descriptor, name, status)
 
-    def _stays(self, path: Path) -> bool:
+    def _is_left_alone(self, path: Path) -> bool:
         """True for a path that a restore neither replaces nor sets aside, such as a queue or hamail's own folders."""
         is_hamails_own = path.parent in self.mounts and path.name.startswith(".hamail")
         return is_hamails_own or path in self._untouched
@@ -327,7 +327,7 @@ class StorageSwap:
         places = mailbox_places(self.journal.manifest) | attachment_folders(self.journal.manifest)
         omitted = set(map(Path, self.journal.manifest.omitted))
         for path in sorted(folder.iterdir()):
-            if self._stays(path) or path in omitted or not _is_folder(path):
+            if self._is_left_alone(path) or path in omitted or not _is_folder(path):
                 continue
             if self._holds_untouched(path):
                 yield from self._surplus_in(path)
@@ -341,7 +341,7 @@ class StorageSwap:
             self._put_in_place(new, target / new.name)
 
     def _put_in_place(self, new: Path, path: Path) -> None:
-        if self._stays(path):
+        if self._is_left_alone(path):
             return
         if not self._holds_untouched(path):
             self.set_aside(path)

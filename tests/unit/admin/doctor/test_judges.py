@@ -546,7 +546,7 @@ TABLE = [
     ("nodes-clients", clients(), OK, ()),
     ("nodes-clients", clients(unchecked=(587,)), UNKNOWN, ("587",)),
     ("nodes-clients", clients(other_server=(25,)), UNKNOWN, ("25",)),
-    ("nodes-clients", clients(blind=True), WARN, ()),
+    ("nodes-clients", clients(all_unchecked=True), WARN, ()),
     ("nodes-clients", clients(closed={"n2": (993,)}), FAIL, ("993",)),
     ("postfix-drain", findings(), OK, ()),
     ("postfix-drain", unordered("filesystem", "postfix", "vip"), WARN, ("hamail:drain", "postfix", "vip")),

@@ -58,7 +58,7 @@ def test_a_healthy_server_has_no_finding_and_learns_what_is_not_checked():
         ({"certificates": {"IMAP": CertificateFacts(path="/c", der=support.certificate(days=1))}}, "same-certificates"),
         ({"postfix": ProgramFacts(settings={"inet_interfaces": "loopback-only"})}, "postfix-interfaces"),
         ({"clients": ClientView(state="not served", outages=(BLOCKED,))}, "nodes-ports"),
-        ({"clients": ClientView(state="served", access=ClientAccess(blind=True))}, "nodes-ports"),
+        ({"clients": ClientView(state="served", access=ClientAccess(all_unchecked=True))}, "nodes-ports"),
         ({"clients": ClientView(state="checking")}, "nodes-ports"),
     ],
 )

@@ -154,7 +154,7 @@ def test_a_prepared_server_needs_no_ssh_and_keeps_its_settings(scene, programs, 
     scene.machine.programs = programs
     scene.patch.setattr(access, "send", fail)
     join_with(scene, scene.new_token(), build=option)
-    assert not scene.run().document.troubles
+    assert not scene.run().document.problems
     assert not scene.settings_file.exists() and not scene.admitted_keys(scene.machine)
 
 
@@ -203,7 +203,7 @@ def test_an_unknown_address_stops_the_join_until_it_is_corrected(scene):
 
 def test_sync_that_cannot_log_in_is_reported(scene):
     scene.patch.setattr("hamail.admin.ssh.peers.send", fail)
-    assert len(scene.run().document.troubles) == 1
+    assert len(scene.run().document.problems) == 1
 
 
 def test_a_person_keeps_the_id_while_logged_in(tmp_path):

@@ -56,7 +56,7 @@ def change_record(scene, **changes):
 
 def test_a_finished_init_invites_the_second_server_and_tests_mail(scene):
     document = scene.run().document
-    assert (document.waiting, document.test_mail.result, document.troubles) == (("n2",), "passed", ())
+    assert (document.waiting, document.test_mail.result, document.problems) == (("n2",), "passed", ())
     assert document.join["n2"].endswith("--apply-mail-settings") and document.join["n3"].endswith("--witness")
     assert ["postqueue", "-c", "/etc/postfix", "-f"] in scene.machine.ran
     assert_refused(scene)
@@ -108,14 +108,14 @@ def test_a_start_that_fails_is_rolled_back_and_is_no_refusal(scene):
 def test_a_start_that_cannot_be_rolled_back_is_reported(scene):
     scene.machine.units.clear()
     scene.start_failure = "the address is in use"
-    (problem,) = scene.run().document.troubles
+    (problem,) = scene.run().document.problems
     assert scene.start_failure in problem
 
 
 def test_a_failed_test_mail_to_a_named_recipient_is_a_problem(scene):
     scene.choices = replace(scene.choices, test_to="anna")
     scene.dialogue.test_result = "failed"
-    assert scene.run().document.troubles
+    assert scene.run().document.problems
 
 
 def test_no_start_starts_nothing_and_is_part_of_the_command_that_continues(scene):
@@ -424,6 +424,6 @@ def test_system_mail_is_enabled_or_named_in_a_warning(scene, monkeypatch, can_re
     monkeypatch.setattr(system_mail_relay, "floating_address_relayhost", relayhost)
     monkeypatch.setattr(system_mail, "steps_to_enable", lambda relay: [Step("", lambda: enabled.append(relay))])
     console = Console()
-    assert not scene.run(console).document.troubles
+    assert not scene.run(console).document.problems
     assert enabled == (["10.0.0.100"] if can_relay else [])
     assert any("hamailctl system-mail enable" in warning for warning in console.warnings) != can_relay

@@ -138,7 +138,7 @@ def test_a_witness_starts_nothing_with_no_start(build):
 def test_a_witness_that_does_not_start_is_a_problem(build):
     scene = build(Witness)
     scene.patch.setattr(node_provisioning, "start_units", fail)
-    assert scene.run().document.troubles
+    assert scene.run().document.problems
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
@@ -153,7 +153,7 @@ def test_a_database_gets_its_first_copy_or_the_join_reports_that(scene, is_accep
     scene.patch.setattr(requests, "READY_TIMEOUT_S", 0)
     if not is_accepted:
         scene.cluster.send_order = refuse
-    problems = scene.run().document.troubles
+    problems = scene.run().document.problems
     sent = [(request.what, request.node) for request in scene.requests]
     assert (sent, len(problems)) == (([("seed", "n2")], 0) if is_accepted else ([], 1))
 

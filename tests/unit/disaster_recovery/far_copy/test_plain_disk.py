@@ -205,7 +205,7 @@ def new_user_without_reports() -> None:
         return sender.good_s > delivered_s
 
     assert not claims_it() or "user/cid" in sender.heads
-    users_to_copy.BLIND_SPEED_UP = 300
+    users_to_copy.POLLING_SPEED_UP = 300
     assert wait_until(claims_it, 30) and "user/cid" in sender.heads
 
 

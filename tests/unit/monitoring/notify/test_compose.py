@@ -65,8 +65,8 @@ def test_the_present_state_is_the_headline_of_the_status(seen):
 
 
 def test_a_spare_from_which_the_fault_has_followed_is_not_offered_without_a_caveat():
-    def now(stays):
-        return summarize(status(group={"clients": ClientView(state="not served", stays=stays)})).headlines[0].text
+    def now(why):
+        return summarize(status(group={"clients": ClientView(state="not served", why_not_moved=why)})).headlines[0].text
 
     plain = now(reason("clients.shared"))
     assert now(reason("clients.followed", group="mail", source="n2")).startswith(f"{plain}, ")
