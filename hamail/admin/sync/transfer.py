@@ -3,8 +3,7 @@
 Only the source's own settings decide which files leave it. A path that only the target names can at most be deleted,
 and only if the source has once had that file.
 
-The source is the server whose files are copied, and the target receives them. A far server is a target outside the
-cluster that keeps a copy of the mail. A file is "homemade" if no other server has had a part in its history.
+The source is the server whose files are copied, and the target receives them.
 """
 
 import stat
@@ -14,13 +13,13 @@ from typing import Literal
 from msgspec import Struct
 
 from hamail.admin.ssh import peers
-from hamail.admin.sync import conflicts, system_users, trial
+from hamail.admin.sync import conflicts, trial
 from hamail.admin.sync.answers import checked_answer
 from hamail.admin.sync.conflicts import Conflict
 from hamail.admin.sync.diffs import render_diff
 from hamail.admin.sync.files import Entry
 from hamail.admin.sync.grants import Grants
-from hamail.admin.sync.messages import SYNC, Account, Answer, FilesRefused, SyncRequest, Version, Versions
+from hamail.admin.sync.messages import SYNC, Answer, FilesRefused, SyncRequest, Version, Versions
 from hamail.admin.sync.server import Server, services_of
 from hamail.services.shared_settings import by_products, release_bound
 from hamail.system.errors import HamailError
@@ -57,10 +56,9 @@ class Transfer(Struct, kw_only=True):
 
 
 class Pair:
-    """Carries out one Transfer. Either node, or both, may be reached over SSH. The methods raise HamailError.
+    """Carries out one Transfer between two nodes, which may both be reached over SSH. The methods raise HamailError.
 
-    A target that is no node of the cluster is a far server. The source is then this node, and a subclass supplies
-    `_address` and `_send`. A far server takes over the source's history of each file, and adds nothing to it.
+    `far_transfer.FarPair` has the rules that differ if the target is a far server.
     """
 
     def __init__(self, here: Server, transfer: Transfer, *, is_return: bool = False) -> None:
@@ -68,26 +66,24 @@ class Pair:
         self.is_return = is_return
         self.is_automatic = False
         self.has_refused_files = False  # True if a node has found fault with some of the files.
-        self._is_far = transfer.target not in here.state.spec.nodes
-        self._here = here.for_far_server() if self._is_far else here
+        self._here = here
         self.transfer = transfer
-        self._grants = Grants(here.state, () if self._is_far or is_return else transfer.groups)
+        self._grants = Grants(here.state, self._groups_that_must_not_move())
         self.ours: Versions = {}  # The versions on the source.
         self._theirs: Versions = {}  # The versions on the target.
-        self._our_accounts: dict[str, Account] = {}
-        self._their_accounts: dict[str, Account] = {}
         self._settings: set[str] = set()  # The files that are a program's settings, and not tables or keys.
         self._trust_times = False
-        self._is_first_copy = False  # True for a far server that has only the files which its packages have brought.
 
-    def _address(self, node: str) -> str:
-        return self._here.state.spec.nodes[node].address
+    def _groups_that_must_not_move(self) -> list[str]:
+        return [] if self.is_return else self.transfer.groups
 
     def _send(self, node: str, request: bytes) -> bytes:
         self._here.require_admitted(node)
-        return peers.send(node, self._address(node), request)
+        return peers.send(node, self._here.state.spec.nodes[node].address, request)
 
-    def _require_admitted(self, node: str) -> None:
+    def _require_admitted(self) -> None:
+        """Raise HamailError without a majority, because this node may then wrongly take itself for the active one."""
+        node = self.transfer.target if self.transfer.source == self._here.name else self.transfer.source
         try:
             self._here.require_admitted(node)
         except HamailError as error:
@@ -117,18 +113,15 @@ class Pair:
 
     def compare(self, only: list[str], *, trust_times: bool) -> None:
         """Find the changes. Both nodes also record which files are equal, so that they later know who changed one."""
-        source = self.transfer.source
-        target = self.transfer.target
-        if not self._is_far:  # Without a majority, this node may wrongly take itself for the active one.
-            self._require_admitted(target if source == self._here.name else source)
-        ours = self._describe(source, only, also=set())
-        theirs = self._describe(target, only, also=set(ours.versions))
+        self._require_admitted()
+        ours = self._describe(self.transfer.source, only, also=set())
+        theirs = self._describe(self.transfer.target, only, also=set(ours.versions))
         self._trust_times = trust_times
         self._theirs = theirs.versions
-        self._is_first_copy = self._is_far and not only and all(map(self._is_homemade, self._theirs))
+        self._find_changes(ours, theirs, only)
+
+    def _find_changes(self, ours: Answer, theirs: Answer, only: list[str]) -> None:
         self.ours = ours.versions | self._missing_on_source(self._theirs.keys() - ours.versions.keys(), only)
-        if self._is_far:
-            self.transfer.own_files = sorted(self._theirs.keys() - self.ours.keys())
         self._settings = {*ours.settings, *theirs.settings}
         pausable = self._pausable_settings(ours, theirs)
         for path in sorted(self.ours.keys() & self._theirs.keys()):
@@ -142,11 +135,6 @@ class Pair:
         self._record_equal_files()
         if self.is_return:
             self.transfer.changes = [change for change in self.transfer.changes if self._may_return(change)]
-        if self._is_far:  # The nodes get each other's system users as items of a twin.
-            self._our_accounts = ours.accounts
-            self._their_accounts = theirs.accounts
-            uids = {name: user.uid for name, user in ours.accounts.items()}
-            self.transfer.accounts += self.commands_for_accounts(uids)
 
     def _may_return(self, change: Change) -> bool:
         if change.action == "compile" or change.conflict:
@@ -157,35 +145,20 @@ class Pair:
     def owed_paths(self) -> list[str]:
         """The files that the target has changed while it was active, and that have not reached the source."""
         newer = (change.path for change in self.transfer.changes if change.conflict == "newer")
-        return [] if self._is_far else [path for path in newer if self._theirs[self._judged_by(path)].is_from_active]
+        return [path for path in newer if self._theirs[self._judged_by(path)].is_from_active]
 
     def _pausable_settings(self, ours: Answer, theirs: Answer) -> set[str]:
-        """Return the files that must not be copied because the releases differ, and note those in the transfer.
-
-        A new far server has no settings of its own yet. It is offered all files, and its test decides.
-        """
-        if not release_bound.are_different(ours.release, theirs.release) or self._is_first_copy:
+        """Return the files that must not be copied because the releases differ, and note those in the transfer."""
+        if not release_bound.are_different(ours.release, theirs.release):
             return set()
         self.transfer.releases = {self.transfer.source: ours.release, self.transfer.target: theirs.release}
         return self._settings
-
-    def commands_for_accounts(self, uids: dict[str, int]) -> list[str]:
-        """Return the commands that give the target those system users of the source that have these names and IDs."""
-        wanted = {name: account for name, account in self._our_accounts.items() if uids.get(name) == account.uid}
-        target = self.transfer.target
-        return system_users.fixing_commands(
-            wanted, self._their_accounts, source=self.transfer.source, target=target, address=self._address(target)
-        )
 
     def _missing_on_source(self, paths: set[str], only: list[str]) -> Versions:
         """Return the source's versions of those `paths` that it lacks, and that may be deleted on the target.
 
         `paths` are the files that only the target has listed. A version without a digest means that a file is missing.
         """
-        if self._is_far:
-            received = {path for path in paths if not self._is_homemade(path)}
-            # A file that has vanished from the storage may be lost, and the far server then has the last copy.
-            paths = self._here.files_it_has_had({path for path in received if not self._is_on_storage(path)})
         if not paths:
             return {}
         versions = self._describe(self.transfer.source, only, also=paths).versions
@@ -197,10 +170,6 @@ class Pair:
     def has_never_had(self, path: str) -> bool:
         """True if the source has never had this file of the target. Not even --force deletes it."""
         return path in self.ours and not self.ours[path].seen
-
-    def _is_homemade(self, path: str) -> bool:
-        """True if no other server has had a part in the target's version of this file."""
-        return conflicts.is_homemade(self._theirs[path], self.transfer.target)
 
     def _change_of(self, path: str) -> Change:
         conflict = self._conflict_of(path)
@@ -224,12 +193,11 @@ class Pair:
 
     def _conflict_of(self, path: str) -> Conflict:
         path = self._judged_by(path)
-        if self._is_first_copy:
-            return ""
         if self._is_on_storage(path):
             return conflicts.find_storage_conflict(self.ours[path], self._theirs[path], self.transfer.target)
-        if self._is_far:
-            return conflicts.find_far_conflict(self.ours[path], self._theirs[path], self.transfer.target)
+        return self._conflict_outside_storage(path)
+
+    def _conflict_outside_storage(self, path: str) -> Conflict:
         return conflicts.find_conflict(self.ours[path], self._theirs[path], trust_times=self._trust_times)
 
     def _newly_equal_files(self) -> list[str]:
@@ -238,19 +206,12 @@ class Pair:
         return [path for path in equal if self.ours[path].seen != self._theirs[path].seen]
 
     def _record_equal_files(self) -> None:
-        paths = self._newly_equal_files()
-        if not paths:
-            return
-        if self._is_first_copy and self.transfer.changes:
-            return  # `copy` records them. If it fails, the next attempt is still the first copy.
-        if not self._is_far:
+        if paths := self._newly_equal_files():
             self._record(self.transfer.source, paths)
-        self._record(self.transfer.target, paths)
+            self._record(self.transfer.target, paths)
 
     def _agreed(self, paths: list[str]) -> Versions:
         """Return the versions that the target has once these files are equal."""
-        if self._is_far:
-            return {path: self.ours[path] for path in paths}
         return {path: conflicts.merged(self.ours[path], self._theirs[path]) for path in paths}
 
     def is_disputed(self, path: str, pairs: list["Pair"]) -> bool:
@@ -299,15 +260,17 @@ class Pair:
             self._install(paths, despite_outage=despite_outage)
         except FilesRefused as refusal:
             parts = self._parts_of(paths)
-            if self._is_far and not self.transfer.copied and (len(parts) < 2 or self._is_first_copy):
-                raise
+            self._handle_refusal(refusal, can_split=len(parts) > 1)
             if len(parts) < 2:
-                self.has_refused_files = not self._is_far
                 held = f"{listed(paths)} cannot be copied. {refusal.reason}" if paths else refusal.reason
                 self.transfer.error = f"{self.transfer.error}; {held}" if self.transfer.error else held
                 return
             for part in parts:
                 self._install_what_passes(part, despite_outage)
+
+    def _handle_refusal(self, refusal: FilesRefused, *, can_split: bool) -> None:
+        if not can_split:
+            self.has_refused_files = True
 
     def _parts_of(self, paths: list[str]) -> list[list[str]]:
         """Split files by their service. Those of one service are split into its settings and its other files."""
@@ -326,13 +289,12 @@ class Pair:
     def _install(self, paths: list[str], *, despite_outage: bool) -> None:
         target = self.transfer.target
         read = self._test_and_read(paths, despite_outage=despite_outage)
-        also_equal = self._newly_equal_files() if self._is_first_copy else []
         request = SyncRequest(
             action="install",
             groups=self.transfer.groups,
             digests=_digests(self._theirs, paths),
             entries={path: entry for path, entry in read.entries.items() if path in paths or stat.S_ISDIR(entry.mode)},
-            versions=self._agreed(paths + also_equal),
+            versions=self._agreed(self._recorded_with(paths)),
             keep=read.keep,
             compile=True,
         )
@@ -341,8 +303,11 @@ class Pair:
         self.transfer.backup = answer.backup or self.transfer.backup
         if answer.error:
             self.transfer.error = f"{target}: {answer.error}"
-        if not self._is_far:
-            self._record(self.transfer.source, paths)
+        self._record(self.transfer.source, paths)
+
+    def _recorded_with(self, paths: list[str]) -> list[str]:
+        """Return the files that the target records as equal when it installs `paths`."""
+        return paths
 
     def _test_and_read(self, paths: list[str], *, despite_outage: bool) -> Answer:
         if not paths:

@@ -14,8 +14,9 @@ from hamail.admin.mail_store import databases, sql_scripts
 from hamail.admin.mail_store.store import Store, open_store
 from hamail.admin.ssh.session import Session
 from hamail.admin.sync import peers
+from hamail.admin.sync.far_transfer import FarPair
 from hamail.admin.sync.server import Server
-from hamail.admin.sync.transfer import Change, Pair, Transfer
+from hamail.admin.sync.transfer import Change, Transfer
 from hamail.api.client import ControlClient
 from hamail.core.model.group_parts import GroupParts
 from hamail.disaster_recovery.far_copy import changes, known_accounts, link, protocol, system_users, unsent_files
@@ -31,18 +32,14 @@ from hamail.system.errors import HamailError
 LOCK_WAIT_S = 300.0
 
 
-class FarPair(Pair):
-    """A sync to the far server."""
+class SessionPair(FarPair):
+    """A sync to the far server, through an SSH session."""
 
     def __init__(self, here: Server, group: str, session: Session, *, is_stack: bool = False) -> None:
         super().__init__(here, Transfer(source=here.name, target=session.server, groups=[group]))
         self.session = session
         self._is_stack = is_stack
         self.copied_paths: set[str] = set()
-
-    def _address(self, node: str) -> str:
-        """Return the far server's name, which is its address too."""
-        return node
 
     def _send(self, node: str, request: bytes) -> bytes:
         return self.session.ask(protocol.SYNC, request)
@@ -64,7 +61,7 @@ class FarPair(Pair):
 
 
 @contextmanager
-def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
+def far_pair(here: Server, group: str, server: str) -> Iterator[SessionPair]:
     """Connect to the far server, and yield a sync with it, under a lock.
 
     The lock keeps the copier from sending the very files that `hamailctl sync` is asking about.
@@ -72,7 +69,7 @@ def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
     store = open_store(here.state, group, here.name)
     peers.STATE.mkdir(0o700, exist_ok=True)
     with locks.locked(peers.STATE / f"far-{group}.lock", wait_s=LOCK_WAIT_S), link.connect(store, server) as session:
-        pair = FarPair(here.sharing(store.places), group, session, is_stack=store.is_stack)
+        pair = SessionPair(here.sharing(store.places), group, session, is_stack=store.is_stack)
         try:
             yield pair
         finally:
@@ -98,7 +95,7 @@ def _send_system_users(store: Store, session: Session) -> None:
     session.ask(protocol.SYSTEM_USERS, system_users.describe(Machine(), mail_users, store.places))
 
 
-def refresh(cluster: ControlClient, store: Store, plan: FarPlan, *, only: list[str]) -> FarPair:
+def refresh(cluster: ControlClient, store: Store, plan: FarPlan, *, only: list[str]) -> SessionPair:
     """Bring everything but the mail up to date on the far server.
 
     If `only` has paths, only the files below them are compared. Files that may be newer on the far server stay, and the
@@ -131,7 +128,7 @@ def first_refresh(cluster: ControlClient, store: Store, plan: FarPlan) -> list[s
     return warnings
 
 
-def _outdated_system_users(store: Store, pair: FarPair) -> str:
+def _outdated_system_users(store: Store, pair: SessionPair) -> str:
     """Return an error if a system user with mail differs on the far server, or else "".
 
     That is an administrator, or a user whose name or ID the far server has given to an account of its own. Such a user

@@ -21,10 +21,11 @@ from hamail.admin.procedure.model import Context
 from hamail.admin.ssh import peers as ssh_peers
 from hamail.admin.ssh import single
 from hamail.admin.sync import automatic, history, outdated_services, peers, server, system_users, trial
+from hamail.admin.sync.far_transfer import FarPair
 from hamail.admin.sync.files import Entry
 from hamail.admin.sync.messages import SYNC
 from hamail.admin.sync.server import Server
-from hamail.admin.sync.transfer import Pair, Transfer
+from hamail.admin.sync.transfer import Transfer
 from hamail.admin.twin import following
 from hamail.cli import procedures
 from hamail.cli.app import App
@@ -65,14 +66,11 @@ def group_view(name, nodes):
     return SimpleNamespace(name=name, troubles={}, clients=None, candidates=candidates)
 
 
-class FarPair(Pair):
+class LocalFarPair(FarPair):
     def __init__(self, here, cluster):
         self._mounts = [cluster.live / "disk"]
         super().__init__(here.sharing(self._mounts), Transfer(source=here.name, target=FAR, groups=["a"]))
         self._cluster = cluster
-
-    def _address(self, node):
-        return node
 
     def _send(self, node, request):
         far = Server(FAR, self._cluster.client).sharing(self._mounts)
@@ -133,7 +131,7 @@ class Cluster:
     def _replace_programs(self, patch):
         patch.setattr(ssh_peers, "send", self.send)
         patch.setattr(forced_command, "ControlClient", lambda: self.client)
-        patch.setattr(command, "open_far_pair", lambda here, *_: nullcontext(FarPair(here, self)))
+        patch.setattr(command, "open_far_pair", lambda here, *_: nullcontext(LocalFarPair(here, self)))
         patch.setattr(trial, "try_files", self._try_files)
         patch.setattr(following, "follow_if_due", lambda *_: None)
         patch.setattr(spare_test, "examine", lambda *_: Finding(verdict=self.rehearsal))

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamail.admin.sync.server import Server
 from hamail.core.model.cluster_spec import ResourceSpec
-from tests.unit.admin.sync.kit import FAR, Cluster, FarPair
+from tests.unit.admin.sync.kit import FAR, Cluster, LocalFarPair
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def cluster(tmp_path, monkeypatch):
 
 def refresh(cluster, source="n1"):
     """Sync only the far server, as the copier does, and return the error."""
-    pair = FarPair(Server(source, cluster.client), cluster)
+    pair = LocalFarPair(Server(source, cluster.client), cluster)
     pair.compare([], trust_times=False)
     if pair.transfer.changes:
         pair.copy(pair.transfer.changes, despite_outage=False)

@@ -9,9 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 from hamail.admin.sync import server, trial
+from hamail.admin.sync.far_transfer import FarPair
 from hamail.admin.sync.messages import SyncRequest
 from hamail.admin.sync.server import Server
-from hamail.admin.sync.transfer import Pair, Transfer
+from hamail.admin.sync.transfer import Transfer
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.shared_settings import shared_files
 from hamail.system.errors import HamailError
@@ -22,16 +23,13 @@ RECEIVED_VERSION = {"digest": "f" * 64, "seen": {"n1 0": 1}}
 ESCAPE = "\x1b[2J"
 
 
-class MockedFar(Pair):
+class MockedFar(FarPair):
     """It claims to have every file that it is asked about, with another content. `answers` adds to that."""
 
     def __init__(self, here, **answers):
         super().__init__(here, Transfer(source="n1", target="far", groups=["mail"]))
         self.answers = answers
         self.requests = []
-
-    def _address(self, node):
-        return node
 
     def _send(self, node, request):
         asked = json.loads(request)

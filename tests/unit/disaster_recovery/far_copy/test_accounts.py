@@ -10,7 +10,7 @@ from hamail.admin.ssh import single
 from hamail.admin.sync.messages import SYNC, Account, Answer
 from hamail.admin.sync.transfer import Transfer
 from hamail.disaster_recovery.far_copy import accounts
-from hamail.disaster_recovery.far_copy.accounts import FarPair
+from hamail.disaster_recovery.far_copy.accounts import SessionPair
 from hamail.services.dovecot.mailboxes.users import User
 
 
@@ -40,7 +40,7 @@ def test_a_changed_password_is_reported_only_for_a_system_user_with_mail(tmp_pat
     here.answer = lambda _: Answer(accounts=ours)
     far = SYNC.answered_by(lambda _: Answer(accounts=theirs))
     session = SimpleNamespace(server="oslo", ask=lambda _, request: single.answer_once([far], request))
-    pair = FarPair(here, "mail", session)
+    pair = SessionPair(here, "mail", session)
     monkeypatch.setattr(accounts.changes, "list_users", lambda _: users)
     pair.compare([], trust_times=False)
     assert (changed in accounts._outdated_system_users(Mock(), pair)) == is_reported
