@@ -41,6 +41,7 @@ from hamail.core.model.notifications import (
     SendAttempt,
     SendFailureKind,
     SendOrder,
+    SendOutcome,
     SendResult,
 )
 from hamail.core.model.peer_messages import NotifierStateUpdate, NotifyRequest, NotifyResponse
@@ -223,7 +224,7 @@ class Notifier:
             trial = compose.build_test_notification(f"test-{node}-{secrets.token_hex(4)}", status, channel, node)
             result = await self._sender.send(node, channel, trial)
             self._on_attempt(channel, trial, result)
-            return SendAttempt(channel=channel, node=node, sent=result.sent, error=result.error)
+            return SendAttempt(channel=channel, node=node, sent=result.outcome is SendOutcome.SENT, error=result.error)
 
         channels = [name for name in sorted(self._spec.channels) if request.channel in ("", name)]
         nodes = [node.name for node in status.nodes if request.node in ("", node.name)]
@@ -267,12 +268,14 @@ class Notifier:
         try:
             for notification in (due[0], *others[:1]):
                 results = await self._offer(channel, notification, nodes)
-                if any(result.sent or result.pending for result in results):
+                if any(result.outcome in (SendOutcome.SENT, SendOutcome.PENDING) for result in results):
                     self._retry.pop(channel, None)
                     return
                 self._failures[channel, notification.id] += 1
                 obstacles = {result.obstacle for result in results}
-                must_pause = any(result.retry_after_s or result.unconfirmed for result in results)
+                must_pause = any(
+                    result.retry_after_s or result.outcome is SendOutcome.UNCONFIRMED for result in results
+                )
                 if obstacles.isdisjoint(MESSAGE_SPECIFIC_FAILURES) or must_pause:
                     break
             wait_ms = LOGIN_REFUSED_PAUSE_MS if obstacles == {SendFailureKind.LOGIN} else pause_ms
@@ -297,7 +300,7 @@ class Notifier:
             for node in nodes:
                 results.append(result := await self._sender.send(node, channel, version))
                 self._on_attempt(channel, notification, result)
-                if result.sent or result.pending or result.unconfirmed or result.retry_after_s:
+                if result.outcome is not SendOutcome.FAILED or result.retry_after_s:
                     return results
             if all(result.obstacle is not SendFailureKind.MESSAGE for result in results):
                 return results
@@ -324,18 +327,20 @@ class Notifier:
 
     def _on_own_attempt(self, channel: ChannelName, notification: Notification, result: SendResult, slow: bool) -> None:
         is_rejected = result.obstacle in (SendFailureKind.ADDRESS, SendFailureKind.LOGIN)
-        if channel in self._spec.channels and (result.sent or is_rejected):
-            self.on_delivery(self._spec.channels[channel], result.sent)
-        if result.unconfirmed or (slow and not result.sent):
+        is_sent = result.outcome is SendOutcome.SENT
+        is_unconfirmed = result.outcome is SendOutcome.UNCONFIRMED
+        if channel in self._spec.channels and (is_sent or is_rejected):
+            self.on_delivery(self._spec.channels[channel], is_sent)
+        if is_unconfirmed or (slow and not is_sent):
             at_ms = self._get_status().at_ms
-            self.ledger = ledger.postpone(self.ledger, notification.id, channel, at_ms, result.unconfirmed)
+            self.ledger = ledger.postpone(self.ledger, notification.id, channel, at_ms, is_unconfirmed)
         self._on_attempt(channel, notification, result)
 
     def _on_attempt(self, channel: ChannelName, notification: Notification, result: SendResult) -> None:
         """Record the result of one delivery attempt in the ledger, and share and save the ledger."""
         if channel in self.ledger.outbox.get(notification.id, OutboxEntry(version=0, at_ms=0)).waiting:
             self._had_backlog.add(channel)
-        if result.sent:
+        if result.outcome is SendOutcome.SENT:
             self.ledger = ledger.mark_sent(self.ledger, notification.id, channel)
             waiting = {
                 (channel_name, name) for name, entry in self.ledger.outbox.items() for channel_name in entry.waiting
@@ -590,15 +595,15 @@ class NotificationSender:
         async for result in self._call_notify_service(order):
             out.put_nowait(result)
             if notification is not None:
-                if result.pending:
+                if result.outcome is SendOutcome.PENDING:
                     self.pending.add((name, notification.id))
                 else:
                     self.pending.discard((name, notification.id))
                 self._on_attempt(name, notification, result, slow)
-            slow = result.pending
+            slow = result.outcome is SendOutcome.PENDING
         if result.error and (notification is not None or not self.results.get(name)):
             log.warning("a channel for notifications has failed", channel=name, why=result.error)
-        if notification is not None and result.sent:
+        if notification is not None and result.outcome is SendOutcome.SENT:
             log.info("notification sent", channel=name, id=notification.id, title=notification.title)
         if self._channels.get(name) == channel:
             self._record_result(name, result, checked=notification is None)
@@ -628,7 +633,7 @@ class NotificationSender:
                 while True:
                     result = msgspec.json.decode(await asyncio.wait_for(reader.readline(), limit_s), type=SendResult)
                     yield result
-                    if not result.pending:
+                    if result.outcome is not SendOutcome.PENDING:
                         return
                     limit_s += CONFIRM_LIMIT_S
         except TimeoutError:
@@ -637,4 +642,4 @@ class NotificationSender:
             why = f"{self._socket}: {error.strerror}. Run: systemctl restart hamail-notify.socket"
         except (OSError, msgspec.DecodeError, ValueError):
             why = "hamail-notify ended without a result. See: journalctl -u 'hamail-notify@*'"
-        yield SendResult(error=why, unconfirmed=result.pending)
+        yield SendResult(error=why, unconfirmed=result.outcome is SendOutcome.PENDING)

@@ -5,6 +5,7 @@ import secrets
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -27,15 +28,19 @@ PASSWORD_CHARS_MIN = 8
 PASSWORD_ALPHABET = "abcdefghjkmnpqrstuvwxyz23456789"  # noqa: S105
 
 
+class PasswordChoice(Enum):
+    KEEP = auto()  # Keep the present password. One is generated if the page is new, or would be open to others.
+    NEW = auto()
+    NONE = auto()
+
+
 @dataclass(frozen=True, kw_only=True)
 class PageChoices:
     """The options of `hamailctl page enable`. A setting whose option is left out keeps its value."""
 
     listen: str | None = None
     urls: tuple[str, ...] = ()
-    password_file: Path | None = None
-    new_password: bool = False
-    no_password: bool = False
+    password: PasswordChoice | Path = PasswordChoice.KEEP  # A path names the file that has the password.
     health: bool | None = None  # Whether the port also answers the health checks of load balancers.
     health_only: bool = False  # True to serve only those checks, and no page.
 
@@ -93,8 +98,7 @@ def _wrong_option(reason: str, *reasons: str) -> CommandFailed:
 
 
 def _refuse_options_for_the_page(choices: PageChoices) -> None:
-    has_password_option = choices.password_file or choices.new_password or choices.no_password
-    if choices.health is False or choices.urls or has_password_option:
+    if choices.health is False or choices.urls or choices.password is not PasswordChoice.KEEP:
         raise _wrong_option(
             "with only the health check, no option but --listen applies",
             "to serve the page too: --health",
@@ -104,18 +108,18 @@ def _refuse_options_for_the_page(choices: PageChoices) -> None:
 
 def _with_password(new_settings: PageSettings, choices: PageChoices, *, had_page: bool) -> PageState:
     is_local = settings.is_loopback(new_settings.address)
-    if choices.no_password:
+    if choices.password is PasswordChoice.NONE:
         if not is_local:
             reason = (
                 f"without a password the page would be open to everybody who can reach {new_settings.listen_address}"
             )
             raise SetupError(reason, reasons=("--no-password works only on loopback: --listen 127.0.0.1",))
         return PageState(settings=replace(new_settings, password=None))
-    if choices.password_file is not None:
-        given = _read_password(choices.password_file)
+    if isinstance(choices.password, Path):
+        given = _read_password(choices.password)
         return PageState(settings=replace(new_settings, password=PasswordHash.from_password(given.encode())))
     would_be_open = new_settings.password is None and not is_local
-    if choices.new_password or not had_page or would_be_open:
+    if choices.password is PasswordChoice.NEW or not had_page or would_be_open:
         generated = _generate_password()
         new_settings = replace(new_settings, password=PasswordHash.from_password(generated.encode()))
         return PageState(settings=new_settings, new_password=generated)

@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec import UNSET, Struct, UnsetType
 
 from hamail.admin.page import settings, switch
-from hamail.admin.page.choices import PageChoices, PageState, warnings_about
+from hamail.admin.page.choices import PageChoices, PageState, PasswordChoice, warnings_about
 from hamail.admin.page.settings import PageSettings
 from hamail.admin.page.switch import DisablePage, EnablePage
 from hamail.admin.procedure.context import context_of_this_machine
@@ -37,18 +37,19 @@ def enable(
     health_only: bool,
     dry_run: bool,
 ) -> None:
-    if [password_file is not None, new_password, no_password].count(True) > 1:
-        app.abort(ExitCode.USAGE, "use only one of --password-file, --new-password and --no-password")
-    choices = PageChoices(
-        listen=listen,
-        urls=urls,
-        password_file=password_file,
-        new_password=new_password,
-        no_password=no_password,
-        health=health,
-        health_only=health_only,
-    )
+    password = _password_choice(app, password_file, new_password=new_password, no_password=no_password)
+    choices = PageChoices(listen=listen, urls=urls, password=password, health=health, health_only=health_only)
     _switch(app, lambda context: EnablePage(context, choices), dry_run=dry_run)
+
+
+def _password_choice(app: App, file: Path | None, *, new_password: bool, no_password: bool) -> PasswordChoice | Path:
+    if [file is not None, new_password, no_password].count(True) > 1:
+        app.abort(ExitCode.USAGE, "use only one of --password-file, --new-password and --no-password")
+    if new_password:
+        return PasswordChoice.NEW
+    if no_password:
+        return PasswordChoice.NONE
+    return file or PasswordChoice.KEEP
 
 
 def disable(app: App, dry_run: bool) -> None:

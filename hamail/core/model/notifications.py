@@ -4,7 +4,7 @@ A channel is one way to notify administrators, such as mail or a webhook. Any no
 a majority, so the record keeps the others from sending it again.
 """
 
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -125,17 +125,34 @@ class SendFailureKind(StrEnum):
     RECIPIENT = "recipient"  # A relay has deferred some of the recipients.
 
 
+class SendOutcome(Enum):
+    SENT = auto()  # The message was sent or, in a test without sending, could have been.
+    PENDING = auto()  # The receiver has the message and is slow to confirm it. A final result follows.
+    UNCONFIRMED = auto()  # The attempt has ended, and the message may or may not have arrived.
+    FAILED = auto()
+
+
 class SendResult(Struct, frozen=True, kw_only=True):
-    sent: bool = False  # True if the message was sent or, in a test without sending, could have been.
+    """The result of one attempt. The flags `sent`, `pending` and `unconfirmed` are how `outcome` is encoded."""
+
+    sent: bool = False
     # The error, if any. It can be set even if `sent` is true, when a relay has refused one of several recipients.
     error: str = ""
     obstacle: SendFailureKind = SendFailureKind.CONNECTION
     # The recipients that need no retry, if a relay has deferred only some recipients.
     served: tuple[str, ...] = ()
     # The next two are not kinds of obstacle, because an older node could not read a new kind.
-    pending: bool = False  # True if the receiver has the message and is slow to confirm it. A final result follows.
-    unconfirmed: bool = False  # True if the attempt has ended, and the message may or may not have arrived.
+    pending: bool = False
+    unconfirmed: bool = False
     retry_after_s: int = 0  # The pause that the receiver has asked for.
+
+    @property
+    def outcome(self) -> SendOutcome:
+        if self.sent:
+            return SendOutcome.SENT
+        if self.pending:
+            return SendOutcome.PENDING
+        return SendOutcome.UNCONFIRMED if self.unconfirmed else SendOutcome.FAILED
 
 
 class NotifyTestRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

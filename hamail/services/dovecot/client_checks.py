@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -77,6 +78,16 @@ def _read_loaded_settings(note: str) -> LoadedSettings | None:
     )
 
 
+class FailedStep(Enum):
+    """How the monitor's own greeting, or the test account's login after it, has just failed."""
+
+    NONE = auto()
+    GREETING = auto()
+    LOGIN_REFUSED = auto()  # The login has raised a Trouble, as for a refused password.
+    LOGIN_BROKEN = auto()  # It has met an error of the server, a closed connection or a short timeout.
+    LOGIN_HUNG = auto()  # It has waited in vain, for longer than any penalty.
+
+
 class ClientChecks(NamedTuple):
     """The checks of whether clients of a running Dovecot are served: TLS, logins, mailboxes, LMTP and Sieve."""
 
@@ -87,10 +98,8 @@ class ClientChecks(NamedTuple):
     note: str  # The prefix of the notes in which the checks keep their state.
     test_account: str  # The agent's parameter probe_user, or "".
     error: NoAnswer | None  # The error of a greeting or login that has just failed. It makes all checks due.
-    greeted: bool  # False if the greeting has failed.
+    failed_step: FailedStep
     session: CheckSession  # It runs the programs that open a mailbox.
-    has_login_failed: bool = False  # True if the test account has just been refused.
-    has_login_hung: bool = False  # True if the test account has just waited in vain, for longer than any penalty.
 
     @property
     def socket(self) -> str:
@@ -109,8 +118,9 @@ class ClientChecks(NamedTuple):
         troubles = self._if_due("tls", loaded, period, partial(self._tls, loaded), seconds)
         # The log counts even without a listener that this node can check, as behind a proxy.
         note = f"{self.note}.sessions"
+        was_refused = self.failed_step is FailedStep.LOGIN_REFUSED
         real_sessions = sessions.check_sessions(
-            note, self.unit, loaded.logs, str(loaded.pids), loaded.checksum, has_trial_failed=self.has_login_failed
+            note, self.unit, loaded.logs, str(loaded.pids), loaded.checksum, has_trial_failed=was_refused
         )
         if loaded.protocols.intersection(SESSION_PROGRAMS):
             # The note "served" shows that the check of the users has passed. Deleting it makes that check due.
@@ -213,7 +223,7 @@ class ClientChecks(NamedTuple):
             raise Trouble.in_server("Dovecot", missing.cause, missing.reason, missing.outage)
         result = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
         is_server_error = error and (isinstance(error, ServerFault) or error.kind is NoAnswerKind.BROKEN)
-        if self.greeted and is_server_error:
+        if self.failed_step is not FailedStep.GREETING and is_server_error:
             lines = logged_errors(self.socket, CRASH_LOG_WINDOW_S)
             # If the account's own data is fine, the fault is in a step that all logins share.
             if lines and not _shows_busy_server(lines) and isinstance(probe.visit(self.test_account), Working):
@@ -221,7 +231,7 @@ class ClientChecks(NamedTuple):
                     "Dovecot", "configuration", lines[-1], Outage.LOGIN, effect="nobody can log in:"
                 )
         # Dovecot logs a login as soon as the password is right, so only a logout shows that a session has worked.
-        if self.has_login_hung and time.time() - real_sessions.completed_s >= SERVED_S:
+        if self.failed_step is FailedStep.LOGIN_HUNG and time.time() - real_sessions.completed_s >= SERVED_S:
             self._report_hanging_logins(probe)
         return result
 

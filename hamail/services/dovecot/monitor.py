@@ -23,7 +23,13 @@ from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, DEEP_CHE
 from hamail.services.base.mail_log import quote
 from hamail.services.base.path_report import PathReport
 from hamail.services.dovecot import diagnose
-from hamail.services.dovecot.client_checks import ClientChecks, advance_round_trip, troubles_of, troubles_within
+from hamail.services.dovecot.client_checks import (
+    ClientChecks,
+    FailedStep,
+    advance_round_trip,
+    troubles_of,
+    troubles_within,
+)
 from hamail.services.dovecot.diagnose import RunningDovecot, fail_on_crash_loop, find_hidden_trouble, find_trouble
 from hamail.services.dovecot.digests import record_dovecot
 from hamail.services.dovecot.error_log import read_errors
@@ -55,24 +61,27 @@ PASSWD_FILE = Path("/etc/passwd")
 def check_service(call: Call, settings: DovecotSettings, master: Process) -> None:
     """Check Dovecot's greeting and, in a deep monitor, logins and mailboxes. Raises Trouble or Failure."""
     deep = call.level >= DEEP_CHECK_LEVEL
-    troubles: list[Trouble] = []
-    greeted = False
     try:
         if is_greeting_due(call, settings):
             settings = check_greeting(call, settings)
             SERVER.record_greeting(call, greeting_occasion(settings))
-        greeted = True
+    except NoAnswer as error:
+        raise judge_bad_answer(call, settings, master, error, FailedStep.GREETING) from None
+    troubles: list[Trouble] = []
+    try:
         if deep and call.text("probe_user"):
             troubles += troubles_of(partial(check_login, call, settings))
     except NoAnswer as error:
-        raise judge_bad_answer(call, settings, master, error, greeted) from None
+        has_hung = error.kind is NoAnswerKind.LATE and call.limit_s("login_timeout") > PENALTY_S
+        failed_step = FailedStep.LOGIN_HUNG if has_hung else FailedStep.LOGIN_BROKEN
+        raise judge_bad_answer(call, settings, master, error, failed_step) from None
     unresponsive.record_answer(SERVER.note_name(call))
     if deep:
         running = running_instance(call, settings)
-        has_login_failed = bool(troubles)
+        failed_step = FailedStep.LOGIN_REFUSED if troubles else FailedStep.NONE
         if call.text("probe_address") and not troubles:
             troubles += troubles_of(partial(check_round_trip, call, settings))
-        troubles += find_client_troubles(call, settings, running, has_login_failed=has_login_failed)
+        troubles += find_client_troubles(call, settings, running, failed_step)
         if any(trouble.outage for trouble in troubles):
             raise report_outages(call, troubles)
         write_note(f"{SERVER.note_name(call)}.well")  # This records the time of the last check without an outage.
@@ -96,25 +105,28 @@ def is_greeting_due(call: Call, settings: DovecotSettings) -> bool:
     return SERVER.is_greeting_due(call, endpoints, find_processes(settings), greeting_occasion(settings))
 
 
-def judge_bad_answer(call: Call, settings: DovecotSettings, master: Process, error: NoAnswer, greeted: bool) -> Failure:
-    """Return the monitor's result after a failed greeting or login. `greeted` is True if only the login has failed."""
+def judge_bad_answer(
+    call: Call, settings: DovecotSettings, master: Process, error: NoAnswer, failed_step: FailedStep
+) -> Failure:
+    """Return the monitor's result after a failed greeting or login."""
     SERVER.fail_if_halted(master)
     running = running_instance(call, settings)
     fail_on_crash_loop(running, str(error), call.remaining_s())
     # SAID is an error reply, BROKEN a closed connection, and LATE a timeout.
     has_answered_wrongly = error.kind in (NoAnswerKind.SAID, NoAnswerKind.BROKEN)
     if has_answered_wrongly or (error.kind is NoAnswerKind.LATE and call.level >= DEEP_CHECK_LEVEL):
-        troubles = find_client_troubles(call, settings, running, error, greeted)
+        troubles = find_client_troubles(call, settings, running, failed_step, error)
         if any(trouble.outage for trouble in troubles):
             unresponsive.record_answer(SERVER.note_name(call))
             return report_outages(call, troubles)
     search = partial(find_trouble, running, call.remaining_s(SEARCH_RESERVE_S))
     verdict = SERVER.classify_bad_answer(call, error, running.processes, search)
     # An error in place of the greeting shuts out all clients, unless Dovecot is merely busy.
-    if not greeted and error.kind is NoAnswerKind.SAID and verdict.cause not in diagnose.BUSY:
+    if failed_step is FailedStep.GREETING and error.kind is NoAnswerKind.SAID and verdict.cause not in diagnose.BUSY:
         verdict.outage = Outage.DELIVERY if error.code else Outage.LOGIN  # Only LMTP and SMTP have reply codes.
         return report_outages(call, [verdict])
-    is_silent = not greeted and verdict.cause == "slow"  # Neither load nor a limit explains it.
+    # The cause "slow" means that neither load nor a limit explains it.
+    is_silent = failed_step is FailedStep.GREETING and verdict.cause == "slow"
     if is_silent and unresponsive.seconds_unresponsive(SERVER.note_name(call)) >= SILENT_S:
         return report_outages(call, [silent_outage(call, settings, error)])
     return verdict
@@ -164,28 +176,15 @@ def find_client_troubles(
     call: Call,
     settings: DovecotSettings,
     running: RunningDovecot,
+    failed_step: FailedStep,
     error: NoAnswer | None = None,
-    greeted: bool = True,
-    *,
-    has_login_failed: bool = False,
 ) -> list[Trouble]:
     """Check that clients are served. `error` is from a greeting or login that has just failed."""
     name = SERVER.note_name(call)
     account = call.text("probe_user")
     session = check_session(call)
-    is_login_late = greeted and error is not None and error.kind is NoAnswerKind.LATE
     checks = ClientChecks(
-        running,
-        settings.base,
-        settings.libexec,
-        settings.unit,
-        name,
-        account,
-        error,
-        greeted,
-        session,
-        has_login_failed,
-        has_login_hung=is_login_late and call.limit_s("login_timeout") > PENALTY_S,
+        running, settings.base, settings.libexec, settings.unit, name, account, error, failed_step, session
     )
     return checks.run(call.remaining_s(SEARCH_RESERVE_S))
 

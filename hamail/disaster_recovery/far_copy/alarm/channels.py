@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from hamail.admin.ssh.session import SessionRequest
 from hamail.core.model import cluster_spec as c
-from hamail.core.model.notifications import Notification, SendOrder, SendResult
+from hamail.core.model.notifications import Notification, SendOrder, SendOutcome, SendResult
 from hamail.disaster_recovery.far_copy.protocol import SHORT_BYTES
 from hamail.disaster_recovery.far_copy.state import FarState, write_file
 from hamail.monitoring.notify import compose
@@ -136,7 +136,7 @@ class FarChannels:
             sender = compose.Sender(plan.cluster, plan.server, int(time.time() * 1000))
             message = compose.build_far_test(f"test-{secrets.token_hex(4)}", sender, channel.name)
         result = self.send(channel, message)
-        return "" if result.sent else result.error or "it has failed"
+        return "" if result.outcome is SendOutcome.SENT else result.error or "it has failed"
 
     def send(self, channel: c.Channel, notification: Notification | None) -> SendResult:
         """Make one attempt. Without a notification, the channel is only checked."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from hamail.core.model.alerts import Alert
 from hamail.core.model.cluster_spec import Channel, MailChannel, NotifySpec
-from hamail.core.model.notifications import Notification, NotificationLedger, OutboxEntry, SendFailureKind
+from hamail.core.model.notifications import Notification, NotificationLedger, OutboxEntry, SendFailureKind, SendOutcome
 from hamail.disaster_recovery.far_copy.alarm.channels import DAEMON_DOWN_MARK, FarChannels
 from hamail.disaster_recovery.far_copy.state import FarState, Mode, write_file
 from hamail.monitoring.alerts.kinds import make_alert
@@ -123,16 +123,16 @@ class SilenceWatch:
         if isinstance(channel, MailChannel):
             channel = replace(channel, to=ledger.unserved_recipients(known, notification.id, channel))
         result = self._channels.send(channel, notification)
-        if result.sent:
+        if result.outcome is SendOutcome.SENT:
             known = ledger.mark_sent(known, notification.id, name)
         else:
             sys.stderr.write(f"The channel {name} has failed: {result.error}\n")
             pause_s = LOGIN_REFUSED_PAUSE_S if result.obstacle is SendFailureKind.LOGIN else RETRY_S
             self._paused_until_s[name] = self._clock() + max(pause_s, result.retry_after_s)
             known = ledger.mark_recipients_served(known, notification.id, name, result.served)
-            if result.unconfirmed:
+            if result.outcome is SendOutcome.UNCONFIRMED:
                 known = ledger.postpone(known, notification.id, name, _now_ms(), unconfirmed=True)
-        may_have_arrived = result.sent or result.unconfirmed or bool(result.served)
+        may_have_arrived = result.outcome in (SendOutcome.SENT, SendOutcome.UNCONFIRMED) or bool(result.served)
         self._save(replace(self._silence, ledger=known, was_told=self._silence.was_told or may_have_arrived))
 
     def _save(self, silence: Silence) -> None:
