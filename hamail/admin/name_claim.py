@@ -46,7 +46,7 @@ class NameClaim:
             settings = Settings.of(resource.parameters)
             self._to_claim[settings] = self._read_foreign_names(settings)
         jobs = [job for job in cluster.status().jobs if job.group == group]
-        self._far_copy_has_taken_over = any(job.far and job.far.taken_over for job in jobs)
+        self._far_copy_has_taken_over = any(job.far and job.far.mode.has_taken_over for job in jobs)
 
     def _read_foreign_names(self, settings: Settings) -> dict[str, Records]:
         """Return the names that have another holder or, if there is a far copy, point outside the group's nodes."""

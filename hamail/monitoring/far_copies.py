@@ -55,10 +55,10 @@ def format_rounded_up(duration_ms: int) -> str:
 
 def describe(far: FarFacts, at_ms: int) -> str:
     """Return a sentence about the state of the far copy, such as how far it is behind."""
-    if far.closed:
-        cause = "an unfinished takeover" if far.takeover_unfinished else "a merge"
+    if far.mode.is_closed:
+        cause = "an unfinished takeover" if far.mode.is_in_takeover else "a merge"
         return f"{far.server} is CLOSED in {cause}, and serves nobody"
-    if far.taken_over:
+    if far.mode.has_taken_over:
         return f"{far.server} has TAKEN OVER, and nothing is copied"
     if far.good_ms:
         return f"{far.server} is at most {format_rounded_up(lag_ms(far, at_ms))} behind"
@@ -111,17 +111,17 @@ def far_details(group: str, status: Status) -> Iterator[tuple[str, str]]:
         if job.far.left_over:
             yield "", f"left over on the far server, because it belongs to no user: {job.far.left_over}"
             yield "", "to let such a mailbox expire, run: hamailctl storage accept-drop --user NAME"
-        if not job.far.taken_over:
+        if not job.far.mode.has_taken_over:
             yield "", describe_test(job.far, status.at_ms)
-        if job.far.cannot_alert and not job.far.taken_over:
-            yield "", describe_alerting(job.far)
+            if job.far.cannot_alert:
+                yield "", describe_alerting(job.far)
 
 
 def _takeover_alert(subject: str, far: FarFacts, make: Callable[..., Alert]) -> Alert:
     why = f"the far copy {far.server} has taken over, and has mail that is not here"
-    if not far.taken_over:
+    if not far.mode.has_taken_over:
         why = f"the far copy {far.server} is taking over"
-    if far.closed:
+    if far.mode.is_closed:
         why += f"; {far.server} is closed now, and serves nobody"
     if far.error:
         why += f"; the last error is {quote(far.error)}"
@@ -137,7 +137,7 @@ def _takeover_alert(subject: str, far: FarFacts, make: Callable[..., Alert]) -> 
 def far_alerts(subject: str, far: FarFacts, status: Status, make: Callable[..., Alert]) -> Iterator[Alert]:
     """Yield the alerts about one far copy. `make` is `make_alert` with the placeholders of the job that copies."""
     limit_ms = status.objectives.rpo_ms or RPO_MS
-    if far.taken_over or far.ports_closed:
+    if far.mode.has_taken_over or far.ports_closed:
         yield _takeover_alert(subject, far, make)
         return
     is_behind = lag_ms(far, status.at_ms) > limit_ms

@@ -26,7 +26,7 @@ def check_far_servers(findings: Findings) -> CheckResults:
 def _judge(group: str, server: str, far: FarFacts, at_ms: int) -> CheckResults:
     if far.ports_closed:
         yield fail(group, f"its mail ports are closed, because {server} takes its place", "see: hamailctl status")
-    if far.taken_over:
+    if far.mode.has_taken_over:
         yield warn(server, far_copies.describe(far, at_ms), f"hamailctl far merge --group {group}")
         return
     drill = f"hamailctl drill far-takeover {group}"

@@ -13,7 +13,7 @@ from hamail.cli.app import App, ExitCode
 from hamail.cli.procedures import Terminal, run_procedure, show_plan
 from hamail.cli.views.text_formatting import join_with_and
 from hamail.config.rules.addresses import public_address_problem
-from hamail.core.model.jobs import FarFacts
+from hamail.core.model.jobs import FarFacts, FarMode
 from hamail.core.wording.render import format_time
 from hamail.disaster_recovery.far_copy import own_tree
 from hamail.disaster_recovery.far_copy.add import AddFarCopy
@@ -117,12 +117,12 @@ def _time_and_age(at_ms: int) -> str:
 
 def _print_mode(app: App, plan: FarPlan, far: FarFacts) -> None:
     group = f"{plan.group.name} of cluster {plan.cluster}"
-    if far.takeover_unfinished:
+    if far.mode.is_in_takeover:
         app.print(f"This server is in an UNFINISHED TAKEOVER of {group}.", "bold red")
         app.print("To finish it, or to follow it: hamailctl far takeover")
-    elif far.closed:
+    elif far.mode is FarMode.CLOSED_IN_MERGE:
         app.print(f"This server is CLOSED in an unfinished merge of {group}, and serves nobody.", "bold red")
-    elif far.taken_over:
+    elif far.mode is FarMode.SERVING:
         app.print(f"This server has TAKEN OVER {group}.", "bold")
     else:
         app.print(f"This server is the far copy of {group}.", "bold")
@@ -175,6 +175,6 @@ def show_here(app: App) -> FarDocument:
         app.warn([f"At the main site, {far.drop}. The history keeps that mail."])
     if far.error:
         app.warn([far.error])
-    if not far.taken_over:
+    if not far.mode.has_taken_over:
         app.print(f"As far as the main site has reported, {far_copies.describe_test(far, int(time.time() * 1000))}.")
     return FarDocument(group=plan.group.name, server=plan.server, far=far)

@@ -5,6 +5,8 @@ others, so that every node can show them in the status and raise alerts. The cop
 copy up to date.
 """
 
+from enum import Enum, auto
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -57,6 +59,35 @@ class BackupFacts(Struct, frozen=True, kw_only=True):
 INCOMPLETE = -1
 
 
+class FarMode(Enum):
+    """What a far server is doing. A takeover goes through the modes from COPY to SERVING, in this order."""
+
+    UNKNOWN = auto()  # The far server has not answered yet.
+    COPY = auto()  # It receives copies, and serves nobody.
+    COPY_IN_TAKEOVER = auto()  # It has recorded a takeover, but is still a copy.
+    CLOSED_IN_TAKEOVER = auto()  # It receives no copies any more, and does not serve yet.
+    SERVING_IN_TAKEOVER = auto()  # It serves, but later steps of the takeover are missing.
+    SERVING = auto()
+    CLOSED_IN_MERGE = auto()  # It serves nobody while a merge brings its last mail home.
+
+    @property
+    def serves(self) -> bool:
+        return self in (FarMode.SERVING_IN_TAKEOVER, FarMode.SERVING)
+
+    @property
+    def is_closed(self) -> bool:
+        return self in (FarMode.CLOSED_IN_TAKEOVER, FarMode.CLOSED_IN_MERGE)
+
+    @property
+    def has_taken_over(self) -> bool:
+        """True if the far server is no longer a copy, so that it may have mail that the main site lacks."""
+        return self.serves or self.is_closed
+
+    @property
+    def is_in_takeover(self) -> bool:
+        return self in (FarMode.COPY_IN_TAKEOVER, FarMode.CLOSED_IN_TAKEOVER, FarMode.SERVING_IN_TAKEOVER)
+
+
 class FarFacts(Struct, frozen=True, kw_only=True):
     """The state of a far copy, which is a copy of the mail on a server at another site."""
 
@@ -82,16 +113,23 @@ class FarFacts(Struct, frozen=True, kw_only=True):
     tested_ms: int = 0  # When that was last tested.
     cannot_alert: str | None = None  # Why it could not report a silent main site. None until that has been tested.
     dovecot: str = ""  # The version of the far server's Dovecot, if both sides are new enough to report it.
+    # The next three fields are how `mode` is stored and sent. Other code reads only `mode`.
     taken_over: bool | None = None  # None until the far server has answered.
     closed: bool | None = None  # True if it serves nobody, within a takeover or at the end of a merge.
     takeover_unfinished: bool = False
-    merge_unfinished: bool = False
+    merge_unfinished: bool = False  # A merge goes through several modes, so it is none of its own.
     merge_running: bool = False
     ports_closed: bool = False  # True if the main site keeps clients out, so that they use only the far server.
 
     @property
-    def serves(self) -> bool:
-        return bool(self.taken_over) and not self.closed
+    def mode(self) -> FarMode:
+        if self.taken_over is None:
+            return FarMode.UNKNOWN
+        if not self.taken_over:
+            return FarMode.COPY_IN_TAKEOVER if self.takeover_unfinished else FarMode.COPY
+        if self.closed:
+            return FarMode.CLOSED_IN_TAKEOVER if self.takeover_unfinished else FarMode.CLOSED_IN_MERGE
+        return FarMode.SERVING_IN_TAKEOVER if self.takeover_unfinished else FarMode.SERVING
 
     def with_mode_of(self, other: "FarFacts") -> "FarFacts":
         """Return these facts with the far server's takeover and merge state taken from `other`."""
@@ -111,7 +149,7 @@ class FarFacts(Struct, frozen=True, kw_only=True):
             new = replace(new, unfit=self.unfit or old.unfit, tested_ms=old.tested_ms)
         if self.cannot_alert is None:
             new = replace(new, cannot_alert=old.cannot_alert)
-        if self.taken_over is None:  # Without an answer, it is not known that a merge still runs.
+        if self.mode is FarMode.UNKNOWN:  # Without an answer, it is not known that a merge still runs.
             return replace(new.with_mode_of(old), merge_running=False, lacking=self.lacking or old.lacking)
         return new
 

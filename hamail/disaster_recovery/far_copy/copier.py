@@ -164,7 +164,7 @@ class Copier:
     def turn(self, session: Session) -> None:
         """Do one round of the steps that the docstring of this module lists."""
         restores.require_finished(self.store)
-        restores.notice_rollback(self.store, has_taken_over=bool(self.facts.taken_over))
+        restores.notice_rollback(self.store, has_taken_over=self.facts.mode.has_taken_over)
         try:
             self._copy_if_wanted(session)
         except FullDisk as error:
@@ -174,7 +174,7 @@ class Copier:
         self._report(session)
 
     def _copy_if_wanted(self, session: Session) -> None:
-        if self.facts.taken_over:
+        if self.facts.mode.has_taken_over:
             self._drop_sender()
             self.accounts.make_due()
             self.facts = replace(self.facts, error="", failing=[])
@@ -262,7 +262,9 @@ class Copier:
             self.turn(session)
             work = self.unfinished()
             wait(work)
-            is_waiting = self.has_backlog or (self.accidents.has_work if self.sender else not self.facts.taken_over)
+            is_waiting = self.has_backlog or (
+                self.accidents.has_work if self.sender else not self.facts.mode.has_taken_over
+            )
             idle_turns = 0 if work or is_waiting or commits != self.facts.syncs else idle_turns + 1
             if idle_turns == 2:
                 return self.facts

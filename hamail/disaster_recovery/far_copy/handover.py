@@ -80,7 +80,7 @@ class Handover:
 
     def note_answer(self, answer: StoreRecord) -> None:
         self._notice_expiry()
-        if answer.facts.serves and not self._answer.facts.serves:
+        if answer.facts.mode.serves and not self._answer.facts.mode.serves:
             main_site.prepare_question(self._copy.store, self._machine)  # The services may have new ports.
         self._answer = answer
         self._site.follow(answer)
@@ -88,10 +88,10 @@ class Handover:
     def advance(self, session: Session) -> None:
         """Take the next step of a handover, if one is under way. Call this after each turn."""
         far = self._answer.facts
-        if far.serves and not far.merge_running and self._site.queue.is_held:
+        if far.mode.serves and not far.merge_running and self._site.queue.is_held:
             self._site.queue.move(self._copy.store, session)
-        elif self._answer.handover and not far.taken_over:
-            if not far.takeover_unfinished:
+        elif self._answer.handover and not far.mode.has_taken_over:
+            if not far.mode.is_in_takeover:
                 self._try_next_step(self._answer.handover)
             self.note_answer(session.ask(protocol.HAND_OVER, self._progress))
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
 from hamail.admin.ssh import keys
+from hamail.core.model.jobs import FarMode
 from hamail.disaster_recovery.far_copy import enrolment, keeper, modes, own_tree, recovery
 from hamail.disaster_recovery.far_copy.alarm.channels import FarChannels
 from hamail.disaster_recovery.far_copy.containers.services import services_of
@@ -41,12 +42,12 @@ def leave(state: FarState) -> None:
 
 def _serve_again_after_takeover(state: FarState) -> None:
     try:
-        facts = state.store_record().facts
+        mode = state.store_record().facts.mode
     except SetupError:
         return  # There is no mail to serve.
     merge = state.merge_record()
-    is_closed_in_merge = facts.closed and merge is not None and merge.was_serving
-    if facts.takeover_unfinished or is_closed_in_merge:
+    was_serving = merge is not None and merge.was_serving
+    if mode.is_in_takeover or (mode is FarMode.CLOSED_IN_MERGE and was_serving):
         modes.serve(state)
 
 

@@ -58,10 +58,10 @@ class MainSite:
 
         They stay as they are while a takeover or a merge is between the two.
         """
-        far = answer.facts
-        if far.serves:
+        mode = answer.facts.mode
+        if mode.serves:
             self.closure.close(Reason.TAKEOVER)
-        elif far.taken_over or far.takeover_unfinished or answer.handover:
+        elif mode.has_taken_over or mode.is_in_takeover or answer.handover:
             self.closure.keep()
         else:
             self.open()

@@ -41,7 +41,7 @@ class Receiver:
     def begin(self) -> StoreRecord:
         """Return the store's record to a new copier. Unless this server has taken over, end the old copier's syncs."""
         record = self._state.store_record()
-        if not record.facts.taken_over:
+        if not record.facts.mode.has_taken_over:
             self._state.end_syncs()
         return replace(record, heard_ms=_now_ms())
 
@@ -49,7 +49,7 @@ class Receiver:
         """Keep what the copier reports, unless this store is older than the one that it has last seen."""
         old = self._state.store_record()
         new = replace(old, heard_ms=_now_ms())
-        if old.facts.taken_over:
+        if old.facts.mode.has_taken_over:
             return new
         # `turn` is the count of reports that the copier last saw here. If the stored count is lower, this store was
         # set back. It then stays unchanged, which tells the copier to start again.

@@ -62,7 +62,7 @@ class RemoveFarCopy(Procedure[FarDocument]):
 
     def _has_taken_over(self) -> bool:
         jobs = [job for job in self.cluster.status().jobs if job.group == self._group_name]
-        return any(job.far and job.far.taken_over for job in jobs)
+        return any(job.far and job.far.mode.has_taken_over for job in jobs)
 
     def _remove_resource(self) -> None:
         assert self._resource is not None

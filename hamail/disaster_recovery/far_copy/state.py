@@ -132,7 +132,7 @@ class FarState:
     def locked_as_copy(self) -> Iterator[None]:
         """Hold the lock during the block. Raises SetupError if this server has taken over."""
         with self.locked():
-            if self.store_record().facts.taken_over:
+            if self.store_record().facts.mode.has_taken_over:
                 raise SetupError("it has taken over", "Bring its mail home first: hamailctl far merge")
             yield
 

@@ -60,7 +60,7 @@ class FarDrill(Procedure[FarDrillDocument]):
         self._store = join_store(self.cluster, group)
         server = link.far_server_of(self._store)
         self._report = FarDrillDocument(group=group, server=server)
-        if self._facts_in(self.cluster.status()).taken_over:
+        if self._facts_in(self.cluster.status()).mode.has_taken_over:
             raise SetupError(f"{server} has taken over", f"Bring its mail home: hamailctl far merge --group {group}")
         of_programs = [
             f"start a Postfix and a Dovecot on {server} that nobody can reach, and whose changes are not kept",

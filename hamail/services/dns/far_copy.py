@@ -12,6 +12,7 @@ from enum import Enum, auto
 
 import msgspec
 
+from hamail.core.model.jobs import FarMode
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
 from hamail.registry import FAR_AGENT
@@ -50,9 +51,9 @@ def _state_in(text: str) -> FarState:
         return FarState.UNKNOWN
     # A copier that has lost its connection repeats the last answer, together with an error.
     is_current = not note.facts.error and boottime_s() - note.at_s <= FRESH_S
-    if not is_current or note.facts.taken_over is None:
+    if not is_current or note.facts.mode is FarMode.UNKNOWN:
         return FarState.UNKNOWN
-    return FarState.TAKEN_OVER if note.facts.taken_over else FarState.NOT_SERVING
+    return FarState.TAKEN_OVER if note.facts.mode.has_taken_over else FarState.NOT_SERVING
 
 
 def names_to_leave(state: FarState, seen: Mapping[str, Records], own_addresses: Collection[str]) -> list[str]:

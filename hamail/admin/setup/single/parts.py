@@ -62,7 +62,7 @@ def require_nothing_unfinished(status: Status) -> None:
 
 def require_no_far_takeover(status: Status) -> None:
     for job in status.jobs:
-        if job.far and job.far.taken_over:
+        if job.far and job.far.mode.has_taken_over:
             hint = "Bring it home with hamailctl far merge, or give it up with hamailctl far remove"
             raise SetupError(f"the far copy {job.far.server} has taken over, and has mail that is not here", hint)
 

@@ -171,7 +171,7 @@ class MailboxMerge:
 
     def forecast(self) -> Forecast:
         """Compare both sides without beginning the merge."""
-        if not self._session.ask(protocol.BEGIN).facts.taken_over:
+        if not self._session.ask(protocol.BEGIN).facts.mode.has_taken_over:
             return Forecast({}, {}, failure=f"{self._session.server} is a copy, and opens its mailboxes only to merge")
         try:
             names = self._session.ask(protocol.LIST_USERS)

@@ -187,7 +187,9 @@ class PairRestore(RestoreOnPair):
     def _prepare(self) -> None:
         self._prepared = Preparation(self._request, self._store, self.machine, self._guard)
         self._is_prepared = True
-        if any(job.group == self.group and job.far and job.far.taken_over for job in self.cluster.status().jobs):
+        if any(
+            job.group == self.group and job.far and job.far.mode.has_taken_over for job in self.cluster.status().jobs
+        ):
             self._prepared.warnings.append(TAKEN_OVER)
 
     def _plan_of_restore(self, steps: list[Step]) -> Plan:

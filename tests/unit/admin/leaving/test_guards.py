@@ -18,6 +18,7 @@ from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode, exit_code_of
 from hamail.core.model.api_requests import BanRequest, UnbanRequest
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.jobs import FarFacts
 from hamail.core.model.manual_takeover import UNREADY_CODE
 from hamail.core.model.reason import reason
 from hamail.core.model.state import Phase, TimedSetting
@@ -106,7 +107,7 @@ def test_no_boot_is_planned_from_a_server_that_lacks_a_part(build, missing):
 def test_a_cluster_is_not_dissolved_while_the_far_copy_has_the_newest_mail(build):
     scene = build(scenes.SpareLeaves)
     status = scene.cluster.status()
-    jobs = (SimpleNamespace(far=SimpleNamespace(taken_over=True, server="oslo")),)
+    jobs = (SimpleNamespace(far=FarFacts(taken_over=True, server="oslo")),)
     scene.cluster.status = lambda: replace(status, jobs=jobs)
     assert_refused(scene)
 
