@@ -271,23 +271,17 @@ class Watchdog:
         return self._timeout_s
 
     def status(self) -> WatchdogStatus:
-        device_problem = self._detail
-        if (
-            not device_problem
-            and (since_s := self._pending_since_s) is not None
-            and time.monotonic() - since_s > SLOW_S
-        ):
-            device_problem = (
-                f"watchdog {self._device} ({self._identity}) does not answer: its driver waits for the device"
-            )
-        detail = f"not fed any more: {self._starved}" if self._starved else device_problem
+        problem = self._detail
+        if not problem and (since_s := self._pending_since_s) is not None and time.monotonic() - since_s > SLOW_S:
+            problem = f"watchdog {self._device} ({self._identity}) does not answer: its driver waits for the device"
+        detail = f"not fed any more: {self._starved}" if self._starved else problem
         return WatchdogStatus(
             device=self._device or "",
             armed=self._fd >= 0 and not detail,
             timeout_s=self._timeout_s if self._fd >= 0 else 0,
             identity=self._identity,
             detail=detail,
-            starved=self.will_reset and not device_problem,
+            starved=self.will_reset and not problem,
             caused_boot=self._caused_boot,
         )
 

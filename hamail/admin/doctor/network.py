@@ -120,9 +120,8 @@ def check_own_ports(findings: Findings) -> CheckResults:
         elif view.access.unchecked or view.access.all_unchecked:
             which = "its mail ports" if view.access.all_unchecked else describe_ports(view.access.unchecked)
             text = f"hamail cannot check {which}, so a fault there goes unnoticed"
-            yield (warn if view.access.all_unchecked else unknown)(
-                group.name, text, "to see what listens, run ss -ltnp"
-            )
+            verdict = warn if view.access.all_unchecked else unknown
+            yield verdict(group.name, text, "to see what listens, run ss -ltnp")
         elif view.state == "served":
             text = "its ports answer, but the server itself cannot see whether a firewall keeps clients out"
             yield advise(group.name, text, "to watch from outside, run hamailctl probe on another machine")
