@@ -49,8 +49,8 @@ from hamail.core.model.status import Status
 from hamail.daemon.engine_shell import MS, boottime_ns
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.monitoring.notify import compose, decide, ledger
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.patience import stretched_s
+from hamail.system.stored_records import HintRecord
 from hamail.system.tasks import Supervisor
 
 EARLY_POLL_S = 0.3  # The delay of an extra check for due notifications, after something has changed.
@@ -84,18 +84,16 @@ class SavedNotifierState(Struct, frozen=True, kw_only=True):
     ledger: NotificationLedger = NotificationLedger()
 
 
+_SAVED_STATE = HintRecord(SavedNotifierState)
+
+
 def load_saved_state(path: Path) -> SavedNotifierState:
     """Read the notifier's saved state, or return an empty state if the file is missing or damaged.
 
     Losing the file causes at worst a duplicate notification, because the other nodes keep the same data.
     """
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=SavedNotifierState)
-    except FileNotFoundError:
-        return SavedNotifierState()
-    except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
-        log.warning("the record of notifications cannot be read", file=str(path), why=str(error))
-        return SavedNotifierState()
+    problem = "the record of notifications cannot be read"
+    return _SAVED_STATE.read(path, lambda why: log.warning(problem, file=str(path), why=why)) or SavedNotifierState()
 
 
 class Notifier:
@@ -421,7 +419,7 @@ class Notifier:
 
     async def _write(self, saved: SavedNotifierState) -> None:
         try:
-            await asyncio.to_thread(write_atomically, RealDisk(), self._path, msgspec.json.encode(saved))
+            await asyncio.to_thread(_SAVED_STATE.write, self._path, saved)
         except OSError as error:  # Keep notifying even if saving fails, since a full disk must be reported.
             log.warning("the record of notifications cannot be saved", why=error.strerror)
         finally:

@@ -19,7 +19,6 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.local_node import GROWING, own_name
@@ -63,11 +62,10 @@ from hamail.ocf.codes import Failure
 from hamail.services.base.records import one_line
 from hamail.services.base.setup_host import Machine
 from hamail.services.dovecot.mailboxes.users import User
-from hamail.services.far.agent import CopierNote
+from hamail.services.far.agent import COPIER_NOTE, CopierNote
 from hamail.services.job import scheduler
-from hamail.services.job.schedule import Job
+from hamail.services.job.schedule import SETTINGS, Job
 from hamail.services.mail import drops
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.processes import boottime_s
 from hamail.system.text import lists
@@ -348,7 +346,7 @@ class Reporter:
         elif not self._failing_s:
             self._failing_s = boottime_s()
         note = CopierNote(facts, boottime_s(), self._failing_s)
-        write_atomically(RealDisk(), self._file, msgspec.json.encode(note), durable=False)
+        COPIER_NOTE.write(self._file, note)
         if facts.error != self._last_logged_error:
             self._last_logged_error = facts.error
             sys.stderr.write(f"{facts.error or 'The copy works again.'}\n")
@@ -398,4 +396,4 @@ def main(job: Job) -> None:
 
 
 if __name__ == "__main__":
-    main(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job))
+    main(SETTINGS.require(Path(sys.argv[1])))

@@ -7,8 +7,6 @@ import os
 import stat
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin import local_node
 from hamail.admin.setup.migration import folder_switch, joining_server
 from hamail.admin.ssh import keys
@@ -20,7 +18,7 @@ from hamail.disaster_recovery.far_copy.history import limits
 from hamail.disaster_recovery.far_copy.history.reading import HistoryReader
 from hamail.disaster_recovery.far_copy.history.tree import FOLLOWS
 from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
-from hamail.disaster_recovery.far_copy.state import SYNC_DESCRIPTOR, FarState, Mode, write_file
+from hamail.disaster_recovery.far_copy.state import STORE, SYNC_DESCRIPTOR, FarState, Mode, write_file
 from hamail.entry_points import EntryPoint
 from hamail.services import dovecot_commands
 from hamail.services.base import places
@@ -117,8 +115,8 @@ class Enrolment:
         if self._state.plan_file.exists():
             owners.add(self._state.plan.owner)
         for file in self._state.store_record_files(plan):
-            if file.exists():
-                owners.add(msgspec.json.decode(file.read_bytes(), type=StoreRecord).owner)
+            if record := STORE.read(file):
+                owners.add(record.owner)
         return owners
 
     def _refuse_other_mail(self, plan: FarPlan) -> None:
@@ -161,7 +159,7 @@ class Enrolment:
     def _make_store_records(self, plan: FarPlan) -> None:
         for file in self._state.store_record_files(plan):
             if not file.exists():
-                write_file(file, msgspec.json.encode(StoreRecord(owner=plan.owner)))
+                STORE.write(file, StoreRecord(owner=plan.owner))
 
     def hold_back_mail(self, plan: FarPlan) -> None:
         """Stop mail, and keep it from opening a port before a takeover. Its packages need not be installed yet."""

@@ -13,7 +13,7 @@ from hamail.disaster_recovery.far_copy.containers.services import services_of
 from hamail.disaster_recovery.far_copy.dumps import Dumps
 from hamail.disaster_recovery.far_copy.history.service import HistoryService
 from hamail.disaster_recovery.far_copy.protocol import StoreRecord
-from hamail.disaster_recovery.far_copy.state import FarState, write_file
+from hamail.disaster_recovery.far_copy.state import STORE, FarState
 from hamail.services.docker.blueprint import Blueprint
 
 
@@ -55,7 +55,7 @@ class Receiver:
         # set back. It then stays unchanged, which tells the copier to start again.
         if old.turn >= turn:
             new = replace(new, turn=old.turn + 1, facts=facts.after(old.facts).with_mode_of(old.facts))
-        write_file(self._state.store_record_files(self._state.plan)[0], msgspec.json.encode(new))
+        STORE.write(self._state.store_record_files(self._state.plan)[0], new)
         return new
 
     def write_dump(self, offset: int, data: bytes, database: Database | None) -> None:

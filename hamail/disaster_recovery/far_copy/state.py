@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager, contextmanager
 from enum import Enum
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from hamail.system import locks, processes
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.programs import read_head
+from hamail.system.stored_records import EssentialRecord
 
 # This file is in each mount point, so it is missing if the store is emptied or unmounted.
 STORE_RECORD = ".hamail-far.json"
@@ -44,6 +44,12 @@ class MergeRecord(Struct, frozen=True, kw_only=True):
 
     was_serving: bool  # The mode to which the server returns if the merge breaks off.
     is_late: bool = False  # True from its last pass on. The queue may then be on its way to the main site.
+
+
+_ADD_AGAIN = "Unless this server has taken over, remove the file, and repeat `hamailctl far add` on the main site"
+_PLAN = EssentialRecord(FarPlan, _ADD_AGAIN, makes_folder=True)
+STORE = EssentialRecord(StoreRecord, _ADD_AGAIN, makes_folder=True)
+MERGE = EssentialRecord(MergeRecord, "Remove it, and run: hamailctl far merge", makes_folder=True)
 
 
 def write_file(file: Path, content: bytes, mode: int = 0o600) -> None:
@@ -77,10 +83,10 @@ class FarState:
 
     @property
     def plan(self) -> FarPlan:
-        return msgspec.json.decode(self.plan_file.read_bytes(), type=FarPlan)
+        return _PLAN.require(self.plan_file)
 
     def save_plan(self, plan: FarPlan) -> None:
-        write_file(self.plan_file, msgspec.json.encode(replace(plan, files={})))
+        _PLAN.write(self.plan_file, replace(plan, files={}))
 
     @property
     def store(self) -> Store:
@@ -146,8 +152,8 @@ class FarState:
             raise SetupError("its store is moving to the paths of the pair", hint)
         files = self.store_record_files(self.plan)
         try:
-            records = [msgspec.json.decode(file.read_bytes(), type=StoreRecord) for file in files]
-        except (FileNotFoundError, msgspec.DecodeError):
+            records = [STORE.require(file) for file in files]
+        except FileNotFoundError:
             raise self._store_is_gone() from None
         # A takeover is recorded before the request ends, so this order shows at least one of the two.
         handover = read_head(self.handover_file) if locks.is_locked(self.handover_file) else ""
@@ -172,10 +178,8 @@ class FarState:
         )
 
     def merge_record(self) -> MergeRecord | None:
-        try:
-            return msgspec.json.decode(self.merge_file.read_bytes(), type=MergeRecord)
-        except FileNotFoundError:
-            pass
+        if record := MERGE.read(self.merge_file):
+            return record
         # A merge of 0.3.0 has left only the number of its process. It is safer to serve than to shut users out.
         if self.mode is Mode.CLOSED and read_head(self.closed_file):
             return MergeRecord(was_serving=True)

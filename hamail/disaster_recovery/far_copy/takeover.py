@@ -9,7 +9,6 @@ If the main site is alive, the takeover is a planned one: that site first hands 
 import time
 from collections.abc import Sequence
 
-import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.procedure.model import Context, Plan, Procedure, Step
@@ -21,7 +20,7 @@ from hamail.disaster_recovery.far_copy.history.replay import listing_files
 from hamail.disaster_recovery.far_copy.history.tree import Tree
 from hamail.disaster_recovery.far_copy.readiness.messages import Readiness
 from hamail.disaster_recovery.far_copy.serving import additions, choice, descriptions
-from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import MERGE, FarState, Mode, remove_file
 from hamail.services.dns.settings import GUARD_PREFIX
 from hamail.system import locks
 from hamail.system.errors import HamailError, SetupError
@@ -164,11 +163,11 @@ class FarTakeover(Procedure[FarTakeoverDocument]):
                 takeover_test.allow_names(state)
             if self._is_planned:  # Once the takeover is recorded, the main site stays closed until it is finished.
                 self._start_recovery()
-            self.resources.enter_context(locks.published(state.takeover_file, msgspec.json.encode(record)))
+            self.resources.enter_context(locks.published(state.takeover_file, choice.TAKEOVER.encode(record)))
             additions.retry_failures(state)
             merge = state.merge_record()
             if merge is not None:  # The session of that merge loses its record, and with it the right to close.
-                write_file(state.merge_file, msgspec.json.encode(replace(merge, was_serving=True)))
+                MERGE.write(state.merge_file, replace(merge, was_serving=True))
             self._start_recovery()
 
     def _start_recovery(self) -> None:

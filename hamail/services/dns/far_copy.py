@@ -10,8 +10,6 @@ shows that the name must stay where it is.
 from collections.abc import Collection, Mapping
 from enum import Enum, auto
 
-import msgspec
-
 from hamail.core.model.jobs import FarMode
 from hamail.ocf import saved_state
 from hamail.ocf.agent import Call
@@ -19,8 +17,11 @@ from hamail.registry import FAR_AGENT
 from hamail.services.dns.settings import Records
 from hamail.services.far.agent import CopierNote
 from hamail.system.processes import boottime_s
+from hamail.system.stored_records import HintRecord
 
 FRESH_S = 15.0  # The far server may have taken over since a report that is older than this.
+
+_COPIER_NOTE = HintRecord(CopierNote)
 
 
 class FarState(Enum):
@@ -38,16 +39,14 @@ def state_of(call: Call) -> FarState:
     for file in saved_state.RUN.glob(f"job:{call.meta('hamail_group')}:*:far"):
         is_started = saved_state.read_note(file.name.removesuffix("far") + "up")
         if is_started:  # The note of a far copy that was removed stays behind.
-            return _state_in(saved_state.read_note(file.name))
+            return _state_in(_COPIER_NOTE.read(file))
     if FAR_AGENT in call.meta("hamail_resources").split():
         return FarState.UNKNOWN  # The copier has not reported since the group's start.
     return FarState.NOT_SERVING
 
 
-def _state_in(text: str) -> FarState:
-    try:
-        note = msgspec.json.decode(text, type=CopierNote)
-    except msgspec.DecodeError:
+def _state_in(note: CopierNote | None) -> FarState:
+    if note is None:
         return FarState.UNKNOWN
     # A copier that has lost its connection repeats the last answer, together with an error.
     is_current = not note.facts.error and boottime_s() - note.at_s <= FRESH_S

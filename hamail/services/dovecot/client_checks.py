@@ -6,7 +6,6 @@ The checks keep their state in "notes", which are small files that last from one
 when its "occasion" changes, which is a text made of Dovecot's config processes and the current period of time.
 """
 
-import json
 import re
 import time
 from collections.abc import Callable
@@ -16,7 +15,11 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from hamail.ocf.codes import Failure, Outage
+from hamail.ocf.notes import Note
 from hamail.ocf.saved_state import delete_note, fingerprint, read_note, write_note
 from hamail.ocf.trouble import Trouble, decode, encode
 from hamail.ocf.unresponsive import find_overload
@@ -26,8 +29,9 @@ from hamail.services.dovecot.check_session import CheckSession
 from hamail.services.dovecot.diagnose import BUSY, CheckResult, RunningDovecot, logged_errors
 from hamail.services.dovecot.error_log import LoggedError, read_errors
 from hamail.services.dovecot.login import Account, ServerFault, logged_in
+from hamail.services.dovecot.pam import PamUse
 from hamail.services.dovecot.settings import Listener
-from hamail.services.dovecot.user_check import check_users, report_hang
+from hamail.services.dovecot.user_check import MEMORY, check_users, report_hang
 from hamail.services.dovecot.user_probe import UserProbe, Working
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, expect_220
 from hamail.system.patience import stretched_s
@@ -45,7 +49,7 @@ ROUND_TRIP_STEP_S = 8.0
 SESSION_PROGRAMS = ("imap", "pop3")
 
 
-class LoadedSettings(NamedTuple):
+class LoadedSettings(Struct, frozen=True):
     """What the checks need of the settings that Dovecot has loaded. The names are the keys of a note."""
 
     pids: list[int]  # The config processes. Each start or reload starts a new one.
@@ -53,7 +57,7 @@ class LoadedSettings(NamedTuple):
     sieve: list[Listener]
     memory: int  # The memory limit of imap processes in bytes, or 0.
     closed: str  # The settings that shut out clients on other machines, as text for a message, or "".
-    pam: pam.PamUse
+    pam: PamUse
     logs: list[str]  # The log files, or "syslog".
     checksum: str  # A checksum of all settings. Unlike `pids`, it stays the same after a reload without changes.
 
@@ -62,20 +66,8 @@ class LoadedSettings(NamedTuple):
         return {listener.protocol for listener in self.listeners}
 
 
-def _read_loaded_settings(note: str) -> LoadedSettings | None:
-    saved = json.loads(read_note(note) or "{}")
-    if "checksum" not in saved:
-        return None
-    return LoadedSettings(
-        pids=saved["pids"],
-        listeners=[Listener(*fields) for fields in saved["listeners"]],
-        sieve=[Listener(*fields) for fields in saved["sieve"]],
-        memory=saved["memory"],
-        closed=saved["closed"],
-        pam=pam.PamUse(*saved["pam"]),
-        logs=saved["logs"],
-        checksum=saved["checksum"],
-    )
+_LOADED = Note(LoadedSettings)
+_OUTAGES = Note(tuple[float, str, str])  # When they were found, the checksum of the settings, and the encoded troubles.
 
 
 class FailedStep(Enum):
@@ -149,7 +141,7 @@ class ClientChecks(NamedTuple):
         """Return the settings as of the last start or reload, or the earlier ones if they cannot be read now."""
         note = f"{self.note}.loaded"
         pids = [process.pid for process in self.running.processes if Path(process.exe()).name == "config"]
-        last_loaded = _read_loaded_settings(note)
+        last_loaded = _LOADED.read(note)
         if last_loaded is not None and last_loaded.pids == pids:
             return last_loaded
         ask = ProgramRunner(2 * ANSWER_S)
@@ -171,7 +163,7 @@ class ClientChecks(NamedTuple):
             )
         except Failure:
             return last_loaded
-        write_note(note, json.dumps(loaded._asdict()))
+        _LOADED.write(note, loaded)
         return loaded
 
     def _if_due(
@@ -196,12 +188,12 @@ class ClientChecks(NamedTuple):
         if not troubles and not read_note(note):
             return _recent_outages(f"{note}.last", settings_mark)
         outages = [trouble for trouble in troubles if trouble.outage]
-        write_note(f"{note}.last", json.dumps([boottime_s(), settings_mark, encode(outages)]))
+        _OUTAGES.write(f"{note}.last", (boottime_s(), settings_mark, encode(outages)))
         return troubles
 
     def _mark_of_password_files(self) -> str:
-        saved = json.loads(read_note(f"{self.note}.users") or "{}")
-        files = [file for file in map(Path, ("/etc/passwd", *saved.get("files", ()))) if file.exists()]
+        saved = MEMORY.read(f"{self.note}.users")
+        files = [file for file in map(Path, ("/etc/passwd", *(saved.files if saved else ()))) if file.exists()]
         # Dovecot notices a change to a password file up to a second late, so a check that soon has to be repeated.
         return f"{fingerprint(*files)} {[time.time() - file.stat().st_ctime < 2 for file in files]}"
 
@@ -309,10 +301,10 @@ def _shows_busy_server(lines: list[str]) -> bool:
 
 def _recent_outages(note: str, settings_mark: str) -> list[Trouble]:
     """Return the outages of the last check with a clear result, if that was a moment ago and had the same settings."""
-    saved = read_note(note)
+    saved = _OUTAGES.read(note)
     if not saved:
         return []
-    found_s, mark, outages = json.loads(saved)
+    found_s, mark, outages = saved
     is_recent = 0 <= boottime_s() - found_s < OUTAGE_KEPT_S
     return decode(outages) if is_recent and mark == settings_mark else []
 
@@ -331,7 +323,7 @@ def _imap_memory_limit(config: settings.ConfigBlock) -> int:
     return 0
 
 
-class RoundTripProgress(NamedTuple):
+class RoundTripProgress(Struct, frozen=True):
     """The state of the test mails. The names are the keys of a note."""
 
     occasion: str  # The epoch and the address, a change of which discards the state.
@@ -339,6 +331,9 @@ class RoundTripProgress(NamedTuple):
     failures: int = 0  # The number of test mails in a row that have failed.
     sent: tuple[str, float] | None = None  # The Message-ID of the mail that is on its way, and when it was sent.
     trouble: str = "[]"  # The last failure, encoded.
+
+
+_ROUND_TRIP = Note(RoundTripProgress)
 
 
 def advance_round_trip(
@@ -349,11 +344,11 @@ def advance_round_trip(
 
     # The step runs in a child process, so each change goes through the note.
     def load() -> RoundTripProgress:
-        saved = json.loads(read_note(note) or "{}")
-        return RoundTripProgress(**saved) if saved.get("occasion") == occasion else RoundTripProgress(occasion)
+        saved = _ROUND_TRIP.read(note)
+        return saved if saved and saved.occasion == occasion else RoundTripProgress(occasion)
 
     def save(**changes: object) -> None:
-        write_note(note, json.dumps(load()._asdict() | changes))
+        _ROUND_TRIP.write(note, replace(load(), **changes))
 
     def step() -> None:
         from hamail.services.dovecot.round_trip import RoundTrip

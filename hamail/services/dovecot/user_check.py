@@ -3,16 +3,16 @@
 This module chooses the users and weighs their results. user_probe.py tries one user.
 """
 
-import json
 import random
 import re
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from pathlib import Path
 
 from hamail.ocf.codes import Outage
-from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
+from hamail.ocf.notes import Note
+from hamail.ocf.saved_state import delete_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.services.dovecot import user_probe
 from hamail.services.dovecot.check_session import CheckSession
@@ -44,13 +44,16 @@ class Memory:
     search_s: float = 0  # When to search for more users.
 
 
+MEMORY = Note(Memory)
+
+
 def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) -> CheckResult:
     """Raise Trouble if all users are shut out. The check has passed only if a working user is remembered.
 
     If all is well, only one remembered user is tried. The test account does not count, as it may have its own database.
     """
-    memory = Memory(**json.loads(read_note(note) or "{}"))
-    known = {name: Working(*values) for name, values in memory.users.items()}
+    memory = MEMORY.read(note) or Memory()
+    known = dict(memory.users)
     probe.known = known
     probe.slow = memory.slow
     wants_more = len(known) < USERS_KEPT and boottime_s() >= memory.search_s
@@ -83,7 +86,7 @@ def check_users(probe: UserProbe, note: str, test_account: str, seconds: float) 
         is_hanging = bool(probe.session.processes())
         return CheckResult.INCONCLUSIVE
     finally:
-        write_note(note, json.dumps(asdict(memory)))
+        MEMORY.write(note, memory)
         if not is_hanging:
             delete_note(_hanging_note(note))
     return CheckResult.PASSED if memory.users else CheckResult.INCONCLUSIVE

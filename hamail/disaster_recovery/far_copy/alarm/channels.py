@@ -7,7 +7,6 @@ import hashlib
 import re
 import secrets
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -23,6 +22,7 @@ from hamail.monitoring.notify import compose
 from hamail.monitoring.notify.direct import NOTIFY_SOCKET, send_directly
 from hamail.services.far.agent import ALERT_AFTER_S
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.stored_records import RebuildableRecord
 
 RECORD = "channels.json"
 SOCKET_UNIT = "hamail-notify.socket"
@@ -54,6 +54,9 @@ class Record(Struct, frozen=True, kw_only=True):
     proven: dict[str, str] = {}  # For each channel that has delivered a test message, its digest at that time.
 
 
+_CHANNELS = RebuildableRecord(Record, makes_folder=True)  # The main site sends them again.
+
+
 def named_files(channel: c.Channel) -> list[str]:
     others = (getattr(channel, key, "") for key in ("program", "ca_file"))
     return [*c.secret_files(channel).values(), *filter(None, others)]
@@ -68,9 +71,7 @@ class FarChannels:
         self._file = state.folder / RECORD
 
     def read(self) -> Record:
-        with suppress(FileNotFoundError, msgspec.DecodeError):
-            return msgspec.json.decode(self._file.read_bytes(), type=Record)
-        return Record()
+        return _CHANNELS.read(self._file) or Record()
 
     def note_daemon_down(self) -> None:
         (self._state.folder / DAEMON_DOWN_MARK).touch()
@@ -123,7 +124,7 @@ class FarChannels:
 
     def _save(self, record: Record) -> None:
         if record != self.read():
-            write_file(self._file, msgspec.json.encode(record))
+            _CHANNELS.write(self._file, record)
 
     def _test(self, channel: c.Channel, *, with_message: bool) -> str:
         if isinstance(channel, c.CommandChannel):

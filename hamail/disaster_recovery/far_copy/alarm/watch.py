@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -18,9 +17,10 @@ from hamail.core.model.alerts import Alert
 from hamail.core.model.cluster_spec import Channel, MailChannel, NotifySpec
 from hamail.core.model.notifications import Notification, NotificationLedger, OutboxEntry, SendFailureKind, SendOutcome
 from hamail.disaster_recovery.far_copy.alarm.channels import DAEMON_DOWN_MARK, FarChannels
-from hamail.disaster_recovery.far_copy.state import FarState, Mode, write_file
+from hamail.disaster_recovery.far_copy.state import FarState, Mode
 from hamail.monitoring.alerts.kinds import make_alert
 from hamail.monitoring.notify import compose, ledger
+from hamail.system.stored_records import HintRecord
 
 HEARD = "heard"
 RECORD = "silence.json"
@@ -44,6 +44,9 @@ class Silence(Struct, frozen=True, kw_only=True):
     ledger: NotificationLedger = NotificationLedger()  # Its outbox has only the newest notification.
 
 
+_SILENCE = HintRecord(Silence, makes_folder=True)
+
+
 def note_request(state: FarState) -> None:
     with suppress(OSError):  # The far copy may just have ended.
         if not (state.folder / DAEMON_DOWN_MARK).exists():
@@ -58,9 +61,7 @@ class SilenceWatch:
         self._channels = FarChannels(state)
         self._clock = clock
         self._file = state.folder / RECORD
-        self._silence = Silence()
-        with suppress(OSError, msgspec.DecodeError):
-            self._silence = msgspec.json.decode(self._file.read_bytes(), type=Silence)
+        self._silence = _SILENCE.read(self._file) or Silence()
         self._heard_ns = 0
         self._quiet_since_s = clock()
         self._paused_until_s: dict[str, float] = {}  # For each channel that has failed.
@@ -139,7 +140,7 @@ class SilenceWatch:
         if silence != self._silence:
             self._silence = silence
             with suppress(OSError):  # On a full disk, the alert is still sent. A reboot may then repeat it.
-                write_file(self._file, msgspec.json.encode(silence))
+                _SILENCE.write(self._file, silence)
 
 
 def _now_ms() -> int:

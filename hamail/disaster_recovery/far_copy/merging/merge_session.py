@@ -14,8 +14,6 @@ from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
-import msgspec
-
 from hamail.admin.mail_store import room
 from hamail.admin.mail_store.census import Census
 from hamail.disaster_recovery.far_copy import changes, known_accounts, modes, own_tree, protocol, recovery
@@ -46,7 +44,7 @@ from hamail.disaster_recovery.far_copy.protocol import (
 )
 from hamail.disaster_recovery.far_copy.sending.units import UnitKind
 from hamail.disaster_recovery.far_copy.serving import additions
-from hamail.disaster_recovery.far_copy.state import FarState, MergeRecord, Mode, remove_file
+from hamail.disaster_recovery.far_copy.state import MERGE, FarState, MergeRecord, Mode, remove_file
 from hamail.services.dovecot import versions
 from hamail.services.dovecot.mailboxes import stand_in
 from hamail.services.dovecot.mailboxes.expunges import read_deletions
@@ -274,7 +272,7 @@ class MergeSession:
         state.end_syncs()
 
     def _publish(self, *, is_late: bool) -> None:
-        content = msgspec.json.encode(MergeRecord(was_serving=self._was_serving, is_late=is_late))
+        content = MERGE.encode(MergeRecord(was_serving=self._was_serving, is_late=is_late))
         self._descriptor = self._record_lock.enter_context(locks.published(self._state.merge_file, content))
 
     def _is_own_merge(self) -> bool:

@@ -22,7 +22,7 @@ from hamail.disaster_recovery.backup.manifest import DUMPS, FOLDER, TREE, transl
 from hamail.disaster_recovery.backup.overwritten.notes import note_full_restore
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, remove, sync
-from hamail.disaster_recovery.restore.all_mail.journal import UNPACKED, WORK, Journal, read_journal
+from hamail.disaster_recovery.restore.all_mail.journal import JOURNAL, UNPACKED, WORK, Journal, read_journal
 from hamail.disaster_recovery.restore.all_mail.kept_files import (
     NewerFiles,
     attachment_folders,
@@ -43,7 +43,6 @@ from hamail.services.postfix import commands as postfix_commands
 from hamail.services.storage_safety import restore_detection
 from hamail.system import mounts as mount_table
 from hamail.system import safe_walk
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.holds import RESTORE_JOURNAL
 from hamail.system.host import is_below
@@ -199,7 +198,7 @@ class StorageSwap:
         """Record progress, after all that was written before has reached the disk."""
         self.journal = msgspec.structs.replace(self.journal, **changes)
         self.flush()
-        write_atomically(RealDisk(), self.mounts[0] / RESTORE_JOURNAL, msgspec.json.encode(self.journal))
+        JOURNAL.write(self.mounts[0] / RESTORE_JOURNAL, self.journal)
 
     def unpack(self, repository: Repository, guard: RoomGuard) -> None:
         """Unpack the backup, and note what it has lost. Mail may be running."""
