@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy import names, recovery, takeover_test
+from hamail.disaster_recovery.far_copy.held_queue import HeldQueue
 from hamail.disaster_recovery.far_copy.readiness import examination, expectation, periodic_test, reach, surroundings
 from hamail.disaster_recovery.far_copy.readiness.messages import Readiness
 from hamail.disaster_recovery.far_copy.state import Mode
@@ -62,6 +63,22 @@ def test_the_recovery_does_not_send_one_test_mail_after_another(sites):
 def test_a_damaged_list_of_test_mails_holds_up_no_takeover(sites):
     sites.as_copy().state.test_mail_file.write_bytes(b"{")
     assert takeover_test._noted_test_mails(sites.state) == {}
+
+
+def test_a_damaged_record_of_the_store_is_named(sites):
+    state = sites.as_copy().state
+    file = state.store_record_files(state.plan)[0]
+    file.write_bytes(b"{")
+    with pytest.raises(SetupError) as raised:
+        state.store_record()
+    assert str(file) in raised.value.reason
+
+
+def test_a_damaged_list_of_held_mail_is_logged_and_does_not_stop_the_copier(tmp_path, capsys):
+    file = tmp_path / "held-queue.json"
+    file.write_bytes(b"{")
+    HeldQueue(None, tmp_path).release()
+    assert str(file) in capsys.readouterr().err
 
 
 def test_force_moves_the_names_and_reports_the_failure(sites):
