@@ -14,14 +14,14 @@ from itertools import pairwise
 
 from hamail.disaster_recovery.mailbox.versions import MAILDIR, MDBOX, FileName, file_name_of
 from hamail.disaster_recovery.restore.one_user.backup_files import File, Listing
-from hamail.disaster_recovery.restore.one_user.mailbox_history import Finding, MailboxHistory
-from hamail.disaster_recovery.restore.one_user.saved_mail import Layout
+from hamail.disaster_recovery.restore.one_user.mailbox_history import MailboxHistory
+from hamail.disaster_recovery.restore.one_user.saved_mail import Layout, Offer
 from hamail.disaster_recovery.restore.one_user.search_by_names import search_by_names
 from hamail.disaster_recovery.restore.one_user.search_by_uids import search_by_uids
 from hamail.services.dovecot.mailboxes.users import ATTRIBUTES
 
 
-def search_backups(history: MailboxHistory, *, with_whole_newest: bool) -> Iterator[Finding]:
+def search_backups(history: MailboxHistory, *, with_whole_newest: bool) -> Iterator[Offer]:
     """Yield what the backups may add, the newest first.
 
     `with_whole_newest` yields all mail of the newest one, which also finds the live mails whose content is damaged.
@@ -37,11 +37,11 @@ def search_backups(history: MailboxHistory, *, with_whole_newest: bool) -> Itera
     if whole and whole[0] is history.listings[0]:  # The search then takes its mail files from this one.
         yield history.open_whole(whole.pop(0))
     search = search_by_names if are_names_enough else search_by_uids
-    for finding in search(history, readable) if readable else ():
-        # Keep the order by time: first yield the whole backups that are newer than this finding.
-        while whole and whole[0].backup.at_ms > finding.saved.origin.at_ms:
+    for offer in search(history, readable) if readable else ():
+        # Keep the order by time: first yield the whole backups that are newer than this offer.
+        while whole and whole[0].backup.at_ms > offer.saved.origin.at_ms:
             yield history.open_whole(whole.pop(0))
-        yield finding
+        yield offer
     for listing in whole:
         yield history.open_whole(listing)
 

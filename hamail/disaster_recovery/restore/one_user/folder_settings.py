@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import NamedTuple
+from enum import Enum, auto
 
 from hamail.disaster_recovery.mailbox.folder_names import FolderNames
 from hamail.disaster_recovery.mailbox.mail_import import without_limits
@@ -15,11 +15,12 @@ from hamail.services.dovecot.mailboxes.users import ATTRIBUTES
 from hamail.services.dovecot_commands import first_error
 
 
-class MailboxLoss(NamedTuple):
+class MailboxLoss(Enum):
     """Whether a live mailbox has been lost and created again since it was saved."""
 
-    is_recreated: bool  # Most folders are gone or new, and no mail is where it was.
-    is_lost: bool  # In addition, most of the mail has not come back yet.
+    NONE = auto()
+    LOST = auto()  # Most folders are gone or new, and no mail is where it was.
+    MOSTLY_BACK = auto()  # The same, but most of the mail has come back since.
 
 
 def judge_loss(saved: SavedMail, live: Mailbox, live_guids: dict[Mail, bytes]) -> MailboxLoss:
@@ -29,16 +30,16 @@ def judge_loss(saved: SavedMail, live: Mailbox, live_guids: dict[Mail, bytes]) -
     """
     saved_positions = {(mail.folder_guid, mail.uid, guid) for mail, guid in saved.guids.items()}
     if any((mail.folder_guid, mail.uid, guid) in saved_positions for mail, guid in live_guids.items()):
-        return MailboxLoss(is_recreated=False, is_lost=False)
+        return MailboxLoss.NONE
     present = set(live_guids.values())
     returned_count = sum(guid in present for guid in saved.guids.values())
     if returned_count and live.user.namespaces[0]["mail_driver"] == "mbox":  # Its folders may get new IDs at any time.
-        return MailboxLoss(is_recreated=False, is_lost=False)
+        return MailboxLoss.NONE
     saved_ids = {folder.guid for folder in saved.mailbox.folders().values()}
     vanished_ids = saved_ids - {folder.guid for folder in live.folders().values()}
-    is_recreated = 2 * len(vanished_ids) > len(saved_ids)
-    is_mostly_back = 2 * returned_count > len(saved.guids)
-    return MailboxLoss(is_recreated=is_recreated, is_lost=is_recreated and not is_mostly_back)
+    if 2 * len(vanished_ids) <= len(saved_ids):
+        return MailboxLoss.NONE
+    return MailboxLoss.MOSTLY_BACK if 2 * returned_count > len(saved.guids) else MailboxLoss.LOST
 
 
 class FolderSettings:

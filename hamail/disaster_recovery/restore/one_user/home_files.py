@@ -7,17 +7,13 @@ import os
 import shutil
 import stat
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from hamail.admin.mail_store import room
 from hamail.admin.mail_store.room import space_for
-from hamail.admin.mail_store.user_list import all_accounts
-from hamail.disaster_recovery.backup.manifest import Manifest
-from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.mailbox.scratch import scratch_folder
-from hamail.disaster_recovery.restore.one_user.restore_sources import Sources
+from hamail.admin.mail_store.store import Store
 from hamail.disaster_recovery.restore.one_user.saved_mail import SavedMail
 from hamail.services.dovecot.mailbox_paths import PLACES
 from hamail.services.dovecot.mailboxes import user_files
@@ -39,87 +35,51 @@ class LostFile(NamedTuple):
 
 
 class HomeFiles:
-    """The files in a backup that a lost mailbox and its home lack, apart from mail.
+    """The files that were saved with a lost mailbox, and that it and its home lack, apart from mail.
 
     `user` is the live one, and `scripts` are the places of the Sieve scripts, which come back in their own way.
-
-    What it unpacks stays until `resources` is closed.
     """
 
-    def __init__(self, sources: Sources, user: User, scripts: Collection[Path], resources: ExitStack) -> None:
+    def __init__(self, store: Store, saved: SavedMail, user: User, scripts: Collection[Path]) -> None:
         self.files: list[LostFile] = []
         self.problems: list[str] = []
-        self._sources = sources
+        self._store = store
         self._user = user
-        self._saved_user = user
-        self._resources = resources
+        self._saved_user = saved.mailbox.user
         # The folders with the user's mail and indexes.
         self._places = {Path(space[key]) for space in user.namespaces for key in space.keys() & PLACES.values()}
         shared = [user.settings[key] for key in (ATTACHMENTS, ATTRIBUTES) if key in user.settings]
         self._left_out = {*scripts, *map(Path, shared)}
+        self._add_from_mailbox(saved)
+        self._add_from_home(saved)
 
-    def plan(self, saved: SavedMail) -> None:
-        """Fill `files` with what the saved mailbox and home have, and the live ones lack."""
+    def _add_from_mailbox(self, saved: SavedMail) -> None:
         assert saved.unpacked is not None
-        self._saved_user = saved.mailbox.user
         for place in sorted(self._places):
             saved_folder = saved.unpacked.find(str(place))
             is_outermost = self._places.isdisjoint(place.parents)
             if saved_folder and is_outermost:
                 self._add(saved_folder, place, is_in_mailbox=True)
+
+    def _add_from_home(self, saved: SavedMail) -> None:
         home = Path(self._user.home)
         is_home_in_mailbox = not self._places.isdisjoint((home, *home.parents))
-        if not is_home_in_mailbox and self._sources.store.holds(home):
-            try:
-                if saved_folder := self._saved_home(saved, home):
+        if is_home_in_mailbox or not self._store.holds(home):
+            return
+        try:
+            if self._is_own(home, saved.home.users()):
+                saved_folder, problems = saved.home.unpack(home, self._places)
+                self.problems += problems
+                if saved_folder:
                     self._add(saved_folder, home, is_in_mailbox=False)
-            except (HamailError, OSError) as error:
-                self.problems.append(f"the other files in {home} cannot be read from {saved.origin}: {error}")
-
-    def _saved_home(self, saved: SavedMail, home: Path) -> Path | None:
-        """Return the saved copy of the home, or None. A home with other users' mail in it is not this user's own."""
-        sources = self._sources
-        if saved.unpack_home is not None:
-            if not self._is_own(home, all_accounts(sources.store).values()):
-                return None
-            folder, problems = saved.unpack_home(home)
-            self.problems += problems
-            return folder
-        for backup in sources.backups:
-            if backup.short_id == saved.origin.name:
-                manifest = sources.manifest(backup)
-                is_own = self._is_own(home, manifest.mailboxes().values())
-                return self._unpack(backup, manifest, home) if is_own else None
-        # The mail comes from no backup, so it is set-aside mail. A link on the way to its home is not followed.
-        entry = next(entry for entry in sources.entries if entry.name == saved.origin.name)
-        mount = max(mount for mount in sources.store.mounts if home.is_relative_to(mount))
-        kept = entry.tree(mount).resolve() / home.relative_to(mount)
-        return kept if kept.resolve() == kept and self._is_own(home, entry.users.values()) else None
+        except (HamailError, OSError) as error:
+            self.problems.append(f"the other files in {home} cannot be read from {saved.origin}: {error}")
 
     def _is_own(self, home: Path, users: Collection[User]) -> bool:
         """True if the home is no mount point, and holds no mail of any other of these users."""
         others = [user for user in users if self._places.isdisjoint(map(Path, user.paths))]
         is_shared = any(Path(path).is_relative_to(home) for user in others for path in user.paths)
-        return not is_shared and home not in self._sources.store.mounts
-
-    def _unpack(self, backup: Backup, manifest: Manifest, home: Path) -> Path | None:
-        """Fetch all of the home but the mail, which has been unpacked already."""
-        repository = self._sources.repository
-        places = {manifest.in_backup(place) for place in self._places}
-        # List the folders that lead from the home to the mail, and fetch each of their entries that is neither mail
-        # nor on the way to it.
-        above = {parent for place in places for parent in place.parents} | {manifest.in_backup(home)}
-        folders = sorted(folder for folder in above if folder.is_relative_to(manifest.in_backup(home)))
-        listed = set(map(Path, repository.files(backup, folders, deep=False)))
-        paths = sorted(path for path in listed - above - places if path.parent in folders)
-        if not paths:
-            return None
-        sizes = repository.files(backup, paths).values()
-        scratch = self._resources.enter_context(scratch_folder(self._sources.store.mounts, space_for(sizes)))
-        room.require(scratch, space_for(sizes), "to unpack the home", files=len(sizes))
-        lost = repository.restore(backup, paths, scratch / "home")
-        self.problems += [f"{path} is damaged in backup {backup.short_id}" for path in lost]
-        return scratch / "home" / manifest.in_backup(home).relative_to("/")
+        return not is_shared and home not in self._store.mounts
 
     def _add(self, saved: Path, live: Path, *, is_in_mailbox: bool) -> None:
         with suppress(FileNotFoundError, NotADirectoryError):

@@ -5,27 +5,18 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.restore.one_user.backup_files import File, FileCache, Listing, list_files
 from hamail.disaster_recovery.restore.one_user.empty_folders import with_empty_folders
-from hamail.disaster_recovery.restore.one_user.saved_mail import Layout, Origin, SavedMail
+from hamail.disaster_recovery.restore.one_user.saved_mail import Layout, Offer, SavedMail
 from hamail.disaster_recovery.restore.one_user.selection import Selection
-from hamail.services.dovecot.mailboxes.mails import Mail
 from hamail.services.dovecot.mailboxes.user_files import SEARCH_INDEXES
 from hamail.services.dovecot.mailboxes.users import ATTACHMENTS
 
 # Matches a path at or below the folder of a full-text search index.
 _SEARCH_INDEX = re.compile(rf"/({'|'.join(SEARCH_INDEXES)})(/|$)")
-
-
-class Finding(NamedTuple):
-    """An open backup with mails that may be missing. The receiver closes `saved` before it asks for the next one."""
-
-    saved: SavedMail
-    mails: Collection[Mail]  # The mails that were last seen in this backup, and its other copies of them.
 
 
 class MailboxHistory:
@@ -91,7 +82,7 @@ class MailboxHistory:
         """Open the mailbox with only these files, which are being fetched. The `empty` ones get no content."""
         return self.layout.open(listing.backup, self._scratch, partial(self._cache.lay_out, files, empty=empty))
 
-    def open_whole(self, listing: Listing) -> Finding:
+    def open_whole(self, listing: Listing) -> Offer:
         """Have restic restore the whole mailbox, and offer all its mails."""
 
         def unpack(root: Path) -> list[Path]:
@@ -101,28 +92,27 @@ class MailboxHistory:
 
         saved = self.layout.open(listing.backup, self._scratch, unpack)
         self.folder_names.update(mail.folder_name for mail in saved.guids)
-        return Finding(saved, saved.guids)
+        return Offer(saved, saved.guids)
 
-    def open_with_empty_mails(self, origin: Origin) -> SavedMail:
+    def open_with_empty_mails(self, listing: Listing) -> SavedMail:
         """Open a Maildir with all its folders, UIDs and Sieve scripts. Its mails are listed, but are empty."""
-        listing = next(listing for listing in self.listings if Origin.of(listing.backup) == origin)
         mails = {file for file in listing.files if file.is_maildir_mail}
         files = without_search_index(listing.files - mails)
         self.begin_to_fetch(files, [listing])
         return self.open_part(listing, files, empty=mails)
 
-    def with_attachments(self, listing: Listing, finding: Finding) -> Finding:
-        """Open a finding again, together with the attachments that are stored outside the mails.
+    def with_attachments(self, listing: Listing, offer: Offer) -> Offer:
+        """Open an offer again, together with the attachments that are stored outside the mails.
 
         All users share their folder. So it is listed only in the backups whose mail has to be read.
         """
-        if self._attachments is None or not finding.mails:
-            return finding
-        finding.saved.resources.close()
+        if self._attachments is None or not offer.mails:
+            return offer
+        offer.saved.resources.close()
         (attachments,) = list_files(self._repository, [listing.backup], [self._attachments], lambda _: None)
         self.begin_to_fetch(attachments.files, [attachments])
         saved = self.open_part(listing, without_search_index(listing.files) | attachments.files)
-        return Finding(saved, saved.guids.keys() & set(finding.mails))
+        return Offer(saved, saved.guids.keys() & set(offer.mails))
 
 
 def without_search_index(files: Iterable[File]) -> set[File]:

@@ -1,20 +1,21 @@
 """Works out which mailboxes a restore is meant for, and suggests a correction if a name matches none."""
 
 from contextlib import suppress
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamail.admin.mail_store.store import Progress
+from hamail.admin.mail_store.store import Progress, Store
 from hamail.admin.mail_store.user_list import all_accounts, find_account
+from hamail.disaster_recovery.backup.manifest import Manifest
 from hamail.disaster_recovery.backup.public_folders import live_folders, saved_owner
 from hamail.disaster_recovery.restore.one_user import near_misses
-from hamail.disaster_recovery.restore.one_user.mail_finder import Owner
-from hamail.disaster_recovery.restore.one_user.mailbox_restore import OLDER, MailboxRestore
 from hamail.disaster_recovery.restore.one_user.restore_request import UserRestoreRequest
-from hamail.disaster_recovery.restore.one_user.restore_sources import Sources
+from hamail.disaster_recovery.restore.one_user.restore_sources import OLDER, Sources
 from hamail.disaster_recovery.restore.one_user.sieve_scripts import ScriptPlaces, script_places
 from hamail.services.dovecot.mailboxes.mail_reader import Mailbox
 from hamail.services.dovecot.mailboxes.users import (
+    PUBLIC,
     KnownUser,
     PublicFolders,
     User,
@@ -22,10 +23,51 @@ from hamail.services.dovecot.mailboxes.users import (
     mail_places,
     public_folders,
 )
+from hamail.services.mail.losses import Loss
 from hamail.system.errors import SetupError
 from hamail.system.programs import ProgramError
 
 NO_SCRIPTS = ScriptPlaces([], None)
+
+
+class Target(NamedTuple):
+    """The user or the public namespace whose mail is wanted, and the live mailbox that receives it."""
+
+    name: str
+    user: User | None  # How the mail is stored today. This is None for a user who has been deleted.
+    live: Mailbox
+    request: UserRestoreRequest  # The request for this mailbox alone.
+    scripts: ScriptPlaces = NO_SCRIPTS
+
+    @property
+    def is_public(self) -> bool:
+        return self.user is not None and PUBLIC in self.user.settings
+
+    @property
+    def is_deleted(self) -> bool:
+        return self.user is None
+
+    @property
+    def is_own(self) -> bool:
+        """False if the mail goes to another user."""
+        return self.is_public or self.live.name == self.name
+
+    def has_suffered(self, loss: Loss) -> bool:
+        return loss.concerns(self.name, self.user.paths if self.user else ())
+
+    def in_manifest(self, manifest: Manifest) -> User | None:
+        """Return the owner of the mail as a backup describes it, or else as it is today.
+
+        If the user database could not be listed, a backup has the mail of users whom its manifest lacks.
+        """
+        if self.name in manifest.public:
+            return saved_owner(manifest.public[self.name])
+        return manifest.users.get(self.name, self.user)
+
+
+def require_dovecot(store: Store) -> None:
+    if not store.configs("dovecot"):
+        raise SetupError(f"{store.group.name} has no Dovecot, which a restore of one user needs")
 
 
 class Targets:
@@ -38,11 +80,9 @@ class Targets:
         self._progress = progress
         self._live_users: dict[str, User] | None = None
         self._configs = self._store.configs("dovecot")
-        if not self._configs:
-            raise SetupError(f"{self._store.group.name} has no Dovecot, which a restore of one user needs")
 
-    def of_user(self, typed: str) -> MailboxRestore:
-        """Return the restore of one user's mail. Raises SetupError if the user or the receiving mailbox is unknown."""
+    def of_user(self, typed: str) -> Target:
+        """Raises SetupError if the user or the receiving mailbox is unknown."""
         request = replace(self._request, user=typed, users=(), public=False)
         # This is None if the account has been deleted.
         known = find_user(self._configs, typed) or self._suspended(typed)
@@ -55,8 +95,8 @@ class Targets:
             raise SetupError(f"Dovecot does not know a user {typed!r}", hint)
         receiver = self._on_storage(request.to, find_user(self._configs, request.to) if request.to else known)
         scripts = script_places(known) if known and known.name == receiver.name else NO_SCRIPTS
-        owner = Owner(known.name, known.user, scripts.paths) if known else Owner(typed, None)
-        return MailboxRestore(self._sources, request, owner, Mailbox.live(receiver, self._progress), scripts)
+        live = Mailbox.live(receiver, self._progress)
+        return Target(known.name, known.user, live, request, scripts) if known else Target(typed, None, live, request)
 
     def _suspended(self, name: str) -> KnownUser | None:
         """Look up a suspended account, or return None.
@@ -76,10 +116,10 @@ class Targets:
             raise SetupError(reason + self.user_hint(typed or receiver.name))
         return receiver
 
-    def of_public(self, name: str, folders: PublicFolders) -> MailboxRestore:
+    def of_public(self, name: str, folders: PublicFolders) -> Target:
         request = replace(self._request, user="", users=(), public=True)
         live = live_folders(self._configs, self._with_living_reader(folders), self._progress)
-        return MailboxRestore(self._sources, request, Owner(name, saved_owner(folders)), live, NO_SCRIPTS)
+        return Target(name, saved_owner(folders), live, request)
 
     def _with_living_reader(self, folders: PublicFolders) -> PublicFolders:
         """Return the public folders with an active account as their reader, preferably one that may write the files."""

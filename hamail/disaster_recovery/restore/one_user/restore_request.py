@@ -33,6 +33,11 @@ class UserRestoreRequest(Struct, frozen=True, kw_only=True):
     def selection(self) -> Selection:
         return Selection(folder=self.folder, search=self.search)
 
+    def covers(self, at_ms: int) -> bool:
+        """True if a time is between --since and --at. --at is compared in whole seconds, as it is shown and typed."""
+        is_early_enough = self.at_ms is None or at_ms // 1000 <= self.at_ms // 1000
+        return is_early_enough and at_ms >= (self.since_ms or 0)
+
     @property
     def command(self) -> str:
         return command_line(

@@ -1,18 +1,18 @@
 """The procedures of `restore USER`, which add the mails that mailboxes have lost, and never remove one.
 
-1. `restore_sources` chooses the backups and the set-aside mail, and `mailboxes_to_restore` finds the mailboxes.
-2. `mail_finder` opens the saved mail (`saved_mail`), and compares it with the live mailbox (`mailbox.missing_mail`).
-   With --since, `backup_search` finds the backups that are worth opening. `far_source` reads the far copy.
-3. `mailbox_restore` decides where the missing mail goes, and whether it fits. The administrator confirms that plan.
-4. `mailbox_restore` brings back `sieve_scripts`, `folder_settings` and `home_files`, if the mail returns to its place.
-5. `mailbox.missing_mail` imports the mails, and checks that they have arrived.
+1. `restore_sources` chooses the sources, and `mailboxes_to_restore` finds the mailboxes.
+2. `backup_source`, `set_aside_source` and `far_source` each yield saved mailboxes, as `saved_mail` defines them.
+   With --since, `backup_search` finds the backups that are worth opening.
+3. `mail_finder` compares those with the live mailbox (`mailbox.missing_mail`).
+4. `restore_plan` decides where the missing mail goes, and what comes back with it. The administrator confirms that.
+5. `mailbox_restore` carries the plan out: first `sieve_scripts`, `folder_settings` and `home_files`, and then the mail.
 
 The store's lock is taken only after the question, so an unanswered question holds up nothing else.
 """
 
 from abc import ABC
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
@@ -24,15 +24,16 @@ from hamail.admin.procedure.model import Context, Plan, Procedure, Result, Step
 from hamail.disaster_recovery.backup import turns
 from hamail.disaster_recovery.backup.audit import audited
 from hamail.disaster_recovery.backup.choices import choose_group, open_repository
-from hamail.disaster_recovery.restore.one_user.mailbox_restore import MailboxRestore, NothingSaved
-from hamail.disaster_recovery.restore.one_user.mailboxes_to_restore import Targets
+from hamail.disaster_recovery.restore.one_user.mailbox_restore import carry_out, ends_loss
+from hamail.disaster_recovery.restore.one_user.mailboxes_to_restore import Target, Targets, require_dovecot
+from hamail.disaster_recovery.restore.one_user.restore_plan import NothingSaved, RestorePlan, plan_restore
 from hamail.disaster_recovery.restore.one_user.restore_request import (
     Failure,
     RestoreDocument,
     SeveralDocument,
     UserRestoreRequest,
 )
-from hamail.disaster_recovery.restore.one_user.restore_sources import Sources
+from hamail.disaster_recovery.restore.one_user.restore_sources import Mode, sources_without_backups, with_backups
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.shell import shell_words
 
@@ -43,6 +44,7 @@ class Unfinished(CommandFailed):
     """Something that is intact in the backup has not arrived. The reasons name each loss."""
 
     def __init__(self, document: RestoreDocument) -> None:
+        self.document = document
         reason = f"{document.restored:,} of {document.missing:,} mails of {document.user} have arrived"
         super().__init__(ExitCode.FAILED, reason, AGAIN, tuple(map(str, document.lost)))
 
@@ -70,18 +72,16 @@ class _Restore(Procedure[Result], ABC):
     def _open_sources(self) -> None:
         request = self._request
         self._store = join_store(self.cluster, choose_group(self.cluster.state(), request.group))
-        self._sources = Sources(self._store, request)
-        self.resources.callback(self._sources.close)
-        self._targets = Targets(self._sources, request, self._progress)
-        if self._sources.needs_repository:
+        self._sources = sources_without_backups(self._store, request, self.resources)
+        require_dovecot(self._store)
+        if self._sources.mode.uses_backups:
             self.resources.enter_context(turns.reading_backups())
-            try:
-                self._sources.choose_backups(open_repository(request.resource, self._fetching, self._store.group))
-            except HamailError as error:
-                self._sources.do_without_backups(error)
+            opener = partial(open_repository, request.resource, self._fetching, self._store.group)
+            self._sources = with_backups(self._sources, request, opener)
+        self._targets = Targets(self._sources, request, self._progress)
         # Name the chosen backup in the request, so that the command for repeating this restore uses the same one.
         # A newer backup may no longer have the mail by then. A time stays, if it also chooses the far copy's state.
-        if not self._sources.is_search and (request.at_ms is None or self._sources.far is None):
+        if self._sources.mode is not Mode.SEARCH and (request.at_ms is None or self._sources.far is None):
             self._request = replace(request, at_ms=None, backup_name=self._sources.origins[0].name)
 
     def _progress(self, text: str) -> None:
@@ -94,33 +94,34 @@ class _Restore(Procedure[Result], ABC):
         A search runs restic many times, so its own progress is more useful than that of one call.
         """
         # Only a message with a count, such as "...: 3 of 9", has a colon.
-        is_counted = self._sources.is_search and ":" in self._step
+        is_counted = self._sources.mode is Mode.SEARCH and ":" in self._step
         self.console.progress(self._step if is_counted else text)
 
     def _lock(self) -> None:
         self.resources.enter_context(self._store.locked(self.console.progress))
 
-    def _add(self, work: MailboxRestore) -> None:
-        """Carry out the restore of one mailbox, and record it in the audit trail.
+    def _add(self, plan: RestorePlan) -> RestoreDocument:
+        """Carry out the plan for one mailbox, record that in the audit trail, and return the result.
 
-        Raises Unfinished, after which `work.document` has the result too.
+        Raises Unfinished, which has the result too.
         """
         request = self._request
-        origins = [sighting.origin for plan in work.document.folders for sighting in plan.last_seen]
+        origins = [sighting.origin for folder in plan.document.folders for sighting in folder.last_seen]
         with audited(
             self.cluster,
             self.console,
             backup=max(origins, key=lambda origin: origin.at_ms, default=self._sources.origins[0]).name,
             group=self._store.group.name,
-            user=work.owner.name,
+            user=plan.target.name,
             to=request.to,
             folder=request.folder,
             search=shell_words(*request.search),
-            mails=work.document.missing,
+            mails=plan.document.missing,
         ):
-            document = work.add()
-            if not work.is_finished:
-                raise Unfinished(document)
+            outcome = carry_out(plan)
+            if not outcome.is_finished:
+                raise Unfinished(outcome.document)
+        return outcome.document
 
 
 def _count(number: int, one: str, many: str) -> str:
@@ -132,19 +133,19 @@ class RestoreUser(_Restore[RestoreDocument]):
 
     def check(self) -> Plan:
         self._open_sources()
-        self._work = self._targets.of_user(self._request.user)
-        self.resources.enter_context(self._work.resources)
+        target = self._targets.of_user(self._request.user)
         try:
-            document = self._work.prepare()
+            self._plan = plan_restore(self._sources, target, self.resources)
         except NothingSaved as error:
             if error.is_about_folder:
                 raise
-            reason = error.reason + self._targets.user_hint(self._work.owner.name)
+            reason = error.reason + self._targets.user_hint(target.name)
             raise SetupError(reason, error.hint, error.reasons) from None
+        self._document = document = self._plan.document
         self.console.progress("")
         self._show(document)
         if not document.has_work:
-            return Plan(steps=[Step("Recording the result", self._work.add)] if self._work.ends_loss() else [])
+            return Plan(steps=[Step("Recording the result", self._record)] if ends_loss(self._plan) else [])
         if not document.into:
             self._request = replace(self._request, in_place=True)
         place = f'"{document.into}"' if document.into else "the original folders"
@@ -153,23 +154,30 @@ class RestoreUser(_Restore[RestoreDocument]):
             question=question if document.missing else f"Add this to the mailbox of {document.to}?",
             steps=[
                 Step("Comparing the mail once more", self._lock_and_compare, changes=False),
-                Step("Restoring mail", partial(self._add, self._work)),
+                Step("Restoring mail", self._restore),
             ],
         )
 
     def result(self) -> RestoreDocument:
-        return self._work.document
+        return self._document
 
     def _lock_and_compare(self) -> None:
         self._lock()
-        self._work.compare_again()
+        self._plan = self._plan.compared_again()
+
+    def _restore(self) -> None:
+        self._document = self._add(self._plan)
+
+    def _record(self) -> None:
+        """End the noted losses of a mailbox that lacks nothing."""
+        self._document = carry_out(self._plan).document
 
 
 class _Mailbox(NamedTuple):
-    """One of several mailboxes to restore, and the function that creates its restore."""
+    """One of several mailboxes to restore, and the function that looks it up."""
 
     name: str
-    make: Callable[[], MailboxRestore]
+    look_up: Callable[[], Target]
     is_named: bool  # False for a member of a domain or a public namespace, which may well have no saved mail.
 
 
@@ -189,7 +197,7 @@ class RestoreSeveral(_Restore[SeveralDocument]):
         mailboxes = list(self._mailboxes())
         for number, mailbox in enumerate(mailboxes, start=1):
             self._progress(f"Comparing the mailboxes: {number:,} of {len(mailboxes):,}")
-            self._try(mailbox, self._plan)
+            self._try(mailbox, partial(self._note_plan, mailbox))
         self.console.progress("")
         if not self._documents:
             raise self._refusal()
@@ -233,24 +241,23 @@ class RestoreSeveral(_Restore[SeveralDocument]):
             for name, folders in targets.public_namespaces().items():
                 yield _Mailbox(name, partial(targets.of_public, name, folders), is_named=False)
 
-    def _try(self, mailbox: _Mailbox, use: Callable[[_Mailbox, MailboxRestore], None]) -> None:
+    def _try(self, mailbox: _Mailbox, use: Callable[[RestorePlan], None]) -> None:
         try:
-            work = mailbox.make()
-            with work.resources:
-                work.prepare()
-                use(mailbox, work)
+            target = mailbox.look_up()
+            with ExitStack() as resources:
+                use(plan_restore(self._sources, target, resources))
         except (HamailError, OSError) as error:
-            if isinstance(error, NothingSaved) and not mailbox.is_named and work.owner.name not in self._documents:
+            if isinstance(error, NothingSaved) and not mailbox.is_named and target.name not in self._documents:
                 self._empty.append(error)
             else:
                 self._failures.append(Failure(user=mailbox.name, error=str(error), hint=getattr(error, "hint", "")))
 
-    def _plan(self, mailbox: _Mailbox, work: MailboxRestore) -> None:
-        if work.owner.name in self._documents:  # It has been named in two ways.
+    def _note_plan(self, mailbox: _Mailbox, plan: RestorePlan) -> None:
+        if plan.target.name in self._documents:  # It has been named in two ways.
             return
-        self._documents[work.owner.name] = work.document
-        if work.document.has_work or work.ends_loss():
-            self._due.append((mailbox, work.digests))
+        self._documents[plan.target.name] = plan.document
+        if plan.document.has_work or ends_loss(plan):
+            self._due.append((mailbox, plan.digests))
 
     def _refusal(self) -> SetupError:
         if not self._failures and len(self._empty) == 1:
@@ -266,9 +273,10 @@ class RestoreSeveral(_Restore[SeveralDocument]):
             self._progress(f"Restoring the mailboxes: {number:,} of {len(self._due):,}")
             self._try(mailbox, partial(self._add_planned, digests))
 
-    def _add_planned(self, digests: set[bytes], _mailbox: _Mailbox, work: MailboxRestore) -> None:
-        work.limit_to(digests)
-        with suppress(Unfinished):
-            self._add(work)
-        planned = self._documents[work.owner.name]
-        self._documents[work.owner.name] = replace(work.document, missing=planned.missing, folders=planned.folders)
+    def _add_planned(self, digests: set[bytes], plan: RestorePlan) -> None:
+        try:
+            document = self._add(plan.limited_to(digests))
+        except Unfinished as error:
+            document = error.document
+        confirmed = self._documents[plan.target.name]
+        self._documents[plan.target.name] = replace(document, missing=confirmed.missing, folders=confirmed.folders)

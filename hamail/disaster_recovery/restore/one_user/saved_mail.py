@@ -1,13 +1,14 @@
-"""Opens one mailbox in a backup or in set-aside mail, and notes what damage has cost it."""
+"""Defines what each source of saved mail yields, and opens one mailbox in a backup with what damage has left of it."""
 
 import os
 import re
 import shutil
 import tempfile
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import InitVar, dataclass, field
 from pathlib import Path
+from typing import NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
 
@@ -52,6 +53,16 @@ class Origin(Struct, frozen=True, kw_only=True):
         return f"backup {self.name} of {format_time(self.at_ms)}"
 
 
+class SavedHome(Protocol):
+    """Reads the home of a saved mailbox's user from the same source. The methods raise HamailError or OSError."""
+
+    def users(self) -> Collection[User]:
+        """Return all users whose mail may lie in that home."""
+
+    def unpack(self, home: Path, mail_places: Collection[Path]) -> tuple[Path | None, list[str]]:
+        """Return the saved copy of the home, if any, and sentences about damage. The copy may lack `mail_places`."""
+
+
 @dataclass
 class SavedMail:
     """An open mailbox from a backup, set-aside mail or the far copy.
@@ -61,17 +72,46 @@ class SavedMail:
 
     origin: Origin
     mailbox: Mailbox
+    home: SavedHome
     resources: ExitStack  # Closing this removes the unpacked files.
     unpacked: Unpacked | None = None  # This is None if there are only single mails.
     lost_files: list[Path] = field(default_factory=list)  # The damaged files whose mails Dovecot cannot name.
-    # This is set for the far copy. It takes a home, and returns its unpacked files and sentences about any damage.
-    unpack_home: Callable[[Path], tuple[Path, list[str]]] | None = None
     listed: InitVar[tuple[dict[Mail, bytes], str] | None] = None  # The next two fields, if they are known already.
     guids: dict[Mail, bytes] = field(init=False)
     listing_error: str = field(init=False)
 
     def __post_init__(self, listed: tuple[dict[Mail, bytes], str] | None) -> None:
         self.guids, self.listing_error = listed or (self.mailbox.all_guids(), self.mailbox.error)
+
+
+class Offer(NamedTuple):
+    """A saved mailbox, and those of its mails that may be missing. The receiver may close `saved`."""
+
+    saved: SavedMail
+    mails: Collection[Mail]
+    open_whole: Callable[[], SavedMail] | None = None  # This opens it with all its folders, if `saved` has only a part.
+
+
+class Notes(Struct, frozen=True, kw_only=True):
+    """What a source has to report beside its mail."""
+
+    problems: Sequence[str] = ()  # A sentence for each part that cannot be read.
+    warnings: Sequence[str] = ()
+    folder_names: frozenset[str] = frozenset()  # The saved folders that it has seen, whether they were chosen or not.
+    former_folders: Mapping[bytes, str] = {}  # For the GUIDs that a search has seen, their last chosen folder.
+
+    def __add__(self, later: "Notes") -> "Notes":
+        return Notes(
+            problems=(*self.problems, *later.problems),
+            warnings=(*self.warnings, *later.warnings),
+            folder_names=self.folder_names | later.folder_names,
+            former_folders={**later.former_folders, **self.former_folders},
+        )
+
+
+# One mailbox in the backups, in the set-aside mail or in the far copy. Each offer must be compared with the live
+# mailbox before the next one is taken, because a source opens only what may still be missing.
+Source: TypeAlias = Iterable[Offer | Notes]
 
 
 @dataclass(frozen=True)
@@ -83,6 +123,7 @@ class Layout:
     manifest: Manifest
     secrets: dict[str, str]  # The settings that unlock encrypted mail.
     script_paths: Sequence[Path]  # Where the user's Sieve scripts are.
+    home_in: Callable[[Backup], SavedHome]
     progress: Progress
     resources: ExitStack  # This removes whatever has been unpacked.
 
@@ -134,7 +175,7 @@ class Layout:
         mailbox = resources.enter_context(unpacked.mailbox(self.name, self.user, self.secrets))
         if any(_DBOX_INDEX.fullmatch(path.name) for path in lost) or unpacked.has_hidden_mail(self.user):
             mailbox.rebuild()
-        return SavedMail(Origin.of(backup), mailbox, resources, unpacked, lost)
+        return SavedMail(Origin.of(backup), mailbox, self.home_in(backup), resources, unpacked, lost)
 
     def _is_harmless(self, path: Path) -> bool:
         """True if no mail is lost with a file, or if the index names the mails that are."""

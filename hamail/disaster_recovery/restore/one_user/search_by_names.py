@@ -5,10 +5,11 @@ stands for a live mail only if the newest backup, which is compared by content, 
 """
 
 from collections.abc import Collection, Hashable, Iterator, Sequence
+from functools import partial
 
 from hamail.disaster_recovery.restore.one_user.backup_files import File, Listing
-from hamail.disaster_recovery.restore.one_user.mailbox_history import Finding, MailboxHistory
-from hamail.disaster_recovery.restore.one_user.saved_mail import Layout
+from hamail.disaster_recovery.restore.one_user.mailbox_history import MailboxHistory
+from hamail.disaster_recovery.restore.one_user.saved_mail import Layout, Offer
 from hamail.services.dovecot.mailboxes.maildir_files import KEYWORDS
 from hamail.services.dovecot.mailboxes.user_files import ACL
 from hamail.services.dovecot.mailboxes.users import ATTRIBUTES
@@ -17,7 +18,7 @@ from hamail.services.dovecot.mailboxes.users import ATTRIBUTES
 _SETTINGS_FILES = (KEYWORDS, ACL, "subscriptions")
 
 
-def search_by_names(history: MailboxHistory, listings: Sequence[Listing]) -> Iterator[Finding]:
+def search_by_names(history: MailboxHistory, listings: Sequence[Listing]) -> Iterator[Offer]:
     """Yield each backup that is the last to have some lost mail. `listings` come newest first."""
     needed = dict(_needed_files(history, listings))
     history.begin_to_fetch({file for files in needed.values() for file in files}, listings)
@@ -25,7 +26,7 @@ def search_by_names(history: MailboxHistory, listings: Sequence[Listing]) -> Ite
         history.show_progress(position, len(listings))
         saved = history.open_part(listings[position], files)
         saved.mailbox.has_real_uids = False
-        yield Finding(saved, saved.guids)
+        yield Offer(saved, saved.guids, partial(history.open_with_empty_mails, listings[position]))
 
 
 def _needed_files(history: MailboxHistory, listings: Sequence[Listing]) -> Iterator[tuple[int, set[File]]]:

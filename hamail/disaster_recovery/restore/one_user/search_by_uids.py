@@ -11,8 +11,8 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from hamail.disaster_recovery.restore.one_user.backup_files import CALLS_AT_ONCE, Listing
-from hamail.disaster_recovery.restore.one_user.mailbox_history import Finding, MailboxHistory, without_search_index
-from hamail.disaster_recovery.restore.one_user.saved_mail import SavedMail
+from hamail.disaster_recovery.restore.one_user.mailbox_history import MailboxHistory, without_search_index
+from hamail.disaster_recovery.restore.one_user.saved_mail import Offer, SavedMail
 from hamail.services.dovecot.mailboxes.folders import Folder
 from hamail.services.dovecot.mailboxes.mails import Mail
 
@@ -30,7 +30,7 @@ class _OpenBackup(NamedTuple):
         return bool(self.saved.lost_files or self.saved.listing_error)
 
 
-def search_by_uids(history: MailboxHistory, listings: Sequence[Listing]) -> Iterator[Finding]:
+def search_by_uids(history: MailboxHistory, listings: Sequence[Listing]) -> Iterator[Offer]:
     """Yield each backup that is the last to have some lost mail, or is damaged. `listings` come newest first."""
     pending = sorted({0, len(listings) - 1}, reverse=True)  # A stack of positions, with the newest backup on top.
     _begin_to_fetch(history, listings, pending)
@@ -54,10 +54,10 @@ def search_by_uids(history: MailboxHistory, listings: Sequence[Listing]) -> Iter
         history.show_progress(position, len(listings))
         newer = opened.pop(pending.pop())
         if lost_mails or older.is_damaged:
-            finding = history.with_attachments(listings[position], Finding(older.saved, lost_mails))
-            yield finding
+            offer = history.with_attachments(listings[position], Offer(older.saved, lost_mails))
+            yield offer
             # A mail that could not be read counts as absent, so that it is looked for in the older backups.
-            older.mails.difference_update(set(lost_mails) - finding.saved.mailbox.contents.keys())
+            older.mails.difference_update(set(lost_mails) - offer.saved.mailbox.contents.keys())
         else:
             older.saved.resources.close()
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from hamail.disaster_recovery.backup.manifest import Manifest
-from hamail.disaster_recovery.restore.one_user import backup_files, mailbox_restore
+from hamail.disaster_recovery.restore.one_user import backup_files, restore_plan
 from hamail.disaster_recovery.restore.one_user.backup_files import File
 from hamail.disaster_recovery.restore.one_user.empty_folders import with_empty_folders
 from hamail.disaster_recovery.restore.one_user.folder_settings import MailboxLoss
@@ -166,7 +166,7 @@ def test_the_quota_does_not_stop_a_users_own_mail_from_returning_in_place(pair):
 
 def test_another_users_mailbox_never_counts_as_lost(pair, monkeypatch):
     pair.back_up()
-    monkeypatch.setattr(mailbox_restore, "judge_loss", lambda *_: MailboxLoss(is_recreated=True, is_lost=True))
+    monkeypatch.setattr(restore_plan, "judge_loss", lambda *_: MailboxLoss.LOST)
     assert restore(pair, to="bob").into
 
 

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from hamail.disaster_recovery.mailbox import missing_mail, scratch
+from hamail.disaster_recovery.restore.one_user.mailbox_restore import carry_out
 from hamail.system.errors import HamailError, SetupError
 from tests.unit.disaster_recovery.backup.restore_user_kit import (
     ODD,
@@ -42,10 +43,10 @@ from tests.unit.disaster_recovery.backup.room import (
 
 @contextmanager
 def prepared(room):
-    """Yield the work of a restore that has been checked."""
+    """Yield the plan of a restore that has been checked."""
     with new_procedure(room) as procedure, procedure.resources:
         procedure.check()
-        yield procedure._work
+        yield procedure._plan
 
 
 def files(folder=MOUNT):
@@ -71,24 +72,24 @@ def losses(form):
     room.doveadm("move", "-u", "ann", "Trash", "mailbox", "Archive", "uid", "1:3")
     room.doveadm("purge", "-u", "ann")
 
-    with prepared(room) as work:
-        assert {one.folder: one.missing for one in work.document.folders if one.missing} == {
+    with prepared(room) as plan:
+        assert {one.folder: one.missing for one in plan.document.folders if one.missing} == {
             **{"Projects": 4, "INBOX": 2, "Sent": 1},
             **{name: 1 for name in ODD if name != "ab"},
-        }, work.document.folders
-        assert {one.folder: one.moved for one in work.document.folders if one.moved} == {"Archive": {"Trash": 3}}
+        }, plan.document.folders
+        assert {one.folder: one.moved for one in plan.document.folders if one.moved} == {"Archive": {"Trash": 3}}
         untouched = files()
-        saved = work.mail.comparisons[0].saved
+        saved = plan.mail.comparisons[0].saved
         saved.read()
         saved.run("force-resync", "*")
         assert files() == untouched
         # The first run, on another day, is interrupted after two folders.
-        work.mail.parent, real, calls = "Restored 2020-01-31", missing_mail.import_batch, iter(range(2))
+        plan.mail.parent, real, calls = "Restored 2020-01-31", missing_mail.import_batch, iter(range(2))
         with (
             patch.object(missing_mail, "import_batch", lambda *given: (next(calls), real(*given))[1]),
             pytest.raises(StopIteration),
         ):
-            work.add()
+            carry_out(plan)
     assert restore(room, folder="Sent") == 1
     assert restore(room, folder="Sent") == 0
     assert restore(room) == 8
@@ -307,10 +308,10 @@ def damage():
     back_up_room(room)
     first.unlink()
     second.write_bytes(second.read_bytes().replace(b"TOKEN", b"XXXXX"))
-    with prepared(room) as work:
-        assert [(lost.folder, lost.uid) for lost in work.document.lost] == [("INBOX", 1)]
-        assert [(one.missing, one.unreadable) for one in work.document.folders if one.folder == "INBOX"] == [(1, 1)]
-        assert work.add().restored == 1
+    with prepared(room) as plan:
+        assert [(lost.folder, lost.uid) for lost in plan.document.lost] == [("INBOX", 1)]
+        assert [(one.missing, one.unreadable) for one in plan.document.folders if one.folder == "INBOX"] == [(1, 1)]
+        assert carry_out(plan).document.restored == 1
     assert Counter(tokens) - Counter(room.tokens("ann")) == {tokens[0]: 1}
 
 
@@ -325,10 +326,10 @@ def privacy():
     back_up_room(room)
     left = scratch.SCRATCH / "run-killed"
     (left / "mail").mkdir(parents=True)
-    with prepared(room) as work:
+    with prepared(room) as plan:
         (root,) = scratch.SCRATCH.glob("*/backup-*")
         assert not left.exists()
-        assert "Linked" not in [one.folder for one in work.document.folders]
+        assert "Linked" not in [one.folder for one in plan.document.folders]
         scratch.scratch_places(room.store.mounts)
         paths = [path for path in root.rglob("*,S") if path.is_file()]
         read = subprocess.run(["cat", *paths], user=UID + 1, group=UID + 1, capture_output=True, check=False)
