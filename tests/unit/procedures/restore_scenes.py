@@ -16,7 +16,8 @@ from hamail.disaster_recovery.backup import whole_backup
 from hamail.disaster_recovery.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
 from hamail.disaster_recovery.backup.repositories.damage import Damage
-from hamail.disaster_recovery.backup.repositories.repository import FileState, Repository, Totals
+from hamail.disaster_recovery.backup.repositories.readers import FileState, Totals
+from hamail.disaster_recovery.backup.repositories.repository import Repository
 from hamail.disaster_recovery.backup.repositories.restic_errors import RepositoryError
 from hamail.disaster_recovery.restore.all_mail import (
     bare,

@@ -7,7 +7,7 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -24,10 +24,10 @@ from hamail.disaster_recovery.backup.repositories.catalogue import (
     Catalogue,
     Counts,
 )
-from hamail.disaster_recovery.backup.repositories.connection import PATHS_AT_ONCE, Connection, pattern_of
+from hamail.disaster_recovery.backup.repositories.connection import Connection, pattern_of
 from hamail.disaster_recovery.backup.repositories.damage import Damage, overlaps
-from hamail.disaster_recovery.backup.repositories.inventory import REBUILD_INDEX, ROOT, Inventory, Item, named_in
-from hamail.disaster_recovery.backup.repositories.partial_restore import PartialRestore, fetch
+from hamail.disaster_recovery.backup.repositories.inventory import REBUILD_INDEX, ROOT, Inventory, named_in
+from hamail.disaster_recovery.backup.repositories.readers import FileState, ResticReader, Totals
 from hamail.disaster_recovery.backup.repositories.restic_errors import (
     Outcome,
     RepositoryError,
@@ -50,16 +50,6 @@ CHECKING = "Checking the repository"
 _UNREADABLE_SNAPSHOT = re.compile(r'(?m)^(?:could not load snapshot |Ignoring ")([0-9a-f]{8})')
 
 Result = TypeVar("Result")
-
-
-class Totals(NamedTuple):
-    size: int  # The bytes that a whole backup takes when it is unpacked.
-    files: int  # Its number of files and folders.
-
-
-class FileState(NamedTuple):
-    size: int
-    mtime: str  # In the format of RFC 3339.
 
 
 class Saved(NamedTuple):
@@ -104,11 +94,6 @@ def _check_words(turn: int | None) -> list[str]:
     """Return restic's arguments for a check that reads the part of the data numbered `turn`, or all for None."""
     share = "--read-data" if turn is None else f"--read-data-subset={turn % CHECK_SHARES + 1}/{CHECK_SHARES}"
     return ["check", "--no-lock", share]
-
-
-def _last_json(outcome: Outcome) -> Any:
-    """Parse the last line of restic's output as JSON. Other messages may come before it."""
-    return json.loads(outcome.output.strip().rpartition(b"\n")[2] or "null")
 
 
 def _manifest_file(backup: Backup) -> Path:
@@ -157,7 +142,7 @@ class Repository(Connection):
             outcome = self.restic(*words)
         self.unreadable = sorted(set(_UNREADABLE_SNAPSHOT.findall(outcome.errors)))
         self.has_met_damage = self.has_met_damage or bool(self.unreadable)
-        return _last_json(outcome) or []
+        return outcome.last_json() or []
 
     def backups(self, cluster: str = "", group: str = "") -> list[Backup]:
         """Return hamail's backups of a group, or of all groups, oldest first."""
@@ -352,8 +337,7 @@ class Repository(Connection):
         """
         no_room = RepositoryError("full", f"there is no room to unpack the backup in {target}")
         try:
-            outcome = fetch(self, backup.id, paths, target)
-            lost = [] if outcome.code == 0 else PartialRestore(self, backup.id, paths, target).finish(outcome)
+            lost = ResticReader(self, backup.id).unpack(paths, target)
         except RepositoryError as error:
             if error.kind == "full":
                 raise no_room from None
@@ -365,51 +349,18 @@ class Repository(Connection):
         return sorted({*lost, *(path for path in map(Path, backup.lost) if overlaps(path, paths))})
 
     def totals(self, backup: Backup) -> Totals:
-        outcome = self.attempt("stats", "--no-lock", "--json", backup.id, step="Measuring the backup")
-        if outcome.code != 0:
-            sizes = [item.node.size for item in self._readable_items(backup, [], deep=True)]
-            return Totals(size=sum(sizes), files=len(sizes))
-        statistics = _last_json(outcome)
-        return Totals(size=statistics["total_size"], files=statistics.get("total_file_count", 0))
+        return ResticReader(self, backup.id).totals()
 
     def size(self, backup: Backup) -> int:
         return self.totals(backup).size
 
     def files(self, backup: Backup, paths: Sequence[Path], deep: bool = True) -> dict[str, int]:
         """Return the sizes of the files at and below these paths. Without `deep`, return the paths' direct entries."""
-        return {path: state.size for path, state in self._list(backup, paths, deep)}
+        return {path: state.size for path, state in ResticReader(self, backup.id).entries(paths, deep=deep)}
 
     def file_states(self, backup: Backup, paths: Sequence[Path]) -> dict[str, FileState]:
         """Like `files`, but with the time of each file's last change."""
-        return dict(self._list(backup, paths, deep=True))
-
-    def _list(self, backup: Backup, paths: Sequence[Path], deep: bool) -> Iterator[tuple[str, FileState]]:
-        options = ["--no-lock", "--json", "--recursive"] if deep else ["--no-lock", "--json"]
-        for first in range(0, len(paths), PATHS_AT_ONCE):
-            batch = paths[first : first + PATHS_AT_ONCE]
-            outcome = self.attempt("ls", *options, backup.id, *batch, step="Looking through the backup")
-            if outcome.code != 0:
-                yield from self._list_readable(backup, paths[first:], deep)
-                return
-            entries = (json.loads(line) for line in outcome.output.splitlines() if line.startswith(b"{"))
-            for entry in entries:
-                if "type" not in entry:
-                    continue  # This line describes the backup itself.
-                if entry["type"] == "file" or not deep:
-                    yield entry["path"], FileState(entry.get("size", 0), entry.get("mtime", ""))
-
-    def _list_readable(self, backup: Backup, paths: Sequence[Path], deep: bool) -> Iterator[tuple[str, FileState]]:
-        """Like `_list`, but go on after a folder that cannot be read."""
-        tops = set(paths)
-        for path, node in self._readable_items(backup, paths, deep=deep):
-            is_listed = node.type == "file" if deep else path in tops or path.parent in tops
-            if is_listed:
-                yield str(path), FileState(node.size, node.mtime)
-
-    def _readable_items(self, backup: Backup, paths: Sequence[Path], *, deep: bool) -> list[Item]:
-        contents = Inventory(self).contents(backup.id, paths, deep=deep)
-        self.has_met_damage = self.has_met_damage or bool(contents.lost_folders)
-        return contents.items
+        return dict(ResticReader(self, backup.id).entries(paths, deep=True))
 
     def is_small(self) -> bool:
         return len(self.restic("list", "packs", "--no-lock").output.split()) <= FEW_PACKS

@@ -2,7 +2,7 @@
 
 import json
 import re
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hamail.system.errors import SetupError
 
@@ -46,6 +46,10 @@ class Outcome(NamedTuple):
     code: int | None  # This is None if restic was ended because it made no progress.
     output: bytes
     errors: str
+
+    def last_json(self) -> Any:
+        """Parse the last line of the output as JSON. Other messages may come before it."""
+        return json.loads(self.output.strip().rpartition(b"\n")[2] or "null")
 
 
 class ErrorKind(NamedTuple):

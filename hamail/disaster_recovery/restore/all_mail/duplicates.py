@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from hamail.admin.mail_store.store import Progress
-from hamail.disaster_recovery.backup.repositories.repository import FileState
+from hamail.disaster_recovery.backup.repositories.readers import FileState
 from hamail.disaster_recovery.restore.all_mail.journal import WORK
 from hamail.disaster_recovery.restore.all_mail.newer_mail import LARGE_BYTES, StoredFile, files_below, maildir_name
 from hamail.disaster_recovery.restore.all_mail.owners import Owners

@@ -17,7 +17,7 @@ from hamail.disaster_recovery.backup.choices import choose_resource, open_reposi
 from hamail.disaster_recovery.backup.manifest import FOLDER, Manifest
 from hamail.disaster_recovery.backup.relocation import as_of_today
 from hamail.disaster_recovery.backup.repositories.catalogue import Backup
-from hamail.disaster_recovery.backup.repositories.repository import FileState
+from hamail.disaster_recovery.backup.repositories.readers import FileState
 from hamail.disaster_recovery.backup.whole_backup import RoomGuard, describe_backup
 from hamail.disaster_recovery.far_copy import restores as far_copy
 from hamail.disaster_recovery.restore.all_mail import making_room, restored_stack, service_data, storage

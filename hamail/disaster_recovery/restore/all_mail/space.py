@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.disaster_recovery.backup.repositories.repository import FileState, Totals
+from hamail.disaster_recovery.backup.repositories.readers import FileState, Totals
 from hamail.disaster_recovery.backup.whole_backup import Space, space_with_reserve, spare_space
 from hamail.disaster_recovery.restore.all_mail.newer_mail import StoredFile
 from hamail.system import safe_walk

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from hamail.disaster_recovery.backup.manifest import Manifest
-from hamail.disaster_recovery.backup.repositories.repository import FileState
+from hamail.disaster_recovery.backup.repositories.readers import FileState
 from hamail.disaster_recovery.restore.all_mail.duplicates import Duplicates
 from hamail.disaster_recovery.restore.all_mail.newer_mail import files_below
 from hamail.disaster_recovery.restore.all_mail.owners import Owners
