@@ -124,7 +124,7 @@ class FakeDovecot:
 
     def _run(self, mailbox, command, *arguments):
         """No command that removes mail is known here."""
-        harmless = ("quota get", "force-resync", "mailbox create", "flags remove", "mailbox list -s")
+        harmless = ("quota get", "quota recalc", "force-resync", "mailbox create", "flags remove", "mailbox list -s")
         if command == "acl get":
             return Result("doveadm", 64, b"", "Fatal: Unknown command 'acl'")
         if command == "mailbox metadata get":
