@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail.admin.mail_store.store import Progress
+from hamail.disaster_recovery.backup.mailboxes import LAST_MANIFEST
 from hamail.disaster_recovery.backup.manifest import EDITION, FOLDER, MANIFEST, Dump, Manifest
 from hamail.disaster_recovery.backup.repositories import cache, catalogue, expiry
 from hamail.disaster_recovery.backup.repositories.catalogue import (
@@ -35,7 +36,6 @@ from hamail.disaster_recovery.backup.repositories.restic_errors import (
 )
 from hamail.disaster_recovery.backup.repositories.survey import Survey
 from hamail.services.backup import secret_format
-from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
 from hamail.system.text import lists
 from hamail.system.text.times import format_time
@@ -285,8 +285,7 @@ class Repository(Connection):
         others = [path for path in saved.unread if not manifest.note_unread(path)]
         backup = self._overrule(saved.backup)
         if saved.backup.was_complete and not others:
-            file = Path(manifest.mounts[0], FOLDER, MANIFEST)
-            write_atomically(RealDisk(), file, msgspec.json.encode(manifest), durable=False)
+            LAST_MANIFEST.write(Path(manifest.mounts[0], FOLDER, MANIFEST), manifest)
             tags = f"--tag={catalogue.LACKS_MAIL},{catalogue.INSTEAD_OF}{backup.id}"
             again = self._back_up(manifest, [*words, f"--parent={backup.id}", tags])
             others = [path for path in again.unread if path not in saved.unread]
