@@ -46,7 +46,7 @@ PARTS = {
         "tests/cluster/backup/test_restore_journey.py",
         "tests/cluster/far_copy/test_far_journey.py",
     ),
-    "labs: the tutorial": ("manual tutorial 13",),
+    "labs: the tutorial": ("manual 04-pair:1-install-hamail 13",),
     "labs: the package and the upgrade": (
         "tests/cluster/installation/test_package.py",
         "tests/cluster/installation/test_upgrade_in_full_use.py",
