@@ -7,7 +7,6 @@ has given it a place on the storage, where nobody else can write. The functions 
 import errno
 import fcntl
 import grp
-import json
 import os
 import pwd
 import stat
@@ -16,16 +15,19 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from hamail.services.base import covers
 from hamail.services.companions import bind_mounts
 from hamail.services.companions.bind_mounts import CHANGED_BY_HAND, DATA
 from hamail.system import mounts, safe_walk
-from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.stored_records import EssentialRecord, UnusableRecord
 
 RECORD = "record.json"
 
 
-class Record(NamedTuple):
+class Record(Struct, frozen=True, kw_only=True):
     """The record of a service's folder on the storage. It exists once the folder's copy is complete."""
 
     # The names of the folder's owner, whose uid and gid may differ between the nodes.
@@ -35,7 +37,10 @@ class Record(NamedTuple):
     uids: list[int]
     gids: list[int]
     # True once it has been mounted. From then on, it is newer than the folder that it was copied from.
-    is_used: bool = False
+    is_used: bool
+
+
+_RECORD = EssentialRecord(Record, "Put it back from a backup")
 
 
 class StoredFolder(NamedTuple):
@@ -74,11 +79,11 @@ class StoredFolder(NamedTuple):
     def finish_copy(self) -> None:
         """Mark the copy as complete, by writing the record with its owner."""
         uid, gid = _owner_ids_of(self.data)
-        record = Record(user="", group="", uids=[uid], gids=[gid])
+        record = Record(user="", group="", uids=[uid], gids=[gid], is_used=False)
         with suppress(KeyError):
-            record = record._replace(user=pwd.getpwuid(uid).pw_name)
+            record = replace(record, user=pwd.getpwuid(uid).pw_name)
         with suppress(KeyError):
-            record = record._replace(group=grp.getgrgid(gid).gr_name)
+            record = replace(record, group=grp.getgrgid(gid).gr_name)
         _write_record(self.place, record)
 
     def is_mounted(self) -> bool:
@@ -144,14 +149,13 @@ def bind_in_place(source: Path, folder: Path) -> None:
 
 def _read_record(place: Path) -> Record:
     try:
-        values = json.loads((place / RECORD).read_bytes())
-        return Record(*(values[field] for field in Record._fields))
-    except (ValueError, LookupError, TypeError):
-        raise OSError(errno.EBADMSG, f"{place.resolve() / RECORD} is damaged") from None
+        return _RECORD.require(place.resolve() / RECORD)
+    except UnusableRecord as error:
+        raise OSError(errno.EBADMSG, error.reason) from None
 
 
 def _write_record(place: Path, record: Record) -> None:
-    write_atomically(RealDisk(), place / RECORD, json.dumps(record._asdict()).encode())
+    _RECORD.write(place / RECORD, record)
 
 
 def _change_to_local_ids(place: Path) -> None:
@@ -159,7 +163,7 @@ def _change_to_local_ids(place: Path) -> None:
     record = _read_record(place)
     if (place / CHANGED_BY_HAND).exists():
         uid, gid = _owner_ids_of(place / DATA)
-        record = record._replace(uids=[*record.uids, uid], gids=[*record.gids, gid])
+        record = replace(record, uids=[*record.uids, uid], gids=[*record.gids, gid])
         _write_record(place, record)
         (place / CHANGED_BY_HAND).unlink()
     uid = record.uids[-1]
@@ -168,9 +172,9 @@ def _change_to_local_ids(place: Path) -> None:
         uid = pwd.getpwnam(record.user).pw_uid
     with suppress(KeyError):
         gid = grp.getgrnam(record.group).gr_gid
-    final_record = record._replace(uids=[uid], gids=[gid], is_used=True)
+    final_record = replace(record, uids=[uid], gids=[gid], is_used=True)
     if record.uids != final_record.uids or record.gids != final_record.gids:
-        _write_record(place, record._replace(uids=[*record.uids, uid], gids=[*record.gids, gid]))
+        _write_record(place, replace(record, uids=[*record.uids, uid], gids=[*record.gids, gid]))
         _change_owner(place / DATA, record, uid, gid)
     if record != final_record:
         _write_record(place, final_record)

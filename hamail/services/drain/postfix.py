@@ -12,11 +12,10 @@ from functools import cached_property
 from pathlib import Path
 
 from hamail.ocf.agent import Call
-from hamail.ocf.saved_state import read_note
 from hamail.services.base import tcp_sockets
 from hamail.services.base.tcp_sockets import TcpSocket
 from hamail.services.postfix.diagnose import configured_instance
-from hamail.services.postfix.instance import PostfixSettings, decode_settings
+from hamail.services.postfix.instance import SAVED_SETTINGS, PostfixSettings
 from hamail.services.postfix.processes import find_masters, find_processes
 from hamail.system.processes import Process
 
@@ -30,7 +29,7 @@ def instances_of(call: Call) -> list[PostfixSettings]:
     """Return the group's Postfix instances, with the settings that their agent has saved at their start."""
     instances = []
     for folder in call.meta("hamail_postfix").splitlines():
-        settings = decode_settings(read_note(f"postfix-{folder}"))
+        settings = SAVED_SETTINGS.read(f"postfix-{folder}")
         if settings:
             instances.append(settings)
     return instances

@@ -62,11 +62,6 @@ class PostfixSettings:
 SAVED_SETTINGS = Note(PostfixSettings)
 
 
-def decode_settings(text: str | None) -> PostfixSettings | None:
-    """Return the settings that were saved as JSON, or None if the text is missing or damaged."""
-    return SAVED_SETTINGS.from_text(text)
-
-
 def read_settings(call: Call) -> PostfixSettings:
     """Read the settings with postconf. Raises Failure if the configuration cannot be read."""
     folder = call.text("config_dir")
@@ -110,7 +105,7 @@ def resolve_queue_path(queue: str) -> str:
 
 def cached_settings(call: Call) -> PostfixSettings | None:
     """Return the cached settings, or None if the configuration has changed. Raises Failure if Postfix is missing."""
-    return decode_settings(
+    return SAVED_SETTINGS.from_text(
         saved_state.cached_result(SERVER.settings_cache_name(call), *diagnose.config_sources(call.text("config_dir")))
     )
 
@@ -118,7 +113,7 @@ def cached_settings(call: Call) -> PostfixSettings | None:
 def settings_or_fallback(call: Call) -> PostfixSettings:
     """Return settings for the stop and monitor actions even if main.cf is broken, preferably from the last start."""
     if remembered := read_note(SERVER.note_name(call)):
-        if settings := decode_settings(remembered):
+        if settings := SAVED_SETTINGS.from_text(remembered):
             return settings
         call.warn("the settings saved at the last start are damaged: using postconf")
     try:

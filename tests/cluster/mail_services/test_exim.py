@@ -69,7 +69,7 @@ def configure_exim(lab: Lab, node: str, **settings: str) -> None:
 
 
 def follow_the_guide(lab: Lab) -> None:
-    section = GUIDE.read_text().partition("## Exim and other mail servers")[2]
+    section = GUIDE.read_text().partition("## Exim and other mail servers")[2]  # not wording: a heading
     text = section.replace("/dev/mapper/mail", "/dev/lun").replace("10.0.0.100", lab.addresses.vip)
     stop_exim, copy_mail, link_mailboxes, group, start_hamail = re.findall(r"(?ms)^```\w+\n(.*?)^```$", text)
     for name in MAIL_NODES:

@@ -30,7 +30,7 @@ def remove_extra(cluster):
 def test_a_removed_resource_is_stopped_and_a_repetition_sends_nothing(cluster):
     for _ in range(2):
         remove_extra(cluster)
-    assert cluster.sent() == ["Config", "Activate"] and cluster.resource_names() == ["postfix"]
+    assert cluster.sent() == ["ApplyConfig", "ActivateConfig"] and cluster.resource_names() == ["postfix"]
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_postponed_changes_and_maintenance_forbid_a_restart(cluster, obstacle, m
     monkeypatch.setattr(configuration, "pending_changes", lambda *_: None)
     cluster.change_group(**obstacle)
     remove_extra(cluster)
-    assert cluster.sent() == ["Config"]
+    assert cluster.sent() == ["ApplyConfig"]
 
 
 def test_a_problem_on_any_node_is_a_refusal(cluster):

@@ -36,7 +36,6 @@ EXCEPTIONS = {
     "ocf/measurements.py": WITHOUT_MSGSPEC,
     "ocf/saved_state.py": WITHOUT_MSGSPEC,
     "pki/enrolment/issuer.py": A_LOG,
-    "services/companions/stored.py": "It should use stored_records too.",
     "services/docker/engine.py": OF_DOCKER,
     "services/docker/launcher.py": OF_DOCKER,
     "services/filesystem/unmount.py": A_MESSAGE,

@@ -369,8 +369,7 @@ class Join(SetupProcedure[SetupResult]):
         if own_mail and not (self.chosen.interactive or self.chosen.aside):
             raise SetupError(
                 "this server holds mail of its own, which would be hidden; nothing was changed",
-                f"To join anyway, add {self.chosen.flag_spelling('--set-mail-aside')}. "
-                "Nothing is deleted",
+                f"To join anyway, add {self.chosen.flag_spelling('--set-mail-aside')}. Nothing is deleted",
                 tuple(own_mail),
             )
         record = replace(plan.record, aside=self.chosen.aside or bool(own_mail))

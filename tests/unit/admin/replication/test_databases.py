@@ -61,7 +61,7 @@ def after_each_stop(scene, monkeypatch, **changes):
 
 def test_mariadb_is_added_while_mail_is_stopped_and_then_seeded(adding):
     adding.run()
-    assert adding.cluster.sent() == ["Stop", "Config", "Start", "Copy"]
+    assert adding.cluster.sent() == ["Stop", "ApplyConfig", "Start", "Copy"]
 
 
 def test_a_spare_names_the_databases_that_it_gives_up(tmp_path, monkeypatch):
@@ -75,7 +75,7 @@ def test_a_stopped_group_stays_stopped_and_can_be_started_when_the_command_ends(
     waited_for = [(), ("n1",)]
     monkeypatch.setattr(group_stop, "nodes_needing_cleanup", lambda *_: waited_for.pop())
     adding.run()
-    assert adding.cluster.sent() == ["Config", "Copy"] and not waited_for
+    assert adding.cluster.sent() == ["ApplyConfig", "Copy"] and not waited_for
 
 
 def test_a_stop_is_not_recognised_by_its_reason(adding):
@@ -112,7 +112,7 @@ def test_a_repetition_does_not_seed_a_copy_that_has_had_data(adding):
     kill_before(adding, StartRequest)
     adding.cluster.change_group(copies={"mariadb": {"n2": CopyRecord(since_ms=5, diverged=True)}})
     adding.run()
-    assert adding.cluster.sent() == ["Stop", "Config", "Start"]
+    assert adding.cluster.sent() == ["Stop", "ApplyConfig", "Start"]
 
 
 def test_a_running_group_is_no_obstacle_to_a_removal_but_an_old_copy_is(removing):
@@ -120,7 +120,7 @@ def test_a_running_group_is_no_obstacle_to_a_removal_but_an_old_copy_is(removing
     assert exit_code(removing) is ExitCode.REFUSED and not removing.cluster.orders
     removing.cluster.refusals = ()
     removing.run()
-    assert removing.cluster.sent() == ["Stop", "Config", "Start"]
+    assert removing.cluster.sent() == ["Stop", "ApplyConfig", "Start"]
 
 
 def test_mail_is_not_stopped_while_the_spare_is_not_prepared(adding):
