@@ -22,6 +22,7 @@ from hamail.services.base import covers
 from hamail.services.companions import bind_mounts
 from hamail.services.companions.bind_mounts import CHANGED_BY_HAND, DATA
 from hamail.system import mounts, safe_walk
+from hamail.system.disk import RealDisk
 from hamail.system.stored_records import EssentialRecord, UnusableRecord
 
 RECORD = "record.json"
