@@ -132,7 +132,7 @@ def _why_not_needed_here(status: Status, plan: AdoptionPlan) -> list[str]:
     if silent:
         return [f"{name} does not answer, so it may have a newer log or run mail; switch it on" for name in silent]
     if not plan.survivors:
-        return ["no node has kept its state file; see /usr/share/doc/hamail/docs/11-emergencies.md"]
+        return ["no node has kept its state file; see /usr/share/doc/hamail/docs/reference/recovery.md"]
     # The adopters are the nodes that must adopt the log, so that a majority can vote again.
     adopters = node_reset.adopters(status.voters)
     if not adopters:

@@ -178,8 +178,7 @@ def check_downgrade(version: str) -> int:
         return 0
     print_lines(
         f"Version {version} is not installed: this cluster's log already follows the rules of {RELEASES[in_force]},",
-        "which older versions cannot read. Nothing was changed. "
-        "See /usr/share/doc/hamail/docs/12-upgrading-arriving-leaving.md",
+        "which older versions cannot read. Nothing was changed. See /usr/share/doc/hamail/docs/reference/migration.md",
     )
     return EXIT_TOO_OLD
 

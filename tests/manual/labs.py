@@ -84,16 +84,13 @@ def reset(lab: Lab, source: str) -> None:
 
 
 @contextmanager
-def _built_in(lab: Lab, name: str, arguments: tuple[str, ...], newcomer: bool) -> Iterator[None]:
-    if name == "server":
-        server(lab, *arguments)
-    else:
-        pair(lab, *arguments, newcomer=newcomer)
+def _own(lab: Lab, packages: tuple[str, ...], newcomer: bool) -> Iterator[None]:
+    pair(lab, *packages, newcomer=newcomer)
     yield
 
 
 def separate(lab: Lab, name: str, arguments: tuple[str, ...], newcomer: bool) -> AbstractContextManager[None]:
     """The lab of a `lab` step."""
-    if name in ("own", "server"):
-        return _built_in(lab, name, arguments, newcomer)
+    if name == "own":
+        return _own(lab, arguments, newcomer)
     return importlib.import_module(f"tests.manual_labs.{name}").up(lab, *arguments)

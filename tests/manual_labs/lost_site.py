@@ -23,7 +23,7 @@ def up(lab: Lab) -> Iterator[None]:
     n1 = lab.nodes["n1"]
     n1.run(f"echo Subject: before | doveadm save -u {USER}")
     n1.run(f"hamailctl far add {lab.addresses.v4('n4')} --yes", timeout_s=COMMAND_S)
-    until(lambda: "passed" in n1.run("hamailctl copies", check=False).stdout, "the far server is tested")
+    until(lambda: "passed" in n1.run("hamailctl copies", check=False).stdout, "its regular test has succeeded")
     for name in ("n3", "n2", "n1"):
         lab.cut(name)
     yield

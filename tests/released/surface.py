@@ -175,7 +175,7 @@ def json_values() -> Iterator[str]:
 
 
 def reason_codes() -> Iterator[str]:
-    yield from _first_cells(_page("reference/reasons"))
+    yield from json.loads((ROOT / "docs/reference/reasons.json").read_bytes())
 
 
 def doctor_checks() -> Iterator[str]:

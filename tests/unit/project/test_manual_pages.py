@@ -96,7 +96,7 @@ def test_commands_stand_in_console_blocks(page: Path):
 @each_page
 def test_the_labs_and_functions_of_a_page_exist(page: Path):
     for part in pages.read(page):
-        if part.lab not in ("pair", "bare", "own", "server"):
+        if part.lab not in ("pair", "bare", "own"):
             assert defines(part.lab, "up")
         for step in part.items:
             if isinstance(step, pages.Step) and step.name == "call":
