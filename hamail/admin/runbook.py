@@ -475,9 +475,9 @@ def _power_off_steps(spec: ClusterSpec, group: GroupSpec) -> Iterator[ProcedureS
                 what = f"switch it off with {device.name}"
                 if len(cuts) > 1:
                     what += f", plug {plug} ({number} of {len(cuts)}: it is off only when all are cut)"
-                yield ProcedureStep(f"If {node} is the other one: {what}", _power_off_command(device, plug), "off")
+                yield ProcedureStep(f"Only if {node} is lost: {what}", _power_off_command(device, plug), "off")
         if not devices:
-            yield ProcedureStep(f"If {node} is the other one: {SWITCH_OFF_BY_HAND}")
+            yield ProcedureStep(f"Only if {node} is lost: {SWITCH_OFF_BY_HAND}")
 
 
 def _power_off_command(device: FenceDeviceSpec, plug: str) -> str:

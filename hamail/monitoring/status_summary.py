@@ -28,6 +28,7 @@ from hamail.core.wording.render import (
 )
 from hamail.monitoring import unfinished_work
 from hamail.monitoring.alerts import clients, groups, majority, missing_spares, resources
+from hamail.monitoring.alerts.maintenance import step_to_end
 from hamail.monitoring.alerts.pending import adapt_advice_for_witness
 from hamail.monitoring.backup_summary import backup_details, compare_objectives
 from hamail.monitoring.far_copies import far_details
@@ -178,10 +179,9 @@ def headline(group: GroupView, status: Status) -> SummaryLine:
 
 def _state_line(group: GroupView, status: Status) -> SummaryLine:
     """Return a group's headline without its details. The first case that applies decides."""
-    for node in status.nodes:
-        if node.alive and group.name in manual_takeover.groups_taken_over(node.cause):
-            text = f"{group.name} was taken over by hand on {node.name}, and is not watched"
-            return SummaryLine(level=Level.CRITICAL, text=text)
+    if node := manual_takeover.node_in_takeover(status, group.name):
+        text = f"{group.name} was taken over by hand on {node}, and is not watched"
+        return SummaryLine(level=Level.CRITICAL, text=text)
     if not status.quorum and not majority.is_in_short_election(status):
         return SummaryLine(level=Level.CRITICAL, text=render_reason(majority.last_known_state(group, status)))
     own_cause = status.own_node and status.own_node.cause
@@ -561,7 +561,7 @@ def _maintenance_lines(status: Status, alerted: set[tuple[str, str]]) -> Iterato
         term = group.policy.maintenance if group.policy is not None else None
         if term is not None and ("maintenance-on-long", group.name) not in alerted:
             text = f"{group.name} is in maintenance{missing_spares.describe_duration_and_author(term, status)}"
-            yield SummaryLine(level=Level.NOTE, text=text, step=f"hamailctl maintenance off --group {group.name}")
+            yield SummaryLine(level=Level.NOTE, text=text, step=step_to_end(term, f"--group {group.name}"))
 
 
 def _restriction_lines(status: Status, alerted: set[tuple[str, str]]) -> Iterator[SummaryLine]:

@@ -215,7 +215,7 @@ class Lab:
         deadline_s = time.monotonic() + PDU_TIMEOUT_S
         while "listening" not in log.read_text():
             if server.poll() is not None or time.monotonic() > deadline_s:
-                raise LabError(f"the lab's {name} did not start:\n{log.read_text()}")
+                raise LabError(f"the lab's {name} did not start in time, or has ended:\n{log.read_text()}")
             time.sleep(0.01)
 
     # What is remembered

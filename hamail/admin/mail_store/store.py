@@ -15,6 +15,7 @@ from hamail.admin.procedure.exit_codes import CommandFailed, ExitCode
 from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.group_parts import GroupParts
+from hamail.core.model.manual_takeover import node_in_takeover
 from hamail.core.model.state import ClusterState
 from hamail.services import dovecot_commands
 from hamail.services.backup import activity
@@ -264,6 +265,8 @@ def _is_claimed_by_other(store: Store, point: Path) -> bool:
 def join_store(cluster: ControlClient, group: str) -> Store:
     """Open the group's store on this node, and have this process killed when the group stops here."""
     state = cluster.state()
+    if state.group(group).owner != local_node.own_name() and (node := node_in_takeover(cluster.status(), group)):
+        raise SetupError(f"{node} has taken {group} over by hand", "First run there: hamailctl takeover --end")
     open_store(state, group, local_node.own_name())
     join_group(group)
     return open_store(state, group, local_node.own_name())  # The group may have stopped before we joined it.

@@ -107,6 +107,8 @@ class GroupHold:
             raise SetupError(f"{self._me} cannot reach a majority of the cluster", hint)
         if rival := self._bans.rival():
             raise self._refusal_for(rival)
+        if self._me not in (servers := self._cluster.state().spec.groups[self._group].nodes):
+            raise SetupError(f"{self._me} never runs {self._group}", f"Run this on {' or '.join(servers)}")
         if not request_folder().is_dir():  # The executor creates it when it starts.
             raise SetupError("hamail-executor does not run", "See why: journalctl -u hamail-executor")
         if self.is_mounted_here():

@@ -28,6 +28,7 @@ from hamail.api.server.previews import (
     check_config_on_all_nodes,
     recheck_active_node,
     refuse_if_dissolved,
+    refuse_while_run_by_hand,
 )
 from hamail.core.model import api_requests as r
 from hamail.core.model import mailtest
@@ -220,6 +221,8 @@ class OrderHandlers:
             spec, problems, _, _ = await check_config_on_all_nodes(self._backend, body.source)
         group = getattr(body, "group", "")
         node = getattr(body, "node", "")
+        if isinstance(body, r.ScopedMaintenanceRequest):
+            refuse_while_run_by_hand(self._backend, group)
         await recheck_active_node(self._backend, row.preflight, group, node, RECENT_CHECK_S)
         if isinstance(body, r.NodeRequest):
             node_changes.validate_request(body)

@@ -157,7 +157,17 @@ def _refuse_if_in_manual_takeover(backend: Backend, ask: PreflightRequest) -> No
             takeovers += [(name, view.name) for name in manual_takeover.groups_taken_over(view.cause)]
     for name, node in takeovers:
         if node and (name == ask.group or node == ask.node):
-            raise http_server.refused(f"{node} has taken {name} over by hand", ("run there: hamailctl takeover --end",))
+            raise _refusal_for_takeover(node, name)
+
+
+def refuse_while_run_by_hand(backend: Backend, group: str) -> None:
+    """Raise ApiError while a node runs the group after `hamailctl takeover`. Its maintenance must not end then."""
+    if node := manual_takeover.node_in_takeover(backend.status(), group):
+        raise _refusal_for_takeover(node, group)
+
+
+def _refusal_for_takeover(node: str, group: str) -> Exception:
+    return http_server.refused(f"{node} has taken {group} over by hand", ("run there: hamailctl takeover --end",))
 
 
 async def check_config_on_all_nodes(

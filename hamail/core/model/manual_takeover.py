@@ -28,6 +28,11 @@ def groups_taken_over(cause: Reason | None) -> tuple[GroupName, ...]:
     return tuple(map(str, groups)) if isinstance(groups, tuple) else ()
 
 
+def node_in_takeover(status: Status, group: GroupName) -> NodeName | None:
+    """Return the live node whose heartbeats report that it has taken this group over by hand, or None."""
+    return next((node.name for node in status.nodes if node.alive and group in groups_taken_over(node.cause)), None)
+
+
 def taken_over_by(group: GroupState) -> NodeName | None:
     """Return the node that has taken this group over by hand, according to the log, or None."""
     if group.maintenance is None or group.maintenance.reason != MAINTENANCE_REASON:

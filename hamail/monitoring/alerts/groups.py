@@ -18,7 +18,7 @@ from hamail.core.wording.render import quote
 from hamail.monitoring.alerts import missing_spares
 from hamail.monitoring.alerts.copies import outdated_replica_alert
 from hamail.monitoring.alerts.kinds import make_alert
-from hamail.monitoring.alerts.maintenance import MAINTENANCE_PLAN, maintenance_off_options, maintenance_reason
+from hamail.monitoring.alerts.maintenance import MAINTENANCE_PLAN, maintenance_reason, step_to_end_for
 from hamail.monitoring.alerts.nodes import confirm_off_step, describe_fence_failure
 from hamail.monitoring.alerts.resources import resource_alerts
 
@@ -73,7 +73,7 @@ def group_down_alert(group: GroupView, status: Status) -> Alert | None:
     """Return an alert that explains why the group is down or probably down, or None if no such alert applies."""
     name = group.name
     owner = group.owner or "nobody"
-    if any(node.alive and name in manual_takeover.groups_taken_over(node.cause) for node in status.nodes):
+    if manual_takeover.node_in_takeover(status, name):
         return None  # An administrator has taken the group over by hand. A separate alert reports that.
     if group.phase is Phase.BLOCKED:
         because = group.cause.values.get("because") if group.cause else None
@@ -244,7 +244,7 @@ def _down_in_maintenance_alert(group: GroupView, status: Status) -> Alert:
     name = group.name
     impact = ""
     why = DOWN_TEXTS.get(group.phase, DOWN_TEXTS[Phase.IDLE])[0].format(group=name, owner=group.owner)
-    command = f"hamailctl maintenance off {maintenance_off_options(group, status)}"
+    command = step_to_end_for(group, status)
     if keep := manual_takeover.node_kept_by_dissolve(status):
         impact = f"{name} is no longer watched"
         why = f"{keep} has left the cluster to run {name} alone"

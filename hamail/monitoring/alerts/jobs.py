@@ -23,7 +23,7 @@ from hamail.monitoring.alerts import thresholds
 from hamail.monitoring.alerts.backup_reports import doubtful_report_alerts, first_backup_alerts, last_report_is_doubtful
 from hamail.monitoring.alerts.kinds import make_alert
 from hamail.monitoring.alerts.lost_mail import lost_mail_alerts
-from hamail.monitoring.alerts.maintenance import maintenance_off_options
+from hamail.monitoring.alerts.maintenance import step_to_end_for
 from hamail.monitoring.far_copies import far_alerts
 from hamail.system.text.shell import shell_words
 
@@ -122,7 +122,7 @@ def _with_obstacle(alert: Alert, group: GroupView, status: Status) -> Alert:
     is_group_in_maintenance = group.policy and group.policy.maintenance
     if status.maintenance.on or is_group_in_maintenance or is_owner_in_maintenance:
         plan = "hamail runs no job during maintenance"
-        step = f"hamailctl maintenance off {maintenance_off_options(group, status)}"
+        step = step_to_end_for(group, status)
     elif group.phase is not Phase.ACTIVE:
         plan = f"hamail runs no job while {group.name} is down"
         step = f"hamailctl {'start' if group.stopped else 'why'} {group.name}"

@@ -86,7 +86,7 @@ KINDS: dict[str, AlertKind] = {
         about="node",
         meaning="the node has taken over by hand: nothing is restarted or moved, and after a reboot mail stays down",
         impact="mail would stay down after a failure or a reboot of {subject}",
-        plan="hamail restarts and moves nothing until the takeover is ended",
+        plan="hamail restarts, moves and backs up nothing until the takeover is ended",
         step="on {subject}, once there is a majority, run hamailctl takeover --end",
     ),
     "no-majority": AlertKind(
@@ -159,7 +159,7 @@ KINDS: dict[str, AlertKind] = {
         meaning="a critical resource has failed, and hamail does not act because of maintenance",
         impact="{subject} runs on {node} without {resource}",
         plan="hamail does not act during maintenance",
-        step="repair {resource} on {node}; to let hamail do that, run hamailctl maintenance off {scope}",
+        step="repair {resource} on {node}; to let hamail do that, run {command}",
     ),
     "clients-not-served": AlertKind(
         severity=Severity.CRITICAL,

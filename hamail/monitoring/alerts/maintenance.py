@@ -7,6 +7,7 @@ dead-man's switch, which normally stops a group when its node loses contact with
 from collections.abc import Iterator
 
 from hamail.core.model.alerts import Alert
+from hamail.core.model.manual_takeover import MAINTENANCE_REASON
 from hamail.core.model.reason import Text
 from hamail.core.model.state import Maintenance, TimedSetting
 from hamail.core.model.status import GroupView, Status
@@ -24,14 +25,20 @@ def maintenance_reason(group: GroupView) -> Text:
     return group.policy.hands_off_cause or group.policy.hands_off
 
 
-def maintenance_off_options(group: GroupView, status: Status) -> str:
-    """Return the options of `hamailctl maintenance off` that end the maintenance covering this group."""
-    in_group = group.policy is not None and group.policy.maintenance is not None
+def step_to_end(setting: TimedSetting | Maintenance | None, *options: str) -> str:
+    """Return the advice for ending one maintenance. `options` are those of `hamailctl maintenance off` for it."""
+    if setting is not None and setting.reason == MAINTENANCE_REASON:  # The group may be running there.
+        return f"on {setting.actor}, run hamailctl takeover --end"
+    return " ".join(("hamailctl maintenance off", *options))
+
+
+def step_to_end_for(group: GroupView, status: Status) -> str:
+    """Return the advice for ending the maintenance that covers this group."""
     if status.maintenance.on:
-        return ""
-    if in_group:
-        return f"--group {group.name}"
-    return f"--node {group.owner}"
+        return step_to_end(status.maintenance)
+    if group.policy is not None and group.policy.maintenance is not None:
+        return step_to_end(group.policy.maintenance, f"--group {group.name}")
+    return step_to_end(None, f"--node {group.owner}")
 
 
 def maintenance_alerts(status: Status) -> Iterator[Alert]:
@@ -49,7 +56,7 @@ def maintenance_alerts(status: Status) -> Iterator[Alert]:
     for subject, scope, setting in in_maintenance:
         if status.at_ms - setting.since_ms >= MAINTENANCE_LONG_MS:
             why = f"{subject} is in maintenance{describe_duration_and_author(setting, status)}"
-            yield make_alert("maintenance-on-long", subject, why, scope=scope)
+            yield make_alert("maintenance-on-long", subject, why, step=step_to_end(setting, scope))
     if not status.maintenance.on:
         absent_nodes = {node.name for node in status.nodes if not node.joined or node.left is not None}
         for node_name in status.maintenance.suspended:

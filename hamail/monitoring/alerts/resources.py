@@ -17,7 +17,7 @@ from hamail.core.model.status import GroupView, Status
 from hamail.core.wording.render import quote
 from hamail.monitoring.alerts import clients
 from hamail.monitoring.alerts.kinds import make_alert
-from hamail.monitoring.alerts.maintenance import MAINTENANCE_PLAN, maintenance_off_options, maintenance_reason
+from hamail.monitoring.alerts.maintenance import MAINTENANCE_PLAN, maintenance_reason, step_to_end_for
 
 FAILED_STATES = ("failed", "down")
 # The alerts about resources that do not run, the worst first.
@@ -160,7 +160,7 @@ def _failed_resource_alerts(group: GroupView, owner: str, status: Status) -> Ite
         plan=MAINTENANCE_PLAN if maintenance else "",
         node=owner,
         resource=_join_names(broken),
-        scope=maintenance_off_options(group, status),
+        command=step_to_end_for(group, status),
     )
 
 

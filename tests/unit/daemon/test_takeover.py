@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from hamail.api.client import ControlClient, RequestRefused
+from hamail.core.model.api_requests import ScopedMaintenanceRequest
 from hamail.core.model.base import FIRST_MANUAL_EPOCH
 from hamail.core.model.manual_takeover import API_PATH, RECORD_FILE, TakeoverPlan, TakeoverProgress, TakeoverRequest
 from hamail.daemon.manual_takeover import ManualTakeover
@@ -59,6 +60,10 @@ async def test_it_outlasts_a_restart_and_ends_only_once_the_log_has_it(world: Wo
     witness = await world.boot("n3")
     await world.until(lambda: witness.engine.state.group("mail").maintenance is not None)
     assert world.active == {"n2"}
+    for name in ("n2", "n3"):
+        client = ControlClient(world.root / name / "control.sock")
+        with pytest.raises(RequestRefused):
+            await asyncio.to_thread(client.send_order, ScopedMaintenanceRequest(on=False, group="mail"))
     assert not (await ask(world, "end")).groups
 
 

@@ -24,6 +24,7 @@ from hamail.core.model.unfinished_work import (
 )
 from hamail.daemon.watch.work_reports import WorkReports
 from hamail.monitoring import unfinished_work
+from hamail.monitoring.alerts.maintenance import MAINTENANCE_LONG_MS
 from hamail.monitoring.alerts.pending import pending_alerts
 from hamail.monitoring.status_summary import Level, summarize
 from hamail.system import work_records
@@ -107,6 +108,17 @@ def test_a_takeover_is_unfinished_only_once_its_end_has_begun():
     assert steps(seen(state))[0] == "hamailctl takeover --end"
     by_hand = {"n1": {"cause": Reason("unready.taken_over", {"groups": ("mail",)})}}
     assert seen(state, nodes=by_hand).unfinished == ()
+
+
+@pytest.mark.parametrize("age_ms", [0, MAINTENANCE_LONG_MS])
+@pytest.mark.parametrize("n1", [{"cause": Reason("unready.taken_over", {"groups": ("mail",)})}, SILENT])
+def test_nobody_is_advised_to_end_the_maintenance_of_a_takeover(age_ms, n1):
+    setting = TimedSetting(since=1, since_ms=T0 - age_ms, actor="n1", reason=MAINTENANCE_REASON)
+    policy = PolicyView(restarts="", maintenance=setting, hands_off="maintenance")
+    now = seen(state_with(maintenance=setting), nodes={"n1": n1}, policy=policy)
+    advice = [*steps(now), *(alert.next_step for alert in now.alerts)]
+    assert any("takeover --end" in step for step in advice)
+    assert not any("maintenance off" in step for step in advice)
 
 
 def test_an_administrators_restrictions_are_no_work():

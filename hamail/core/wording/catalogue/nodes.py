@@ -151,7 +151,7 @@ WORDING = {
     "minority.missing": "{node} has no majority, because it cannot reach {nodes:series}",
     "minority.switch_on": (
         "switch on {nodes:or} ({count} enough); if they are on, check the network; "
-        "only if they are destroyed, follow 'Manual takeover' in hamailctl runbook"
+        "only if none can come back soon, follow 'Manual takeover' in hamailctl runbook"
     ),
     "minority.rejoining": "{node} has no majority, because {nodes:series} cannot vote after the loss of the state file",
     "minority.adopt": (
