@@ -9,13 +9,16 @@ import pytest
 
 from hamail.admin.mail_store import room, store
 from hamail.admin.mail_store.user_list import all_accounts
+from hamail.admin.procedure.hold import GroupHold
+from hamail.core.model.manual_takeover import UNREADY_CODE
+from hamail.core.model.reason import Reason
 from hamail.services.dovecot.mailboxes import users
 from hamail.services.dovecot.mailboxes.users import Dovecot
 from hamail.services.dovecot.settings import ConfigBlock
 from hamail.services.storage_safety import claim_file
 from hamail.system.programs import ProgramError
 from hamail.system.trusted_files import Untrusted
-from tests.unit.disaster_recovery.backup.pair import REFUSED, USAGE, Pair, exit_code
+from tests.unit.disaster_recovery.backup.pair import REFUSED, USAGE, Pair, exit_code, failure_of
 
 GIB = 1 << 30
 
@@ -33,6 +36,20 @@ def test_the_store_opens_only_on_the_active_node_and_while_it_is_mounted(pair, m
     assert opens(pair) and not opens(pair, "n2")
     monkeypatch.setattr(store, "mounted_at", lambda _: None)
     assert not opens(pair)
+
+
+def test_after_a_takeover_by_hand_nobody_is_sent_to_the_lost_server(pair, monkeypatch):
+    taking = SimpleNamespace(name="n2", alive=True, cause=Reason(UNREADY_CODE, {"groups": ("mail",)}))
+    monkeypatch.setattr(pair.cluster, "status", lambda: SimpleNamespace(nodes=[taking]))
+    monkeypatch.setattr(store.local_node, "own_name", lambda: "n2")
+    error = failure_of(lambda: store.join_store(pair.cluster, "mail"))
+    assert "n1" not in error.reason and "takeover --end" in error.hint
+
+
+def test_a_witness_that_is_to_hold_the_mail_names_the_mail_servers(pair, monkeypatch):
+    monkeypatch.setattr(store.local_node, "own_name", lambda: "n3")
+    error = failure_of(GroupHold(Mock(cluster=pair.cluster), "mail").check)
+    assert "n1" in error.hint and "n2" in error.hint
 
 
 @pytest.mark.parametrize(("cluster", "group"), [("example", "mail"), ("example", "lists"), ("other", "mail")])
