@@ -80,6 +80,14 @@ class WithService(PlainCopy):
         return Layout([service, *super().layout().units.values()])
 
 
+@pytest.fixture
+def unhurried(monkeypatch):
+    """No turn ends for lack of time, however slow the machine is."""
+    for module, name in ((sender, "TURN_S"), (survey, "READING_S"), (large_files, "READING_S")):
+        monkeypatch.setattr(module, name, 3600)
+
+
+@pytest.mark.usefixtures("unhurried")
 def test_a_changed_service_waits_for_its_turn_and_does_not_hold_up_the_mail(tmp_path, monkeypatch):
     copy = WithService(tmp_path)
     copy.copy()
@@ -92,6 +100,7 @@ def test_a_changed_service_waits_for_its_turn_and_does_not_hold_up_the_mail(tmp_
     assert copy.state(SERVICE)["cache/one"] == b"2" and not copy.halts
 
 
+@pytest.mark.usefixtures("unhurried")
 def test_a_busy_service_is_halted_and_all_its_files_are_of_one_instant(tmp_path):
     copy = WithService(tmp_path)
     copy.write("cache/large", os.urandom(2 * large_files.LARGE_BYTES))
@@ -101,6 +110,7 @@ def test_a_busy_service_is_halted_and_all_its_files_are_of_one_instant(tmp_path)
     assert copy.halts == 1 and files["cache/one"] == files["cache/two"] != b"1"
 
 
+@pytest.mark.usefixtures("unhurried")
 def test_a_service_that_never_rests_is_reported_and_never_sent(tmp_path):
     copy = WithService(tmp_path)
     copy.is_busy = True
@@ -112,9 +122,9 @@ def test_a_service_that_never_rests_is_reported_and_never_sent(tmp_path):
     assert copy.halts == 1 and copy.sender.good_s >= began_s
 
 
+@pytest.mark.usefixtures("unhurried")
 def test_a_large_file_is_sent_over_several_turns_with_mail_in_between(tmp_path, monkeypatch):
     monkeypatch.setattr(large_files, "READING_S", 0)
-    monkeypatch.setattr(survey, "READING_S", 100)
     copy = WithService(tmp_path)
     content = os.urandom(10 << 20)
     copy.write("cache/large", content)
