@@ -29,7 +29,6 @@ EXCEPTIONS = {
     "admin/sync/trial.py": A_MESSAGE,
     "cli/commands/incident.py": FOR_PEOPLE,
     "cli/commands/plan.py": FOR_PEOPLE,
-    "disaster_recovery/backup/repositories/repository.py": "It keeps copies of the manifests that are inside restic.",
     "disaster_recovery/far_copy/containers/services.py": OF_DOCKER,
     "disaster_recovery/restore/all_mail/carry_over.py": A_LOG,
     "monitoring/notify/send.py": A_MESSAGE,
