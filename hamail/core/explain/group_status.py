@@ -140,9 +140,12 @@ def _copy_view(state: ClusterState, facts: Facts, group: GroupName, resource: Re
     def heard(name: NodeName | None) -> CopyReport | None:
         return placement.copy_report(facts, group, resource, name) if name and facts.node(name).alive else None
 
-    group_state, report = state.group(group), heard(node)
-    recorded, primary = group_state.copies.get(resource, {}).get(node), heard(group_state.owner)
-    copy, peer = recorded or CopyRecord(), primary.peers.get(node) if primary is not None else None
+    group_state = state.group(group)
+    report = heard(node)
+    recorded = group_state.copies.get(resource, {}).get(node)
+    primary = heard(group_state.owner)
+    copy = recorded or CopyRecord()
+    peer = primary.peers.get(node) if primary is not None else None
     cause = _copy_condition(group, resource, node, recorded, report, peer)
     return CopyView(
         resource=resource,
@@ -204,7 +207,8 @@ def why_stopped(state: ClusterState, group: GroupName) -> Reason | None:
 
 def pending_changes(state: ClusterState, group: GroupName) -> Reason | None:
     """Describe the resources of the group that do not yet run as configured."""
-    group_state, configured = state.group(group), state.spec.groups[group].resources
+    group_state = state.group(group)
+    configured = state.spec.groups[group].resources
     if group_state.changes is None or not (
         names := resource_changes.pending_changes(group_state.changes.running, configured)
     ):
@@ -228,8 +232,10 @@ def change_and_placement_reasons(state: ClusterState, facts: Facts, group: Group
     """Yield the lines of `hamailctl why` about pending changes and placement preferences."""
     if why := pending_changes(state, group):
         yield reason("why.changes", why=why)
-    spec, owner = state.spec, state.group(group).owner
-    strict, apart = placement_vetoes.incompatible_groups(spec, group), placement_vetoes.groups_to_avoid(spec, group)
+    spec = state.spec
+    owner = state.group(group).owner
+    strict = placement_vetoes.incompatible_groups(spec, group)
+    apart = placement_vetoes.groups_to_avoid(spec, group)
     if group not in spec.placement and not apart:
         return
     yield reason("why.preference", nodes=tuple(placement_vetoes.preferred_nodes(spec, state.group, group)))
@@ -259,7 +265,8 @@ def _restart_limit(spec: GroupSpec) -> str:
 
 def describe_ongoing_repairs(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ...]:
     """Describe what hamail is doing about each problem of an active group."""
-    group_state, spec = state.group(group), state.spec.groups[group]
+    group_state = state.group(group)
+    spec = state.spec.groups[group]
     if group_state.owner is None or group_state.phase is not Phase.ACTIVE or not facts.node(group_state.owner).alive:
         return ()
     repairs = []
@@ -303,12 +310,11 @@ def candidate_views(state: ClusterState, facts: Facts, name: GroupName) -> tuple
 
 def policy_view(state: ClusterState, name: GroupName, at_ms: int, facts: Facts | None = None) -> PolicyView:
     """Return the group's failure policy with its current counts, for `hamailctl status`."""
-    spec, group_state = state.spec.groups[name], state.group(name)
+    spec = state.spec.groups[name]
+    group_state = state.group(name)
     reached_limit = failure_policy.exhausted_limit(spec, group_state, at_ms)
-    used_up, maintenance = (
-        failure_policy.limit_reached_reason(name, reached_limit) if reached_limit else None,
-        placement_vetoes.maintenance_reason(state, name),
-    )
+    used_up = failure_policy.limit_reached_reason(name, reached_limit) if reached_limit else None
+    maintenance = placement_vetoes.maintenance_reason(state, name)
     steps = describe_ongoing_repairs(state, facts, name) if facts else ()
     return PolicyView(
         restarts=_restart_limit(spec),

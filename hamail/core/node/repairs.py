@@ -97,7 +97,8 @@ class GiveUpPolicy:
 
     def is_due(self, notice: a.ResourceFailed) -> bool:
         """True if it is time to give up: the resource is still down after `give_up_after` and enough restarts."""
-        spec, outage = self.ctx.state.spec.groups.get(notice.group), self._outage(notice)
+        spec = self.ctx.state.spec.groups.get(notice.group)
+        outage = self._outage(notice)
         if spec is None or not spec.give_up_ms or outage is None or outage.tries < TRIES_MIN:
             return False
         return (
@@ -118,12 +119,14 @@ class GiveUpPolicy:
         outage = self._outage(n)
         if outage is not None and self.is_due(n):
             # It is time to give up, or hamail already has. But a newly able node makes another try worthwhile.
-            previously_able, outage.able_nodes = outage.able_nodes, self._able_nodes(n.group)
+            previously_able = outage.able_nodes
+            outage.able_nodes = self._able_nodes(n.group)
             if previously_able is not None and outage.able_nodes - previously_able:
                 self.resume(n.group)
         elif outage is not None and outage.able_nodes is not None:
             # hamail had given up on the resource, but `give_up_after` has been raised since. So resume the repairs.
-            outage.able_nodes, outage.resumed = None, True
+            outage.able_nodes = None
+            outage.resumed = True
         self._publish(n, given_up=self.is_due(n))
         return self.is_due(n)
 
@@ -134,11 +137,13 @@ class GiveUpPolicy:
         """
         if (outage := self._outage(notice)) is None:
             return False
-        resumed, outage.resumed = outage.resumed, False
+        resumed = outage.resumed
+        outage.resumed = False
         return resumed
 
     def _able_nodes(self, group: GroupName) -> set[tuple[NodeName, LogIndex]]:
-        state, facts = self.ctx.state, self.ctx.facts()
+        state = self.ctx.state
+        facts = self.ctx.facts()
         others = (node for node in state.spec.groups[group].nodes if node != self.ctx.me)
         return {
             (node, state.node(node).incarnation_index)
@@ -282,7 +287,8 @@ class RepairManager:
         """If the primary's own disk has failed and it runs from another node's disk, move the group as soon as that is
         allowed. No local restart is tried.
         """
-        ctx, group_state = self.ctx, self.ctx.state.group(group)
+        ctx = self.ctx
+        group_state = self.ctx.state.group(group)
         if (group_state.epoch, group_state.phase) != (epoch, Phase.ACTIVE) or self.reports.has_pending(group, epoch):
             return
         for resource, copy in replica_eligibility.copies_on(group_state, ctx.me).items():
@@ -302,7 +308,8 @@ class RepairManager:
     def _restart_count(self, key: tuple[GroupName, ResourceName]) -> int:
         """Return the resource's restarts within the configured time window, including those by an earlier hamaild."""
         ctx = self.ctx
-        spec, group_state = ctx.state.spec.groups[key[0]], ctx.state.group(key[0])
+        spec = ctx.state.spec.groups[key[0]]
+        group_state = ctx.state.group(key[0])
         return max(
             len(self._recent_restarts(key)),
             failure_policy.restart_counts(spec, group_state, ctx.me, ctx.at_ms).get(key[1], 0),
@@ -333,11 +340,13 @@ class RepairManager:
 
     def _record_why_group_stays(self, notice: a.ResourceFailed, stay: StayReason) -> None:
         """Record once in the history that the failure policy keeps the group from moving."""
-        ctx, key = self.ctx, (notice.group, notice.resource)
+        ctx = self.ctx
+        key = (notice.group, notice.resource)
         if not stay.kind or self._recorded_stay_reasons.get(key) == stay.kind:
             return
         self._recorded_stay_reasons[key] = stay.kind
-        patience_ms, give_up_ms = self._move_delay_ms(notice), ctx.state.spec.groups[notice.group].give_up_ms
+        patience_ms = self._move_delay_ms(notice)
+        give_up_ms = ctx.state.spec.groups[notice.group].give_up_ms
         sentence = reason(
             "repair.held",
             group=notice.group,
@@ -364,7 +373,8 @@ class RepairManager:
 
         A pause applies only if the group cannot move, and the failure is fatal or the restart limit is reached.
         """
-        spec, recent = self.ctx.state.spec.groups.get(notice.group), self._recent_restarts(key)
+        spec = self.ctx.state.spec.groups.get(notice.group)
+        recent = self._recent_restarts(key)
         is_below_limit = spec is not None and self._restart_count(key) < spec.restarts and not notice.fatal
         if spec is None or not recent or is_below_limit or _was_stopped_by_others(notice) or not self._why_stay(notice):
             return True
@@ -374,7 +384,8 @@ class RepairManager:
 
     def _repair(self, n: a.ResourceFailed) -> None:
         """Restart the failed resource, or request a failover if the failure policy calls for one."""
-        ctx, key = self.ctx, (n.group, n.resource)
+        ctx = self.ctx
+        key = (n.group, n.resource)
         spec = ctx.state.spec.groups.get(n.group)
         if spec is None:
             return
@@ -386,7 +397,9 @@ class RepairManager:
             self._uncounted.add(key)
             self._restart(n)
             return
-        recent, count, stay_reason = self._recent_restarts(key), self._restart_count(key), self._why_stay(n)
+        recent = self._recent_restarts(key)
+        count = self._restart_count(key)
+        stay_reason = self._why_stay(n)
         resumed = self.giving_up.take_resumed_flag(n)
         decision = group_actions.decide_repair(spec, count, n.fatal, stay_reason is None and not resumed)
         if stay_reason is not None and (n.fatal or count >= spec.restarts):
@@ -411,7 +424,8 @@ class RepairManager:
         )
 
     def _request_failover(self, notice: a.ResourceFailed, why: Reason) -> None:
-        ctx, down_ms = self.ctx, self.giving_up.down_ms(notice)
+        ctx = self.ctx
+        down_ms = self.giving_up.down_ms(notice)
         detail = reason("repair.given_up", failure=_why_failed(notice), why=why, down_ms=down_ms)
         failed = c.GroupFailed(
             at_ms=ctx.at_ms,
@@ -427,8 +441,10 @@ class RepairManager:
 
     def _on_auto_restarted(self, notice: a.ResourceRestarted) -> None:
         """Count a restart by systemd towards the restart limit, so that repeated crashes move the group."""
-        ctx, key = self.ctx, (notice.group, notice.resource)
-        status, spec = self.host.held.get(notice.group), ctx.state.spec.groups.get(notice.group)
+        ctx = self.ctx
+        key = (notice.group, notice.resource)
+        status = self.host.held.get(notice.group)
+        spec = ctx.state.spec.groups.get(notice.group)
         if spec is None or status is None or (status.epoch, status.state) != (notice.epoch, "up"):
             return
         failure = a.ResourceFailed(
@@ -491,7 +507,8 @@ class RepairManager:
         self._report_restart(notice)
 
     def _report_restart(self, notice: a.ResourceRestarted) -> None:
-        ctx, key = self.ctx, (notice.group, notice.resource)
+        ctx = self.ctx
+        key = (notice.group, notice.resource)
         done = c.RestartedInPlace(
             at_ms=ctx.at_ms,
             group=notice.group,

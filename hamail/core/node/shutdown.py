@@ -27,7 +27,9 @@ def better_coordinator(ctx: EngineContext) -> NodeName | None:
     Another node is better if this one runs a group or is leaving, or if it still hears a peer that this node has lost.
     Witnesses are preferred.
     """
-    members, now_ns, timings = ctx.members, ctx.now_ns, ctx.timings
+    members = ctx.members
+    now_ns = ctx.now_ns
+    timings = ctx.timings
     missed = ctx.missed_nodes()
     should_step_down = ctx.state.node(ctx.me).left is not None or any(
         group_state.owner == ctx.me for group_state in ctx.state.groups.values()
@@ -98,7 +100,9 @@ class PlannedShutdown:
         is_in_maintenance = self.maintenance.suspended and self.ctx.state.maintenance.on
         services_keep_running = how == STOP_HAMAIL_ONLY and (is_in_maintenance or self._is_single)
         if not self.how and not services_keep_running and not self._is_starting_up():
-            self.how, self._since_ns, self._done_ns = how, None, None
+            self.how = how
+            self._since_ns = None
+            self._done_ns = None
             self.ctx.request_tick()
 
     @property
@@ -111,7 +115,8 @@ class PlannedShutdown:
 
         Also move groups away from a bad disk, and withdraw the announcement of a shutdown that did not happen.
         """
-        host, ctx = self.host, self.ctx
+        host = self.host
+        ctx = self.ctx
         if self._since_ns is None:
             self._since_ns = ctx.now_ns
         if ctx.stalled_ms >= DISK_LATE_MS:
@@ -188,7 +193,8 @@ class PlannedShutdown:
 
     def why_shutdown_waits(self) -> str:
         """Return what the shutdown must still wait for, or ""."""
-        host, ctx = self.host, self.ctx
+        host = self.host
+        ctx = self.ctx
         if not self.how:
             return "hamaild has just started" if self._is_starting_up() and not self._is_single else ""
         if stopping := [name for name, status in sorted(host.held.items()) if status.state != "stop_failed"]:

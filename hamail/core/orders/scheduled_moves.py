@@ -20,7 +20,8 @@ from hamail.core.state.changes import failure_records
 
 def more_preferred_nodes(state: ClusterState, group: GroupName) -> list[NodeName]:
     """Return the nodes that the group prefers over the node where it runs now, best first."""
-    group_state, order = state.group(group), placement_vetoes.preferred_nodes(state.spec, state.group, group)
+    group_state = state.group(group)
+    order = placement_vetoes.preferred_nodes(state.spec, state.group, group)
     return (
         order[: order.index(group_state.owner)]
         if group_state.phase is Phase.ACTIVE and group_state.owner in order
@@ -81,10 +82,8 @@ def _why_failback_waits(
     state: ClusterState, facts: Facts, t: Timings, group: GroupName, node: NodeName
 ) -> Reason | None:
     """Return why the group may not move back to `node` yet, or None if it may."""
-    preference, steady_ms = (
-        placement_vetoes.placement_preferences(state.spec, group),
-        facts.steady_ms.get((group, node)),
-    )
+    preference = placement_vetoes.placement_preferences(state.spec, group)
+    steady_ms = facts.steady_ms.get((group, node))
     if why := why_unready_for_failback(state, facts, group, node):
         return reason("failback.unready", node=node, why=why)
     if steady_ms is None or steady_ms < preference.failback_after_ms:
@@ -125,14 +124,16 @@ def failback_outlook(
 
     If `facts` and `t` are given, also describe what delays that move.
     """
-    better, preference = more_preferred_nodes(state, group), placement_vetoes.placement_preferences(state.spec, group)
+    better = more_preferred_nodes(state, group)
+    preference = placement_vetoes.placement_preferences(state.spec, group)
     if not better:
         return None
     if not preference.failback:
         return reason("failback.off", group=group, node=better[0])
     if why := failure_records.failback_obstacle(group, state.group(group)):
         return why
-    node, waits = better[0], None
+    node = better[0]
+    waits = None
     if facts is not None and t is not None:
         node = _best_ready_node(state, facts, group) or node
         waits = placement_vetoes.maintenance_reason(state, group) or _why_failback_waits(state, facts, t, group, node)

@@ -29,7 +29,8 @@ T = TypeVar("T")
 
 # The first byte of a PySyncObj log entry, which gives the entry's type. hamail refuses the other two types, MEMBERSHIP
 # (2) and VERSION (3).
-REGULAR, NO_OP = b"\x00", b"\x01"
+REGULAR = b"\x00"
+NO_OP = b"\x01"
 # The msgpack marker for an array of four items. An encoded `Proposal` starts with this byte if it omits its fifth
 # field, `voters`.
 _FOUR_FIELDS = 0x94
@@ -228,14 +229,16 @@ def _check_entries(body: AppendEntries) -> None:
         raise CodecError(f"{len(body.entries)} entries in one message are over the limit of {MAX_ENTRIES}")
     if body.previous_term > body.term:
         raise CodecError("the previous entry is of a later term than the message")
-    index, term = body.previous_index, body.previous_term
+    index = body.previous_index
+    term = body.previous_term
     for entry in body.entries:
         if entry.index != index + 1:
             raise CodecError(f"entry {entry.index} follows entry {index}")
         if not term <= entry.term <= body.term:
             raise CodecError(f"entry {entry.index} has term {entry.term} between {term} and {body.term}")
         validate_log_command(entry.command)
-        index, term = entry.index, entry.term
+        index = entry.index
+        term = entry.term
 
 
 def validate_log_command(command: bytes) -> None:

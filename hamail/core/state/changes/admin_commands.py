@@ -177,7 +177,8 @@ def apply_config(tx: Transaction, command: c.ApplyConfig) -> None:
         tx.revisions = trim_revisions((*tx.revisions, current))
     else:
         tx.edition = max(tx.edition, min(command.edition, EDITION))
-    before, tx.spec = tx.spec, command.spec.with_non_voters(tx.spec.joining)
+    before = tx.spec
+    tx.spec = command.spec.with_non_voters(tx.spec.joining)
     tx.config = ConfigRevision(
         revision=current.revision + 1,
         index=tx.index,
@@ -268,5 +269,6 @@ def annotate(tx: Transaction, command: c.Annotate) -> None:
         actor, note = ("", "") if command.actor == "hamail" else (command.actor, command.reason)
         kind = command.event or "note"
         level = Severity.WARNING if kind in ("node", "policy", "trouble") else Severity.INFO
-        group, node = command.group, command.node
+        group = command.group
+        node = command.node
         tx.event(kind, command.sentence, group=group, node=node, actor=actor, reason=note, severity=level)

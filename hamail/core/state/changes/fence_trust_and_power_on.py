@@ -48,7 +48,8 @@ def recent_power_ons(times: tuple[int, ...], at_ms: int) -> int:
 
 def why_needs_manual_power_on(spec: ClusterSpec, node: NodeState, target: NodeName, at_ms: int) -> Reason | None:
     """Return why an administrator must switch the node on again, or None if hamail does so automatically."""
-    last_fence, manual_step = node.cut, reason("remedy.fence_on", node=target)
+    last_fence = node.cut
+    manual_step = reason("remedy.fence_on", node=target)
     if last_fence is None or last_fence.since < node.joined_at:
         return reason("power.not_fenced", node=target)
     if not last_fence.devices:
@@ -98,8 +99,10 @@ def fence_device_reported(tx: Transaction, command: log_commands.FenceDeviceRepo
 
     A report of "off" ends the trust in that device, so the proof of the node's stop is chosen again.
     """
-    target, name = command.target, command.device
-    node, device = require_node(tx, target), tx.spec.fencing.get(name)
+    target = command.target
+    name = command.device
+    node = require_node(tx, target)
+    device = tx.spec.fencing.get(name)
     if device is None or command.node not in tx.spec.fence_executors(device, target) or target not in device.targets:
         raise Rejected(reason("refused.may_not_ask_device", by=command.node, device=name, node=target))
     # `said` keeps each device's last report on the node. `command.fence` is not 0 if the node has kept running after a
@@ -174,7 +177,8 @@ def _choose_proof_of_stop_again(tx: Transaction, target: NodeName, why: Text = "
 
 def watchdog_reported(tx: Transaction, command: log_commands.WatchdogReported) -> None:
     """Record that a node's watchdog has become armed or disarmed."""
-    target, armed = command.target, command.armed
+    target = command.target
+    armed = command.armed
     node = require_node(tx, target)
     if command.life != node.incarnation_index or node.incarnation is None:
         raise Rejected(reason("refused.other_incarnation", node=target))

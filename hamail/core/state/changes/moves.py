@@ -31,7 +31,8 @@ SCHEDULE_AHEAD_MS_MAX = 90 * 86_400_000
 
 def request_switchover(tx: Transaction, command: c.RequestSwitchover) -> None:
     """Begin a switchover of the group to the command's target. If the group runs, its owner must now stop it."""
-    name, target = command.group, command.target
+    name = command.group
+    target = command.target
     if name not in tx.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
     require_node(tx, target)
@@ -63,12 +64,14 @@ def request_switchover(tx: Transaction, command: c.RequestSwitchover) -> None:
 
 def _open_move_for_clients(tx: Transaction, command: c.RequestSwitchover, why: Reason) -> None:
     """Begin a move away from a node on which clients are not served. It counts as a failure and as a failover."""
-    name, group_state = command.group, tx.group(command.group)
+    name = command.group
+    group_state = tx.group(command.group)
     if group_state.phase is not Phase.ACTIVE or group_state.owner is None:
         raise Rejected(reason("refused.group_busy", group=name, phase=group_state.phase))
     # `back` is set if the group returns to the node that a switchover has just taken it from.
     if why.values.get("back"):
-        what, detail = why.values.get("what"), why.values.get("detail")
+        what = why.values.get("what")
+        detail = why.values.get("detail")
         undone = reason(
             "clients.not_served", group=name, node=group_state.owner, source=command.target, what=what, detail=detail
         )
@@ -104,7 +107,8 @@ def ordered_by_reason(command: c.Command) -> Reason:
 
 def request_failover(tx: Transaction, command: c.RequestFailover) -> None:
     """Treat the owner as lost at an administrator's request. The usual proof that it has stopped is still required."""
-    name, target = command.group, command.target
+    name = command.group
+    target = command.target
     if name not in tx.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
     group_state = tx.group(name)
@@ -143,7 +147,8 @@ def why_stop_unprovable(tx: Transaction, group: GroupName, owner: NodeName) -> R
 
 
 def schedule_switchover(tx: Transaction, command: c.ScheduleSwitchover) -> None:
-    name, target = command.group, command.target
+    name = command.group
+    target = command.target
     if name not in tx.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
     if target is not None and configuration_veto(tx.spec, name, target):
@@ -225,7 +230,8 @@ def _reverse_move(tx: Transaction, name: GroupName, move: Move, command: c.Cance
 
     If the new node is already starting the group, stop it there first.
     """
-    group_state, source = tx.group(name), move.source
+    group_state = tx.group(name)
+    source = move.source
     if why := stop_veto(name, group_state):
         raise Rejected(why)
     if move.trigger not in PLANNED_MOVE_TRIGGERS:
@@ -268,7 +274,8 @@ RESTART_STALE_MS = 15 * 60_000
 
 def request_restart(tx: Transaction, command: c.RequestRestart) -> None:
     """Order the owner to restart one resource of an active group, or all of them if none is named."""
-    name, resource = command.group, command.resource
+    name = command.group
+    resource = command.resource
     if name not in tx.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
     group_state = tx.group(name)

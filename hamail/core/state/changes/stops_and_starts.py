@@ -56,7 +56,8 @@ def request_start(tx: Transaction, command: c.RequestStart) -> None:
 
     The group's storage or services may have been used by hand in the meantime, so all nodes clean up first (ADR 9).
     """
-    name, target = command.group, command.target
+    name = command.group
+    target = command.target
     group_state = _require_group(tx, name)
     if group_state.stopped is None:
         raise Rejected(reason("refused.not_stopped", group=name, remedy=reason("advice.why", group=name)))
@@ -106,7 +107,8 @@ def _open_move(tx: Transaction, name: GroupName, trigger: Trigger, command: c.Co
 
 def failback(tx: Transaction, command: c.Failback) -> None:
     """Begin to move an active group to a node that it prefers over its owner."""
-    name, target = command.group, command.target
+    name = command.group
+    target = command.target
     group_state = require_epoch(tx, name, command.expected_epoch)
     require_eligible_target(tx, name, target)
     if why := failure_records.failback_obstacle(name, group_state):
@@ -194,7 +196,8 @@ def record_takeover(tx: Transaction, command: c.ReportTakeover) -> None:
 
     In the log, the previous owner keeps the group until that owner is fenced or joins again.
     """
-    name, node = command.group, command.node
+    name = command.group
+    node = command.node
     require_node(tx, node)
     group_state = require_epoch(tx, name, command.expected_epoch)
     resources = [resource for resource in command.taken.promoted if node in group_state.copies.get(resource, {})]
@@ -221,7 +224,8 @@ def _make_the_only_current_copy(tx: Transaction, command: c.ReportTakeover, reso
     If the promoted replica lacked writes, the other replicas are also marked as diverged, because they may hold the
     only copy of those writes.
     """
-    name, node = command.group, command.node
+    name = command.group
+    node = command.node
     copies = tx.group(name).copies[resource]
     lacked_writes = resource in command.taken.forced or not copies[node].current
     for other in (other for other in copies if other != node):

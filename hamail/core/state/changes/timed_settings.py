@@ -32,7 +32,8 @@ def _new_setting(tx: Transaction, command: c.Command, until_ms: int) -> TimedSet
 
 def set_ban(tx: Transaction, command: c.SetBan) -> None:
     """Forbid the group to run on a node until a given time. If the group runs there, begin to move it away."""
-    name, node = command.group, command.node
+    name = command.group
+    node = command.node
     if name not in tx.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
     require_node(tx, node)
@@ -144,7 +145,9 @@ def _reject_if_unchanged(name: str, term: TimedSetting | None, command: c.SetSco
 
 def expire_setting(tx: Transaction, command: c.ExpireSetting) -> None:
     """End a ban, standby, quarantine or maintenance. Refused unless it has expired by the proposing node's clock."""
-    kind, group, node = command.lapse, command.group, command.node
+    kind = command.lapse
+    group = command.group
+    node = command.node
     since_and_until = _current_setting(tx, command)
     if since_and_until is None or since_and_until[0] != command.since:
         raise Rejected(reason("refused.other_term", what=kind))
@@ -177,7 +180,8 @@ def expire_setting(tx: Transaction, command: c.ExpireSetting) -> None:
 
 def _current_setting(tx: Transaction, command: c.ExpireSetting) -> tuple[int, int] | None:
     """Return the log index and expiry time of the current setting of this kind, or None if there is none."""
-    node_state, group_state = tx.node(command.node), tx.group(command.group)
+    node_state = tx.node(command.node)
+    group_state = tx.group(command.group)
     if command.lapse is ExpiringSetting.MAINTENANCE:
         return (tx.maintenance.since, tx.maintenance.until_ms) if tx.maintenance.on else None
     settings = {
