@@ -2,6 +2,6 @@
 
 from hamail import moved_programs
 
-__version__ = "0.6.0.dev0"
+__version__ = "0.6.0"
 
 moved_programs.install()
