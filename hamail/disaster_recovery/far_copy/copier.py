@@ -44,6 +44,7 @@ from hamail.disaster_recovery.far_copy.account_refresh import AccountRefresh
 from hamail.disaster_recovery.far_copy.alarm.supply import ChannelSupply
 from hamail.disaster_recovery.far_copy.follower import Follower
 from hamail.disaster_recovery.far_copy.handover import Handover
+from hamail.disaster_recovery.far_copy.held_queue import stranded_mail
 from hamail.disaster_recovery.far_copy.history.format import Hold
 from hamail.disaster_recovery.far_copy.key_renewal import KeyWatch
 from hamail.disaster_recovery.far_copy.merging import unmerged_holds
@@ -308,6 +309,8 @@ class Copier:
         if left_alone:
             yield f"new mail of {some_of(left_alone)}, who must first be merged with hamailctl far merge"
         yield from self.follower.lacking()
+        if stranded := stranded_mail(link.folder_path(self.store)):
+            yield stranded
         unreadable = [f"{path} ({cause})" for paths in sender.unreadable.values() for path, cause in paths.items()]
         if unreadable:
             yield f"what cannot be read: {some_of(unreadable)}"

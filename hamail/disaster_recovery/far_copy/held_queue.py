@@ -5,7 +5,6 @@ it lies in Postfix's own hold queue, where an administrator finds it even withou
 """
 
 import stat
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,9 +21,22 @@ from hamail.system.stored_records import EssentialRecord, UnusableRecord
 ROUNDS = 3  # A mail that Postfix moves between its folders just then can escape one round of holding.
 IDS_MAX = 500  # The most mails that one command or request names.
 
-_HELD = EssentialRecord(
-    dict[str, set[str]], "Its mail stays on hold. To release all: postsuper -H ALL", makes_folder=True
-)
+FILE = "held-queue.json"  # For each instance of Postfix, the mails that hamail has put on hold.
+REMEDY = "Release that mail with postsuper -H, and remove the file"
+
+_HELD = EssentialRecord(dict[str, set[str]], REMEDY, makes_folder=True)
+
+
+def stranded_mail(folder: Path) -> str:
+    """Describe the mail that stays on hold because its list is damaged, or return "".
+
+    hamail cannot tell that mail from what an administrator has put on hold, so it neither releases nor moves any.
+    """
+    try:
+        _HELD.read(folder / FILE)
+    except UnusableRecord:
+        return f"mail that a takeover has put on hold, as {folder / FILE} is damaged. {REMEDY}"
+    return ""
 
 
 def _whole_mails(queue: str, folders: Sequence[str]) -> Iterator[Path]:
@@ -40,18 +52,14 @@ class HeldQueue:
 
     def __init__(self, machine: Machine, folder: Path) -> None:
         self._machine = machine
-        self._file = folder / "held-queue.json"  # For each instance of Postfix, the mails that hamail has put on hold.
+        self._file = folder / FILE
 
     @property
     def is_held(self) -> bool:
-        return self._file.exists()
+        return self._file.exists() and not stranded_mail(self._file.parent)
 
     def _held(self) -> dict[str, set[str]]:
-        try:
-            return _HELD.read(self._file) or {}
-        except UnusableRecord as error:  # Raising it would stop the copier, and with it the copy of all new mail.
-            sys.stderr.write(f"{error}. {error.hint}\n")
-            return {}
+        return _HELD.read(self._file) or {}
 
     def _queues(self, store: Store) -> list[tuple[str, str]]:
         return list(zip(store.configs("postfix"), changes.queue_folders(store, self._machine.ask), strict=True))

@@ -11,7 +11,16 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.model.jobs import INCOMPLETE
-from hamail.disaster_recovery.far_copy import account_refresh, changes, copier, keeper, link, protocol, unmerged
+from hamail.disaster_recovery.far_copy import (
+    account_refresh,
+    changes,
+    copier,
+    held_queue,
+    keeper,
+    link,
+    protocol,
+    unmerged,
+)
 from hamail.disaster_recovery.far_copy.history.store import History
 from hamail.disaster_recovery.far_copy.plan import make_plan
 from hamail.disaster_recovery.far_copy.readiness.periodic_test import RegularTest
@@ -179,6 +188,13 @@ def turns(is_watched):
         assert "bob" in turn().lacking and not far_disk_has("TOKEN-of_an_unmerged_user")
         unmerged.save_unmerged_users(main.store, {})
         assert not turn().lacking and far_disk_has("TOKEN-of_an_unmerged_user")
+
+        held_list = link.folder_path(main.store) / held_queue.FILE
+        held_list.write_bytes(b"{")
+        save(sites, main, "ann", "beside_a_damaged_list")
+        assert str(held_list) in turn().lacking and far_disk_has("TOKEN-beside_a_damaged_list")
+        held_list.unlink()
+        assert not turn().lacking
 
         (MOUNT / RESTORE_JOURNAL).parent.mkdir(exist_ok=True)
         (MOUNT / RESTORE_JOURNAL).touch()

@@ -10,6 +10,7 @@ from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.disaster_recovery.far_copy import (
     handover,
     handover_request,
+    held_queue,
     keeper,
     link,
     mail_services,
@@ -99,6 +100,16 @@ def test_a_copy_that_fails_behind_closed_ports_gives_the_takeover_up(sites, live
     live.before_turn = lambda: None
     sites.take_over()
     live.assert_handed_over()
+
+
+def test_a_damaged_list_of_held_mail_stays_and_its_mail_is_neither_released_nor_moved(sites, live):
+    file = link.folder_path(live.store) / held_queue.FILE
+    once_closed(live, lambda: file.write_bytes(b"{"))
+    assert sites.take_over().queued_mails is None
+    sites.merge()
+    live.turn()
+    assert not live.site.is_closed and not live.facts.error
+    assert file.exists() and sorted(sites.main.queued("hold")) == sorted([WAITING, ON_HOLD])
 
 
 def test_a_main_site_whose_accounts_cannot_be_copied_does_not_hand_over(sites, live):

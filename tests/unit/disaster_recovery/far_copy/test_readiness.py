@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.core.model.jobs import FarFacts
 from hamail.disaster_recovery.far_copy import names, recovery, takeover_test
-from hamail.disaster_recovery.far_copy.held_queue import HeldQueue
 from hamail.disaster_recovery.far_copy.readiness import examination, expectation, periodic_test, reach, surroundings
 from hamail.disaster_recovery.far_copy.readiness.messages import Readiness
 from hamail.disaster_recovery.far_copy.state import Mode
@@ -72,13 +71,6 @@ def test_a_damaged_record_of_the_store_is_named(sites):
     with pytest.raises(SetupError) as raised:
         state.store_record()
     assert str(file) in raised.value.reason
-
-
-def test_a_damaged_list_of_held_mail_is_logged_and_does_not_stop_the_copier(tmp_path, capsys):
-    file = tmp_path / "held-queue.json"
-    file.write_bytes(b"{")
-    HeldQueue(None, tmp_path).release()
-    assert str(file) in capsys.readouterr().err
 
 
 def test_force_moves_the_names_and_reports_the_failure(sites):
