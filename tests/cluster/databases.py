@@ -35,6 +35,7 @@ RECONNECT_S = 0.3 if IS_MEASURED else 1.0
 DETECTION = "1s" if IS_MEASURED else "3s"  # An emergency stop must fit into 1.25 times that, also on a busy machine.
 GIVE_UP_S = 3.0  # a client leaves a connection that says nothing
 PATIENCE_S = 120.0
+NEXT_MONITOR_S = 15
 REFUSED_S = 8.0  # for how long an old copy is watched
 ROWS = 40  # acknowledged before a story goes on
 GROUP = """\
@@ -371,6 +372,9 @@ def stop_on_purpose(pair: Pair, unit: str) -> None:
     with pair.writers.writing():
         pair.until_written()
         pair.until_whole()
+        # The next monitor also reports the warnings of that start, which must not fall into a later test.
+        epoch = pair.epoch()
+        pair.never(lambda: pair.epoch() != epoch, NEXT_MONITOR_S, "mail has moved after the start")
     pair.check_nothing_lost(pair.active)
 
 
