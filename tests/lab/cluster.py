@@ -125,13 +125,14 @@ def make_password(file: Path) -> None:
 WEIGHT = """[Service]
 ExecStartPost=+-/bin/sh -c 'echo {niceness} >/proc/$MAINPID/autogroup'
 """
-# CPUWeight= also counts while hamaild starts, which matters because a restart must fit into the lease.
+# CPUWeight= also counts while a daemon starts. That matters, because hamaild's restart must fit into the lease, and the
+# executor's into the watchdog's timeout.
 WEIGHT_AT_START = """[Unit]
-Before=hamaild.service
+Before={unit}.service
 StartLimitIntervalSec=0
 [Service]
 ExecStart=-/bin/sh -c 'echo {niceness} >/proc/self/autogroup || exit; for turn in $$(seq 100); do sleep 0.05; \
-pid=$$(systemctl show -P MainPID hamaild); [ "$$(ps -o sid= $$pid)" -eq $$pid ] || continue; \
+pid=$$(systemctl show -P MainPID {unit}); [ "$$(ps -o sid= $$pid)" -eq $$pid ] || continue; \
 echo {niceness} >/proc/$$pid/autogroup; break; done'
 StandardError=null
 """
@@ -164,8 +165,10 @@ def configure(root: Path, node: str, addresses: Addresses, source: str, certific
     group = group_id(root, "hamail")
     for unit, niceness in NICENESS.items():
         write(root / f"etc/systemd/system/{unit}.service.d/lab.conf", WEIGHT.format(niceness=niceness))
-    write(root / "etc/systemd/system/lab-weight.service", WEIGHT_AT_START.format(niceness=NICENESS["hamaild"]))
-    write(root / "etc/systemd/system/hamaild.service.d/lab-weight.conf", "[Unit]\nWants=lab-weight.service\n")
+    for unit in ("hamaild", "hamail-executor"):
+        helper = f"lab-weight-{unit}.service"
+        write(root / "etc/systemd/system" / helper, WEIGHT_AT_START.format(unit=unit, niceness=NICENESS[unit]))
+        write(root / f"etc/systemd/system/{unit}.service.d/lab-weight.conf", f"[Unit]\nWants={helper}\n")
     hidden = "[Service]\nInaccessiblePaths=-/proc/pressure\n"  # it is the host's, not this node's
     write(root / "etc/systemd/system/hamaild.service.d/lab-pressure.conf", hidden)
     place = root / "etc/hamail/pki"
