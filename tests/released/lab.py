@@ -31,10 +31,12 @@ cp -a /usr/lib/hamail /opt/old
 
 # The stored cluster has backups, and one job that succeeds and one that fails. Each mail server gets the repository.
 BACKUPS = "/var/backups/released"
-RESTORE_JOBS = f"""
-unit() {{ printf '[Service]\\nType=oneshot\\nExecStart=%s\\n' "$2" >"/etc/systemd/system/$1"; }}
+JOB_UNITS = """
+unit() { printf '[Service]\\nType=oneshot\\nExecStart=%s\\n' "$2" >"/etc/systemd/system/$1"; }
 unit dovecot-good.service /bin/true
 unit dovecot-bad.service /bin/false
+"""
+RESTORE_JOBS = f"""{JOB_UNITS}
 umask 077
 password=$(cat {BACKUPS}/backup-password)
 printf "RESTIC_REPOSITORY='{BACKUPS}/repository'\\nRESTIC_PASSWORD='%s'\\n" "$password" >/etc/hamail/secrets/backup

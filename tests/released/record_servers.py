@@ -1,18 +1,16 @@
-"""Record what a release writes on a twin, on a far server and for a stack. servers.py describes the archives.
+"""Record what hamail writes on a twin, a far server, a single server and a stack. servers.py describes the archives.
 
-    cd CHECKOUT_OF_THE_RELEASE
-    PYTHONPATH=. .venv/bin/python .../tests/released/record_servers.py pair
-    PYTHONPATH=. HAMAIL_LAB_SUITE=trixie .venv/bin/python .../tests/released/record_servers.py stack
+    python -m tests.released.record_servers pair
+    python -m tests.released.record_servers single
+    HAMAIL_LAB_SUITE=trixie python -m tests.released.record_servers stack
 
-The lab and the package are those of that checkout, so this file imports nothing from its own folder. It needs root,
-and writes the archives beside itself.
+It needs root, and a checkout whose product is that of the release. It writes the archives beside itself.
 """
 
 import imaplib
 import io
 import json
 import re
-import shlex
 import subprocess
 import sys
 import tarfile
@@ -26,6 +24,7 @@ from typing import Any
 from hamail import __version__
 from tests.cluster.ask import ask as ask_hamaild
 from tests.cluster.containers.stack_kit import Stack
+from tests.cluster.single import kit as single
 from tests.lab import containers, ordinary, profile
 from tests.lab.clients import Client, message, ok, read_folder, selectable
 from tests.lab.lab import NEWCOMER, Lab
@@ -87,18 +86,8 @@ ssh-keygen -q -t ed25519 -N '' -C administrator -f /root/.ssh/id_ed25519
 echo StrictHostKeyChecking accept-new >/root/.ssh/config
 cat /root/.ssh/id_ed25519.pub
 """
-# `far add` of 0.5.0 does not create the target of a link if that has the same owner as the folder above it.
-MAKE_LINK_TARGET = "install -d -o vmail -g vmail -m 0700 /srv/mail/var/vmail/boxes"
-FAR_IMAP = "doveadm -c /var/lib/hamail-far/dovecot.conf exec imap -u"
 
 Mails = list[dict[str, Any]]
-
-
-class LabWithFarServer(Lab):
-    """The fourth machine has the mail packages, which a far server needs, even if the spare begins without them."""
-
-    def up(self, bare: Sequence[str] = (), **options: Any) -> None:
-        super().up(bare=[name for name in bare if name != FAR], **options)
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
@@ -158,15 +147,6 @@ def served_mails(client: Client, users: Sequence[str]) -> Mails:
     return mails
 
 
-def far_mails(lab: Lab) -> Mails:
-    """A far server opens no port, so Dovecot's IMAP process is started directly."""
-    mails = []
-    for user in FAR_USERS:
-        with imaplib.IMAP4_stream(shlex.join(lab.nodes[FAR].enter([*FAR_IMAP.split(), user]))) as imap:
-            mails += mails_of(imap, user)
-    return mails
-
-
 def main_site(lab: Lab) -> Client:
     return ordinary.clients(lab, SUITE, floating=True)[0]
 
@@ -216,12 +196,11 @@ def add_far_copy(lab: Lab) -> None:
     public_key = lab.run("n1", ALLOW_LOGIN).stdout
     lab.nodes[FAR].run("mkdir -p /root/.ssh; cat >>/root/.ssh/authorized_keys", input=public_key)
     run(lab, "n1", f"hamailctl far add {lab.addresses.v4(FAR)} --yes")
-    run(lab, FAR, MAKE_LINK_TARGET)
     wait_until_copied(lab)
 
 
 def take_over_and_merge(lab: Lab) -> None:
-    """Bob deletes two mails after a takeover, and the merge sets them aside on the main site."""
+    """Bob deletes two mails after a takeover, and the merge removes them from the main site."""
     run(lab, FAR, "hamailctl far takeover --yes")
     with Client(main_site(lab).netns, lab.addresses.v4(FAR), SUITE).imap(BOB) as imap:
         ok(imap.select("INBOX"))
@@ -256,8 +235,16 @@ def record_pair(lab: Lab) -> None:
     add_far_copy(lab)
     mails = served_mails(main_site(lab), FAR_USERS)
     take_over_and_merge(lab)
+    merged = served_mails(main_site(lab), FAR_USERS)
     lose_mail(lab)
-    save(lab, "far", PAIR_PLACES, {"mails": mails, "far-mails": far_mails(lab)})
+    save(lab, "far", PAIR_PLACES, {"mails": mails, "far-mails": merged})
+
+
+def record_single_server(lab: Lab) -> None:
+    ordinary.up(lab, single.SYSTEM_USERS, bare=True)
+    run(lab, "n1", single.INIT)
+    single.wait_until_watched(lab.nodes["n1"])
+    save(lab, "single", OWN_PLACES, {})
 
 
 def record_stack(lab: Lab) -> None:
@@ -268,8 +255,8 @@ def record_stack(lab: Lab) -> None:
 
 
 def main(kind: str) -> None:
-    record = {"pair": record_pair, "stack": record_stack}[kind]
-    lab = LabWithFarServer("record", say=print)
+    record = {"pair": record_pair, "single": record_single_server, "stack": record_stack}[kind]
+    lab = Lab("record", say=print)
     try:
         record(lab)
     finally:
