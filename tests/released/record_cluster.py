@@ -7,7 +7,6 @@ It needs root, and a checkout whose product is that of the release. It ends by p
 
 import imaplib
 import json
-import re
 import subprocess
 import tempfile
 from contextlib import suppress
@@ -22,6 +21,7 @@ from tests.cluster.ask import ask as ask_hamaild
 from tests.cluster.backups import Backups, serving
 from tests.cluster.interrupting import hold_up
 from tests.cluster.setup.new_administrator_kit import bare, init
+from tests.cluster.single.kit import allow_ssh
 from tests.lab.clients import message, ok
 from tests.lab.cluster import MAIL_NODES, NODES
 from tests.lab.instruments import netns, other
@@ -80,6 +80,7 @@ agent = "hamail:job"
 parameters = { unit = "dovecot-bad.service", every = "6h" }
 after = ["dovecot"]
 """
+FIRST_BACKUP_HAS_ENDED = """grep -q '"pruned_at": *[1-9]' /srv/mail/.hamail-jobs/backup.backup.json"""
 KILLED_RESTORE = """
 hamailctl restore --all --exact --yes </dev/null & pid=$!
 until [ -e /srv/mail/.hamail-hold ]; do kill -0 $pid || exit 1; sleep 0.05; done
@@ -100,7 +101,7 @@ def add_to_configuration(lab: Lab, tables: str) -> None:
 def until_mail_runs_on(lab: Lab, node: str) -> None:
     def is_ready() -> bool:
         (group,) = (group for group in witness(lab).status().groups if group.name == "mail")
-        has_spare = all(candidate.eligible for candidate in group.candidates)
+        has_spare = all(candidate.eligible for candidate in group.candidates if candidate.node in MAIL_NODES)
         return (group.owner, group.phase) == (node, "active") and has_spare
 
     until(is_ready, f"mail runs on {node}, and has a spare", PATIENCE_S)
@@ -172,6 +173,8 @@ def add_services(lab: Lab) -> None:
     for node in MAIL_NODES:
         lab.run(node, f"{JOB_UNITS}{RESTORE_UNIT}systemctl daemon-reload")
     run(lab, "n1", f"echo Monday >/var/lib/radicale/calendar; echo released >/etc/released.cf; {SYNC_RULES}")
+    allow_ssh(lab, "n2")
+    ctl(lab, f"sync enable {lab.addresses.v4('n2')}")
     ctl(lab, "sync --yes")
     ctl(lab, "storage adopt --service radicale=/var/lib/radicale --yes")
     until_mail_runs_on(lab, "n1")
@@ -207,14 +210,17 @@ def back_up(lab: Lab, options: str = "") -> dict[str, Mails]:
     return {ask(lab, "n1", "backup list")["backups"][-1]["id"][:8]: mails}
 
 
-def make_backups(backups: Backups, folder: Path) -> None:
-    """The last backup lacks released-2, which its user has deleted, and has released-10."""
-    lab = backups.lab
+def fill_mailboxes(lab: Lab) -> None:
     for number, place in enumerate(MAILS, 1):
         store_mail(lab, number, *place)
     all_mails(lab)  # A login creates the empty mailbox.
+
+
+def make_backups(backups: Backups, folder: Path) -> None:
+    """The last backup lacks released-2, which its user has deleted, and has released-10."""
+    lab = backups.lab
     ctl(lab, f"backup setup {backups.server.address()} --yes")
-    until(lambda: backups.record().get("pruned_at"), "the first backup has ended", PATIENCE_S)
+    until(lambda: not lab.run("n1", FIRST_BACKUP_HAS_ENDED, check=False).returncode, "a first backup", PATIENCE_S)
     listed = back_up(lab, "--keep released")
     with log_in(lab, FIRST) as imap:
         ok(imap.select("INBOX"))
@@ -255,8 +261,8 @@ def save(backups: Backups, folder: Path) -> Stored:
     ctl(lab, "switchover mail --in 80d --yes --force --reason 'It stays scheduled.'")
     ctl(lab, "maintenance on --yes")
     write_json(folder / "backup-list.json", ask(lab, "n1", "backup list"))
-    secret = lab.run("n1", "cat /etc/hamail/secrets/backup").stdout
-    (folder / "backup-password").write_text(re.search(r"(?m)^RESTIC_PASSWORD='(.*)'$", secret)[1])
+    password = lab.run("n1", '. /etc/hamail/secrets/backup; echo "$RESTIC_PASSWORD"').stdout
+    (folder / "backup-password").write_text(password)
     repository = backups.server.folder / "backup"
     subprocess.run(["tar", "-czf", folder / "backup-repository.tgz", "-C", repository, "."], check=True)
 
@@ -279,6 +285,7 @@ def record(lab: Lab, folder: Path) -> Stored:
         add_channels(lab)
     leave_orders(lab)
     add_services(lab)
+    fill_mailboxes(lab)
     (folder / "server").mkdir()
     with serving(lab, folder / "server") as server:
         backups = Backups(lab, server)

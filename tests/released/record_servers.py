@@ -62,7 +62,9 @@ SECRETS = (
     "*.aof",
     "*.rdb",
 )
-TAR = "tar -c --sort=name --warning=no-file-ignored --exclude='*/docker/overlay2/*' -T -"
+# A mounted folder is on the mail disk, which is saved anyway, or it has a cover that cannot be read.
+WITHOUT_MOUNTS = 'while read -r place; do [ "$place" != srv/mail ] && mountpoint -q "$place" || echo "$place"; done'
+TAR = "tar -c --sort=name --one-file-system --warning=no-file-ignored --exclude='*/docker/overlay2/*' -T -"
 PRIVATE_KEY = re.compile(rb"(?s)-----BEGIN ([A-Z ]*PRIVATE KEY)-----.*?-----END \1-----\n")  # node.pem has one too
 ARCHIVE_BYTES_MAX = 1_000_000
 
@@ -96,7 +98,7 @@ def matches(name: str, patterns: Sequence[str]) -> bool:
 
 def files_of(node: Node, places: str) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
     """Yield a node's files under names that begin with the node's. The node runs tar, so the owners have its names."""
-    script = f"cd /; ls -d {' '.join(places.split())} 2>/dev/null | {TAR}"
+    script = f"cd /; ls -d {' '.join(places.split())} 2>/dev/null | {WITHOUT_MOUNTS} | {TAR}"
     packed = subprocess.run(node.enter(["sh", "-c", script]), check=True, stdout=subprocess.PIPE).stdout
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         for member in archive:
@@ -256,7 +258,7 @@ def record_stack(lab: Lab) -> None:
 
 def main(kind: str) -> None:
     record = {"pair": record_pair, "single": record_single_server, "stack": record_stack}[kind]
-    lab = Lab("record", say=print)
+    lab = Lab(f"r{kind}", say=print)
     try:
         record(lab)
     finally:
