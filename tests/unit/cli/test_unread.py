@@ -9,6 +9,7 @@ import pytest
 
 from tests import ROOT
 from tests.unit.api.fake import FakeBackend, serving
+from tests.unit.services.support import PATIENCE_S
 
 CONFIG = ROOT / "etc" / "cluster.toml"
 
@@ -24,7 +25,7 @@ def unread(socket: Path, *words: str, deaf: bool = False) -> subprocess.Complete
             stderr=writer if deaf else subprocess.PIPE,
             stdin=subprocess.DEVNULL,
             text=True,
-            timeout=30,
+            timeout=PATIENCE_S,
             check=False,
         )
     finally:
@@ -59,5 +60,7 @@ def test_what_only_looks_ends_without_a_word(tmp_path):
 def test_an_order_is_carried_out_without_any_output(tmp_path, words, closed):
     backend, command = FakeBackend(), f"exec {sys.executable} -m hamail.cli.main --socket {tmp_path / 'c'} {words}"
     with serving(backend, tmp_path / "c"):
-        done = subprocess.run(["/bin/sh", "-c", f"{command} {closed}"], capture_output=True, timeout=30, check=False)
+        done = subprocess.run(
+            ["/bin/sh", "-c", f"{command} {closed}"], capture_output=True, timeout=PATIENCE_S, check=False
+        )
     assert (done.returncode, done.stderr, len(backend.submitted)) == (0, b"", 1)
