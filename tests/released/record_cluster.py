@@ -19,7 +19,6 @@ from hamail.daemon.consensus.snapshots import COMPACT_ENTRIES
 from hamail.system.errors import HamailError
 from tests.cluster.ask import ask as ask_hamaild
 from tests.cluster.backups import Backups, serving
-from tests.cluster.interrupting import hold_up
 from tests.cluster.setup.new_administrator_kit import bare, init
 from tests.cluster.single.kit import allow_ssh
 from tests.lab.clients import message, ok
@@ -81,10 +80,11 @@ parameters = { unit = "dovecot-bad.service", every = "6h" }
 after = ["dovecot"]
 """
 FIRST_BACKUP_HAS_ENDED = """grep -q '"pruned_at": *[1-9]' /srv/mail/.hamail-jobs/backup.backup.json"""
+# The command forks a worker, which would go on without it.
 KILLED_RESTORE = """
 hamailctl restore --all --exact --yes </dev/null & pid=$!
-until [ -e /srv/mail/.hamail-hold ]; do kill -0 $pid || exit 1; sleep 0.05; done
-kill -KILL $pid
+until [ -e /srv/mail/.hamail-hold ]; do kill -0 $pid || exit 1; sleep 0.01; done
+kill -KILL $(pgrep -P $pid) $pid
 """
 
 
@@ -175,7 +175,7 @@ def add_services(lab: Lab) -> None:
     run(lab, "n1", f"echo Monday >/var/lib/radicale/calendar; echo released >/etc/released.cf; {SYNC_RULES}")
     allow_ssh(lab, "n2")
     ctl(lab, f"sync enable {lab.addresses.v4('n2')}")
-    ctl(lab, "sync --yes")
+    run(lab, "n1", "rm /root/.ssh/id_ed25519*; hamailctl sync --yes")
     ctl(lab, "storage adopt --service radicale=/var/lib/radicale --yes")
     until_mail_runs_on(lab, "n1")
     add_to_configuration(lab, JOBS)
@@ -248,7 +248,6 @@ def restore_in_two_attempts(lab: Lab, folder: Path) -> None:
     node = lab.nodes["n1"]
     store_mail(lab, 11, FIRST)
     write_json(folder / "set-aside-mails.json", all_mails(lab))
-    hold_up(node, "dovecot.service", "ExecStop", 3)
     run(lab, "n1", KILLED_RESTORE)
     until(lambda: not node.run("pgrep -f '^/usr/sbin/dovecot'", check=False).stdout, "Dovecot has stopped")
     save_files(node, "/", "--exclude=srv/mail/queue srv/mail var/lib/hamail-work", folder / "unfinished-restore.tgz")

@@ -48,7 +48,7 @@ etc/hamail* var/lib/hamail* var/backups/hamail* etc/systemd/system etc/fstab etc
 root/.ssh/authorized_keys var/cache/hamail-* etc/letsencrypt var/spool/cron/crontabs srv/mail
 """
 PAIR_PLACES = f"""{OWN_PLACES}
-etc/postfix/main.cf etc/postfix/master.cf etc/dovecot/dovecot.conf etc/mysql var/lib/mysql/hamail-* var/mail* var/vmail
+etc/postfix/main.cf etc/postfix/master.cf etc/dovecot/dovecot.conf etc/mysql var/lib/mysql/hamail-*
 """
 STACK_PLACES = f"{OWN_PLACES} etc/docker etc/containerd opt/mail data/docker var/lib/docker var/lib/containerd"
 SECRETS = (
