@@ -272,7 +272,9 @@ def save(backups: Backups, folder: Path) -> Stored:
         save_files(lab.nodes[node], "/", f"$(ls -d {' '.join(pack.PLACES)} 2>/dev/null)", folder / f"{node}.tgz")
     save_files(lab.nodes["n1"], "/srv/mail", "$(ls -A | grep -vx -e queue -e lost+found)", folder / "mail-disk.tgz")
     assert witness(lab).state().applied == state.applied, "the log has grown while it was saved"
-    return Stored(state.applied, state.maintenance.since, len(state.events), (REMOVED_NODE,), (WAITING_CHANNEL,))
+    trail = lab.run("n1", "cat /var/lib/hamail/audit.jsonl").stdout.splitlines()
+    last_entry = max(json.loads(line)["index"] for line in trail)
+    return Stored(last_entry, state.maintenance.since, len(state.events), (REMOVED_NODE,), (WAITING_CHANNEL,))
 
 
 def record(lab: Lab, folder: Path) -> Stored:
