@@ -61,7 +61,7 @@ def describe_main_site(machine: Machine, cluster: ControlClient, plan: FarPlan) 
         return blueprint, Settings(entries={}, addresses=[])
     server = Server(local_node.own_name(), cluster).for_far_server()
     source = SourceServer(machine, server, [plan.group], unwanted=UNWANTED)
-    blueprint = source.blueprint()
+    blueprint = source.blueprint(plan.files.values())
     wanted = blueprint.accounts
     # The plan brings the homes that have mail, so these get none of the files that a new user would.
     homes = [account.home for account in wanted.users.values() if account.home in plan.files]

@@ -99,7 +99,8 @@ class SourceServer:
         # This also refuses a configuration that hamaild could have written, before any program reads it.
         self._synced_files = self._server.listed_files(self._group_names, [])
 
-    def blueprint(self) -> Blueprint:
+    def blueprint(self, further_files: Iterable[files.Entry] = ()) -> Blueprint:
+        """Describe this server. The new machine also gets the owners of any `further_files` that it is sent."""
         left_behind = LeftBehind(self._machine, list(self._server.state.spec.groups.values()), self._mounts)
         versions = software.versions_with_helpers(self._machine, self._packages)
         return Blueprint(
@@ -107,7 +108,7 @@ class SourceServer:
             release=dpkg.release(),
             packages={name: version for name, version in versions.items() if not name.startswith(self._unwanted)},
             units=software.unit_states(self._machine, self._packages),
-            accounts=self._accounts(),
+            accounts=self._accounts([*self.entries.values(), *further_files]),
             services=self._services,
             mounts=self._mounts,
             files=sorted(path for path, entry in self.entries.items() if not stat.S_ISDIR(entry.mode)),
@@ -162,18 +163,18 @@ class SourceServer:
         folders = {str(folder) for path in entries for folder in Path(path).parents[:-1]}
         return entries | {folder: files.read(folder) for folder in folders}
 
-    def _accounts(self) -> Accounts:
+    def _accounts(self, copied: list[files.Entry]) -> Accounts:
         """Return the users and groups that own mail or one of the copied files."""
         published = load_mail_folders(ETC)
         # These are the names of the accounts that mail servers and their databases usually have.
         usual = (*COMPARED_ACCOUNTS, *ACCOUNTS)
         local_users = accounts.read_users(self._machine.root)
         uids = _ids_of([*usual, *published.users, *(user.name for user in self._people)], pwd.getpwnam)
-        owners = {*uids, *(entry.owner for entry in self.entries.values())} - {"root"}
+        owners = {*uids, *(entry.owner for entry in copied)} - {"root"}
         users = {name: account for name, account in local_users.items() if name in owners}
         own_groups = [account.group for name, account in users.items() if name in uids]
         gids = _ids_of([*usual, *published.groups, *own_groups], grp.getgrnam)
-        groups = {*gids, *(entry.group for entry in self.entries.values()), *(user.group for user in users.values())}
+        groups = {*gids, *(entry.group for entry in copied), *(user.group for user in users.values())}
         # Services reach each other's sockets through groups. People get no group that makes them administrators.
         daemons = {name for name, account in local_users.items() if 0 < account.uid < accounts.FIRST_PERSON}
         members = {}

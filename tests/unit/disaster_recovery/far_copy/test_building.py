@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
@@ -9,11 +10,14 @@ from msgspec.structs import replace
 from hamail.admin.procedure import runner
 from hamail.admin.procedure.exit_codes import ExitCode
 from hamail.admin.procedure.model import Context
-from hamail.admin.setup.building import settings
+from hamail.admin.setup.building import settings, source_server
 from hamail.admin.ssh.session import Refusal
+from hamail.admin.sync import files
 from hamail.disaster_recovery.far_copy import add, bare_machine, building, enrolment, leave, plan
 from hamail.disaster_recovery.far_copy.bare_machine import describe
 from hamail.disaster_recovery.far_copy.system_users import FarAccounts
+from hamail.pki.enrolment.messages import MailFolders
+from hamail.services.base.setup_host import Machine
 from hamail.system.errors import SetupError
 from hamail.system.packages import carried_package, dpkg
 from tests.unit.disaster_recovery.far_copy.bare_machine import BareMachine
@@ -90,6 +94,26 @@ def test_a_far_server_that_lacks_a_package_is_not_built_again(sites, monkeypatch
     monkeypatch.setattr(building, "describe_main_site", lambda *_: pytest.fail("its newer files would be replaced"))
     before = sites.snapshot()
     assert exit_code(sites.add) == ExitCode.REFUSED and sites.snapshot() == before
+
+
+def test_a_bare_machine_gets_the_owners_of_the_files_that_only_the_plan_has(sites, monkeypatch):
+    """Such a file lies in the folder of a service that moves, which sync skips."""
+
+    def without_settings(source, machine, server, *_, **__):
+        vars(source).update(_machine=machine, _server=server, _mounts=[], _packages=[], _services=[], _unwanted=())
+        vars(source).update(_people=[], entries={}, _remarks=list)
+
+    monkeypatch.setattr(source_server.SourceServer, "__init__", without_settings)
+    monkeypatch.setattr(source_server, "load_mail_folders", lambda _: MailFolders())
+    for name in ("LeftBehind", "software", "syncs_automatically"):
+        monkeypatch.setattr(source_server, name, MagicMock())
+    for name in ("Server", "local_node", "own_addresses"):
+        monkeypatch.setattr(building, name, MagicMock())
+    monkeypatch.setattr(Machine, "addresses", lambda _: [])
+    folder = files.Entry(mode=0o40755, owner="nobody", group="nogroup")
+    far_plan = replace(plan.make_plan(sites.store, SERVER, FAR_ADDRESS), files={"/var/lists": folder})
+    blueprint, _ = building.describe_main_site(Machine(), MagicMock(), far_plan)
+    assert "nobody" in blueprint.accounts.users and "nogroup" in blueprint.accounts.groups
 
 
 def test_the_cluster_s_key_cannot_build(sites, bare):
