@@ -32,8 +32,8 @@ from hamail.system.errors import SetupError
 from hamail.system.packages import dpkg
 
 UNFINISHED = "building"  # This file in the far server's folder is there from the first change until the last.
-# A far server does not get the packages whose names begin like this.
-UNWANTED = (*ONLY_FOR_NODES, "python3-certbot", "openssh-server", "restic", "ipmitool", "snmp")
+# A far server does not get the packages whose names begin like this. It has hamail already, but runs no node's units.
+UNWANTED = (*ONLY_FOR_NODES, "hamail", "python3-certbot", "openssh-server", "restic", "ipmitool", "snmp")
 
 
 class Settings(Struct, frozen=True, kw_only=True):

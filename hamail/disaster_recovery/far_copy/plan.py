@@ -11,7 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamail.admin.mail_store.packages import MORE_SETTINGS, PACKAGES
+from hamail.admin.mail_store.packages import COMPILED_TABLES, MORE_SETTINGS, PACKAGES
 from hamail.admin.mail_store.places import may_be_place
 from hamail.admin.mail_store.store import Store
 from hamail.admin.node_provisioning import ETC, load_mail_folders
@@ -105,7 +105,9 @@ def _keys_in_folders_of_services(store: Store) -> list[str]:
     """
     folders = all_folders(companions_in([store.group]))
     paths: set[str] = set()
-    for file in contents.named_files(store) if folders else ():
+    named = contents.named_files(store) if folders else []
+    compiled = (Path(f"{file}{suffix}") for file in named for suffix in COMPILED_TABLES)
+    for file in (*named, *filter(Path.exists, compiled)):
         paths.update(str(path) for path in (file, *file.parents) if any(map(path.is_relative_to, folders)))
     return sorted(paths)
 

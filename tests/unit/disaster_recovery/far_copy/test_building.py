@@ -116,6 +116,16 @@ def test_a_bare_machine_gets_the_owners_of_the_files_that_only_the_plan_has(site
     assert "nobody" in blueprint.accounts.users and "nogroup" in blueprint.accounts.groups
 
 
+def test_a_table_in_the_folder_of_a_moved_service_is_sent_with_its_compiled_form(sites, tmp_path, monkeypatch):
+    folder = tmp_path / "lists"
+    for name in ("transport", "transport.db", "archive"):
+        write(folder / name, b"text")
+    monkeypatch.setattr(plan, "all_folders", lambda _: [str(folder)])
+    monkeypatch.setattr(plan.contents, "named_files", lambda _: [folder / "transport"])
+    sent = plan._files_beyond_sync(sites.store)
+    assert {path.removeprefix(f"{folder}/") for path in sent if f"{folder}/" in path} == {"transport", "transport.db"}
+
+
 def test_the_cluster_s_key_cannot_build(sites, bare):
     sites.add()
     write(sites.state.folder / building.UNFINISHED, "")
