@@ -203,7 +203,8 @@ def add_far_copy(lab: Lab) -> None:
 
 def take_over_and_merge(lab: Lab) -> None:
     """Bob deletes two mails after a takeover, and the merge removes them from the main site."""
-    run(lab, FAR, "hamailctl far takeover --yes --force")  # It is no twin, so two of the filters do not work there.
+    # The far server is no twin, so two of the filters do not work there. It takes over, and then reports that.
+    run(lab, FAR, "hamailctl far takeover --yes --force || [ $? = 1 ]")
     with Client(main_site(lab).netns, lab.addresses.v4(FAR), SUITE).imap(BOB) as imap:
         ok(imap.select("INBOX"))
         ok(imap.uid("STORE", "2,10", "+FLAGS", r"(\Deleted)"))
