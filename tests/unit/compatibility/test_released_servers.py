@@ -1,4 +1,4 @@
-"""This version opens the records of a release's twin, far server, single server and stack, and loses nothing."""
+"""The records of a release's twin, far server and stack, opened by this version: nothing of them is lost."""
 
 import hashlib
 import json
@@ -10,13 +10,10 @@ import msgspec
 import pytest
 
 from hamail.admin.local_databases import Database
-from hamail.admin.sync.history import Span
 from hamail.admin.sync.messages import Versions
 from hamail.admin.twin import dismissals
-from hamail.admin.twin.survey import LastSurvey
 from hamail.config.cluster import load_cluster
 from hamail.config.node_settings import load_node
-from hamail.core.model.good_state import GoodState
 from hamail.core.model.jobs import JobReport
 from hamail.core.model.state import ClusterState
 from hamail.core.state.apply import apply, empty_state
@@ -38,17 +35,16 @@ from hamail.services.companions import stored
 from hamail.services.docker import engine, rules
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot.stray_mail import recorded_links
-from hamail.services.filesystem.places import Places
 from hamail.services.job import cron
 from hamail.services.mail import drops
 from hamail.services.mail.losses import Loss
 from hamail.services.mail.missed_mails import MissedMail
-from tests.released.servers import FAR_COPIES, SINGLE_SERVERS, STACKS, TWINS
+from tests.released.servers import FAR_COPIES, STACKS, TWINS
 from tests.unit.compatibility.released_data_kit import differences
 
 pytestmark = pytest.mark.slow
 
-EVERYTHING = (*TWINS, *FAR_COPIES, *SINGLE_SERVERS, *STACKS)
+EVERYTHING = (*TWINS, *FAR_COPIES, *STACKS)
 MAIL_SERVERS = ("n1", "n2")
 NOT_IN_A_SITUATION = {"revisions", "events", "requests"}
 OWN_JSON_FILES = ("etc/hamail/*.json", "var/lib/hamail*.json", "srv/mail/.hamail*.json")
@@ -62,16 +58,12 @@ REMOVED = (
 RECORDS = {
     "etc/hamail/mail-folders.json": MailFolders,
     "var/cache/hamail-twin.json": dict[str, tuple[str, str]],
-    "var/lib/hamail/good-state": tuple[GoodState, ...],
     "var/lib/hamail/jobs.json": tuple[JobReport, ...],
     "var/lib/hamail/other-ports": good_records.RememberedPorts,
     "var/lib/hamail/ports": port_prober.SavedPorts,
     "var/lib/hamail/rehearsals": rehearsals.Schedule,
     "var/lib/hamail/silences": silences.SavedRecord,
-    "var/lib/hamail-agents/places/*": Places,
     "var/lib/hamail-issuer/state.json": CaState,
-    "var/lib/hamail-sync/copy-times.json": list[Span],
-    "var/lib/hamail-sync/survey.json": LastSurvey,
     "var/lib/hamail-sync/versions.json": Versions,
     "var/lib/hamail-far/*.database": Database,
     "var/lib/hamail-far/accounts.json": dict[str, User],
@@ -173,13 +165,12 @@ def test_each_node_has_the_reported_state_and_configuration(recorded, data):
 
 @pytest.mark.parametrize("recorded", (*TWINS, *STACKS), ids=str)
 @pytest.mark.parametrize("node", MAIL_SERVERS)
-def test_each_recorded_mail_folder_is_on_the_mail_disk(recorded, data, node):
+def test_each_recorded_link_leads_to_a_folder_of_the_mail_disk(recorded, data, node):
     machine, active = Machine(data / node), Machine(data / "n1")
     links = recorded_links(machine)
     assert links
     for path, target in links.items():
-        if recorded.version == "0.5.0":  # Later releases mount the folders.
-            assert machine.path(path).readlink() == Path(target)
+        assert machine.path(path).readlink() == Path(target)
         assert target.startswith("/srv/mail/") and active.path(target).is_dir()
 
 
