@@ -20,7 +20,7 @@ HIERARCHIES = (V2,) if PURE else tuple(p for p in (V2, ROOT / "systemd", ROOT / 
 CPU = V2 if PURE else ROOT / "cpu"
 CPU_PERIOD_US = 100_000
 COMMANDS = "commands"  # the subgroup for commands that enter a limited group from outside
-EMPTY_TIMEOUT_S = 60.0  # The last process of a node unmounts its file systems, which waits for a busy host's disk.
+EMPTY_TIMEOUT_S = 60.0  # The last process of a node unmounts its file systems, which can be slow on a busy host.
 POLL_S = 0.002
 GONE = (errno.ENOENT, errno.ENODEV)  # no such group; the latter when it was removed after its file was opened
 
