@@ -96,7 +96,7 @@ def test_a_far_server_that_lacks_a_package_is_not_built_again(sites, monkeypatch
     assert exit_code(sites.add) == ExitCode.REFUSED and sites.snapshot() == before
 
 
-def test_a_bare_machine_gets_the_owners_of_the_files_that_only_the_plan_has(sites, monkeypatch):
+def test_a_bare_machine_gets_the_owners_of_the_files_that_only_the_plan_has(sites, tmp_path, monkeypatch):
     """Such a file lies in the folder of a service that moves, which sync skips."""
 
     def without_settings(source, machine, server, *_, **__):
@@ -110,10 +110,12 @@ def test_a_bare_machine_gets_the_owners_of_the_files_that_only_the_plan_has(site
     for name in ("Server", "local_node", "own_addresses"):
         monkeypatch.setattr(building, name, MagicMock())
     monkeypatch.setattr(Machine, "addresses", lambda _: [])
-    folder = files.Entry(mode=0o40755, owner="nobody", group="nogroup")
+    write(tmp_path / "root/etc/passwd", "lists:x:38:38::/var/lists:/bin/false\n")
+    write(tmp_path / "root/etc/group", "lists:x:38:\narchive:x:39:\n")
+    folder = files.Entry(mode=0o40755, owner="lists", group="archive")
     far_plan = replace(plan.make_plan(sites.store, SERVER, FAR_ADDRESS), files={"/var/lists": folder})
-    blueprint, _ = building.describe_main_site(Machine(), MagicMock(), far_plan)
-    assert "nobody" in blueprint.accounts.users and "nogroup" in blueprint.accounts.groups
+    blueprint, _ = building.describe_main_site(Machine(tmp_path / "root"), MagicMock(), far_plan)
+    assert "lists" in blueprint.accounts.users and "archive" in blueprint.accounts.groups
 
 
 def test_a_table_in_the_folder_of_a_moved_service_is_sent_with_its_compiled_form(sites, tmp_path, monkeypatch):
