@@ -1,6 +1,7 @@
 """Two rooms in which mail is lost, and ways to see what the copier has made of that."""
 
 import shlex
+from contextlib import suppress
 from pathlib import Path
 
 from hamail.disaster_recovery.far_copy import holds
@@ -33,7 +34,11 @@ class Sites(TwoRooms):
 
     def file_of(self, user: str, token: str) -> Path:
         files = [file for pattern in ("cur/*", "new/*", "u.*", "m.*") for file in self.main.home(user).rglob(pattern)]
-        return next(file for file in files if f"TOKEN-{token}\n".encode() in file.read_bytes())
+        for file in files:
+            with suppress(FileNotFoundError):  # Busy clients rename and delete the other mails.
+                if f"TOKEN-{token}\n".encode() in file.read_bytes():
+                    return file
+        raise AssertionError(f"{user} has no file with {token}")
 
     def lose(self, user: str, token: str) -> None:
         """With mdbox, that takes the other mails in its file too."""
