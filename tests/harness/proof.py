@@ -20,6 +20,7 @@ FAR_COPY = "tests/unit/disaster_recovery/far_copy/"
 PARTS = {
     "labs: failover": (
         QUICK_LAB_GROUP,
+        "killed daemons",
         "tests/cluster/failover/test_holders.py",
         "tests/cluster/failover/test_pauses.py",
         "tests/cluster/failover/test_processes.py",

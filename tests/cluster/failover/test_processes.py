@@ -16,8 +16,12 @@ pytestmark = pytest.mark.timed
 LEASE_S = 5.0  # with detection = 1s: see hamailctl timing
 WATCHDOG_S = 5.0
 SLACK_S = 1.5
+# A killed daemon must be back within seconds. Other labs would delay that, by their load and by the kernel's locks.
+RESTARTS = pytest.mark.xdist_group("killed daemons")
 
 
+@RESTARTS
+@pytest.mark.alone
 def test_kill_of_hamaild(world: World) -> None:
     """Its machine refuses connections, so it lives: nobody is fenced while systemd starts it again."""
     active, epoch = world.active, world.epoch()
@@ -32,6 +36,8 @@ def test_kill_of_hamaild(world: World) -> None:
     assert world.holds(active)
 
 
+@RESTARTS
+@pytest.mark.alone
 def test_kill_of_the_executor(world: World) -> None:
     """Nobody watches the services any more: a new executor is a new life, which first stops what it finds."""
     active = world.active
