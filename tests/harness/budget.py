@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.harness.durations import Duration
-from tests.harness.levels import EVERY_LAB_TEST, LAB_FOLDERS, QUICK
+from tests.harness.levels import EVERY_LAB_TEST, LAB_FOLDERS, QUICK, Level
 from tests.released.releases import NEWEST
 
 # `.ci/run` may take 45 minutes on two slow cores. This is what its other parts and the lab's images leave of that, in
@@ -78,6 +78,10 @@ def _longest_lane_s(seconds: Iterable[float], count: int) -> float:
     return max(lanes)
 
 
+def _processors_s(costs: Iterable[Cost]) -> float:
+    return sum(cost.processor_seconds for cost in costs) / (BUSY_SHARE * PLANNED_CORES)
+
+
 def planned_s(costs: Collection[Cost]) -> float:
     """Return the wall time of these groups on two cores.
 
@@ -89,8 +93,14 @@ def planned_s(costs: Collection[Cost]) -> float:
         (cost.seconds for cost in together if cost.lab), EVERY_LAB_TEST.jobs_per_core * PLANNED_CORES
     )
     others_s = _longest_lane_s((cost.seconds for cost in together if not cost.lab), QUICK.jobs_per_core * PLANNED_CORES)
-    processors_s = sum(cost.processor_seconds for cost in together) / (BUSY_SHARE * PLANNED_CORES)
-    return max(labs_s, others_s, processors_s) + sum(cost.seconds for cost in costs if cost.alone)
+    return max(labs_s, others_s, _processors_s(together)) + sum(cost.seconds for cost in costs if cost.alone)
+
+
+def planned_for_level_s(costs: Collection[Cost], level: Level) -> float:
+    """Return the wall time of these groups in this level. Without labs beside them, the others keep the cores busy."""
+    if not level.labs_first:
+        return planned_s(costs)
+    return planned_s([cost for cost in costs if cost.lab]) + _processors_s(cost for cost in costs if not cost.lab)
 
 
 def fits_into_ci(costs: Collection[Cost]) -> bool:
@@ -106,9 +116,9 @@ def choose(costs: Mapping[str, Cost], commit: str) -> set[str]:
     return set(chosen)
 
 
-def sentence(costs: Mapping[str, Cost], chosen: Collection[str]) -> str:
+def sentence(costs: Mapping[str, Cost], chosen: Collection[str], level: Level) -> str:
     """Return how many groups run and for how long, and which of them have never been measured."""
-    minutes = planned_s([costs[group] for group in chosen]) / 60
+    minutes = planned_for_level_s([costs[group] for group in chosen], level) / 60
     processor_minutes = sum(costs[group].processor_seconds for group in chosen) / 60
     text = (
         f"{len(chosen)} of {len(costs)} groups of tests are chosen. They are planned to take {minutes:.0f} minutes "

@@ -11,8 +11,8 @@ from tests.harness.budget import commit_of
 from tests.harness.levels import QUICK_LAB_GROUP
 from tests.released.releases import NEWEST
 
-# The proof may take 90 minutes. The rest of that is for the set-up, the lab's images and a slower machine.
-BUDGET_S = 65 * 60
+# The proof may take 90 minutes. The rest of that is for the set-up and the lab's images.
+BUDGET_S = 80 * 60
 
 FAR_COPY = "tests/unit/disaster_recovery/far_copy/"
 

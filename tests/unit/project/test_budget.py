@@ -33,7 +33,7 @@ def costs(tmp_path_factory):
 
 @pytest.mark.slow
 def test_the_proof_fits_its_budget(costs):
-    planned_s = budget.planned_s([costs[group] for group in proof.choose(costs)])
+    planned_s = budget.planned_for_level_s([costs[group] for group in proof.choose(costs)], LEVELS["proof"])
     assert planned_s <= proof.BUDGET_S, "take a group out of tests/harness/proof.py, so that it takes turns in CI"
 
 
@@ -63,6 +63,12 @@ def test_the_listed_groups_exist(costs):
 )
 def test_the_plan_counts_waiting_as_well_as_work(group_costs, seconds):
     assert budget.planned_s(group_costs) == pytest.approx(seconds)
+
+
+def test_the_proof_s_other_tests_are_planned_after_its_labs():
+    group_costs = [Cost(100, 10, lab=True)] * 2 + [Cost(100, 45)] * 2
+    assert budget.planned_for_level_s(group_costs, LEVELS["proof"]) == pytest.approx(150)
+    assert budget.planned_for_level_s(group_costs, LEVELS["ci-test"]) == pytest.approx(100)
 
 
 def test_no_commit_exceeds_the_budget_and_every_group_has_its_turns():

@@ -33,7 +33,7 @@ folder = Path("results").resolve()
 harness.prepare(folder, LEVELS["test-all"], "one", keep=False)
 chosen = set(os.environ["CHOSEN"].split())
 choose = (lambda _costs: chosen) if chosen else None
-statuses = run.Run(Path.cwd(), folder, "one", sys.argv[1:], dict(os.environ)).of(LEVELS["test-all"], choose)
+statuses = run.Run(Path.cwd(), folder, "one", sys.argv[1:], dict(os.environ)).of(LEVELS[os.environ["LEVEL"]], choose)
 sys.exit(harness.report("test-all", folder, statuses, 0))
 """
 # This ends by itself, so the verdict needs no time limit. Its sleeps are short, because Python handles a signal that
@@ -80,11 +80,11 @@ def project(tmp_path):
     return tmp_path
 
 
-def start(project, *arguments, chosen="", **options):
+def start(project, *arguments, chosen="", level="test-all", **options):
     (project / "ran").write_text("")
     env = {"PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     env["HAMAIL_TEST_LAB"] = "none"  # The harness removes the labs with this name.
-    env["CHOSEN"] = chosen
+    env |= {"CHOSEN": chosen, "LEVEL": level}
     return subprocess.Popen([sys.executable, "-u", "-c", RUN, *arguments], cwd=project, env=env, **options)
 
 
@@ -96,6 +96,15 @@ def run(project, *arguments, chosen=""):
 @pytest.mark.slow
 def test_a_run_is_complete_without_the_groups_that_were_not_chosen(project):
     assert run(project, chosen="tests/unit/test_a.py other") == (["a", "c"], 0)
+
+
+@pytest.mark.slow
+def test_the_proof_starts_its_other_tests_only_after_the_last_lab(project):
+    late = "import time\ndef test_d(request):\n    time.sleep(3)\n    request.getfixturevalue('step')"
+    (project / "tests/cluster/test_d.py").write_text(late)
+    assert start(project, level="proof").wait() == 0
+    *labs, last = (project / "ran").read_text().split()
+    assert (sorted(labs), last) == (list("bcd"), "a")
 
 
 @pytest.mark.slow
