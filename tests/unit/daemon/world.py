@@ -63,7 +63,6 @@ class PlayedExecutor:
                         groups=self.held,
                         watchdog=a.WatchdogStatus(),
                         clean=self.clean,
-                        outlets=True,
                         reservations=True,
                     )
                 ]
