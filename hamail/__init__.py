@@ -1,3 +1,7 @@
 """hamail: failover for pairs of mail servers. See ARCHITECTURE.md for the map."""
 
-__version__ = "0.7.0.dev0"
+from hamail import moved_programs
+
+__version__ = "0.6.0"
+
+moved_programs.install()

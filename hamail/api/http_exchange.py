@@ -8,6 +8,7 @@ import re
 import socket
 from pathlib import Path
 
+from hamail import __version__
 from hamail.system.patience import stretched_s
 
 CONNECT_TIMEOUT_S = 5.0
@@ -32,6 +33,8 @@ class HttpExchange:
     def send(self, method: str, target: str, body: bytes) -> None:
         """Send a request. `target` is the URL's path and query, which must already be URL-quoted."""
         headers = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        # Send the version, because hamaild 0.5.0 leaves out fields for a client that sends none.
+        headers += f"User-Agent: hamailctl/{__version__}\r\n"
         self.sock.sendall(f"{method} {target} HTTP/1.0\r\n{headers}\r\n".encode() + body)
 
     def receive(self) -> tuple[int, bytes]:

@@ -30,7 +30,7 @@ def parse_in_child(text: str, place: str) -> ClusterSpec:
     """Run `parse_cluster`, in a child if the text is long. This blocks, so call it in a thread."""
     if len(text) <= SHORT_CHARS:
         return parse_cluster(text, place)
-    # The question includes an edition, because a hamaild of 0.6.0 sends one to this child during an upgrade.
+    # The question includes an edition, because a hamaild of 0.5.0 sends one to this child during an upgrade.
     return _run_child(EntryPoint.PARSE_CONFIG, (text, place, OLDEST_EDITION), ClusterSpec, place, "could not be read")
 
 

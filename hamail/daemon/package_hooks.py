@@ -3,7 +3,7 @@
 The program's arguments choose the hook:
 
     checking      Exit with 1 if this version would not start in place of the running one.
-    replacing V   Exit with 3 if version V must not replace this one.
+    replacing V   Exit with 3 if version V must not replace this one. Otherwise prepare this node for it.
     migrating     Make the files that an earlier release has written name entry points. Start a far server's history.
     upgraded      Restart what can be restarted safely, and print what is left to do.
     removing      Exit with 1 and a reason if the package must stay, or with 0 if its services may be stopped.
@@ -15,6 +15,7 @@ nothing is restarted, and the old version keeps running.
 """
 
 import grp
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -26,7 +27,7 @@ from hamail.admin.procedure.long_timeouts import machine_with_long_timeouts
 from hamail.config.node_settings import NodeConfig, load_node
 from hamail.config.problem import ConfigError
 from hamail.core.engine import upgrade_compatibility
-from hamail.core.model.base import OLDEST_RELEASE, RELEASES, is_older_version
+from hamail.core.model.base import RELEASES
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.daemon import protocol_versions
 from hamail.disaster_recovery.far_copy.migration import installation as far_server
@@ -44,6 +45,8 @@ CONFIG = Path("/etc/hamail/node.toml")
 PROGRAM = Path(sys.prefix, "bin/hamaild")
 HAMAILD = "hamaild.service"
 EXECUTOR = "hamail-executor.service"
+# Matches the versions that name Python modules in their files, and have no entry points, history or covers.
+WITHOUT_ENTRY_POINTS = re.compile(r"0\.[1-5]\.")
 # This placeholder stands for the executor's groups when it may run some, but their names are unknown.
 UNKNOWN_GROUPS = "groups that its ledger does not list"
 # The exit code for a refused downgrade. It differs from a Python crash (1), which must not block the installation.
@@ -180,16 +183,32 @@ def check_downgrade(version: str) -> int:
     return EXIT_TOO_OLD
 
 
-def check_replacement(version: str) -> int:
-    """Return 0 if hamail `version` may replace this one. Otherwise return EXIT_TOO_OLD to refuse it."""
-    is_set_up = CONFIG.exists() or FarState(machine_with_long_timeouts()).plan_file.exists()
-    if is_set_up and is_older_version(version, OLDEST_RELEASE):
+def prepare_replacement(version: str) -> int:
+    """Prepare this node for hamail `version` and return 0, or return EXIT_TOO_OLD to refuse that version."""
+    if check_downgrade(version):
+        return EXIT_TOO_OLD
+    if not WITHOUT_ENTRY_POINTS.match(version):
+        return 0
+    if _may_hold_groups():
         print_lines(
-            f"Version {version} is not installed: a machine that is set up can go back only to {OLDEST_RELEASE}.",
-            "Nothing was changed. See /usr/share/doc/hamail/docs/reference/migration.md",
+            f"Version {version} is not installed: this node's executor holds a group, and cannot keep running on the",
+            "files of that version. Nothing was changed. First put this node in standby: hamailctl standby NODE",
         )
         return EXIT_TOO_OLD
-    return check_downgrade(version)
+    steps = (far_server.require_merged, far_server.require_nothing_held, far_server.before_removal)
+    if not on_far_server(f"Version {version} is not installed", *steps):
+        return EXIT_TOO_OLD
+    places.pause()
+    if not change_places(f"Version {version} is not installed", Places.go_back_to_links):
+        places.resume()
+        resume_far_server()
+        return EXIT_TOO_OLD
+    if not migrate_commands(back=True):
+        print_lines(f"Version {version} is not installed, because it could not run the commands in that file.")
+        places.resume()
+        resume_far_server()
+        return EXIT_TOO_OLD
+    return 0
 
 
 def prepare_removal() -> int:
@@ -231,13 +250,22 @@ def resume_far_server() -> None:
     on_far_server("This far server's history has not been started", far_server.after_installation)
 
 
-def migrate_commands() -> bool:
-    """Make hamail's files name entry points. Return False if one could not be changed."""
+def _may_hold_groups() -> bool:
+    if not _is_active(EXECUTOR):
+        return False
+    try:
+        return bool(inspect_daemons(load_node(CONFIG)).held)
+    except (ConfigError, OSError):
+        return bool(groups_from_unit_status())
+
+
+def migrate_commands(*, back: bool = False) -> bool:
+    """Make hamail's files name entry points, or with `back` modules. Return False if one could not be changed."""
     is_complete = True
     has_changed_a_unit = False
     for path in written_commands.WRITTEN:
         try:
-            if written_commands.migrate(install_record.ROOT, path) and path.startswith("/etc/systemd/"):
+            if written_commands.migrate(install_record.ROOT, path, back=back) and path.startswith("/etc/systemd/"):
                 has_changed_a_unit = True
         except OSError as error:
             print_lines(f"The commands of hamail in {path} cannot be updated: {error.strerror}.")
@@ -367,10 +395,10 @@ def _is_active(unit: str) -> bool:
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["replacing", new_version]:
-            sys.exit(check_replacement(new_version))
+            sys.exit(prepare_replacement(new_version))
         case ["migrating"]:
             if not migrate_commands():
-                print_lines("They do not work with this version. Correct that at once, and install it again.")
+                print_lines("They work with this version, but not with the next. Correct that, and install it again.")
             places.resume()
             resume_far_server()
         case ["leaving"]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from hamail.core.engine.upgrade_compatibility import why_gate_is_closed
+from hamail.core.engine.upgrade_compatibility import knows_test_account_step, why_gate_is_closed
 from hamail.core.model import backup_reports, stack_backups
 from hamail.core.model.base import GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import Channel, ChannelName, GroupSpec, ResourceSpec, secret_files
@@ -301,7 +301,7 @@ def offered_passwords(state: ClusterState, node: NodeName) -> list[str]:
 
 
 def _check_test_account(state: ClusterState, _status: Status) -> Finding | None:
-    if not _groups_for_test_account(state):
+    if not knows_test_account_step(state) or not _groups_for_test_account(state):
         return None
     gaps = [f"{name} has no test account" for name in groups_without_test_account(state)]
     for node in sorted(state.spec.nodes):

@@ -166,7 +166,14 @@ class Accepted:
 
 
 # docs/dev/figures.md lists these too.
-ACCEPTED: tuple[Accepted, ...] = ()
+ACCEPTED = (
+    Accepted(
+        figure=PSS,
+        release="0.5.0",
+        bound=1.16,
+        reason="A further process lists the clients, so that the idle ones notice a failover at once.",
+    ),
+)
 
 
 class Verdict(Enum):

@@ -4,7 +4,7 @@ To add a release, add its row and these files. Only the newest release has the f
 
     VERSION-surface.json     the names that it offers; see surface.py
     VERSION-reads.json.xz    what its hamaild and its executor can read; see reads.py
-    VERSION-nodes.tar.xz     the stored data of one of its clusters; see record_cluster.py
+    VERSION-nodes.tar.xz     the stored data of one of its clusters; see pack.py
     VERSION-mail.tar.xz      that cluster's mail disk and its repository of backups; see pack.py
     VERSION-disks.tar.xz     that disk with set-aside mail, and in the middle of a restore; see pack.py
     VERSION.jsonl.xz         logs with their results, if it has a new edition; see record.py
@@ -116,12 +116,6 @@ RELEASES = (
         commit="7c8deca1",
         edition=4,
         stored=Stored(last_entry=2148, maintenance_since=2140, events=112, revoked=("n4", "n5"), waiting=("chat",)),
-    ),
-    Release(
-        "0.6.0",
-        commit="a1d4c07e",
-        edition=5,
-        stored=Stored(last_entry=2137, maintenance_since=2133, events=89, revoked=("n5",), waiting=("chat",)),
     ),
 )
 NEWEST = RELEASES[-1]  # the only release that this code runs beside

@@ -1,4 +1,4 @@
-"""What a release has written on a twin, a far server, a single server and a stack. record_servers.py records it.
+"""What a release has written on a twin, on a far server and for a stack. record_servers.py records it in a lab.
 
 An archive has the files of each machine under NODE/, with their usual paths, owners and links. n1 is active, so the
 mail disk is n1/srv/mail. The cluster was in maintenance, and status.json and situation.json are n1's answers then.
@@ -8,24 +8,20 @@ Each list of mails has the user, folder, UID, flags, date of arrival and SHA-256
 
 VERSION-twin.tar.xz
     `init` has made a pair of the lab's profile `suite`, with a replicated MariaDB, and n2 has joined as a bare machine.
-    /var/mail and /var/vmail/boxes are links in 0.5.0, and mount points since. The folders of three services move.
+    /var/mail and /var/vmail/boxes have become links, and the folders of three services move with the mail.
     /opt/monitor is dismissed. Root's cron job and report.timer run only where the mail is. mails.json lists the mail.
     during-init.json has the unit that exists only while `init` runs.
 
 VERSION-far.tar.xz
     The same pair, with the far server n4. Two users are new: Carol, and Dora, who has mdbox. mails.json lists the mail
-    of the main site before the following events, and far-mails.json lists what a takeover serves after them.
+    of the main site before the following events, and far-mails.json lists that of the far server after them.
 
-    - During a takeover, Bob has deleted two mails. In 0.5.0, the merge has set them aside on the main site.
-    - Alice has changed her Sieve script.
-    - Alice has lost four mails of three folders, and Dora has lost one. Carol has lost her whole mailbox.
+    - During a takeover, Bob has deleted two mails. The merge has set them aside on the main site.
+    - Alice has changed her Sieve script. The far server keeps both versions.
+    - Alice has lost four mails of three folders, and Dora has lost one. The far server keeps them in folders of lost
+      mail.
+    - Carol has lost her whole mailbox. The far server keeps it as it was.
     - All losses in the folder Junk are accepted.
-
-    The far server of 0.5.0 keeps both scripts, Carol's mailbox as it was, and the other lost mail in folders of its
-    own. Later releases keep all that in their history.
-
-VERSION-single.tar.xz, since 0.6.0
-    `init --single` protects n1, whose system users have their mail in their homes. The archive has no mail.
 
 VERSION-stack.tar.xz
     `init` has made a pair of the lab's stack `several`, on Debian 13. Docker's data and the Compose project are on the
@@ -66,8 +62,7 @@ class Servers:
             return json.load(archive.extractfile(f"{name}.json"))
 
 
-VERSIONS = ("0.5.0", "0.6.0")
+VERSIONS = ("0.5.0",)
 TWINS = tuple(Servers(version, "twin") for version in VERSIONS)
 FAR_COPIES = tuple(Servers(version, "far") for version in VERSIONS)
-SINGLE_SERVERS = tuple(Servers(version, "single") for version in VERSIONS[1:])
 STACKS = tuple(Servers(version, "stack") for version in VERSIONS)

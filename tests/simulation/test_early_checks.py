@@ -66,6 +66,12 @@ def test_all_plugs_of_a_machine_must_be_off():
     kit.pause_moves_nothing(world, answer)
 
 
+def test_a_cluster_that_is_being_upgraded_waits_as_before():
+    world = kit.serving(edition=4, release="0.5.0")
+    assert kit.wait_after_cut_ms(world) > kit.FULL_WAIT_MS
+    assert reason_code(world.state.moves[-1].reason) == "move.owner_silent"
+
+
 def test_a_slow_device_is_left_free_for_the_fence():
     world = kit.serving()
     world.devices["pdu"].check_ms = 2000

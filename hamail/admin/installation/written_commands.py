@@ -1,6 +1,7 @@
-"""Migrates the files in which hamail 0.5.0 and earlier releases have named Python modules to entry points.
+"""Migrates the files in which hamail 0.5.0 and earlier releases have named Python modules, to entry points and back.
 
-Only the commands change, so an administrator's edits stay. The functions can be repeated, and raise OSError.
+Only the commands change, so an administrator's edits stay. Both forms work while this version is installed, and so an
+interruption does no harm. The functions raise OSError.
 """
 
 import re
@@ -28,8 +29,8 @@ WRITTEN = {
 }
 
 
-def migrate(root: Path, path: str) -> bool:
-    """Make one of these files name entry points. Return True if that has changed it."""
+def migrate(root: Path, path: str, *, back: bool = False) -> bool:
+    """Make one of these files name entry points, or with `back` modules. Return True if that has changed it."""
     file = under_root(root, path).resolve()
     if not file.exists():
         return False
@@ -38,7 +39,10 @@ def migrate(root: Path, path: str) -> bool:
     for module, entry_point in WRITTEN[path].items():
         by_module = f"{HOME}/bin/python -I -m {module}".encode()
         by_name = " ".join(entry_point.installed()).encode()
-        content = _replace_command(content, by_module, by_name)
+        if back:
+            content = _replace_command(content, by_name, by_module)
+        else:
+            content = _replace_command(content, by_module, by_name)
     if content == before:
         return False
     write_atomically(RealDisk(), file, content, mode=stat.S_IMODE(file.stat().st_mode))

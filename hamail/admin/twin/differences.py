@@ -234,7 +234,7 @@ def _job_differences(
         yield Difference(name=path, detail=f"is a job that cannot be given a guard. {advice}", remedy=Remedy.BY_HAND)
     elif not is_untouched and not our_lines <= set(theirs.job_lines):
         yield Difference(name=path, detail="has other lines on the spare, which a copy removes", remedy=Remedy.ASK)
-    elif theirs.runs_at_boot and not our_lines >= set(theirs.boot_lines):
+    elif theirs.runs_at_boot and not our_lines >= set(theirs.boot_lines or theirs.job_lines):
         yield Difference(name=path, detail="runs a command at boot. A copy could lock you out", remedy=Remedy.ASK)
     elif theirs.is_unguarded_job:
         yield Difference(name=path, detail="is a job that does not follow the mail yet", remedy=Remedy.COPY)

@@ -55,7 +55,7 @@ class Item(Struct, frozen=True, kw_only=True):
     runs_at_boot: bool = False  # Such a job gets no guard, and may load a firewall.
     guards: list[str] = []  # For a package's setting, the cron files and drop-ins that guard the package's jobs.
     job_lines: list[int] = []  # The checksums of a job's lines.
-    boot_lines: list[int] = []  # Those of them that run at boot.
+    boot_lines: list[int] = []  # Those of them that run at boot. hamail 0.5.0 does not send them.
 
 
 class File(NamedTuple):
@@ -105,7 +105,7 @@ class Inventory(Outcome, Struct, frozen=True, kw_only=True):
     passwords: dict[str, str] = {}  # Only their digests.
     administrators: list[str] = []  # Those who have a password. A new account does not get it.
     passwords_of_administrators: dict[str, str] = {}  # Like `passwords`.
-    ageing: dict[str, Ageing] = {}
+    ageing: dict[str, Ageing] | None = None  # hamail 0.5.0 does not send it.
     groups: dict[str, int] = {}
     members: dict[str, list[str]] = {}  # The users in each group.
     units: list[str] = []  # The enabled ones.

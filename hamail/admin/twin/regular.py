@@ -58,7 +58,7 @@ class Comparison:
         """
         own: Inventory | None = self._this_server().inventory() if self._is_active else None
         theirs = self.twin.look_at_original(with_history=True, scope=own.scope if own else None)
-        if theirs.versions is None:  # dpkg is at work there.
+        if theirs.versions is None:  # It runs hamail 0.5.0, or dpkg is at work there.
             self.twin.pasts = {}
             return self.twin.differences()
         scope = own.scope if own else theirs.scope

@@ -139,7 +139,7 @@ class _Survey:
             if account := inventory.users.get(name):
                 groups = sorted(group for group, members in members_by_group.items() if name in members)
                 password = inventory.passwords.get(name) or inventory.passwords_of_administrators.get(name, "")
-                ageing = inventory.ageing.get(name)
+                ageing = (inventory.ageing or {}).get(name)
                 digest = _digest(password, ageing, account.expires, account.shell, account.group, account.home, groups)
             yield USER + name, Look(digest, partial(self._changed_s, *ACCOUNT_FILES))
 

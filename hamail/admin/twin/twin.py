@@ -214,7 +214,7 @@ class Twin:
         if differing:
             passwords.replace(differing, self._ask(messages.PASSWORDS, differing).hashes)
         for name in set(with_other_ageing(self._machine, original)).intersection(users):
-            accounts.set_ageing(self._machine, name, original.ageing.get(name))
+            accounts.set_ageing(self._machine, name, (original.ageing or {}).get(name))
 
     def _update_user(self, name: str, account: accounts.Account) -> None:
         if name not in accounts.read_users(self._machine.root):

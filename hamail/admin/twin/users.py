@@ -49,6 +49,8 @@ def with_other_password(machine: Machine, original: Inventory, pasts: Pasts) -> 
 
 def with_other_ageing(machine: Machine, original: Inventory) -> list[str]:
     """Return the users whose passwords are shared, and expire differently."""
+    if original.ageing is None:
+        return []
     ours = accounts.read_ageing(machine.root)
     usable = (name for name, digest in passwords.digests(machine).items() if digest and name in original.users)
     return [name for name in usable if ours.get(name) != original.ageing.get(name)]

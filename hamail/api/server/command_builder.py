@@ -15,6 +15,7 @@ from hamail.api.server.previews import run_preflight
 from hamail.api.server.query_handlers import require_group, require_node
 from hamail.core.decide import connectivity
 from hamail.core.decide.cluster_facts import Facts
+from hamail.core.engine.upgrade_compatibility import knows_test_account_step
 from hamail.core.model import api_requests as r
 from hamail.core.model import backup_reports, unfinished_work
 from hamail.core.model import log_commands as c
@@ -162,6 +163,8 @@ class CommandBuilder:
             case r.RecordBackupRequest():
                 return self._build_backup_report(body)
             case r.ProtectionRequest():
+                if body.step is StepName.TEST_ACCOUNT and not knows_test_account_step(state):
+                    raise http_server.bad_request("step: test-account is a step only once all nodes are upgraded")
                 return c.ChangeProtection(**head, what=body.what, step=body.step, items=body.items, place=body.place)
             case r.RecordDrillRequest():
                 return c.RecordDrill(**head, record=body.record)

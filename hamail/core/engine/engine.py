@@ -157,7 +157,7 @@ class Engine:
         self._read_clocks(now_ns, at_ms)
         self.served.step()
         self.members = failure_detector.tick(self.members, now_ns, self.timings)
-        if not self.fatal_problem:
+        if not self.fatal_problem and upgrade_compatibility.records_early_losses(self.state):
             self.local.fences.early.step()
         if self.pacer.is_full_tick_due():
             self._full_tick()

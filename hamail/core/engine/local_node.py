@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamail.core.engine import upgrade_compatibility
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, GroupName, Incarnation, NodeName, ResourceName
@@ -287,7 +288,7 @@ class LocalNode:
         self.expected.step()
         self.disks.step()
         self.groups.retry_stops_after_disk_outage(self.disks)
-        if not self.shutdown.how:
+        if upgrade_compatibility.records_stopped_services(ctx.state) and not self.shutdown.how:
             stopped_services.report_changes(ctx, self.held)  # What a shutdown stops is no administrator's wish.
         self.repairs.step()
         self.restarts.step()

@@ -16,6 +16,25 @@ from hamail.core.model.state import ClusterState
 from hamail.core.quorum.failure_detector import Membership
 from hamail.core.wording import render_reason
 
+STOPPED_SERVICES_EDITION = 5  # The first edition with `ReportStoppedServices`.
+EARLY_LOSS_EDITION = 5  # The first edition whose history can say that a fence device has ended the wait.
+TEST_ACCOUNT_EDITION = 5  # The first edition in which the step `test-account` can be declined.
+
+
+def knows_test_account_step(state: ClusterState) -> bool:
+    """True if all nodes can read this step's name in the log, and can fetch the password of a test account."""
+    return state.edition >= TEST_ACCOUNT_EDITION
+
+
+def records_stopped_services(state: ClusterState) -> bool:
+    """True if all nodes can read a report of stopped services. Until then, only the executor remembers such a stop."""
+    return state.edition >= STOPPED_SERVICES_EDITION
+
+
+def records_early_losses(state: ClusterState) -> bool:
+    """True if every node can read the reason for a loss that a fence device has reported."""
+    return state.edition >= EARLY_LOSS_EDITION
+
 
 def why_gate_is_closed(state: ClusterState) -> Reason | None:
     """Return why this code must not act on the state, or None if it may.
@@ -54,7 +73,10 @@ def edition_of_version(version: str) -> int:
 
 
 def _newest_edition_supported_by(beat: Heartbeat | None) -> int:
-    return 0 if beat is None or is_too_old(beat) else beat.edition
+    if beat is None or is_too_old(beat):
+        return 0
+    # hamail 0.5.0 leaves its edition out of its heartbeats while its log has edition 0.
+    return max(beat.edition, OLDEST_EDITION)
 
 
 def initial_config_entry(spec: ClusterSpec, source: str, at_ms: int) -> c.ApplyConfig:

@@ -144,6 +144,12 @@ class ExecutorStateMachine:
             watchdog=watchdog,
             clean=self._clean,
             maintenance=self.memory.maintenance,
+            outlets=True,
+            fence_kinds=True,
+            holds_senders=True,
+            copies=True,
+            changes=True,
+            copies_suffice=True,
             reservations=True,
         )
 

@@ -73,8 +73,8 @@ EDITION = 5
 Edition: TypeAlias = Annotated[int, Meta(ge=0, le=EDITION)]
 # The oldest release that this code runs beside, which is the newest one that was published, and its edition. Older
 # editions are only replayed.
-OLDEST_RELEASE = "0.6.0"
-OLDEST_EDITION = 5
+OLDEST_RELEASE = "0.5.0"
+OLDEST_EDITION = 4
 
 
 def is_older_version(version: str, release: str) -> bool:

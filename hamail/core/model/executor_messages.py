@@ -77,11 +77,18 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     watchdog: WatchdogStatus
     clean: bool  # True if the executor has removed all groups' leftovers (`CleanUp`) since it started.
     maintenance: bool = False
-    reservations: bool = False  # True if it knows `Configure.reservations`.
+    # The executor sets all of these flags, because hamaild 0.5.0 uses a feature only if its flag is set.
+    outlets: bool = False  # `SwitchOn`, and nodes with several power plugs
+    fence_kinds: bool = False  # `RunFence.kinds`
+    copies: bool = False  # replicated resources
+    changes: bool = False  # `ChangeGroup` and `CleanUp.only`
+    copies_suffice: bool = False  # a group with `requires = "copies"`
+    holds_senders: bool = False  # `HoldSenders`
+    reservations: bool = False  # `Configure.reservations`
 
     @property
     def is_too_old(self) -> bool:
-        """True if the executor lacks a request that hamaild may send."""
+        """True if the executor lacks a request that hamaild may send. `reservations` is the newest of its flags."""
         return not self.reservations
 
 

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 from hamail.core.model.base import GroupName, NodeName
 
 API_PATH = "good-state"  # The route in the control API.
+FIRST_RELEASE = "0.6.0"  # An older node keeps no record, and must not be asked for one.
 SURVEY_S = 100  # The time limit of a survey.
 ANSWER_S = 3 * SURVEY_S  # The time limit of a request, which may have to wait for a regular survey.
 OPEN = "open"  # The only trait of a port.

@@ -108,7 +108,7 @@ class SendOrder(Struct, frozen=True, kw_only=True):
 
     channel: Channel
     notification: Notification | None = None  # If None, the channel is only checked, and nothing is sent.
-    accepts_pending: bool = False  # hamaild always sets this, because the sender of hamail 0.6.0 reads it.
+    accepts_pending: bool = False  # hamaild always sets this, because the sender of hamail 0.5.0 reads it.
 
 
 class SendFailureKind(StrEnum):

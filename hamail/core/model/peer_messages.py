@@ -270,7 +270,7 @@ class PeerExaminationResponse(Message, frozen=True, kw_only=True, tag="examine_t
 
 
 class PeerGoodStateRequest(Message, frozen=True, kw_only=True, tag="good_state_ask"):
-    """Asks the active node to compare a group with its last good state now."""
+    """Asks the active node to compare a group with its last good state now. hamail 0.5.0 does not know this message."""
 
     nonce: int
     request: GoodStateRequest

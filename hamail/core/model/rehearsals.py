@@ -57,13 +57,13 @@ class SpareProof(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_due: bool = False  # True if that is only because the next rehearsal has not taken place yet.
     compared: bool = False  # True if the comparison with the active node has a result.
     unsettled: str = ""  # What differs from the active node, and has been neither copied nor dismissed.
-    cannot_rehearse: bool = False  # Always False. It stays because scripts may read it.
+    cannot_rehearse: bool = False  # Only hamail 0.5.0 sets this, for a stack.
     releases: Releases | None = None  # Set while they differ. Settings are then not copied.
 
     @property
     def good_for_outage_ms(self) -> int:
         """When a rehearsal has shown that this spare is better than an outage, even without a site or a signature."""
-        return self.served_mail_ms or self.rehearsed_ms  # A passed rehearsal has shown that too.
+        return self.served_mail_ms or self.rehearsed_ms  # A spare with hamail 0.5.0 reports only the latter.
 
 
 class ExaminationRequest(Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hamail.api import http_server
 from hamail.core.model import good_state
-from hamail.core.model.base import Epoch, GroupName
+from hamail.core.model.base import Epoch, GroupName, is_older_version
 from hamail.core.model.good_state import (
     Feature,
     GoodState,
@@ -124,8 +124,10 @@ class GoodStateWatch(BackgroundLoop):
         if owner is None or owner == self._engine.me:
             return await self._answer_here(request)
         peer = self._engine.members.peers.get(owner)
-        if peer is None or peer.heartbeat is None:
+        if peer is None or peer.heartbeat is None:  # An older hamaild would drop its link at the request.
             return self._refusal(request, f"{owner} has not been heard from")
+        if is_older_version(peer.heartbeat.version, good_state.FIRST_RELEASE):
+            return self._refusal(request, f"{owner} runs an older hamail, which keeps no record. Upgrade it first")
         message = PeerGoodStateRequest(nonce=0, request=request)
         try:
             response = await self._rpc.ask(

@@ -15,7 +15,7 @@ PLACES_SHOWN_MAX = 3
 
 def good_state_alerts(group: GroupView, owner: str, status: Status) -> Iterator[Alert]:
     record = next((record for record in status.good_states if record.group == group.name), None)
-    if record is None or record.node != owner:  # The active node's record has not arrived here yet.
+    if record is None or record.node != owner:  # An active node with hamail 0.5.0 reports only ports.
         if group.clients and (numbers := group.clients.access.lost):
             why = f"{describe_ports(numbers)} answered before {group.name} moved, but not on {owner}"
             yield make_alert("ports-lost", group.name, why, node=owner)

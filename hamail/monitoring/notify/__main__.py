@@ -116,7 +116,9 @@ def main() -> None:
         order = msgspec.json.decode(sys.stdin.buffer.readline(REQUEST_BYTES_MAX), type=SendOrder)
         secrets = read_secrets(order.channel)
         drop_privileges()
-        result = send_or_check(order, secrets, _start_waiting_for_confirmation)
+        result = send_or_check(
+            order, secrets, _start_waiting_for_confirmation if order.accepts_pending else lambda: None
+        )
     except (SendError, msgspec.DecodeError) as error:
         result = SendResult(error=str(error))
     signal.alarm(0)

@@ -89,6 +89,16 @@ class MailFolder(NamedTuple):
         if self._is_closed():
             self._remove_folder()
 
+    def make_link(self) -> None:
+        """Put a link in the place of the mount point, because hamail 0.5.0 mounts no mail folders."""
+        self.remove_mount_point()
+        if self.path.parent.is_dir() and not os.path.lexists(self.path):
+            with safe_walk.open_folder(self.path.parent) as parent:
+                os.symlink(self.stored, self.path.name, dir_fd=parent)
+                os.fsync(parent)
+        if self.is_link:
+            redirect_active_script(self.path.parent, old=self.path, new=self.stored)
+
     def _is_ordinary_folder(self) -> bool:
         return self.path.is_dir() and not self._is_closed() and not os.path.ismount(self.path)
 

@@ -89,7 +89,7 @@ def close(call: Call) -> Trouble | None:
     if own is None:
         return None
     with _locked(call, own):
-        # The package may have held the lock, and have prepared the places for its removal.
+        # The package may have held the lock, and have put the links of hamail 0.5.0 back.
         problem = "" if places.is_paused() or own.is_closed() else _run(call, lambda: own.save() + own.close())
     if not problem:
         return None

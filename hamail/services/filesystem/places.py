@@ -115,6 +115,11 @@ class Places(Struct, frozen=True):
             problems += self._for_mail(MailFolder.remove_mount_point)
         return problems or self._forget()
 
+    def go_back_to_links(self) -> list[str]:
+        """Prepare for hamail 0.5.0, which needs links, and would not lift a cover."""
+        problems = self.uncover_services() + self._for_mail(MailFolder.make_link)
+        return problems or self._forget()
+
     def _forget(self) -> list[str]:
         self._file.unlink()
         with suppress(OSError):  # Another storage may still have a file there.

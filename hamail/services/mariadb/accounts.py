@@ -3,7 +3,7 @@
 The peer logs in with a certificate. The agent logs in with a password that only root can read.
 
 When run as a program with the argument SOCKET, this module gives the server a renewed certificate and creates the
-agent's account.
+agent's account. Unit files run it as `hamail.ocf.mariadb_peer`, the name that it had in earlier releases.
 """
 
 import base64

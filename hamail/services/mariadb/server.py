@@ -5,7 +5,8 @@ So a primary is shut down cleanly only if no commit waits, and is killed otherwi
 transactions if the other node has taken over, and keeps them if not.
 
 Before every stop of a primary, the unit runs this module as a program with the arguments SOCKET and DATADIR. The
-program exits with 0 if the server may stop cleanly.
+program exits with 0 if the server may stop cleanly. The unit uses the module's name from earlier releases,
+`hamail.ocf.mariadb_stop`.
 """
 
 import re

@@ -31,24 +31,25 @@ def assert_all_mail(sites: Sites, host: str) -> None:
     assert set(sites.read_all(host, FEW_USERS).values()) == {1}
 
 
-def assert_taken_over(sites: Sites) -> None:
-    """The main site is still running, and must leave the name alone."""
+def assert_taken_over(sites: Sites, *, closes_ports: bool = True) -> None:
+    """The main site is still running, and must leave the name alone. That of hamail 0.5.0 keeps its ports open."""
     until(lambda: sites.names.addresses() == {sites.far_address}, "the name has moved")
     until(lambda: not far_facts(sites)["takeover_unfinished"], "the takeover is finished")
     send_to_all(sites, sites.far_address)
     assert_all_mail(sites, sites.far_address)
     until(lambda: "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
-    until(lambda: not sites.main_site_answers(), "its ports are closed")
-    send_to_all(sites, sites.active)
+    until(lambda: sites.main_site_answers() != closes_ports, "its ports are as expected")
+    send_to_all(sites, sites.active if closes_ports else sites.main_address)
 
 
-def assert_merged(sites: Sites) -> None:
+def assert_merged(sites: Sites, *, has_history: bool = True) -> None:
+    """The far server of hamail 0.5.0 has no history."""
     until(lambda: not far_facts(sites)["taken_over"], "the merge has ended")
     assert sites.names.addresses() == {sites.lab.addresses.v4(sites.active.name)}
     assert not sites.is_open(25) and not sites.is_open(143)
     assert_all_mail(sites, sites.main_address)
     sites.until_copied()
-    assert sites.in_far_history() >= sites.acknowledged.keys()
+    assert not has_history or sites.in_far_history() >= sites.acknowledged.keys()
     until(lambda: sites.on_far_disk({}) == sites.acknowledged.keys(), "the far inboxes follow the history")
     until(lambda: not witness(sites.lab).status().unfinished, "no work is unfinished")
 

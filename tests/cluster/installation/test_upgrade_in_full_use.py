@@ -1,5 +1,7 @@
 """The newest release sets up backups, sync, MariaDB and a far copy. All keep working while its machines are upgraded.
 
+Only the far copy rests while the active node and the far server have different versions.
+
 The tests build on each other. Clients check throughout that no mail is lost or doubled, and that no UID is reused.
 """
 
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from hamail import __version__
+from hamail.disaster_recovery.far_copy import keeper
 from tests.cluster.backups import Backups, serving
 from tests.cluster.far_copy.far_copy_kit import ACCESS, Sites, command, two_sites
 from tests.cluster.far_copy.far_journey_kit import (
@@ -40,6 +43,8 @@ pytestmark = pytest.mark.timed  # No connection may fail during an upgrade.
 OLD_BACKUP = "released"
 OWN_HOST_KEY = """rm /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 systemctl restart ssh"""
+# Prints the lines of hamail's files outside the package that name a Python module.
+NAMED_MODULES = "grep -rhs -e ' -m hamail' /root/.ssh /etc/systemd/system /var/lib/hamail-far/gate"
 ROW_PAUSE_S = 0.5
 
 
@@ -106,17 +111,25 @@ class Installation(World):
     def upgrade(self, name: str) -> None:
         node = self.nodes[name]
         assert NEWEST.version in node.run("dpkg-query -W hamail").stdout
+        assert name == WITNESS or node.run(NAMED_MODULES, check=False).stdout
         self.install(name, NEW_PACKAGE, __version__)
+        assert node.run(NAMED_MODULES, check=False).stdout == ""
 
     def good_backups(self) -> set[str]:
         return {backup["id"] for backup in self.backups.ctl_json("backup list")["backups"] if backup["good"]}
 
-    def assert_all_works(self) -> None:
-        """A changed setting and a new row reach the spare, new mail reaches the far server, and a backup succeeds."""
+    def assert_all_works(self, *, is_copied: bool = True) -> None:
+        """A changed setting and a new row reach the spare, new mail reaches the far server, and a backup succeeds.
+
+        Without `is_copied`, the far server gets no mail, and the cluster reports that a machine needs an upgrade.
+        """
         sites = self.sites
         self.until_copies_are_current()
         self.write_row(sites.active)
         until(lambda: [self.rows_on(name) for name in MAIL_NODES] == [self.rows] * 2, "both servers have all rows")
+        if not is_copied:
+            until(lambda: "upgrade" in sites.facts().error, "the copier reports the different versions")
+        copied_before = sites.on_far_disk({})
         mark = uuid.uuid4().hex
         sites.active.run(f"postconf -e mail_name={mark}")
         send_to_all(sites, sites.main_address)
@@ -125,8 +138,17 @@ class Installation(World):
         command(sites.active, "backup run")
         assert self.good_backups() - before
         until(lambda: has(self.backups.spare, mark, MAIN_CF), "the spare has the setting")
-        until(lambda: sites.on_far_disk({}) == sites.acknowledged.keys(), "exactly this mail is on n4")
-        until(lambda: not sites.facts().error, "the copier reports no error")
+        if is_copied:
+            until(lambda: sites.on_far_disk({}) == sites.acknowledged.keys(), "exactly this mail is on n4")
+            until(lambda: not sites.facts().error, "the copier reports no error")
+        else:
+            assert copied_before and sites.on_far_disk({}) == copied_before
+
+    def assert_upgrade_refused(self, node: Node) -> None:
+        self.lab.copy_packages(node)
+        done = node.run(f"exec 2>&1; dpkg --force-unsafe-io -i {NEW_PACKAGE}", check=False, timeout_s=DPKG_S)
+        assert done.returncode and "hamailctl far merge" in done.stdout, done.stdout
+        assert NEWEST.version in node.run("hamailctl version").stdout
 
 
 @pytest.fixture(scope="module")
@@ -165,6 +187,16 @@ def test_the_release_sets_everything_up(installation: Installation) -> None:
     installation.assert_all_works()
 
 
+def test_an_unmerged_takeover_prevents_the_upgrade_of_both_sites(installation: Installation) -> None:
+    sites = installation.sites
+    command(sites.far, "far takeover --yes")
+    assert_taken_over(sites, closes_ports=False)
+    installation.assert_upgrade_refused(sites.far)
+    installation.assert_upgrade_refused(sites.active)
+    command(sites.active, "far merge --yes")
+    assert_merged(sites, has_history=False)
+
+
 def test_an_old_active_node_works_with_a_new_spare(installation: Installation) -> None:
     installation.upgrade(WITNESS)
     installation.upgrade("n2")
@@ -177,9 +209,9 @@ def test_the_spare_goes_back_and_is_upgraded_again(installation: Installation) -
     installation.upgrade("n2")
 
 
-def test_a_new_active_node_works_with_an_old_spare_and_an_old_far_server(installation: Installation) -> None:
+def test_a_new_active_node_works_with_an_old_spare_and_spares_an_old_far_server(installation: Installation) -> None:
     command(installation.nodes["n1"], "switchover mail --to n2 --yes")
-    installation.assert_all_works()
+    installation.assert_all_works(is_copied=False)
 
 
 def test_the_release_continues_what_this_version_has_written(installation: Installation) -> None:
@@ -190,7 +222,7 @@ def test_the_release_continues_what_this_version_has_written(installation: Insta
 def test_the_active_node_is_upgraded_and_keeps_its_old_executor(installation: Installation) -> None:
     executor = installation.main_pid("n1", "hamail-executor")
     installation.upgrade("n1")
-    installation.assert_all_works()
+    installation.assert_all_works(is_copied=False)
     assert installation.main_pid("n1", "hamail-executor") == executor
 
 
@@ -204,9 +236,14 @@ def test_after_the_far_server_a_backup_of_the_release_restores(installation: Ins
 
 
 def test_the_far_server_goes_back_and_is_upgraded_again(installation: Installation) -> None:
+    sites = installation.sites
+    ask_for_keeper = partial(sites.far.run, f"systemctl is-active {keeper.UNIT}", check=False)
+    assert ask_for_keeper().returncode == 0
     installation.install(NEWCOMER, OLD_PACKAGE, NEWEST.version)
-    installation.assert_all_works()
+    assert ask_for_keeper().returncode != 0
+    installation.assert_all_works(is_copied=False)
     installation.upgrade(NEWCOMER)
+    assert ask_for_keeper().returncode == 0
     installation.assert_all_works()
 
 

@@ -108,10 +108,18 @@ def cut_with_an_old_executor(world: MixedWorld) -> None:
 
 
 def go_back_on_the_active_node(world: MixedWorld) -> None:
-    """Its executor keeps running this version, and the group stays."""
+    """The package refuses that until the node is in standby."""
     node, boots = world.active, world.boots()
     assert world.installed[node] == NEW
-    world.install(node, OLD)
+    refused = world.nodes[node].run(f"dpkg --force-unsafe-io -i {OLD_PACKAGE}", check=False, timeout_s=DPKG_S)
+    assert refused.returncode and "hamailctl standby" in refused.stderr
+    assert world.nodes[node].run("dpkg-query -W -f '${db:Status-Abbrev}' hamail").stdout.startswith("ii")
+    world.ctl(node, f"standby {node} --yes --force", timeout_s=DPKG_S)
+    world.until_active(other(node), HEALTHY_S)
+    world.install(node, OLD, healthy=False)
+    world.ctl(node, f"unstandby {node}")
+    world.wait_healthy(HEALTHY_S)
+    world.switch_over()
     world.install(WITNESS, NEW)
     assert (world.active, world.boots()) == (node, boots)
 

@@ -18,12 +18,11 @@ from tests.lab.image import Images
 from tests.lab.lab import Lab, top_folder
 from tests.lab.node import Node
 from tests.lab.profile import Profile
-from tests.lab.waiting import until
+from tests.lab.waiting import PATIENCE_S, until
 from tests.profiles import administrator
-from tests.released.lab import NEW_PACKAGE, FreshReleasedLab
-from tests.released.releases import RELEASES
+from tests.released.lab import NEW_PACKAGE, OLD_PACKAGE, FreshReleasedLab
+from tests.released.releases import NEWEST
 
-LAST_WITH_LINKS = next(release for release in RELEASES if release.version == "0.5.0")
 PARTIAL_TRANSFER = 23  # rsync's exit code
 COMMAND_S = 300
 # It runs before cron and the timers could, and notes how a mirror of the mail ends.
@@ -143,41 +142,50 @@ def listening_ports(node: Node) -> set[int]:
     return {int(line.split()[3].rpartition(":")[2]) for line in node.run("ss -Hltn").stdout.splitlines()}
 
 
-def upgrade_all_at_once(site: Site) -> None:
-    nodes = site.lab.nodes
-    units = {name: "hamaild" if name == WITNESS else "hamaild hamail-executor" for name in nodes}
-    site.ctl("maintenance on --yes")
-    for name, node in nodes.items():
-        node.run(f"systemctl stop {units[name]}", timeout_s=DPKG_S)
-    for node in nodes.values():
-        site.lab.copy_packages(node)
-        node.run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
-    for name, node in nodes.items():
-        node.run(f"systemctl start {units[name]}", timeout_s=DPKG_S)
+def install(site: Site, name: str, package: str, version: str) -> None:
+    node = site.lab.nodes[name]
+    epoch = site.group()["epoch"]
+    site.lab.copy_packages(node)
+    node.run(f"dpkg --force-unsafe-io -i {package}", timeout_s=DPKG_S)
 
-    def are_all_back() -> bool:
-        views = (site.lab.status(WITNESS) or {}).get("nodes", ())
-        return [(view["alive"], view["ready"], view["version"]) for view in views] == [(True, True, __version__)] * 3
+    def reported() -> set[str]:
+        return {view["version"] for view in (site.lab.status(name) or {}).get("nodes", ()) if view["name"] == name}
 
-    until(are_all_back, "all nodes report this version")
-    site.ctl("maintenance off --yes")
-    site.until_whole()
+    until(lambda: reported() == {version}, f"{name} reports {version}")
+    assert site.until_whole()["epoch"] == epoch
 
 
-def test_the_links_of_0_5_0_are_replaced_after_an_upgrade(tmp_path: Path) -> None:
+def test_the_links_of_the_newest_release_are_replaced_node_by_node_and_come_back(tmp_path: Path) -> None:
     folder = "/home/alice/Maildir"
-    lab = FreshReleasedLab(LAST_WITH_LINKS, f"{NAME[:7]}l", **SAY)
-    with machines(lab, on_own_disk("maildir"), tmp_path) as site:
+    with machines(FreshReleasedLab(NEWEST, f"{NAME[:7]}l", **SAY), on_own_disk("maildir"), tmp_path) as site:
+        first, second = (site.lab.nodes[name] for name in MAIL_NODES)
         make_pair(site)
         before = site.folders()["INBOX"].mails
-        for name in MAIL_NODES:
-            lab.nodes[name].run(f"test -L {folder}")
+        for node in (first, second):
+            node.run(f"test -L {folder}")
 
-        upgrade_all_at_once(site)
-        for subject in ("after-the-first-move", "after-the-second-move"):
-            site.switch_over()
-            assert_mirrors_copy(site, site.active, folder, subject)
-            until_closed(site.spare, folder)
-            assert_mirrors_fail(site.spare, folder)
+        install(site, "n2", NEW_PACKAGE, __version__)
+        until_closed(second, folder)
+        assert_mirrors_fail(second, folder)
+        site.switch_over()
+        assert_mirrors_copy(site, second, folder, "on-the-new-version")
+        site.switch_over()
+        site.deliver("on-the-old-version")
+
+        install(site, "n2", OLD_PACKAGE, NEWEST.version)
+        second.run(f"test -L {folder} && ! grep hamail-cover /proc/mounts")
+        site.switch_over()
+        site.deliver("after-going-back")
+
+        for name in (WITNESS, "n1", "n2"):
+            install(site, name, NEW_PACKAGE, __version__)
+        second.run(f"test -L {folder}")
+        site.deliver("before-the-last-move")
+        second.run("hamailctl standby n2 --yes", timeout_s=PATIENCE_S)
+        second.run("systemctl restart hamail-executor; hamailctl unstandby n2", timeout_s=PATIENCE_S)
+        site.until_whole()
+        assert_mirrors_copy(site, first, folder, "after-the-upgrade")
+        until_closed(second, folder)
+        assert_mirrors_fail(second, folder)
         after = site.folders()["INBOX"].mails
-        assert before.items() <= after.items() and len(after) == len(before) + 2
+        assert before.items() <= after.items() and len(after) == len(before) + 5

@@ -19,6 +19,7 @@ DECLARATIONS = (
     "hamail.api.address",
     "hamail.core.model.channel_choices",
     "hamail.core.model.protection_steps",
+    "hamail.moved_programs",
     "hamail.registry",
     "hamail.services.backup.names",
     "hamail.services.base.companion_table",

@@ -12,6 +12,7 @@ from hamail.admin.twin.procedure import MachineDocument
 from hamail.cli import protect_walk
 from hamail.cli.app import ExitCode
 from hamail.cli.commands import notify_add
+from hamail.core.engine.upgrade_compatibility import TEST_ACCOUNT_EDITION
 from hamail.core.model.base import EDITION
 from hamail.core.model.notifications import NotifyTest
 from hamail.monitoring.open_steps import list_steps
@@ -37,7 +38,10 @@ def test_there_is_no_empty_list_during_an_upgrade(run):
 
 
 @pytest.mark.usefixtures("listing")
-def test_the_test_account_can_be_declined(run):
+def test_the_test_account_cannot_be_declined_while_a_node_may_not_know_that_step(run, backend):
+    backend.st = replace(backend.st, edition=TEST_ACCOUNT_EDITION - 1)
+    assert run("protect", "--decline", "test-account")[0]
+    backend.st = replace(backend.st, edition=TEST_ACCOUNT_EDITION)
     assert "test-account" in still_open(run)
     assert "test-account" not in still_open(run, "--decline", "test-account")
 

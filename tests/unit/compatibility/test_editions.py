@@ -131,19 +131,16 @@ def test_an_upgrade_of_all_nodes_in_maintenance_leaves_the_group_running(monkeyp
     ("in_force", "known", "missed", "installed", "adopted"),
     [
         (4, (5, 5), (), "", 5),
-        (4, (5, 5), ("n3",), "", 5),  # The gate is opened without a silent node.
-        (5, (6, 6), (), "", 6),
-        (5, (5, 6), (), "", None),
-        (5, (6,), (), "", None),  # n3 has not been heard yet.
-        (5, (6, 6), ("n3",), "", None),
-        (5, (6, 6), (), "0.6.0", None),
-        (4, (6, 6), ("n3",), "", 5),
-        (4, (6, 6), (), "0.5.0", None),
+        (4, (4, 5), (), "", None),
+        (4, (5,), (), "", None),  # n3 has not been heard yet.
+        (4, (5, 5), ("n3",), "", None),
+        (4, (5, 5), (), "0.5.0", None),
+        (3, (5, 5), ("n3",), "", 4),
+        (3, (5, 5), (), "0.4.0", None),
+        (0, (1, 1), (), "", 4),  # These are the heartbeats of 0.5.0 under edition 0.
     ],
 )
-def test_a_later_edition_waits_for_every_node(in_force, known, missed, installed, adopted, monkeypatch) -> None:
-    monkeypatch.setattr(upgrade_compatibility, "RELEASES", (*RELEASES[:6], "0.7.0"))
-    monkeypatch.setattr(upgrade_compatibility, "EDITION", 6)
+def test_a_later_edition_waits_for_every_node(in_force, known, missed, installed, adopted) -> None:
     members = failure_detector.initial_membership("n1", NODES, 0)
     for node, edition in zip(("n2", "n3"), known, strict=False):
         members = failure_detector.record_heartbeat(members, node, replace(BEAT, edition=edition), 0)

@@ -18,7 +18,16 @@ from simulator.scenario.script import Script
 from tests.released import reads
 from tests.released.releases import NEWEST, Release
 
-HELD_BACK = set()  # Each entry needs a comment that says what holds it back.
+HELD_BACK = {
+    # These wait for the edition in development.
+    "command services_stopped",
+    "command change_protection.step 'test-account'",
+    # The first goes only to a node whose heartbeat names a newer version, and the second answers it.
+    "message good_state_ask",
+    "message good_state_told",
+    # Only the configuration of a single server may have this, and that has no other node to send it to.
+    "command apply_config.spec.groups.requires 'nothing'",
+}
 START = """cluster nodes=n1,n2 witness=n3 power=back
 start
 run until mail active on n1

@@ -1,4 +1,4 @@
-"""This version opens the records of a release's twin, far server, single server and stack, and loses nothing."""
+"""The records of a release's twin, far server and stack, opened by this version: nothing of them is lost."""
 
 import hashlib
 import json
@@ -10,13 +10,10 @@ import msgspec
 import pytest
 
 from hamail.admin.local_databases import Database
-from hamail.admin.sync.history import Span
 from hamail.admin.sync.messages import Versions
 from hamail.admin.twin import dismissals
-from hamail.admin.twin.survey import LastSurvey
 from hamail.config.cluster import load_cluster
 from hamail.config.node_settings import load_node
-from hamail.core.model.good_state import GoodState
 from hamail.core.model.jobs import JobReport
 from hamail.core.model.state import ClusterState
 from hamail.core.state.apply import apply, empty_state
@@ -25,12 +22,10 @@ from hamail.daemon.consensus.codec import NO_OP, decode_command
 from hamail.daemon.consensus.journal import Journal
 from hamail.daemon.watch import good_records, port_prober, rehearsals, silences
 from hamail.disaster_recovery.far_copy.accidents.acceptances import Rule
-from hamail.disaster_recovery.far_copy.accidents.open_holds import Held
 from hamail.disaster_recovery.far_copy.merging.takeover_marks import TakeoverMarks
-from hamail.disaster_recovery.far_copy.protocol import FarPlan, HandoverProgress, StoreRecord
+from hamail.disaster_recovery.far_copy.protocol import FarPlan, StoreRecord
 from hamail.disaster_recovery.far_copy.readiness.messages import Expectation
 from hamail.disaster_recovery.far_copy.state import FarState, Mode
-from hamail.disaster_recovery.far_copy.system_users import Followed
 from hamail.disaster_recovery.set_aside.entries import Entry
 from hamail.monitoring import audit_trail
 from hamail.pki.ca_store import CaState
@@ -40,19 +35,16 @@ from hamail.services.companions import stored
 from hamail.services.docker import engine, rules
 from hamail.services.dovecot.mailboxes.users import User
 from hamail.services.dovecot.stray_mail import recorded_links
-from hamail.services.far.ports import MailPorts
-from hamail.services.filesystem.places import Places
 from hamail.services.job import cron
 from hamail.services.mail import drops
 from hamail.services.mail.losses import Loss
 from hamail.services.mail.missed_mails import MissedMail
-from hamail.system import running_time
-from tests.released.servers import FAR_COPIES, SINGLE_SERVERS, STACKS, TWINS
+from tests.released.servers import FAR_COPIES, STACKS, TWINS
 from tests.unit.compatibility.released_data_kit import differences
 
 pytestmark = pytest.mark.slow
 
-EVERYTHING = (*TWINS, *FAR_COPIES, *SINGLE_SERVERS, *STACKS)
+EVERYTHING = (*TWINS, *FAR_COPIES, *STACKS)
 MAIL_SERVERS = ("n1", "n2")
 NOT_IN_A_SITUATION = {"revisions", "events", "requests"}
 OWN_JSON_FILES = ("etc/hamail/*.json", "var/lib/hamail*.json", "srv/mail/.hamail*.json")
@@ -66,30 +58,21 @@ REMOVED = (
 RECORDS = {
     "etc/hamail/mail-folders.json": MailFolders,
     "var/cache/hamail-twin.json": dict[str, tuple[str, str]],
-    "var/lib/hamail/good-state": tuple[GoodState, ...],
     "var/lib/hamail/jobs.json": tuple[JobReport, ...],
     "var/lib/hamail/other-ports": good_records.RememberedPorts,
     "var/lib/hamail/ports": port_prober.SavedPorts,
     "var/lib/hamail/rehearsals": rehearsals.Schedule,
     "var/lib/hamail/silences": silences.SavedRecord,
-    "var/lib/hamail-agents/places/*": Places,
     "var/lib/hamail-issuer/state.json": CaState,
-    "var/lib/hamail-sync/copy-times.json": list[Span],
-    "var/lib/hamail-sync/survey.json": LastSurvey,
     "var/lib/hamail-sync/versions.json": Versions,
     "var/lib/hamail-far/*.database": Database,
     "var/lib/hamail-far/accounts.json": dict[str, User],
     "var/lib/hamail-far/expectation.json": Expectation,
-    "var/lib/hamail-far/handover-progress.json": HandoverProgress,
     "var/lib/hamail-far/plan.json": FarPlan,
-    "var/lib/hamail-far/system-users.json": dict[str, Followed],
     "var/lib/hamail-far/takeover-marks.json": TakeoverMarks,
     "srv/mail/.hamail-far.json": StoreRecord,
-    "srv/mail/.hamail-history/running-time.json": running_time._Count,
     "srv/mail/.hamail-jobs/far/accepted-folders.json": list[Rule],
     "srv/mail/.hamail-jobs/far/accounts.json": dict[str, User],
-    "srv/mail/.hamail-jobs/far/open-holds.json": dict[str, Held],
-    "srv/mail/.hamail-jobs/far/ports.json": MailPorts,
     "srv/mail/.hamail-jobs/far/unmerged.json": dict[str, str],
     "srv/mail/.hamail-jobs/losses.json": list[Loss],
     "srv/mail/.hamail-jobs/mail-counts.json": drops.Marker,
@@ -182,13 +165,12 @@ def test_each_node_has_the_reported_state_and_configuration(recorded, data):
 
 @pytest.mark.parametrize("recorded", (*TWINS, *STACKS), ids=str)
 @pytest.mark.parametrize("node", MAIL_SERVERS)
-def test_each_recorded_mail_folder_is_on_the_mail_disk(recorded, data, node):
+def test_each_recorded_link_leads_to_a_folder_of_the_mail_disk(recorded, data, node):
     machine, active = Machine(data / node), Machine(data / "n1")
     links = recorded_links(machine)
     assert links
     for path, target in links.items():
-        if recorded.version == "0.5.0":  # Later releases mount the folders.
-            assert machine.path(path).readlink() == Path(target)
+        assert machine.path(path).readlink() == Path(target)
         assert target.startswith("/srv/mail/") and active.path(target).is_dir()
 
 

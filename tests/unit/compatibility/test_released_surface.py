@@ -7,7 +7,7 @@ from tests.released.surface import AREAS
 
 OFFERED = NEWEST.surface()
 # The names that begin like this have gone on purpose, and the changelog has the upgrade step.
-WITHDRAWN = ()
+WITHDRAWN = ("hamailctl copies add", "hamailctl copies merge", "hamailctl copies remove", "hamailctl far merge --force")
 
 
 @pytest.mark.slow

@@ -2,8 +2,10 @@
 
 import pytest
 
+from hamail.core.engine import upgrade_compatibility
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
+from hamail.core.model.base import OLDEST_EDITION
 from hamail.core.model.resource_reports import CAUSE_STOPPED, Trouble
 from hamail.core.node.stopped_services import RECORD_AFTER_MS
 from hamail.core.orders import preflight
@@ -77,3 +79,10 @@ def test_only_a_stop_on_purpose_is_recorded(cause: str, is_shutting_down: bool, 
     bench.notice(a.ResourceDegraded(group="mail", epoch=bench.epoch, resource="postfix", trouble=trouble))
     bench.tick()
     assert bool(bench.take(c.ReportStoppedServices)) == is_recorded
+
+
+def test_nothing_is_recorded_while_a_node_may_run_the_last_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upgrade_compatibility, "EDITION", OLDEST_EDITION)
+    script = started()
+    stop_postfix(script)
+    assert script.world.state.group("mail").stopped_services == ()

@@ -49,9 +49,9 @@ def test_the_ports_that_0_5_0_has_remembered_are_still_expected(tmp_path, saving
 
 @pytest.mark.parametrize(
     ("heartbeat", "is_asked"),
-    [(None, False), (SimpleNamespace(version=__version__), True)],
+    [(None, False), (SimpleNamespace(version="0.5.0"), False), (SimpleNamespace(version=__version__), True)],
 )
-async def test_only_a_node_that_has_been_heard_is_asked(tmp_path, heartbeat, is_asked):
+async def test_only_a_node_that_is_known_to_keep_a_record_is_asked(tmp_path, heartbeat, is_asked):
     members = SimpleNamespace(peers={"n1": SimpleNamespace(heartbeat=heartbeat)})
     engine = SimpleNamespace(me="n3", state=active(), spec=active().spec, members=members)
     rpc = Mock(ask=AsyncMock(side_effect=PeerUnavailable("n1", "it is off")))

@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-from hamail.core.model.base import OLDEST_RELEASE
 from hamail.core.model.mailtest import MailTestRequest
 from hamail.daemon.mail_checks import MailTestRunner
 from hamail.daemon.peer_rpc import PeerRpc
@@ -10,7 +9,7 @@ from tests.unit.api.fake import FakeBackend
 
 
 async def test_it_says_where_to_run_the_test(tmp_path, expect_message):
-    peers = {"n1": SimpleNamespace(heartbeat=SimpleNamespace(version=OLDEST_RELEASE))}
+    peers = {"n1": SimpleNamespace(heartbeat=SimpleNamespace(version="0.5.0"))}
     engine = SimpleNamespace(me="n2", state=FakeBackend().state(), members=SimpleNamespace(peers=peers))
     test = await MailTestRunner(engine, PeerRpc(engine, lambda *_given: False), tmp_path).run(
         MailTestRequest(group="mail", to="")

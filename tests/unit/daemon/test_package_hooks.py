@@ -3,14 +3,12 @@
 import json
 import os
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from hamail.core.executor.effects import Checkpoint, HeldGroup
-from hamail.core.model.base import EDITION, OLDEST_RELEASE, RELEASES
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.daemon import package_hooks, protocol_versions
 from hamail.daemon.package_hooks import EXECUTOR, HAMAILD, UNKNOWN_GROUPS, RunningDaemons
@@ -155,24 +153,6 @@ def test_a_version_that_cannot_be_asked_would_not_start(monkeypatch: pytest.Monk
     with pytest.raises(HamailError) as raised:
         package_hooks.require_hamaild_startable()
     expect_message(raised.value, "--check")
-
-
-@pytest.mark.parametrize("is_set_up", [False, True])
-def test_a_node_goes_back_only_to_the_newest_release(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_set_up: bool
-) -> None:
-    monkeypatch.setattr(package_hooks, "CONFIG", tmp_path / "node.toml")
-    if is_set_up:
-        package_hooks.CONFIG.touch()
-    assert package_hooks.check_replacement(f"{OLDEST_RELEASE}+deb12") == 0
-    assert (package_hooks.check_replacement("0.5.0+deb12") == package_hooks.EXIT_TOO_OLD) == is_set_up
-
-
-def test_a_version_that_cannot_read_the_log_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(package_hooks, "load_node", lambda _: SimpleNamespace(state_dir=tmp_path))
-    protocol_versions.record_protocol(tmp_path, EDITION)
-    assert package_hooks.check_downgrade(RELEASES[EDITION]) == 0
-    assert package_hooks.check_downgrade(RELEASES[EDITION - 1]) == package_hooks.EXIT_TOO_OLD
 
 
 def test_the_daemon_leaves_what_it_speaks(tmp_path: Path) -> None:

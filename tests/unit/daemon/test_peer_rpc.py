@@ -16,7 +16,7 @@ PING = Ping(nonce=0)
 
 @pytest.fixture
 def node():
-    versions = {"n2": __version__, "n3": "0.6.0", "old": "0.5.0"}
+    versions = {"n2": __version__, "n3": "0.5.0", "old": "0.4.0"}
     peers = {name: SimpleNamespace(heartbeat=SimpleNamespace(version=version)) for name, version in versions.items()}
     peers["unheard"] = SimpleNamespace(heartbeat=None)
     sent, missed = [], set()

@@ -63,6 +63,7 @@ class PlayedExecutor:
                         groups=self.held,
                         watchdog=a.WatchdogStatus(),
                         clean=self.clean,
+                        outlets=True,
                         reservations=True,
                     )
                 ]

@@ -10,6 +10,9 @@ from hamail.services.job.schedule import Job
 from tests.released.releases import NEWEST, RELEASES
 from tests.unit.project.package_scripts import System
 
+# The capabilities that the kernel shows for a running executor.
+OF_THE_NEWEST_RELEASE = "0000000000080026"
+OF_EARLIER_RELEASES = "0000000000080024"
 SYSTEMCTL = """#!/bin/sh
 case $1 in
 is-active) cat {root}/"$2" 2>/dev/null || echo inactive ;;
@@ -26,7 +29,7 @@ def node(tmp_path):
     node.write("bin/systemctl", SYSTEMCTL.format(root=tmp_path))
     node.write("hamaild.service", "active\n")
     node.write("hamail-executor.service", "active\n")
-    node.write("proc/7/environ", "LANG=C\0STATE_DIRECTORY=/var/lib/hamail-stopped\0")
+    node.write("proc/7/status", f"Name:\thamail-executor\nCapBnd:\t{OF_THE_NEWEST_RELEASE}\n")
     node.write("var/lib/hamail/protocol", f"edition {NEWEST.edition}\n")
     return node
 
@@ -35,7 +38,7 @@ def is_allowed(node, installed=f"{NEWEST}+deb12"):
     return node.run("preinst", "upgrade", installed) == 0
 
 
-@pytest.mark.parametrize("installed", [str(NEWEST), f"{NEWEST}+deb13", "0.7.0~dev0+deb12", "0.7.0.dev0", "0.10.0"])
+@pytest.mark.parametrize("installed", [str(NEWEST), f"{NEWEST}+deb13", "0.6.0~dev0+deb12", "0.6.0.dev0", "0.10.0"])
 def test_the_newest_release_and_later_versions_are_upgraded(node, installed):
     assert is_allowed(node, installed)
 
@@ -69,7 +72,7 @@ def test_the_edition_is_read_from_a_state_folder_of_the_administrators_choice(no
 
 
 def test_an_older_executor_prevents_the_upgrade(node):
-    node.write("proc/7/environ", "LANG=C\0RUNTIME_DIRECTORY=/run/hamail-executor\0")
+    node.write("proc/7/status", f"CapBnd:\t{OF_EARLIER_RELEASES}\n")
     assert not is_allowed(node)
 
 
@@ -98,11 +101,12 @@ def test_a_far_server_is_upgraded_only_as_a_copy(tmp_path, name):
 
 @pytest.mark.parametrize("cause", [{"taken_over": True}, {"merge_unfinished": True}, {"unmerged": '{"ann":"why"}'}])
 def test_the_active_node_is_upgraded_only_when_all_is_merged(node, cause):
-    node.write("hamaild.service", "inactive\n")
-    node.write("hamail-executor.service", "inactive\n")
     run_copier(node, taken_over=False)
     assert is_allowed(node, "0.5.0")
     started = run_copier(node, **cause)
+    assert not is_allowed(node, "0.5.0")
+    node.write("hamaild.service", "inactive\n")
+    node.write("hamail-executor.service", "inactive\n")
     assert not is_allowed(node, "0.5.0")
     started.unlink()  # The group has moved away.
     assert is_allowed(node, "0.5.0")

@@ -1,4 +1,4 @@
-"""A far server's part when hamail is installed or removed. The functions raise HamailError or OSError.
+"""Prepares a far server for a change of its hamail. The functions raise HamailError or OSError.
 
 The tree is only complete with this version's help, so it is completed before that version goes.
 """
@@ -8,7 +8,7 @@ import shutil
 from hamail.disaster_recovery.far_copy import keeper, own_tree
 from hamail.disaster_recovery.far_copy.enrolment import Enrolment
 from hamail.disaster_recovery.far_copy.history.store import History
-from hamail.disaster_recovery.far_copy.state import FarState, remove_file, write_file
+from hamail.disaster_recovery.far_copy.state import FarState, Mode, remove_file, write_file
 from hamail.system.errors import SetupError
 from hamail.system.text import lists
 
@@ -45,8 +45,14 @@ def require_nothing_held(state: FarState) -> None:
         )
 
 
+def require_merged(state: FarState) -> None:
+    if state.mode is not Mode.COPY or state.merge_record() is not None:
+        hint = "Run on the active node: hamailctl far merge"
+        raise SetupError("this far server has taken over, and its mail is not merged yet", hint)
+
+
 def before_removal(state: FarState) -> None:
-    """Make the tree a complete mail store, which needs no history.
+    """Make the tree a complete mail store, which needs no history and which another version may change.
 
     The history stays on the disk, and goes on after the next installation.
     """

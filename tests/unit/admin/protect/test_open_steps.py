@@ -48,6 +48,8 @@ def test_the_test_account_is_done_once_each_mail_server_has_its_password():
         assert log.step("test-account") == "open"
         log.report(node, notify={file: "1"})
     assert log.step("test-account") == "done"
+    log.state = replace(log.state, edition=4)
+    assert log.step("test-account") is None, "a node with 0.5.0 could not read that the step is declined"
 
 
 def test_a_step_stays_declined_until_it_is_reopened():

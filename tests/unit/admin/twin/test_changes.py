@@ -672,6 +672,16 @@ def test_an_attempt_surveys_the_machines_only_after_a_change(pair):
     assert surveys()
 
 
+def test_nothing_travels_from_a_node_of_0_5_0(pair, monkeypatch):
+    """That release sends no history, even if it is asked for one."""
+    monkeypatch.setattr(Original, "inventory_with_history", lambda original, _: original.inventory())
+    pair.active.write(SCRIPT, "new")
+    assert not pair.settle()
+    assert pair.spare.read(SCRIPT) == "old"
+    assert pair.sync("machine", "--yes", yes=False) == 0
+    assert pair.spare.read(SCRIPT) == "new"
+
+
 def test_a_change_during_a_copy_is_no_failure(pair, monkeypatch):
     monkeypatch.setattr(Twin, "restart_services", lambda *_: pair.active.write(SCRIPT, "newest"))
     pair.active.write(SCRIPT, "new")

@@ -1,4 +1,4 @@
-"""Today's code and the newest release understand each other's requests, in both directions."""
+"""Today's code and the newest release exchange no mail. Their other requests pass in both directions."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ from tests.unit.disaster_recovery.far_copy.sites import HOST_KEY
 
 SIDE = Path(__file__).with_name("protocol_side.py")
 # Today's code sends these too, and the release must ignore them.
-NEWER_FIELDS = set()
+NEWER_FIELDS = {"cannot_alert", "handover", "ports_closed"}
 
 
 def as_released(text):
@@ -60,9 +60,10 @@ def samples_file(samples, tmp_path):
     return file
 
 
-def test_every_request_of_the_release_is_still_answered(sides):
+def test_the_release_lacks_the_request_with_which_all_work_on_mail_begins(sides):
     released, today = (subprocess.check_output([*side, "names"]).decode().split() for side in sides.values())
-    assert released and set(released) <= set(today)
+    assert protocol.DOVECOT_VERSION.name in set(today) - set(released)
+    assert protocol.DOVECOT_VERSION_OF_0_5.name in set(today) & set(released)
 
 
 @pytest.mark.parametrize(("main_site", "far_server"), [("today", "released"), ("released", "today")])

@@ -52,7 +52,7 @@ def test_a_slow_receiver_is_reported_first_and_its_confirmation_later():
     web, confirm = receivers.Server(receivers.Web), threading.Event()
     web.before_confirming = confirm.wait
     note = compose.build_test_notification("1", status(), "hook", "n1")
-    order = SendOrder(channel=WebhookChannel(name="hook", url_file="x"), notification=note)
+    order = SendOrder(channel=WebhookChannel(name="hook", url_file="x"), notification=note, accepts_pending=True)
     command = [sys.executable, "-c", SERVICE.format(url=f"http://127.0.0.1:{web.port}/")]
     with contextlib.closing(web), subprocess.Popen(command, stdin=PIPE, stdout=PIPE, cwd=ROOT, env={}) as service:
         service.stdin.write(msgspec.json.encode(order) + b"\n")

@@ -242,11 +242,19 @@ def test_mail_on_the_nodes_own_disk_is_never_hidden(node: Node) -> None:
     assert (node.vmail / "local").exists() and real_path(node.vmail) == str(node.vmail)
 
 
-def test_the_active_script_stays_active_when_the_link_is_replaced(node: Node) -> None:
+def test_going_back_restores_the_link_and_the_active_script(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(package_hooks, "check_downgrade", lambda _: 0)
+    monkeypatch.setattr(package_hooks, "_may_hold_groups", lambda: False)
+    for step in ("on_far_server", "migrate_commands"):
+        monkeypatch.setattr(package_hooks, step, lambda *_, **__: True)
     script = node.vmail.with_name(mail_folders.ACTIVE_SCRIPT)
     script.symlink_to(node.stored / "mine.sieve")
     node.test_as_spare()
     assert str(script.readlink()) == "vmail/mine.sieve"
+    assert package_hooks.prepare_replacement("0.5.0") == 0
+    node.test_as_spare()
+    assert node.vmail.readlink() == node.stored and script.readlink() == node.stored / "mine.sieve"
+    assert (node.redis / "dump.rdb").exists() and places.saved() == []
 
 
 def test_the_monitor_follows_a_folder_that_was_replaced_on_the_storage(node: Node) -> None:

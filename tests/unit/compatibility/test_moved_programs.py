@@ -1,4 +1,4 @@
-"""Every entry point runs its program."""
+"""Every entry point runs its program, and so does every module name that the newest release starts."""
 
 import ast
 import importlib.util
@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from hamail.entry_points import EntryPoint
+from hamail.moved_programs import MOVED
 from tests import ROOT
 
 # Files on servers and other machines contain these names, so none may go.
@@ -19,6 +20,28 @@ RELEASED_WORDS = """
     mariadb-peer mariadb-stop notify package-hook page parse-config peer ping rehearsal secrets setup-guard
     shutdown-hook tidy verify-revocations
 """.split()
+# What the processes of 0.5.0 start while they outlive an upgrade, what its peers call, and what it has written to disk.
+STARTED_BY_THE_RELEASE = {
+    "hamail.admin.backup.tidy": EntryPoint.TIDY,
+    "hamail.admin.far.copier": EntryPoint.FAR_COPIER,
+    "hamail.admin.far.recovery": EntryPoint.FAR_RECOVERY,
+    "hamail.admin.far.server": EntryPoint.FAR_SERVER,
+    "hamail.admin.far.suspended_doveadm": EntryPoint.FAR_SUSPENDED_DOVEADM,
+    "hamail.admin.setup.building": EntryPoint.BUILD_SERVER,
+    "hamail.admin.sync": EntryPoint.PEER,
+    "hamail.cli.setup_guard": EntryPoint.SETUP_GUARD,
+    "hamail.config.edits": EntryPoint.EDIT_CONFIG,
+    "hamail.config.in_child": EntryPoint.PARSE_CONFIG,
+    "hamail.daemon.interfaces": EntryPoint.INTERFACES,
+    "hamail.daemon.upkeep": EntryPoint.PACKAGE_HOOK,
+    "hamail.disaster_recovery.far_copy.accounts": EntryPoint.FAR_ACCOUNTS,
+    "hamail.executor.agent_server": EntryPoint.AGENT_SERVER,
+    "hamail.machine": EntryPoint.INSPECT,
+    "hamail.ocf.mariadb_peer": EntryPoint.MARIADB_PEER,
+    "hamail.ocf.mariadb_stop": EntryPoint.MARIADB_STOP,
+    "hamail.pki.revocations": EntryPoint.VERIFY_REVOCATIONS,
+    "hamail.services.job.runner": EntryPoint.JOB,
+}
 # Runs a module as `python -m` does, but stops at the first line of the program, which may change the machine.
 UNTIL_THE_PROGRAM = """
 import runpy, sys
@@ -34,9 +57,9 @@ runpy._run_module_as_main(sys.argv.pop(1))
 """
 
 
-def started(*words):
+def started(*words, before=""):
     """Return the file that `python -m WORDS` runs as its program, and the arguments that the program gets."""
-    command = [sys.executable, "-I", "-c", UNTIL_THE_PROGRAM, *words]
+    command = [sys.executable, "-I", "-c", before + UNTIL_THE_PROGRAM, *words]
     return subprocess.check_output(command, text=True).splitlines()
 
 
@@ -58,6 +81,15 @@ def test_an_entry_point_starts_its_program_with_its_arguments(entry_point):
     assert 'if __name__ == "__main__":' in Path(file).read_text()
 
 
+@pytest.mark.parametrize(("module", "entry_point"), STARTED_BY_THE_RELEASE.items())
+def test_a_module_name_of_the_release_starts_the_same_program(module, entry_point):
+    assert started(module, "first", "second") == [program_file(entry_point), "first", "second"]
+
+
+def test_no_other_former_name_is_kept():
+    assert {name.removesuffix(".__main__") for name in MOVED} <= STARTED_BY_THE_RELEASE.keys()
+
+
 @pytest.mark.parametrize("words", [["hamail", "ctl"], ["hamail.cli.main"]])
 def test_the_exit_code_reaches_the_caller(words):
     done = subprocess.run([sys.executable, "-I", "-m", *words, "--no-such"], check=False, capture_output=True)
@@ -68,6 +100,12 @@ def test_the_exit_code_reaches_the_caller(words):
 def test_an_unknown_name_runs_nothing(words):
     done = subprocess.run([sys.executable, "-I", "-m", "hamail", *words], check=False, capture_output=True, text=True)
     assert done.returncode == 1 and "Traceback" not in done.stderr
+
+
+def test_a_folder_that_an_upgrade_left_behind_does_not_hide_the_program(tmp_path):
+    (tmp_path / "machine/__pycache__").mkdir(parents=True)
+    before = f"import hamail; hamail.__path__.insert(0, {str(tmp_path)!r})"
+    assert started("hamail.machine", before=before) == [program_file(EntryPoint.INSPECT)]
 
 
 def test_units_and_scripts_name_only_entry_points():
