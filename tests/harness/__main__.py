@@ -121,7 +121,7 @@ def show_plan(name: str, commit: str) -> int:
         costs = run.costs(LEVELS[name])
     choose = choice_of(name, commit) or set
     chosen = choose(costs)
-    print(*budget.table(costs, chosen), budget.sentence(costs, chosen, LEVELS[name]), sep="\n")
+    print(*budget.table(costs, chosen), budget.sentence(costs, chosen), sep="\n")
     return max(run.statuses)
 
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.harness.durations import Duration
-from tests.harness.levels import EVERY_LAB_TEST, LAB_FOLDERS, QUICK, Level
+from tests.harness.levels import LAB_FOLDERS
 from tests.released.releases import NEWEST
 
-# `.ci/run` may take 45 minutes on two slow cores. This is what its other parts and the lab's images leave of that, in
+# `.ci/run` may take an hour on two slow cores. This is what its other parts and the lab's images leave of that, in
 # the seconds of the faster machine on which the durations are recorded.
-CI_BUDGET_S = 14 * 60
+CI_BUDGET_S = 18 * 60
 CI_PROCESSOR_BUDGET_S = 18 * 60  # Slow cores stretch the work more than the waiting, so the work has its own limit.
 # A group always runs in CI if its name begins with one of these.
 ALWAYS = (
@@ -26,6 +26,7 @@ ALWAYS = (
     "tests/unit/project/",
 )
 PLANNED_CORES = 2
+OTHERS_AT_ONCE = 3 * PLANNED_CORES  # The scheduler runs so many jobs without a lab if they leave the cores idle.
 BUSY_SHARE = 0.9  # of the cores' time; the rest goes into starting pytest, or stays idle at the end of a run
 # What each test of a group is taken to cost until the group has been measured.
 NEW_QUICK_TEST = Duration(seconds=0.2, processor_seconds=0.1)
@@ -83,24 +84,13 @@ def _processors_s(costs: Iterable[Cost]) -> float:
 
 
 def planned_s(costs: Collection[Cost]) -> float:
-    """Return the wall time of these groups on two cores.
-
-    The labs, the other jobs or the processors set the pace, and the groups that run alone follow. The plan counts
-    only on the jobs for which the scheduler always has room, so it also holds if all labs are timed.
-    """
-    together = [cost for cost in costs if not cost.alone]
-    labs_s = _longest_lane_s(
-        (cost.seconds for cost in together if cost.lab), EVERY_LAB_TEST.jobs_per_core * PLANNED_CORES
-    )
-    others_s = _longest_lane_s((cost.seconds for cost in together if not cost.lab), QUICK.jobs_per_core * PLANNED_CORES)
-    return max(labs_s, others_s, _processors_s(together)) + sum(cost.seconds for cost in costs if cost.alone)
-
-
-def planned_for_level_s(costs: Collection[Cost], level: Level) -> float:
-    """Return the wall time of these groups in this level. Without labs beside them, the others keep the cores busy."""
-    if not level.labs_first:
-        return planned_s(costs)
-    return planned_s([cost for cost in costs if cost.lab]) + _processors_s(cost for cost in costs if not cost.lab)
+    """Return the wall time of these groups on two cores: first the labs, then those that run alone, then the others."""
+    labs = [cost for cost in costs if cost.lab and not cost.alone]
+    others = [cost for cost in costs if not cost.lab]
+    labs_s = max(_longest_lane_s((cost.seconds for cost in labs), PLANNED_CORES), _processors_s(labs))
+    alone_s = sum(cost.seconds for cost in costs if cost.lab and cost.alone)
+    others_s = max(_longest_lane_s((cost.seconds for cost in others), OTHERS_AT_ONCE), _processors_s(others))
+    return labs_s + alone_s + others_s
 
 
 def fits_into_ci(costs: Collection[Cost]) -> bool:
@@ -116,9 +106,9 @@ def choose(costs: Mapping[str, Cost], commit: str) -> set[str]:
     return set(chosen)
 
 
-def sentence(costs: Mapping[str, Cost], chosen: Collection[str], level: Level) -> str:
+def sentence(costs: Mapping[str, Cost], chosen: Collection[str]) -> str:
     """Return how many groups run and for how long, and which of them have never been measured."""
-    minutes = planned_for_level_s([costs[group] for group in chosen], level) / 60
+    minutes = planned_s([costs[group] for group in chosen]) / 60
     processor_minutes = sum(costs[group].processor_seconds for group in chosen) / 60
     text = (
         f"{len(chosen)} of {len(costs)} groups of tests are chosen. They are planned to take {minutes:.0f} minutes "

@@ -27,7 +27,6 @@ class Job:
     groups: tuple[str, ...]
     files: tuple[str, ...]
     seconds: float
-    timed: bool = False
     alone: bool = False
 
 
@@ -58,19 +57,12 @@ def shares(stage: Stage, plan: Mapping[str, str], durations: Mapping[str, Durati
 
 
 def labs(
-    stage: Stage,
-    plan: Mapping[str, str],
-    durations: Mapping[str, Duration],
-    timed: Collection[str] = (),
-    alone: Collection[str] = (),
+    stage: Stage, plan: Mapping[str, str], durations: Mapping[str, Duration], alone: Collection[str] = ()
 ) -> list[Job]:
-    """Return a job for each group in the plan.
-
-    Those that measure time come first, and those that run alone come last. Otherwise the longest comes first.
-    """
+    """Return a job for each group in the plan. The longest comes first, and those that run alone come last."""
     jobs = []
     for group, tests in Counter(plan.values()).items():
         files = files_of(plan, {group})
         seconds = durations[group].seconds if group in durations else NEW_LAB_TEST_S * tests
-        jobs.append(Job(group, stage, (group,), files, seconds, timed=group in timed, alone=group in alone))
-    return sorted(jobs, key=lambda job: (job.alone, not job.timed, -job.seconds, job.name))
+        jobs.append(Job(group, stage, (group,), files, seconds, alone=group in alone))
+    return sorted(jobs, key=lambda job: (job.alone, -job.seconds, job.name))

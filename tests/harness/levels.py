@@ -104,14 +104,15 @@ class Level:
     packages: tuple[str, ...]
     record: str
     resumable: bool = False
-    # True if each lab gets a whole core, and the other tests wait until all labs have ended. On a slow machine,
-    # two labs leave so little processor time that a test beside them can reach its time limit.
-    labs_first: bool = False
 
     @property
     def rounds(self) -> list[list[Stage]]:
-        """The stages of one round run side by side."""
-        if not self.labs_first:
+        """The stages of one round run side by side.
+
+        On a slow machine, two labs leave so little processor time that a test beside them can reach its time limit.
+        So the other tests wait until all labs have ended, except for the single lab of `make test`.
+        """
+        if QUICK_LAB in self.stages:
             return [list(self.stages)]
         return [[stage for stage in self.stages if stage.lab == is_lab] for is_lab in (True, False)]
 
@@ -132,7 +133,7 @@ LEVELS = {
     "unit-test": Level((QUICK,), ("tests",), record="test"),
     "test": Level((QUICK, QUICK_LAB), ("tests", "lab"), record="test"),
     "ci-test": Level(CI_STAGES, EVERY_PACKAGE, record="test-all"),
-    "proof": Level(PROOF_STAGES, EVERY_PACKAGE, record="test-all", labs_first=True),
+    "proof": Level(PROOF_STAGES, EVERY_PACKAGE, record="test-all"),
     "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, record="test-all", resumable=True),
     "test-all": Level((Stage("no-lab", "not lab"), EVERY_LAB_TEST), EVERY_PACKAGE, record="test-all", resumable=True),
 }

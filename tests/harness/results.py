@@ -19,7 +19,7 @@ from tests.harness.cpu_time import ProcessorClock
 from tests.harness.levels import group_of
 
 OUTCOMES = ("passed", "skipped", "failed")  # the worst comes last
-GROUP_MARKERS = ("timed", "alone", "slow")  # A group has one of these if any of its tests has it.
+GROUP_MARKERS = ("alone", "slow")  # A group has one of these if any of its tests has it.
 CAUSE_CHARACTERS = 600
 INTERRUPTED_FILE = "interrupted"  # The harness creates it beside the results when it gets Ctrl-C.
 

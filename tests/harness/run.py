@@ -53,7 +53,7 @@ class Run:
         for stages in level.rounds:
             for stage in stages:
                 if not self.interrupted:
-                    scheduler.waiting.extend(self._jobs(level, stage, recorded, plans.get(stage)))
+                    scheduler.waiting.extend(self._jobs(stage, recorded, plans.get(stage)))
                 self._tick(scheduler)
             self._wait_for_jobs(level, scheduler)
         return [*self.statuses, INTERRUPTED] if self.interrupted else self.statuses
@@ -96,19 +96,15 @@ class Run:
             plan = read_plan(self.folder / stage.name)
             plans[stage] = {test: group for test, group in plan.items() if group in chosen}
             write_plan(self.folder / stage.name, plans[stage])
-        self._say(budget.sentence(costs, chosen, level))
+        self._say(budget.sentence(costs, chosen))
         return plans
 
-    def _jobs(
-        self, level: Level, stage: Stage, recorded: dict[str, durations.Duration], plan: dict[str, str] | None
-    ) -> list[Job]:
+    def _jobs(self, stage: Stage, recorded: dict[str, durations.Duration], plan: dict[str, str] | None) -> list[Job]:
         if plan is None:
             is_whole_files = stage == QUICK and not self.arguments
             plan = jobs.files_without_lab(self.root) if is_whole_files else self._unfinished(stage)
         if stage.lab:
-            marked = read_marked(self.folder / stage.name)
-            timed = set(plan.values()) if level.labs_first else marked["timed"]
-            return jobs.labs(stage, plan, recorded, timed=timed, alone=marked["alone"])
+            return jobs.labs(stage, plan, recorded, alone=read_marked(self.folder / stage.name)["alone"])
         return jobs.shares(stage, plan, recorded, stage.jobs_per_core * CORES)
 
     def _unfinished(self, stage: Stage) -> dict[str, str]:

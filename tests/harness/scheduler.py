@@ -1,7 +1,7 @@
 """Runs jobs side by side, as many as the processors can carry.
 
-A busy lab needs a core. The jobs without a lab run at a lower priority, and use the time in which the labs wait for
-their timers. A further job starts while a good part of the processors' time has been left over for a while.
+Each lab gets a whole core. The other jobs often wait for a process or a timer, so a further one starts while a good
+part of the processors' time has been left over for a while.
 """
 
 import itertools
@@ -17,7 +17,6 @@ import psutil
 from tests.harness.jobs import Job
 
 CORES = min(len(os.sched_getaffinity(0)), 8)
-LABS_MAX = min(2 * CORES + 1, 10)  # A lab's name has room for one digit.
 SHARES_MAX = 3 * CORES
 SPARE_CORES_MIN = 0.7  # what must have been idle for a further job to start
 WINDOW_TICKS = 40  # for how long
@@ -39,9 +38,7 @@ def has_room(job: Job, running: Sequence[Job], spare_cores: float, cores: int = 
     alike = [other for other in running if other.stage.lab == job.stage.lab]
     if len(alike) < job.stage.jobs_per_core * cores:
         return True
-    if job.timed or any(other.timed for other in alike):
-        return False
-    return len(alike) < (LABS_MAX if job.stage.lab else SHARES_MAX) and spare_cores >= SPARE_CORES_MIN
+    return not job.stage.lab and len(alike) < SHARES_MAX and spare_cores >= SPARE_CORES_MIN
 
 
 def next_job(waiting: Sequence[Job], running: Sequence[Job], spare_cores: float, cores: int = CORES) -> Job | None:

@@ -21,8 +21,6 @@ from tests.lab.instruments import other
 from tests.lab.lab import Lab, Missing
 from tests.lab.probe import outage
 
-pytestmark = pytest.mark.timed
-
 DETECTION = PATIENT_DETECTION
 FILE = f"/var/lib/hamail/{FILE_NAME}"
 PATIENCE_S = 90

@@ -11,8 +11,6 @@ from tests.lab.bench_faults import MASTER_PID
 from tests.lab.instruments import other
 from tests.lab.lab import Lab, Missing
 
-pytestmark = pytest.mark.timed
-
 CORES = 0.3
 
 

@@ -4,14 +4,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
-
 from tests.cluster.reasons import find
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
-
-pytestmark = pytest.mark.timed
 
 HOLD_S = 2.0  # twice the detection time
 

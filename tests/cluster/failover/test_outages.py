@@ -11,8 +11,6 @@ from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import SERVICES, other
 from tests.lab.probe import outage
 
-pytestmark = pytest.mark.timed
-
 LEASE_S = 5.0  # with detection = 1s
 SLACK_MS = 1500  # as in `timed`
 # A hundred clients a second would swamp a Postfix that has just started on a busy machine. The first of them is

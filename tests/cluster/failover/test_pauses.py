@@ -12,8 +12,6 @@ from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 
-pytestmark = pytest.mark.timed
-
 PAUSES_S = ((1.0, True), (2.0, True), (4.0, True), (4.0, False))  # with the clock of its watchdog, and without
 WATCHDOG = "10s"
 QUIET_S = 1.5  # after the pause: whoever had missed the node would have acted by then

@@ -11,8 +11,6 @@ from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 from tests.lab.recorder import BEAT_NS
 
-pytestmark = pytest.mark.timed
-
 LEASE_S = 5.0  # with detection = 1s: see hamailctl timing
 WATCHDOG_S = 5.0
 SLACK_S = 1.5

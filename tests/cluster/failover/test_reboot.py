@@ -15,8 +15,6 @@ from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 
-pytestmark = pytest.mark.timed
-
 FIRMWARE_S = 6.0
 # As that of lvm2, which unmounts what is not busy when a machine ends, as early as systemd lets it.
 LVM = """\

@@ -4,13 +4,9 @@ import json
 import subprocess
 import sys
 
-import pytest
-
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.world import BUILD
 from tests.lab.lab import Lab, Missing
-
-pytestmark = pytest.mark.timed
 
 SEED = "s2137"  # a lost LUN, a freeze, a kill, losses of power and planned moves come early in it
 FAILOVERS = 6

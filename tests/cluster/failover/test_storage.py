@@ -1,7 +1,5 @@
 """The shared storage goes away under the active node, or answers no more."""
 
-import pytest
-
 from tests.cluster.failover.storage_kit import QUICK, SEEN_S, STOCK, watched
 from tests.cluster.reasons import mentions
 from tests.cluster.world import MASTER_PID, World
@@ -9,8 +7,6 @@ from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import other
 
 __all__ = ["watched"]  # The tests use these fixtures.
-
-pytestmark = pytest.mark.timed
 
 
 def test_a_stall_moves_nothing(world: World) -> None:

@@ -13,8 +13,6 @@ from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
 
-pytestmark = pytest.mark.timed
-
 DARK_S = 7.0
 STILL_S = 10.0
 WATCHDOG_S = 5

@@ -10,7 +10,7 @@ from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import other
 from tests.lab.probe import outage
 
-pytestmark = [pytest.mark.debian(13), pytest.mark.timed]
+pytestmark = pytest.mark.debian(13)
 
 PAUSE_S = 15.0  # one stop and one start, on a machine that is busy with much else
 WATCHED_S = 8.0  # longer than a lease of the default settings

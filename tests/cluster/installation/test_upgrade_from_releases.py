@@ -19,8 +19,6 @@ from tests.lab.instruments import SERVICES, other
 from tests.released.lab import NEW_PACKAGE
 from tests.released.releases import NEWEST, RELEASES, WITH_BACKUPS, Release
 
-pytestmark = pytest.mark.timed  # A released executor gives up the inspection of its machine after 8 s.
-
 MONITOR_S = 2.0  # what a check of the resources may take
 
 

@@ -38,8 +38,6 @@ from tests.lab.waiting import PATIENCE_S, until
 from tests.released.lab import NEW_PACKAGE, OLD_PACKAGE, FreshReleasedLab
 from tests.released.releases import NEWEST
 
-pytestmark = pytest.mark.timed  # No connection may fail during an upgrade.
-
 OLD_BACKUP = "released"
 OWN_HOST_KEY = """rm /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 systemctl restart ssh"""

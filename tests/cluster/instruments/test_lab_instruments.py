@@ -12,8 +12,6 @@ from tests.lab.lab import Lab
 from tests.lab.node import NodeError
 from tests.lab.pdu import SLOW_S, Mode
 
-pytestmark = pytest.mark.timed
-
 MOUNT = "mountpoint -q /srv/mail || mount --mkdir -t ext4 /dev/lun /srv/mail"
 ARM = """python3 - <<'END'
 import fcntl, os, struct, subprocess, sys

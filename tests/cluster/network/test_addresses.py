@@ -3,13 +3,9 @@
 import ipaddress
 import json
 
-import pytest
-
 from tests.cluster.reasons import mentions
 from tests.cluster.world import World
 from tests.lab.instruments import other
-
-pytestmark = pytest.mark.timed
 
 
 def has(world: World, node: str, address: str) -> bool:

@@ -14,7 +14,7 @@ from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import other
 from tests.lab.probe import outage
 
-pytestmark = [pytest.mark.debian(13), pytest.mark.timed]
+pytestmark = pytest.mark.debian(13)
 
 Interface = IPv4Interface | IPv6Interface
 SETTLED_S = 0.5

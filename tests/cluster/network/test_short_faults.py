@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from itertools import cycle, islice, product
 from typing import Any
 
-import pytest
 from pyroute2 import IPRoute
 
 from hamail.services.base.netlink import IFA_F_NODAD
@@ -23,8 +22,6 @@ from tests.lab import kernel, pdu
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import netns, other
 from tests.lab.lab import Lab
-
-pytestmark = pytest.mark.timed
 
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "18"))
 LENGTHS_S = [float(word) for word in os.environ.get("HAMAIL_SECONDS", "0.1 0.2 0.3 0.4 0.5 0.6").split()]

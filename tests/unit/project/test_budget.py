@@ -33,7 +33,7 @@ def costs(tmp_path_factory):
 
 @pytest.mark.slow
 def test_the_proof_fits_its_budget(costs):
-    planned_s = budget.planned_for_level_s([costs[group] for group in proof.choose(costs)], LEVELS["proof"])
+    planned_s = budget.planned_s([costs[group] for group in proof.choose(costs)])
     assert planned_s <= proof.BUDGET_S, "take a group out of tests/harness/proof.py, so that it takes turns in CI"
 
 
@@ -55,20 +55,14 @@ def test_the_listed_groups_exist(costs):
     [
         ([Cost(600, 10, lab=True)], 600),
         ([Cost(100, 10, lab=True)] * 3, 200),
-        ([Cost(100, 10, lab=True)] * 2 + [Cost(100, 10)] * 4, 100),
-        ([Cost(100, 90, lab=True)] * 2 + [Cost(100, 90)] * 4, 300),
+        ([Cost(100, 10, lab=True)] * 2 + [Cost(100, 10)] * 4, 200),
+        ([Cost(100, 90)] * 4, 200),
         ([Cost(100, 10, lab=True), Cost(50, 10, lab=True, alone=True)], 150),
     ],
-    ids=["one long lab", "labs wait for a core", "others fill the gaps", "the processors are full", "one runs alone"],
+    ids=["one long lab", "labs wait for a core", "others follow the labs", "the processors are full", "one runs alone"],
 )
 def test_the_plan_counts_waiting_as_well_as_work(group_costs, seconds):
     assert budget.planned_s(group_costs) == pytest.approx(seconds)
-
-
-def test_the_proof_s_other_tests_are_planned_after_its_labs():
-    group_costs = [Cost(100, 10, lab=True)] * 2 + [Cost(100, 45)] * 2
-    assert budget.planned_for_level_s(group_costs, LEVELS["proof"]) == pytest.approx(150)
-    assert budget.planned_for_level_s(group_costs, LEVELS["ci-test"]) == pytest.approx(100)
 
 
 def test_no_commit_exceeds_the_budget_and_every_group_has_its_turns():

@@ -99,10 +99,12 @@ def test_a_run_is_complete_without_the_groups_that_were_not_chosen(project):
 
 
 @pytest.mark.slow
-def test_the_proof_starts_its_other_tests_only_after_the_last_lab(project):
+@pytest.mark.parametrize("level", ["proof", "ci-test", "test-all"])
+def test_a_long_level_starts_its_other_tests_only_after_the_last_lab(project, level):
+    (project / "tests/unit/test_a.py").write_text("import pytest\n@pytest.mark.slow\ndef test_a(step): pass")
     late = "import time\ndef test_d(request):\n    time.sleep(3)\n    request.getfixturevalue('step')"
     (project / "tests/cluster/test_d.py").write_text(late)
-    assert start(project, level="proof").wait() == 0
+    assert start(project, level=level).wait() == 0
     *labs, last = (project / "ran").read_text().split()
     assert (sorted(labs), last) == (list("bcd"), "a")
 
@@ -166,18 +168,17 @@ def test_the_parts_of_a_long_file_become_jobs_of_their_own():
     assert [(job.groups, job.files) for job in shares] == [((group,), ("a.py",)) for group in plan.values()]
 
 
-def test_labs_that_measure_time_start_first_and_then_the_longest():
-    plan = {"a.py::x": "short", "b.py::x": "long", "c.py::x": "long", "d.py::x": "timed", "e.py::x": "new"}
-    recorded = {"short": Duration(10), "long": Duration(900), "timed": Duration(5)}
-    labs = jobs.labs(EVERY_LAB_TEST, plan, recorded, timed={"timed"})
-    assert [job.name for job in labs] == ["timed", "long", "new", "short"]
+def test_the_longest_lab_starts_first():
+    plan = {"a.py::x": "short", "b.py::x": "long", "c.py::x": "long", "e.py::x": "new"}
+    recorded = {"short": Duration(10), "long": Duration(900)}
+    labs = jobs.labs(EVERY_LAB_TEST, plan, recorded)
+    assert [job.name for job in labs] == ["long", "new", "short"]
     assert jobs.labs(EVERY_LAB_TEST, plan, recorded, alone={"long"})[-1].name == "long"
-    assert labs[1].files == ("b.py", "c.py")
+    assert labs[0].files == ("b.py", "c.py")
 
 
 KINDS = {
     "lab": Job("lab", EVERY_LAB_TEST, (), (), 0),
-    "timed": Job("timed", EVERY_LAB_TEST, (), (), 0, timed=True),
     "alone": Job("alone", EVERY_LAB_TEST, (), (), 0, alone=True),
     "share": Job("share", QUICK, (), (), 0),
 }
@@ -189,16 +190,12 @@ KINDS = {
         ("lab", "lab share share", 0, True),
         ("share", "lab lab", 0, True),
         ("share", "share " * 4, 0.2, False),
-        ("share", "timed timed " + "share " * 4, 1, True),
+        ("share", "share " * 4, 1, True),
         ("share", "share " * 24, 2, False),
-        ("lab", "lab lab", 0.2, False),
-        ("lab", "lab lab", 1, True),
-        ("lab", "lab timed", 1, False),
-        ("timed", "lab lab", 1, False),
+        ("lab", "lab lab", 2, False),
         ("alone", "", 0, True),
         ("alone", "lab", 1, False),
         ("lab", "alone", 1, False),
-        ("lab", "lab " * 10, 2, False),
     ],
 )
 def test_further_jobs_run_only_while_there_is_time_to_spare(job, running, spare_cores, starts):
@@ -208,10 +205,10 @@ def test_further_jobs_run_only_while_there_is_time_to_spare(job, running, spare_
 @pytest.mark.parametrize(
     ("waiting", "running", "spare_cores", "starts"),
     [
-        ("share lab", "lab lab", 1, "lab"),
+        ("share lab", "lab", 1, "lab"),
         ("lab share", "lab lab", 0, "share"),
         ("alone share", "share", 0, "share"),
-        ("timed lab", "lab lab", 1, None),
+        ("alone lab", "lab", 1, None),
     ],
 )
 def test_labs_start_in_their_order_and_other_jobs_fill_the_gaps(waiting, running, spare_cores, starts):
