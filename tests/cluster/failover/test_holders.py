@@ -82,7 +82,9 @@ def test_a_service_that_binds_the_storage_never_runs_without_it_and_sandboxes_ke
     node.run("mkdir -p /srv/mail/box /var/volume")
     options = SANDBOXES | {
         "bound": "-p BindPaths=/srv/mail/box:/var/volume",
-        "restarted": "-p BindPaths=/srv/mail:/var/volume:norbind -p MountFlags=private -p Restart=always",
+        # This one cannot start while the mount point is gone, and must keep trying until the storage is back.
+        "restarted": "-p BindPaths=/srv/mail:/var/volume:norbind -p MountFlags=private -p Restart=always "
+        "-p StartLimitIntervalSec=0",
     }
     for unit, words in options.items():
         node.run(f"systemd-run -q --collect --unit=test-{unit} -p Type=exec {words} sleep 999")
