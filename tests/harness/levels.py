@@ -14,6 +14,9 @@ LAB_FOLDERS = ("tests/cluster/", "tests/profiles/")
 # `make test` runs these files of tests/cluster, one after the other in a single lab.
 QUICK_LAB_FILES = ("test_failover.py", "test_reboot.py")
 QUICK_LAB_GROUP = "failover, fencing and reboot"
+# The tests with the marker `races_watchdog` share one lab. Another lab would delay them by its load, and by the
+# kernel's locks.
+WATCHDOG_GROUP = "races against the watchdog"
 
 # These tests need no lab, but take too long for `make test`.
 LONG_TESTS = (
@@ -160,6 +163,9 @@ def add_markers(item: pytest.Item) -> None:
         item.add_marker("lab")
         if item.path.name not in QUICK_LAB_FILES:
             item.add_marker("slow")
+    if item.get_closest_marker("races_watchdog"):
+        item.add_marker("alone")
+        item.add_marker(pytest.mark.xdist_group(WATCHDOG_GROUP))
     if item.nodeid.startswith(LONG_TESTS):
         item.add_marker("slow")
     if item.nodeid.startswith(UNPACKAGED_TESTS):

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from tests.harness.budget import commit_of
-from tests.harness.levels import QUICK_LAB_GROUP
+from tests.harness.levels import QUICK_LAB_GROUP, WATCHDOG_GROUP
 from tests.released.releases import NEWEST
 
 # The proof may take 90 minutes. The rest of that is for the set-up and the lab's images.
@@ -20,7 +20,7 @@ FAR_COPY = "tests/unit/disaster_recovery/far_copy/"
 PARTS = {
     "labs: failover": (
         QUICK_LAB_GROUP,
-        "killed daemons",
+        WATCHDOG_GROUP,
         "tests/cluster/failover/test_holders.py",
         "tests/cluster/failover/test_pauses.py",
         "tests/cluster/failover/test_processes.py",

@@ -14,12 +14,9 @@ from tests.lab.recorder import BEAT_NS
 LEASE_S = 5.0  # with detection = 1s: see hamailctl timing
 WATCHDOG_S = 5.0
 SLACK_S = 1.5
-# A killed daemon must be back within seconds. Other labs would delay that, by their load and by the kernel's locks.
-RESTARTS = pytest.mark.xdist_group("killed daemons")
 
 
-@RESTARTS
-@pytest.mark.alone
+@pytest.mark.races_watchdog
 def test_kill_of_hamaild(world: World) -> None:
     """Its machine refuses connections, so it lives: nobody is fenced while systemd starts it again."""
     active, epoch = world.active, world.epoch()
@@ -34,8 +31,7 @@ def test_kill_of_hamaild(world: World) -> None:
     assert world.holds(active)
 
 
-@RESTARTS
-@pytest.mark.alone
+@pytest.mark.races_watchdog
 def test_kill_of_the_executor(world: World) -> None:
     """Nobody watches the services any more: a new executor is a new life, which first stops what it finds."""
     active = world.active
@@ -62,6 +58,7 @@ def test_stop_of_the_executor(world: World) -> None:
     assert world.active == standby
 
 
+@pytest.mark.races_watchdog
 def test_hung_hamaild_is_stopped_by_the_dead_man_s_switch(world: World) -> None:
     """With a PDU that refuses, nothing but the switch can take the group away in time."""
     active = world.active

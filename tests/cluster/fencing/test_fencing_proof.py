@@ -29,6 +29,7 @@ def alone(world: World) -> Iterator[str]:
     world.ctl(WITNESS, f"unstandby {other(active)}")
 
 
+@pytest.mark.races_watchdog
 def test_an_owner_that_nobody_could_relieve_is_not_fenced(world: World, alone: str) -> None:
     """Its switch port is dark for longer than its lease."""
     epoch = world.epoch()
@@ -46,6 +47,7 @@ def test_an_owner_that_nobody_could_relieve_is_not_fenced(world: World, alone: s
     assert not world.recorded("event.fence_ordered")
 
 
+@pytest.mark.races_watchdog
 def test_an_owner_that_stood_still_carries_on(world: World, alone: str) -> None:
     """Its hypervisor pauses it, and its watchdog with it, for longer than its lease."""
     node, epoch = world.nodes[alone], world.epoch()

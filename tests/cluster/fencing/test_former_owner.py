@@ -19,6 +19,8 @@ from tests.lab.lab import Lab, Missing
 from tests.lab.node import Node
 from tests.lab.provider import ADDRESS, TOKEN, Provider, certificate
 
+pytestmark = pytest.mark.alone  # A killed executor must be back before the watchdog fires.
+
 DEEP_MONITOR_S = 32
 PUBLIC = f"""
 [groups.mail.resources.public]
