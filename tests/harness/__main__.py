@@ -87,6 +87,9 @@ def report(
     lines = [*summary.table(rows), *summary.failure_lines(results), summary.skipped_sentence(results)]
     if counts["failed"]:
         lines.append(f"The details of the failures are in {folder}/*.failures.")
+    elif counts["not run"] and INTERRUPTED not in statuses:
+        first = next(result.test for result in results if result.outcome == "not run")
+        lines.append(f"No test has failed, but {counts['not run']} of those planned did not run, such as {first}.")
     elif not passed and INTERRUPTED not in statuses:
         problem = "pytest reports a problem above, such as an unused screen" if results else "none has run"
         lines.append(f"No test has failed, but {problem}.")

@@ -10,6 +10,7 @@ from tests.harness import budget, proof
 from tests.harness.budget import Cost
 from tests.harness.durations import Duration
 from tests.harness.levels import LEVELS
+from tests.harness.results import read_plan
 from tests.harness.run import Run
 
 COMMITS = [f"{number:040x}" for number in range(100)]
@@ -22,13 +23,31 @@ EXAMPLE = {
 }
 
 
-@pytest.fixture(scope="module")
-def costs(tmp_path_factory):
-    """The cost of every group of this project's tests."""
-    run = Run(ROOT, tmp_path_factory.mktemp("collected"), "", [], dict(os.environ))
-    found = run.costs(LEVELS["test-all"])
+def collect(folder):
+    """Return the IDs of all this project's tests, and the cost of each of their groups."""
+    level = LEVELS["test-all"]
+    run = Run(ROOT, folder, "", [], dict(os.environ))
+    costs = run.costs(level)
     assert not any(run.statuses)
-    return found
+    return {test for stage in level.stages for test in read_plan(folder / stage.name)}, costs
+
+
+@pytest.fixture(scope="module")
+def collected(tmp_path_factory):
+    return collect(tmp_path_factory.mktemp("collected"))
+
+
+@pytest.fixture
+def costs(collected):
+    return collected[1]
+
+
+@pytest.mark.slow
+def test_a_test_has_the_same_id_in_every_collection(collected, tmp_path):
+    """A run plans its tests by their IDs, and is incomplete if a job later finds one of them under another ID."""
+    first, _ = collected
+    second, _ = collect(tmp_path)
+    assert first ^ second == set(), "give these parameters fixed IDs"
 
 
 @pytest.mark.slow

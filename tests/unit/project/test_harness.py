@@ -94,8 +94,9 @@ def test_a_file_cannot_vanish_by_skipping_itself(project):
     assert project.run()[1] == 1
 
 
-def test_a_test_that_was_only_set_up_has_not_passed(project):
+def test_a_test_that_was_only_set_up_has_not_passed_and_is_named(project, capsys):
     assert project.run("--setup-only") == ("", 1)
+    assert "test_a.py::test_step[a1]" in capsys.readouterr().out
 
 
 def test_kept_results_are_counted_and_do_not_cover_a_changed_file(project, capsys):

@@ -112,7 +112,11 @@ def test_a_chosen_time_is_served_and_the_newer_states_are_held(sites, far):
     assert far.numbers(ANN)[0] == 2
 
 
-@pytest.mark.parametrize("at_ms", [at_hour(-1), at_hour(1), round(time.time() + 86_400) * 1000])
+@pytest.mark.parametrize(
+    "at_ms",
+    [at_hour(-1), at_hour(1), round(time.time() + 86_400) * 1000],
+    ids=["before the first copy", "expired", "tomorrow"],
+)
 def test_a_time_that_the_history_lacks_is_refused(sites, far, at_ms):
     far.send_mails(0, "user/bob", ["x"])
     far.send_mails(2, ANN, ["c"])
